@@ -22,13 +22,11 @@ class Attack:
             shrinking the gains of the normalisation layers.
         scale: Its length as a multiple of the honest delta's.
         token_factor: The tokens that it claims, as a multiple of those that it trained.
-        is_reminder: It claims to be a finished peer's reminder, which may oppose the others.
     """
 
     direction: str = "own"
     scale: float = 1.0
     token_factor: int = 1
-    is_reminder: bool = False
 
     def forge(self, fragment: Fragment, honest: WeightedDelta) -> WeightedDelta:
         """Returns the hostile delta, as its reducer decodes it."""
@@ -38,7 +36,7 @@ class Attack:
         codec = "int8" if self.direction == "random" else honest.delta.codec
         decoded = decode_packet(encode_packet(fragment, forged_N, codec), fragment)
         tokens = tuple(self.token_factor * num_tokens for num_tokens in honest.tokens)
-        return WeightedDelta(decoded, tokens, self.is_reminder)
+        return WeightedDelta(decoded, tokens)
 
     def _direction(self, fragment: Fragment, honest_N: Tensor) -> Tensor:
         if self.direction == "own":
@@ -60,5 +58,4 @@ ATTACKS = {
     "reversed, scaled, false tokens": Attack("reversed", scale=100, token_factor=1000),
     "random, scaled, false tokens": Attack("random", scale=100, token_factor=1000),
     "gains, scaled, false tokens": Attack("gains", scale=100, token_factor=1000),
-    "reversed as a reminder": Attack("reversed", scale=100, token_factor=1000, is_reminder=True),
 }

@@ -6,7 +6,6 @@ The names of its fields are hashed into the run's id, so renaming one changes th
 from __future__ import annotations
 
 import json
-import math
 from enum import StrEnum
 from typing import Annotated, Any, Literal
 
@@ -225,18 +224,6 @@ class Manifest(FrozenConfig):
         if isinstance(lr, float) and lr > 0:
             return lr
         return None
-
-    @property
-    def full_rate_rms(self) -> float:
-        """The usual RMS of a delta at the peak learning rate; 0 without `stop.epochs`.
-
-        In such a run most deltas may be far shorter than that of an honest peer which still
-        improves, so they are no measure of it. Under Adam a weight walks at random, by about the
-        learning rate in a step.
-        """
-        if self.stop.epochs is None:
-            return 0.0
-        return (self.inner_lr or 0.0) * math.sqrt(self.rounds.inner_steps)
 
     def outer_optimizer_of(self, fragment: FragmentId) -> OuterSpec:
         """Returns the outer optimizer of a fragment.

@@ -166,24 +166,21 @@ class OuterSpec(FrozenConfig):
         "orthogonal",
         description="orthogonal: hidden matrices move equally far in all directions",
     )
-    merge: Literal["clipped", "mean", "robust"] = Field(
+    merge: Literal["clipped", "mean"] = Field(
         "clipped",
-        description=(
-            "how deltas are weighted. clipped: no peer outweighs two others; mean: by tokens "
-            "alone, for peers that trust each other; robust: by how well their directions agree"
-        ),
+        description="clipped: each peer's influence is bounded; mean: peers trust each other",
     )
-    hostile: float = Field(
-        0.375,
-        ge=0,
-        lt=0.5,
-        description="for robust weights: the fraction of peers that may be hostile",
+    max_weight: float = Field(
+        2.0,
+        ge=1,
+        le=1e6,
+        description="a peer's rows or tokens count up to this multiple of the median peer's",
     )
     lr: float = Field(
         1.0,
         gt=0,
         le=10,
-        description="outer learning rate; above 1, rule average moves from the mean to the sum",
+        description="outer learning rate; rule average adds up the deltas of up to this many peers",
     )
 
     @model_validator(mode="after")

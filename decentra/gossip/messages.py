@@ -45,12 +45,16 @@ class DeltaHeader:
         stamp: Identifies the delta among those of its trainer.
         tokens: The tokens trained, per expert. Empty if nothing was trained since the last delta.
         num_bytes: The length of the delta's packet.
+        num_steps: The optimizer steps behind the delta.
+        steps_per_epoch: The trainer's amount of data, rounded up; 0 if it counts no epochs.
     """
 
     fragment: FragmentId
     stamp: Stamp
     tokens: PerExpert[Count] = ()
     num_bytes: Count = 0
+    num_steps: Count = 0
+    steps_per_epoch: Count = 0
 
 
 @dataclass(frozen=True, slots=True)

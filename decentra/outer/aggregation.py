@@ -1,21 +1,19 @@
-"""Combines the deltas of a round into the direction of the outer step.
+"""Lengthens and orthogonalises a mean of deltas, for the outer step of pretraining.
 
-Shapes: N elements of a fragment, n of a piece of it, P peers; B matrices of R rows and C columns.
+Shapes: N elements of a fragment; B matrices of R rows and C columns.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from math import sqrt
 
 import torch
 from torch import Tensor
 
-from decentra.compression.decoded import DecodedPacket
 from decentra.fragments.flatten import slot_views
 from decentra.fragments.layout import Fragment
-from decentra.ids import PeerId
 
 # These two are from trials: tests/bench/LOG.md, 22 December 2026.
 HIDDEN_STEP = 1.5  # one peer's step of a hidden matrix, in mean singular values of its delta
@@ -25,35 +23,9 @@ MAX_ORTHOGONAL_ROWS = 256  # orthogonalised together; the time per parameter gro
 NUM_NEWTON_SCHULZ_STEPS = 5
 MUON_COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 
-_GRAM_PIECE_ELEMENTS = 1 << 18
 _TINY = 1e-30
 _TOKEN_TABLE_NAME = re.compile(r"embed|lm_head|\bw[tp]e\.")
 _ROUTER_NAME = re.compile(r"\b(gate|router)\.(\w+\.)?weight$")
-
-
-def add_weighted_mean(
-    total_N: Tensor,
-    deltas: Mapping[PeerId, DecodedPacket],
-    weights: Mapping[PeerId, float],
-    *,
-    hostile_fraction: float | None = None,
-) -> None:
-    """Adds the weighted mean of the deltas to `total_N`.
-
-    The mean is the negative of DiLoCo's outer gradient (arXiv 2311.08105, algorithm 1). What a
-    sparse delta leaves out counts as zero.
-
-    Args:
-        total_N: fp32 [N].
-        deltas: Each peer's delta.
-        weights: Each peer's weight. They sum to 1.
-        hostile_fraction: Makes the mean robust against this fraction of hostile peers, who can
-            then neither turn nor lengthen it much. The weights only say who takes part.
-    """
-    if hostile_fraction is not None:
-        weights = _robust_weights(deltas, weights, hostile_fraction)
-    for peer in sorted(deltas):
-        deltas[peer].add_to(total_N, weights[peer])
 
 
 def stretch(fragment: Fragment, mean_N: Tensor, num_peers: float) -> None:
@@ -122,41 +94,3 @@ def orthogonalise(matrices_BRC: Tensor, num_steps: int) -> Tensor:
     products_B11 = (x_BRC * matrices_BRC).sum((1, 2), keepdim=True)
     squares_B11 = x_BRC.square().sum((1, 2), keepdim=True)
     return x_BRC.mul_(products_B11 / squares_B11.clamp_min(_TINY))
-
-
-def _robust_weights(
-    deltas: Mapping[PeerId, DecodedPacket], weights: Mapping[PeerId, float], hostile_fraction: float
-) -> dict[PeerId, float]:
-    """Weighs each delta by its agreement with the tightest group of all but the hostile peers.
-
-    Every delta is rescaled to the median length, so only its direction counts.
-    """
-    peers = sorted(peer for peer in deltas if weights[peer])
-    num_elements = next(iter(deltas.values())).num_elements
-    gram_PP = _gram_matrix([deltas[peer] for peer in peers], num_elements)
-    norms_P = gram_PP.diagonal().sqrt()
-    cosines_PP = gram_PP / torch.outer(norms_P, norms_P).clamp_min(_TINY)
-
-    num_hostile = min(int(hostile_fraction * len(peers)), (len(peers) - 1) // 2)
-    neighbours = cosines_PP.topk(len(peers) - num_hostile)
-    # The centre of the tightest group is the peer whose farthest neighbour is closest.
-    centre = neighbours.values[:, -1].argmax()
-    group = neighbours.indices[centre]
-
-    weights_P = cosines_PP[:, group].mean(1).clamp_min(0.0)
-    weights_P *= norms_P.median() / (weights_P.sum() * norms_P).clamp_min(_TINY)
-    return dict.fromkeys(deltas, 0.0) | dict(zip(peers, weights_P.tolist(), strict=True))
-
-
-def _gram_matrix(deltas: Sequence[DecodedPacket], num_elements: int) -> Tensor:
-    """Returns all dot products, [P, P], in float64, which no fp32 delta can overflow."""
-    spans = []
-    for start in range(0, num_elements, _GRAM_PIECE_ELEMENTS):
-        spans.append((start, min(_GRAM_PIECE_ELEMENTS, num_elements - start)))
-    pieces_by_peer = [delta.split(spans) for delta in deltas]
-
-    gram_PP = torch.zeros(len(deltas), len(deltas), dtype=torch.float64)
-    for pieces in zip(*pieces_by_peer, strict=True):
-        values_Pn = torch.stack([piece.dense() for piece in pieces]).double()
-        gram_PP += values_Pn @ values_Pn.T
-    return gram_PP

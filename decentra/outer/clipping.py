@@ -1,19 +1,18 @@
 """Bounds the influence of each peer on an outer step. No I/O, no clock, no randomness.
 
-A delta's *influence* is its weight in the mean times its length, both in units of the median
-trainer's. Bounding each factor by itself is not enough: twice the weight and twice the length
-outweigh three honest peers. So the weight is lowered until the product is at most
+Everything is measured in units of the median trainer. What a peer claims to have trained counts up
+to `outer.max_weight`. Then the delta's weight is lowered until its *influence* is at most
 
     2      if the delta agrees with the others about as well as they agree with each other,
-    1      if it is unrelated to theirs, or the reminder of a peer that has finished,
+    1      if it is unrelated to theirs,
     1 / 2  if it opposes them.
 
-No delta is dropped, so an honest peer with unusual data still counts. A median needs three
-trainers; with fewer, only `protocol.limits` bounds the update. Trials: tests/bench/LOG.md,
-26 December 2026.
+Where peers count by tokens, influence is weight times length. Bounding each factor by itself is
+not enough: twice the weight and twice the length outweigh three honest peers. Where peers keep
+pace, one with more rows makes more steps, so the length is taken per step.
 
-A *reminder* is the delta of a peer that has finished: its last weights minus the run's. It keeps
-the run from forgetting that peer's data while the others train on.
+An honest peer with unusual data still counts. A median needs three trainers; with fewer, only
+`protocol.limits` bounds the update. Trials: tests/bench/LOG.md, 26 and 27 December 2026.
 
 Shapes: N elements of a fragment, n of a part of it, T tensors of that part, P peers.
 """
@@ -22,8 +21,9 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from statistics import median_high, median_low
 
 import torch
@@ -43,6 +43,8 @@ COSINE_NOISE = 0.02
 NUM_REMEMBERED = 3  # deltas of each trainer
 # A delta that keeps more of its weight than this is not reported as clipped.
 NOTABLE_FRACTION = 0.6
+# A delta's length grows with this power of its steps: between a random walk and a straight line.
+STEPS_EXPONENT = 0.75
 TINY = 1e-30
 
 
@@ -53,20 +55,28 @@ class WeightedDelta:
     Attributes:
         delta: The peer's live weights minus the run's.
         tokens: The tokens behind the delta, for each of the fragment's parts.
-        is_reminder: Whether the peer has finished and only pulls towards its last weights.
-        weights: The weight of each part in the mean, in tokens. Default: `tokens`.
-        is_clipped: Whether it weighs notably less than the tokens that the peer claims.
+        num_steps: The optimizer steps behind it; None in a round whose peers count by tokens.
+        steps_per_epoch: The amount of data that the peer claims; 0 if it counts no epochs.
+        weights: The weight of each part, in the unit of `claim`. Default: the claim.
+        is_clipped: Whether it weighs notably less than the peer claims.
     """
 
     delta: DecodedPacket
     tokens: tuple[int, ...]
-    is_reminder: bool = False
+    num_steps: int | None = None
+    steps_per_epoch: float = 0.0
     weights: tuple[float, ...] = ()
     is_clipped: bool = False
 
+    def claim(self, part: int) -> int:
+        """Returns the steps, or else the tokens, that trained the part with this index."""
+        if self.num_steps is None or not self.tokens[part]:
+            return self.tokens[part]
+        return self.num_steps
+
     def weight(self, part: int) -> float:
-        """Returns the weight of the part with this index, in tokens."""
-        return (self.weights or self.tokens)[part]
+        """Returns how much of a part's claim counts."""
+        return self.weights[part] if self.weights else self.claim(part)
 
 
 @dataclass(frozen=True)
@@ -89,10 +99,20 @@ class _Measured:
 
     num_tokens: int
     norms_T: Tensor
+    num_steps: int
+    steps_per_epoch: float
 
     @property
     def norm(self) -> float:
         return float(self.norms_T.norm())
+
+    @property
+    def has_trained(self) -> bool:
+        return self.num_tokens > 0 and self.norm > TINY
+
+    @property
+    def norms_per_step_T(self) -> Tensor:
+        return self.norms_T / math.pow(max(1, self.num_steps), STEPS_EXPONENT)
 
 
 @dataclass(frozen=True)
@@ -101,7 +121,7 @@ class _PartWeights:
 
     Attributes:
         tokens: The tokens that count for each peer.
-        weights: Each peer's weight in the mean, in tokens.
+        weights: Each peer's weight, in tokens or steps.
         step_fraction: See `ClippedDeltas`.
     """
 
@@ -128,6 +148,29 @@ def _sizes(fragment: Fragment) -> Tensor:
     return torch.tensor([max(1, slot.size) for slot in fragment.slots], dtype=torch.float64)
 
 
+@dataclass(frozen=True)
+class _UsualLength:
+    """The median length of the trainers' deltas in one part, and that of each tensor."""
+
+    norm: float
+    norms_T: Tensor
+
+    @staticmethod
+    def of(part: Fragment, votes: Sequence[Tensor], min_rms: float = 0.0) -> _UsualLength:
+        norms_PT = torch.stack(list(votes))
+        median_norm = float(norms_PT.norm(dim=1).median())
+        norm = max(median_norm, min_rms * math.sqrt(part.num_elements))
+        # A sparse codec leaves some tensors out, so each may have at least its share of the length.
+        even_norms_T = norm * (_sizes(part) / part.num_elements).sqrt()
+        norms_T = torch.maximum(norms_PT.median(dim=0).values, even_norms_T)
+        return _UsualLength(norm, TENSOR_SLACK * norms_T)
+
+    def ratio(self, norms_T: Tensor) -> float:
+        """Returns how many times longer a delta is, as a whole or in its longest tensor."""
+        longest_tensor = float((norms_T / self.norms_T).max())
+        return max(float(norms_T.norm()) / self.norm, longest_tensor, TINY)
+
+
 @dataclass
 class Clipper:
     """Weighs the deltas of one fragment, round after round.
@@ -137,66 +180,112 @@ class Clipper:
 
     Attributes:
         fragment: The fragment.
-        min_usual_rms: The median length counts as at least this, see `Manifest.full_rate_rms`.
+        max_weight: The manifest's `outer.max_weight`.
     """
 
     fragment: Fragment
-    min_usual_rms: float = 0.0
+    max_weight: float = MAX_INFLUENCE
     # The parts of each trainer's last deltas, newest last.
     _history: dict[PeerId, deque[list[_Measured]]] = field(default_factory=dict)
 
+    def keep_only(self, trainers: Collection[PeerId]) -> None:
+        """Forgets all other peers, so that they no longer vote on the median."""
+        for peer in self._history.keys() - set(trainers):
+            del self._history[peer]
+
     def clip(
-        self, deltas: Mapping[PeerId, WeightedDelta], trainers: Collection[PeerId] = ()
+        self, deltas: Mapping[PeerId, WeightedDelta], min_step_rms: float = 0.0
     ) -> ClippedDeltas:
         """Returns the deltas with bounded weights and tokens.
 
         Args:
-            deltas: The deltas of this round, with the tokens that their senders claim.
-            trainers: The present trainers of the fragment. Others no longer vote on the median.
+            deltas: The deltas of this round, with what their senders claim.
+            min_step_rms: The median step counts as at least this long. Peers that know their few
+                rows by heart hardly move, and are no measure of one that still learns.
         """
         measured, directions_N = self._measure(deltas)
-        self._remember(deltas, measured, trainers)
+        for peer, measured_parts in measured.items():
+            self._history.setdefault(peer, deque(maxlen=NUM_REMEMBERED)).append(measured_parts)
         cosine_sums = self._cosine_sums(deltas, measured, directions_N)
+        counts_steps = any(delta.num_steps is not None for delta in deltas.values())
 
         parts = []
         for index in range(len(self.fragment.parts)):
             in_part = {peer: measured[peer][index] for peer in deltas}
-            parts.append(self._weigh_part(index, deltas, in_part, cosine_sums[index]))
+            caps = _influence_caps(deltas, cosine_sums[index])
+            if counts_steps:
+                parts.append(self._weigh_steps(index, in_part, caps, min_step_rms))
+            else:
+                parts.append(self._weigh_tokens(index, in_part, caps))
 
         clipped = {}
         for peer, delta in deltas.items():
             weights = tuple(part.weights[peer] for part in parts)
+            claims = [delta.claim(index) for index, part in enumerate(measured[peer]) if part.norm]
             clipped[peer] = replace(
                 delta,
                 tokens=tuple(part.tokens[peer] for part in parts),
                 weights=weights,
-                is_clipped=sum(weights) < NOTABLE_FRACTION * sum(delta.tokens),
+                is_clipped=sum(weights) < NOTABLE_FRACTION * sum(claims),
             )
         return ClippedDeltas(clipped, step_fraction=min(part.step_fraction for part in parts))
 
-    def _weigh_part(
+    def _weigh_steps(
         self,
         index: int,
-        deltas: Mapping[PeerId, WeightedDelta],
-        measured: Mapping[PeerId, _Measured],
-        cosine_sums: Mapping[PeerId, float],
+        deltas: Mapping[PeerId, _Measured],
+        caps: Mapping[PeerId, float],
+        min_step_rms: float,
     ) -> _PartWeights:
-        part = self.fragment.parts[index]
-        newest = [history[-1][index] for history in self._history.values()]
-        votes = [vote for vote in newest if vote.num_tokens]
-        if len(votes) >= MIN_VOTERS:
-            caps = _influence_caps(deltas, cosine_sums)
-            return _clip_part(part, measured, votes, caps, self.min_usual_rms)
+        """Weighs one part of the deltas of peers that keep pace."""
+        tokens = {peer: delta.num_tokens for peer, delta in deltas.items()}
+        weights = {}
+        for peer, delta in deltas.items():
+            weights[peer] = delta.num_steps if delta.has_trained else 0.0
+        histories = self._votes(index)
+        if len(histories) < MIN_VOTERS:
+            return _PartWeights(tokens, weights)
+
+        votes = [history[-1] for history in histories]
+        step_norms = [vote.norms_per_step_T for vote in votes]
+        usual = _UsualLength.of(self.fragment.parts[index], step_norms, min_step_rms)
+        # A trainer's last delta before it waits may have only a few steps.
+        most_steps = [max(vote.num_steps for vote in history) for history in histories]
+        max_steps = self.max_weight * max(1, median_high(most_steps))
+        max_steps_per_epoch = self.max_weight * median_high(vote.steps_per_epoch for vote in votes)
+        for peer, delta in deltas.items():
+            counted = min(weights[peer], max_steps)
+            if 0 < max_steps_per_epoch < delta.steps_per_epoch:
+                num_epochs = delta.num_steps / delta.steps_per_epoch
+                counted = min(counted, num_epochs * max_steps_per_epoch)
+            weights[peer] = counted * min(1.0, caps[peer] / usual.ratio(delta.norms_per_step_T))
+        return _PartWeights(tokens, weights)
+
+    def _weigh_tokens(
+        self, index: int, deltas: Mapping[PeerId, _Measured], caps: Mapping[PeerId, float]
+    ) -> _PartWeights:
+        """Weighs one part of the deltas of peers that train as fast as they can."""
+        histories = self._votes(index)
+        if len(histories) >= MIN_VOTERS:
+            votes = [history[-1] for history in histories]
+            return _clip_tokens(self.fragment.parts[index], deltas, votes, caps, self.max_weight)
 
         # Without a median, tokens are the weights. But a peer that has trained alone for a long
         # time must not take over.
-        tokens = {peer: delta.num_tokens for peer, delta in measured.items()}
-        max_tokens = MAX_INFLUENCE * self._usual_tokens(index)
-        weights = {peer: min(num_tokens, max_tokens) for peer, num_tokens in tokens.items()}
-        reminders = _clip_reminders(part, deltas, measured, votes)
-        for peer, max_weight in reminders.weights.items():
-            weights[peer] = min(weights[peer], max_weight)
-        return _PartWeights(tokens, weights, reminders.step_fraction)
+        counts = [vote.num_tokens for vote in chain.from_iterable(histories)]
+        max_tokens = self.max_weight * median_high(counts or [0])
+        tokens = {peer: delta.num_tokens for peer, delta in deltas.items()}
+        weights = {}
+        for peer, delta in deltas.items():
+            weights[peer] = min(delta.num_tokens, max_tokens) if delta.has_trained else 0.0
+        return _PartWeights(tokens, weights)
+
+    def _votes(self, index: int) -> list[list[_Measured]]:
+        """Returns each trainer's last deltas that moved a part, if it has any; newest last."""
+        histories = []
+        for history in self._history.values():
+            histories.append([parts[index] for parts in history if parts[index].has_trained])
+        return [history for history in histories if history]
 
     def _measure(
         self, deltas: Mapping[PeerId, WeightedDelta]
@@ -212,9 +301,10 @@ class Clipper:
             pairs = zip(self._split(delta.delta.dense()), self._split(directions_N), strict=True)
             for index, (values_n, directions_n) in enumerate(pairs):
                 norms_T = tensor_norms(values_n, self.fragment.parts[index])
-                part = _Measured(delta.tokens[index], norms_T)
+                num_steps = delta.num_steps or 0
+                part = _Measured(delta.tokens[index], norms_T, num_steps, delta.steps_per_epoch)
                 measured[peer].append(part)
-                if _has_direction(delta, part):
+                if part.has_trained:
                     directions_n.add_(values_n, alpha=1 / part.norm)
         return measured, directions_N
 
@@ -232,7 +322,7 @@ class Clipper:
             pairs = zip(self._split(delta.delta.dense()), self._split(directions_N), strict=True)
             for index, (values_n, directions_n) in enumerate(pairs):
                 part = measured[peer][index]
-                if _has_direction(delta, part):
+                if part.has_trained:
                     with_itself = 1.0
                     sums[index][peer] = float(values_n @ directions_n) / part.norm - with_itself
         return sums
@@ -240,39 +330,12 @@ class Clipper:
     def _split(self, values_N: Tensor) -> tuple[Tensor, ...]:
         return torch.split(values_N, [part.num_elements for part in self.fragment.parts])
 
-    def _remember(
-        self,
-        deltas: Mapping[PeerId, WeightedDelta],
-        measured: Mapping[PeerId, list[_Measured]],
-        trainers: Collection[PeerId],
-    ) -> None:
-        """A reminder is no measure of training, so its sender stops voting."""
-        for peer in self._history.keys() - {*trainers, *deltas}:
-            del self._history[peer]
-        for peer, delta in deltas.items():
-            if delta.is_reminder:
-                self._history.pop(peer, None)
-            else:
-                self._history.setdefault(peer, deque(maxlen=NUM_REMEMBERED)).append(measured[peer])
-
-    def _usual_tokens(self, index: int) -> float:
-        """Returns the median tokens of a part in all remembered deltas; infinity without any."""
-        counts = []
-        for history in self._history.values():
-            counts += [parts[index].num_tokens for parts in history if parts[index].num_tokens]
-        return median_high(counts) if counts else math.inf
-
-
-def _has_direction(delta: WeightedDelta, part: _Measured) -> bool:
-    """A reminder pulls back to its sender's weights, so it opposes the others by design."""
-    return not delta.is_reminder and part.num_tokens > 0 and part.norm > TINY
-
 
 def _influence_caps(
-    deltas: Mapping[PeerId, WeightedDelta], cosine_sums: Mapping[PeerId, float]
+    peers: Collection[PeerId], cosine_sums: Mapping[PeerId, float]
 ) -> dict[PeerId, float]:
     """Returns the largest influence that each delta may have, by its agreement with the others."""
-    caps = {peer: 1.0 if delta.is_reminder else MAX_INFLUENCE for peer, delta in deltas.items()}
+    caps = dict.fromkeys(peers, MAX_INFLUENCE)
     num_others = len(cosine_sums) - 1
     if num_others < 1:
         return caps
@@ -287,55 +350,32 @@ def _influence_caps(
     return caps
 
 
-def _clip_reminders(
-    part: Fragment,
-    deltas: Mapping[PeerId, WeightedDelta],
-    measured: Mapping[PeerId, _Measured],
-    votes: Collection[_Measured],
-) -> _PartWeights:
-    """Bounds the weights of reminders when only two trainers vote.
-
-    Any peer can call its delta a reminder. A third trainer could thus leave the vote, and so end
-    the clipping. Its delta is measured against the longer of the two others instead.
-    """
-    reminders = {peer: measured[peer] for peer, delta in deltas.items() if delta.is_reminder}
-    if not reminders or len(votes) < MIN_VOTERS - 1:
-        return _PartWeights(tokens={}, weights={})
-    longest = max(votes, key=lambda vote: vote.norm)
-    caps = dict.fromkeys(reminders, MAX_INFLUENCE)
-    clipped = _clip_part(part, reminders, [longest], caps)
-    has_others = any(measured[peer].num_tokens for peer in deltas.keys() - reminders.keys())
-    return replace(clipped, step_fraction=1.0) if has_others else clipped
-
-
-def _clip_part(
+def _clip_tokens(
     part: Fragment,
     deltas: Mapping[PeerId, _Measured],
     votes: Collection[_Measured],
     caps: Mapping[PeerId, float],
-    min_usual_rms: float = 0.0,
+    max_weight: float,
 ) -> _PartWeights:
     """Lowers each weight until the delta's influence is within its cap."""
     usual_tokens = median_low(vote.num_tokens for vote in votes)
-    median_norm = median_low(vote.norm for vote in votes)
-    usual_norm = max(median_norm, min_usual_rms * math.sqrt(part.num_elements))
-    # A sparse codec leaves some tensors out, so each may have at least its share of the length.
-    even_norms_T = usual_norm * (_sizes(part) / part.num_elements).sqrt()
-    median_norms_T = torch.stack([vote.norms_T for vote in votes]).median(dim=0).values
-    usual_norms_T = TENSOR_SLACK * torch.maximum(median_norms_T, even_norms_T)
-
+    usual = _UsualLength.of(part, [vote.norms_T for vote in votes])
     counted = {}
-    weights = {}
-    total_influence = 0.0
     for peer, delta in deltas.items():
-        counted[peer] = min(delta.num_tokens, int(MAX_INFLUENCE * usual_tokens))
-        longest_tensor = float((delta.norms_T / usual_norms_T.clamp_min(TINY)).max())
-        length = max(delta.norm / max(usual_norm, TINY), longest_tensor, TINY)
-        weights[peer] = min(counted[peer], caps[peer] * usual_tokens / length)
+        counted[peer] = min(delta.num_tokens, int(max_weight * usual_tokens))
+
+    trained = [peer for peer, delta in deltas.items() if delta.has_trained]
+    weights = dict.fromkeys(deltas, 0.0)
+    total_influence = 0.0
+    for peer in trained:
+        length = usual.ratio(deltas[peer].norms_T)
+        # The second term is the larger one only if the organiser has raised `max_weight`.
+        max_influence = caps[peer] * max(usual_tokens, counted[peer] / MAX_INFLUENCE)
+        weights[peer] = min(counted[peer], max_influence / length)
         total_influence += weights[peer] * length
 
     # A mean divides by the sum of its weights, which would undo the clipping of a lone delta.
-    min_weight: float = min(usual_tokens, sum(counted.values()))
+    min_weight: float = min(usual_tokens, sum(counted[peer] for peer in trained))
     # A claim of very few tokens must not make room for a very long delta.
     min_weight = max(min_weight, total_influence / (MAX_INFLUENCE * len(deltas)))
     step_fraction = min(1.0, sum(weights.values()) / min_weight) if min_weight else 1.0

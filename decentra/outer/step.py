@@ -10,6 +10,14 @@ So an outer learning rate of 1 gives the mean, a higher one approaches the sum, 
 applied more than once. In pretraining, `aggregation.stretch` goes between the two lines. DiLoCo has
 Nesterov momentum in its place, which did worse in our trials (tests/bench/LOG.md).
 
+Peers that keep pace (`protocol.clock`) are weighted by their steps. One with more rows has a longer
+delta already, and a weighted mean would count its rows twice. So each delta is first scaled to the
+most steps of the round, as in FedNova (arXiv 2007.07481), which comes to
+
+    update = min(lr * max w_p, 1) * sum over p of delta_p
+
+For up to `lr` peers this is the sum: about what one machine would have made of all their rows.
+
 Only the reducer does this arithmetic. All other peers decode the update and add it.
 
 Shapes: N elements of a fragment, n of a part of it.
@@ -31,7 +39,7 @@ from decentra.config import Manifest, RunKind
 from decentra.fragments.layout import Fragment
 from decentra.fragments.magnitude import TOLERANCE, Magnitude
 from decentra.ids import DENSE, STATISTICS, PeerId
-from decentra.outer.aggregation import add_weighted_mean, stretch
+from decentra.outer.aggregation import stretch
 from decentra.outer.clipping import WeightedDelta, magnitude_of
 
 # For running statistics: a variance that rounding makes negative would ruin the model.
@@ -43,7 +51,6 @@ DENSE_CODEC = "int4"
 MIN_COSINE = 0.01
 ORTHOGONAL_GAIN = 3.0  # `stretch` lengthens a mean by at most this, apart from small tensors
 LENGTH_SLACK = 2.0
-DECAYED_FRACTION = 0.25  # relative to `Manifest.full_rate_rms`
 
 
 @dataclass(frozen=True)
@@ -125,10 +132,7 @@ def _outer_step(
 ) -> Tensor:
     """Returns the step, fp32 [N]. Each expert of the fragment has weights of its own."""
     outer = manifest.outer_optimizer_of(fragment.id)
-    hostile_fraction = outer.hostile if outer.merge == "robust" else None
-    has_reminder = any(delta.is_reminder for delta in deltas.values())
-    is_recipe = manifest.kind is RunKind.RECIPE
-    is_stretched = outer.rule == "orthogonal" and is_recipe and not has_reminder
+    is_stretched = outer.rule == "orthogonal" and manifest.kind is RunKind.RECIPE
     parts_by_peer = {peer: _parts_of(deltas[peer].delta, fragment) for peer in deltas}
 
     step_N = torch.zeros(fragment.num_elements)
@@ -137,9 +141,11 @@ def _outer_step(
         if not total_weight:
             continue
         weights = {peer: deltas[peer].weight(index) / total_weight for peer in sorted(deltas)}
-        part_deltas = {peer: parts[index] for peer, parts in parts_by_peer.items()}
         step_n = step_N[start : start + length]
-        add_weighted_mean(step_n, part_deltas, weights, hostile_fraction=hostile_fraction)
+        for peer, weight in weights.items():
+            if weight:
+                scale = _scale_to_most_steps(deltas, peer, index)
+                parts_by_peer[peer][index].add_to(step_n, weight * scale)
         if is_stretched:
             # Kish's effective sample size: P for equal weights, 1 if one peer has all the weight.
             num_effective_peers = 1 / sum(weight**2 for weight in weights.values())
@@ -149,6 +155,13 @@ def _outer_step(
         if factor != 1:
             step_n.mul_(factor)
     return step_N
+
+
+def _scale_to_most_steps(deltas: Mapping[PeerId, WeightedDelta], peer: PeerId, part: int) -> float:
+    num_steps = deltas[peer].num_steps
+    if num_steps is None:
+        return 1.0
+    return max(delta.weight(part) for delta in deltas.values()) / num_steps
 
 
 def _parts_of(delta: DecodedPacket, fragment: Fragment) -> list[DecodedPacket]:
@@ -176,8 +189,8 @@ def is_plausible(
     """
     update = magnitude_of(update_N, fragment)
     delta = magnitude_of(delta_N, fragment)
-    if delta.rms <= DECAYED_FRACTION * manifest.full_rate_rms:
-        return True  # it is too short to show in an update
+    if not delta.rms:
+        return True
     outer = manifest.outer_optimizer_of(fragment.id)
     gain = ORTHOGONAL_GAIN if outer.rule == "orthogonal" else max(1.0, outer.lr)
     if update.ratio_to(delta) > LENGTH_SLACK * gain * step_fraction:

@@ -213,7 +213,9 @@ class Agent:
             schedule=DeltaSchedule(
                 self.manifest, self.session, self.replica.log, self.trainer_sync, self.ports.events
             ),
-            pusher=DeltaPusher(self.manifest, self.session, self.exchange, self.ports.events),
+            pusher=DeltaPusher(
+                self.manifest, self.session, self.trainer_sync, self.exchange, self.ports.events
+            ),
             ports=self.ports,
             send_heartbeat=lambda: self.heartbeats.send(),
         )

@@ -155,6 +155,8 @@ class Aggregator:
             trainers=self._view.trainers(fragment),
             takes_turns=bool(self._view.plan.current_trainers),
             limit=limits.limit_of(self._manifest, self._replica.log.fragment_states[fragment]),
+            progress=self._view.swarm.clock.progress or 0.0,
+            is_stopping=self._view.swarm.is_stopping,
         )
 
     def _finish_merge(self, job: MergeJob, result: MergeResult) -> None:

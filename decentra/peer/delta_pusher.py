@@ -7,6 +7,7 @@ reducer or the service restarts, and nothing counts twice.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -24,6 +25,7 @@ from decentra.peer.tasks import (
     loop_time,
     report_failure,
 )
+from decentra.peer.trainer_sync import TrainerSync
 from decentra.protocol.messages import Assignment, ReducerComplaint, Stamp
 from decentra.runtime.system import EventSink
 
@@ -56,13 +58,19 @@ class DeltaPusher:
     """
 
     def __init__(
-        self, manifest: Manifest, session: ServiceSession, exchange: Exchange, events: EventSink
+        self,
+        manifest: Manifest,
+        session: ServiceSession,
+        trainer_sync: TrainerSync,
+        exchange: Exchange,
+        events: EventSink,
     ) -> None:
         self.changed = Signal()
         self._min_patience_s = (
             manifest.rounds.straggler_timeout_s + manifest.rounds.witness_timeout_s
         )
         self._session = session
+        self._trainer_sync = trainer_sync
         self._exchange = exchange
         self._events = events
         self._requests: dict[PeerId, asyncio.Task[None]] = {}
@@ -95,7 +103,14 @@ class DeltaPusher:
     def outgoing(self, fragment: FragmentId, delta: Delta) -> OutgoingDelta:
         """Returns a delta as it is offered to the service's current process."""
         stamp = replace(delta.stamp, service_process=self._session.view.plan.service_process)
-        header = DeltaHeader(fragment, stamp, delta.tokens, len(delta.packet))
+        header = DeltaHeader(
+            fragment,
+            stamp,
+            delta.tokens,
+            num_bytes=len(delta.packet),
+            num_steps=delta.num_new_steps,
+            steps_per_epoch=math.ceil(self._trainer_sync.trainer.totals.steps_per_epoch or 0),
+        )
         return OutgoingDelta(header, delta.packet)
 
     def cancel(self) -> None:

@@ -48,6 +48,7 @@ class Delta:
         stamp: Identifies the delta in the log.
         tokens: The tokens that it claims, in total or for each expert.
         num_steps: The trainer's steps when it was encoded.
+        num_new_steps: How many of them no merged delta has.
         is_coarse: Its codec leaves out a large part of the progress.
         sparse: The decoded packet, if it is sparse. Decoding those is slow, while a dense one
             might need as much memory as the fragment.
@@ -58,6 +59,7 @@ class Delta:
     stamp: Stamp
     tokens: tuple[int, ...]
     num_steps: int
+    num_new_steps: int
     is_coarse: bool = False
     sparse: DecodedPacket | None = field(default=None, compare=False)
     norm: float = math.inf
@@ -136,6 +138,7 @@ class DeltaTracker:
             stamp=stamp,
             tokens=tokens,
             num_steps=progress.num_steps,
+            num_new_steps=max(0, progress.num_steps - self.num_steps),
             is_coarse=codec in COARSE_CODECS,
             sparse=decode_packet(packet, self.fragment) if codec in SPARSE_CODECS else None,
             norm=float(delta_N.norm()) if is_last else math.inf,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from decentra.compression.packet import decode_packet
 from decentra.config import Manifest
@@ -11,16 +11,24 @@ from decentra.errors import DecentraError, RejectedPayload
 from decentra.fragments.layout import Fragment
 from decentra.fragments.magnitude import Magnitude
 from decentra.gossip.messages import DeltaHeader, UpdatePacket
-from decentra.ids import PeerId, digest_of
-from decentra.outer.clipping import NOTABLE_FRACTION, ClippedDeltas, Clipper, WeightedDelta
+from decentra.ids import STATISTICS, PeerId, digest_of
+from decentra.outer.clipping import (
+    MIN_VOTERS,
+    NOTABLE_FRACTION,
+    ClippedDeltas,
+    Clipper,
+    WeightedDelta,
+)
 from decentra.outer.step import make_update
 from decentra.peer.tasks import MAX_REASON_CHARS
 from decentra.protocol.messages import IncludedDelta, UpdateReport
+from decentra.protocol.pace import ROUNDING_EPOCHS
 from decentra.storage.fragment_store import CheckedUpdate, FragmentStore
 
 # A delta may move a value by this much: far more than training does, and its square is finite.
 MAX_CHANGE = 2.0**40
 MAX_DELTA_TOKENS = 1 << 40
+USUAL_STEP = 0.5  # Adam moves a weight by about this fraction of the learning rate
 
 
 @dataclass(frozen=True)
@@ -45,6 +53,9 @@ class MergeJob:
         limit: The longest update that the log allows.
         remainder: The packet of what the codec left out of the previous update.
         clipper: The history of the trainers' deltas. It is lent to the job, which changes it.
+        places: The furthest place, in epochs, that the log has of each sender's deltas.
+        progress: The fraction of the run's budget that is done.
+        is_stopping: The trainers make no more steps.
     """
 
     manifest: Manifest
@@ -55,6 +66,9 @@ class MergeJob:
     limit: Magnitude | None
     remainder: bytes
     clipper: Clipper
+    places: Mapping[PeerId, float]
+    progress: float
+    is_stopping: bool
 
 
 @dataclass(frozen=True)
@@ -95,14 +109,48 @@ def merge(job: MergeJob) -> MergeResult:
         # The report gives no reason, because this is not the reducer's fault.
         return MergeResult(UpdateReport(fragment.id), damaged)
 
-    clipped = ClippedDeltas(deltas)
-    if job.manifest.outer.merge != "mean":
-        clipped = job.clipper.clip(deltas, job.trainers)
+    if _counts_steps(job):
+        deltas = {peer: _with_steps(job, peer, delta) for peer, delta in deltas.items()}
+    clipped = _clip(job, deltas)
     try:
         return _outer_step(job, clipped, damaged)
     except DecentraError as error:
         report = UpdateReport(fragment.id, error=str(error)[:MAX_REASON_CHARS])
         return MergeResult(report, damaged)
+
+
+def _counts_steps(job: MergeJob) -> bool:
+    """Returns whether the senders keep pace, so that their steps follow their amounts of data."""
+    stop = job.manifest.stop
+    if not stop.is_paced or job.store.fragment.module == STATISTICS:
+        return False
+    # Without a budget, own loops keep pace if they know their total.
+    num_paced = sum(delta.header.stamp.epochs is not None for delta in job.deltas.values())
+    return stop.epochs is not None or 2 * num_paced > len(job.deltas)
+
+
+def _with_steps(job: MergeJob, peer: PeerId, delta: WeightedDelta) -> WeightedDelta:
+    """Adds the steps that a delta claims, as far as its sender has advanced in its rows.
+
+    A peer that the others wait for has rounds of its own. Without this bound it could claim the
+    same rows in each of them.
+    """
+    header = job.deltas[peer].header
+    num_steps = max(1, header.num_steps)  # a last delta may only bring what a codec left out
+    is_bounded = job.manifest.outer.merge != "mean" and len(job.trainers) >= MIN_VOTERS
+    if is_bounded and peer in job.places and not job.is_stopping:
+        gained_epochs = max(0.0, (header.stamp.epochs or 0.0) - job.places[peer])
+        num_steps = min(num_steps, int((gained_epochs + ROUNDING_EPOCHS) * header.steps_per_epoch))
+    return replace(delta, num_steps=num_steps, steps_per_epoch=header.steps_per_epoch)
+
+
+def _clip(job: MergeJob, deltas: dict[PeerId, WeightedDelta]) -> ClippedDeltas:
+    if job.manifest.outer.merge == "mean":
+        return ClippedDeltas(deltas)
+    if not job.is_stopping:  # at the end, the votes of those that have left bound a late delta
+        job.clipper.keep_only({*job.trainers, *deltas})
+    decayed_lr = (job.manifest.inner_lr or 0.0) * (1.0 - job.progress)
+    return job.clipper.clip(deltas, min_step_rms=USUAL_STEP * decayed_lr)
 
 
 def _outer_step(job: MergeJob, clipped: ClippedDeltas, damaged: Sequence[PeerId]) -> MergeResult:

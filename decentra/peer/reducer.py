@@ -31,10 +31,12 @@ class DeltaInbox:
 
     Attributes:
         deltas: The newest delta of each sender.
+        places: The furthest place, in epochs, among each peer's merged deltas.
     """
 
     def __init__(self, manifest: Manifest) -> None:
         self.deltas: dict[PeerId, ReceivedDelta] = {}
+        self.places: dict[PeerId, float] = {}
         self._manifest = manifest
         self._stragglers = StragglerPolicy[PeerId](manifest.rounds.straggler_timeout_s)
         # Each peer's newest delta in the entries that came on the current stream.
@@ -68,16 +70,21 @@ class DeltaInbox:
     def forget_peer(self, peer: PeerId) -> None:
         """Drops all that is known about a peer."""
         self.deltas.pop(peer, None)
+        self.places.pop(peer, None)
         self._merged.pop(peer, None)
         self._stragglers.forget(peer)
 
     def note_merged(self, senders: Iterable[log.CommittedDelta]) -> None:
         """Notes deltas that the log has."""
-        self._merged.update({sender.peer: sender for sender in senders})
+        for sender in senders:
+            self._merged[sender.peer] = sender
+            if sender.epochs is not None:
+                self.places[sender.peer] = max(sender.epochs, self.places.get(sender.peer, 0.0))
 
     def forget_merged(self) -> None:
         """Forgets which deltas the log has."""
         self._merged.clear()
+        self.places.clear()
 
     def end_round(self, fragment_state: log.FragmentState, now: float) -> None:
         """Drops the deltas that are merged or void now that the fragment has moved."""
@@ -213,6 +220,8 @@ class Reducer:
         trainers: Collection[PeerId] = (),
         takes_turns: bool = False,
         limit: Magnitude | None = None,
+        progress: float = 0.0,
+        is_stopping: bool = False,
     ) -> MergeJob:
         """Returns the job that merges a fragment's deltas. Its result goes to `finish_merge`.
 
@@ -222,11 +231,13 @@ class Reducer:
             trainers: All present trainers of the fragment.
             takes_turns: Only some of them send deltas at a time.
             limit: The longest update that the log allows.
+            progress: The fraction of the run's budget that is done.
+            is_stopping: The trainers make no more steps.
         """
         fragment = store.fragment
         clipper = self._clippers.pop(fragment.id, None)
         if clipper is None:
-            clipper = Clipper(fragment, self._manifest.full_rate_rms)
+            clipper = Clipper(fragment, self._manifest.outer.max_weight)
         return MergeJob(
             manifest=self._manifest,
             store=store,
@@ -236,6 +247,9 @@ class Reducer:
             limit=limit,
             remainder=self._remainder_for(store),
             clipper=clipper,
+            places=dict(self.inbox(fragment.id).places),
+            progress=progress,
+            is_stopping=is_stopping,
         )
 
     def finish_merge(self, job: MergeJob, result: MergeResult) -> None:

@@ -147,11 +147,13 @@ def _credited_tokens(state: RunState, report: UpdateReport) -> int:
 
 
 def _next_limit(state: RunState, plan: Plan, report: UpdateReport) -> Magnitude | None:
+    fragment_state = state.fragment_states[report.fragment]
+    if state.is_stopping and fragment_state.limit is not None:
+        return fragment_state.limit  # nobody trains any more, so no delta has a reason to grow
     other_limits = []
     is_expert = bool(experts_of(module_of_fragment(report.fragment)))
     if is_expert and len(report.included) < MIN_SENDERS_TO_OUTVOTE:
         other_limits = _limits_of_other_experts(state, plan, report)
-    fragment_state = state.fragment_states[report.fragment]
     return limits.next_limit(state.manifest, fragment_state, report.magnitude, other_limits)
 
 

@@ -73,7 +73,7 @@ def next_limit(
     if limit is not None:
         rms = limit.rms + (rms - limit.rms) / NUM_AVERAGED
         peak = limit.peak + (peak - limit.peak) / NUM_AVERAGED
-    # All trainers so far may have converged, and a newcomer still needs steps of the first size.
+    # Among peers that keep pace, a round of a few steps says nothing about the next one.
     floor = first_limit(manifest) or Magnitude()
     if manifest.stop.epochs is not None:
         rms = max(rms, floor.rms)

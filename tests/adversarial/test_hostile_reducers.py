@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 
 from decentra.config import Manifest, ModelSpec, StopSpec
+from decentra.config.sections import StopSpec
 from decentra.doctor.forecast import with_round_defaults
 from decentra.fragments.magnitude import Magnitude
 from decentra.ids import FragmentId, PeerId
@@ -200,6 +201,19 @@ def test_the_only_trainer_of_an_expert_cannot_raise_its_limit_above_the_others()
         fragment = step(MALLORY, serial, limit)
         limit = coordinator.fragment_states[fragment].limit
     assert limit.ratio_to(limits.first_limit(rules)) <= 1
+
+
+def test_the_limit_does_not_grow_once_the_run_is_stopping() -> None:
+    rules = with_shares(num_experts=4, num_shares=4)
+    rules = rules.model_copy(update={"stop": StopSpec(tokens=1)})
+    coordinator, _ = started(rules, MALLORY)
+    fragment = coordinator.plan.assignments[0].fragment
+    seen = [limits.first_limit(rules)]
+    for serial in (1, 2):
+        update = report(coordinator, serial, MALLORY, fragment=fragment, magnitude=seen[-1])
+        assert committed(submit(coordinator, update))
+        seen.append(coordinator.fragment_states[fragment].limit)
+    assert seen[0].rms < seen[1].rms == seen[2].rms
 
 
 def test_a_claim_of_tokens_does_not_end_the_run() -> None:

@@ -17,11 +17,9 @@ from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest, parse_config
 from decentra.fragments.layout import Fragment, Slot, build_layout
 from decentra.fragments.magnitude import Magnitude
-from decentra.ids import Digest, FragmentId, PeerId, expert_module
+from decentra.ids import FragmentId, PeerId, expert_module
 from decentra.outer.clipping import MAX_INFLUENCE, Clipper, WeightedDelta, magnitude_of
 from decentra.outer.step import is_plausible, make_update
-from decentra.protocol.limits import first_limit, next_limit
-from decentra.protocol.log import FragmentState
 from tests.attacks import ATTACKS, Attack
 
 FRAGMENT = build_layout([("up.weight", (64, 128)), ("norm.weight", (16,))])[FragmentId("dense/0")]
@@ -55,7 +53,7 @@ def forged_delta(attack: Attack) -> WeightedDelta:
 
 def update_of(clipper: Clipper, deltas: dict[PeerId, WeightedDelta]) -> Tensor:
     """Returns the decoded update that a reducer makes of these deltas."""
-    clipped = clipper.clip(deltas, (*HONEST, MALLORY))
+    clipped = clipper.clip(deltas)
     update = make_update(FRAGMENT, MANIFEST, clipped.deltas, step_fraction=clipped.step_fraction)
     return decode_packet(update.packet, FRAGMENT).dense()
 
@@ -64,12 +62,9 @@ def update_of(clipper: Clipper, deltas: dict[PeerId, WeightedDelta]) -> Tensor:
     direction=st.sampled_from(["own", "reversed", "random", "gains"]),
     scale=st.sampled_from([0.0, 1e-20, 0.5, 1.0, 2.0, 100.0, 1e9]),
     token_factor=st.sampled_from([1, 2, 1 << 28]),
-    is_reminder=st.booleans(),
 )
-def test_no_delta_outweighs_two_others(
-    direction: str, scale: float, token_factor: int, is_reminder: bool
-) -> None:
-    forged = forged_delta(Attack(direction, scale, token_factor, is_reminder))
+def test_no_delta_outweighs_two_others(direction: str, scale: float, token_factor: int) -> None:
+    forged = forged_delta(Attack(direction, scale, token_factor))
     deltas = Clipper(FRAGMENT).clip(honest_deltas() | {MALLORY: forged}).deltas
 
     influence = {
@@ -111,14 +106,15 @@ def test_a_delta_that_comes_alone_is_compared_with_the_absent_trainers(num_token
     assert update_N.norm() < 1.05 * MAX_INFLUENCE * (COMMON_N + noise(0)).norm()
 
 
-def test_one_of_three_trainers_does_not_escape_by_calling_its_delta_a_reminder() -> None:
-    forged = forged_delta(ATTACKS["reversed as a reminder"])
-    deltas = honest_deltas() | {MALLORY: forged}
-    del deltas[HONEST[0]]
-    honest_norm = (COMMON_N + noise(1)).norm()
-    clipper = Clipper(FRAGMENT)
-    assert update_of(clipper, deltas).norm() < 1.5 * honest_norm
-    assert update_of(clipper, {MALLORY: forged}).norm() < 1.05 * MAX_INFLUENCE * honest_norm
+def test_a_delta_of_zeros_counts_nothing() -> None:
+    deltas = honest_deltas() | {MALLORY: as_delta(0 * COMMON_N)}
+    expected_N = update_of(Clipper(FRAGMENT), honest_deltas())
+    torch.testing.assert_close(update_of(Clipper(FRAGMENT), deltas), expected_N)
+
+
+def test_the_organiser_can_let_a_fast_peer_count_for_more() -> None:
+    deltas = honest_deltas() | {MALLORY: as_delta(COMMON_N + noise(9), 10 * NUM_TOKENS)}
+    assert Clipper(FRAGMENT, max_weight=10).clip(deltas).deltas[MALLORY].weight(0) > 9 * NUM_TOKENS
 
 
 @pytest.mark.parametrize("codec", ["int4", "topk512"])
@@ -167,20 +163,3 @@ def test_trainers_distinguish_an_honest_update_from_a_forged_one(rule: str) -> N
     shrunk_gains_N[:16] = -10.0
     for forged_N in (-update_N, 0 * update_N, 5 * update_N, shrunk_gains_N):
         assert not is_plausible(FRAGMENT, manifest, forged_N, own_N)
-
-
-def test_peers_that_have_converged_neither_hold_back_nor_dispute_one_that_improves() -> None:
-    sections = {"sft": {"learning_rate": 1.0}, "rounds": {"inner_steps": 1}}
-    manifest = parse_config(
-        Manifest, {"name": "m", "model": {"is_pretrained": True}, **sections}, "test"
-    )
-    deltas = {peer: as_delta(0.01 * noise(seed)) for seed, peer in enumerate(HONEST)}
-    converged_N = deltas[HONEST[0]].delta.dense()
-    deltas[MALLORY] = as_delta(noise(9))
-    clipper = Clipper(FRAGMENT, manifest.full_rate_rms)
-    assert not clipper.clip(deltas).deltas[MALLORY].is_clipped
-    assert is_plausible(FRAGMENT, manifest, update_of(clipper, deltas), converged_N)
-    assert clipper.clip(deltas | {MALLORY: as_delta(10 * noise(9))}).deltas[MALLORY].is_clipped
-
-    state = FragmentState(FRAGMENT.id, Digest("weights"), limit=first_limit(manifest))
-    assert next_limit(manifest, state, Magnitude(1e-9, 1e-9)) == first_limit(manifest)

@@ -1,6 +1,6 @@
 """Measures what one hostile trainer of four costs a run, and what the defence costs honest runs.
 
-    python -m tests.bench.hostile [--json] [--seeds 3] [--only attacks,honest,fast,robust]
+    python -m tests.bench.hostile [--json] [--seeds 3] [--only attacks,honest,fast,several]
 
 The peers are those of `tests.bench.lab`. The model is small, the other settings are the defaults,
 and all peers train all fragments from the first step on.
@@ -8,12 +8,10 @@ and all peers train all fragments from the first step on.
 Each figure is a held-out loss over that of a baseline, minus 1, as the mean over the seeds:
     worst_over_honest   The worst attack of `tests.attacks`. The baseline is three honest peers.
     clipping_cost       The worst case of four honest peers: with the same text, with a text each,
-                        with batches of 4, 8, 8 and 16, or with a text each and one peer that
-                        finishes half-way. The baseline is `outer.merge = "mean"`.
+                        or with batches of 4, 8, 8 and 16. The baseline is `outer.merge = "mean"`.
     fast_peer_cost      Four honest peers, one of which makes ten times the steps. The baseline is
                         the same.
-    robust_over_honest  Three hostile peers of eight with `outer.merge = "robust"`. The baseline
-                        is the five honest peers.
+    three_over_honest   Three hostile peers of eight. The baseline is the five honest peers.
 """
 
 from __future__ import annotations
@@ -35,7 +33,6 @@ from decentra.fragments.layout import Fragment
 from decentra.ids import FragmentId, PeerId
 from decentra.models.evaluate import evaluate
 from decentra.outer.clipping import WeightedDelta
-from decentra.outer.step import codec_of_deltas
 from tests.attacks import ATTACKS, Attack
 from tests.bench.lab import (
     DOMAINS,
@@ -65,7 +62,7 @@ FIGURES = {
     "attacks": "worst_over_honest",
     "honest": "clipping_cost",
     "fast": "fast_peer_cost",
-    "robust": "robust_over_honest",
+    "several": "three_over_honest",
 }
 
 
@@ -74,7 +71,6 @@ class PeerSetting:
     domain: str | None = None  # None selects all domains
     batch_size: int = 8
     speed: int = 1  # multiplies the steps in a round
-    num_rounds: int = NUM_ROUNDS  # afterwards the peer only sends reminders
     attack: Attack | None = None
 
 
@@ -108,18 +104,13 @@ class ConfiguredPeer(Peer):
         self.batch_size = setting.batch_size
         self._setting = setting
         self._honest_deltas: dict[FragmentId, WeightedDelta | None] = {}
-        self._is_finished = False
 
     def train(self, num_steps: int) -> None:
-        if not self._is_finished:
-            super().train(self._setting.speed * num_steps)
+        super().train(self._setting.speed * num_steps)
 
     def offer(
         self, fragment: Fragment, weights_N: Tensor, round_number: int
     ) -> WeightedDelta | None:
-        self._is_finished = round_number >= self._setting.num_rounds
-        if self._is_finished:
-            return self._reminder(fragment, weights_N)
         honest = super().offer(fragment, weights_N, round_number)
         self._honest_deltas[fragment.id] = honest
         if honest is None or self._setting.attack is None:
@@ -129,16 +120,7 @@ class ConfiguredPeer(Peer):
     def apply(
         self, fragment: Fragment, update_N: Tensor, own: WeightedDelta | None, step_fraction: float
     ) -> None:
-        if not self._is_finished:
-            super().apply(fragment, update_N, self._honest_deltas[fragment.id], step_fraction)
-
-    def _reminder(self, fragment: Fragment, weights_N: Tensor) -> WeightedDelta:
-        """Returns a delta that leads back to the peer's last weights, as `DeltaTracker` does."""
-        last_delta = self._honest_deltas[fragment.id]
-        assert last_delta is not None
-        difference_N = flatten(self.parameters, fragment) - weights_N
-        packet = encode_packet(fragment, difference_N, codec_of_deltas(fragment, self.manifest))
-        return WeightedDelta(decode_packet(packet, fragment), last_delta.tokens, is_reminder=True)
+        super().apply(fragment, update_N, self._honest_deltas[fragment.id], step_fraction)
 
 
 def held_out_loss(setting: RunSetting, seed: int) -> float:
@@ -172,12 +154,10 @@ def all_comparisons() -> list[Comparison]:
         comparisons.append(Comparison("attacks", name, attacked, RunSetting(3 * honest)))
 
     specialists = tuple(PeerSetting(domain) for domain in DOMAINS)
-    early_finisher = PeerSetting(DOMAINS[0], num_rounds=NUM_ROUNDS // 2)
     honest_swarms = {
         "the same text": 4 * honest,
         "a text each": specialists,
         "unequal batches": tuple(PeerSetting(batch_size=size) for size in (4, 8, 8, 16)),
-        "one finishes early": (early_finisher, *specialists[1:]),
     }
     for name, peers in honest_swarms.items():
         comparisons.append(Comparison("honest", name, RunSetting(peers), RunSetting(peers, "mean")))
@@ -187,9 +167,8 @@ def all_comparisons() -> list[Comparison]:
     comparisons.append(Comparison("fast", "one ten times as fast", fast, fast_baseline))
 
     hostile = (PeerSetting(attack=ATTACKS["reversed, scaled, false tokens"]),)
-    robust = RunSetting(5 * honest + 3 * hostile, "robust")
-    robust_baseline = RunSetting(5 * honest, "robust")
-    comparisons.append(Comparison("robust", "three hostile of eight", robust, robust_baseline))
+    attacked = RunSetting(5 * honest + 3 * hostile)
+    comparisons.append(Comparison("several", "three of eight", attacked, RunSetting(5 * honest)))
     return comparisons
 
 

@@ -7,7 +7,7 @@ Scenarios:
     kills      Every few seconds the host or one of four peers is killed or frozen, and returns.
     service    The host is killed twenty times.
     partition  The tests of `tests/netlab`, which unplug a peer for a while.
-    liars      Three of eight peers train in the wrong direction, against robust aggregation.
+    liars      Three of eight peers train in the wrong direction.
 
 Each scenario prints its figures and whether it `holds`. In `kills` and `service`, no restart may
 lose a log entry, and all peers must end with the log's weights.
@@ -134,7 +134,6 @@ def loss_with_liars(folder: Path, num_liars: int) -> float:
     with LocalCluster(folder) as cluster:
         run = cluster.init(
             "placement.experts_per_peer=4",
-            "outer.merge=robust",
             f"stop.rounds={NUM_ROUNDS_WITH_LIARS}",
             "rounds.min_interval_s=0",
         )

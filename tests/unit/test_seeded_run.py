@@ -37,7 +37,7 @@ TEXTS = {
 SETTINGS: dict[str, dict[str, Any]] = {
     "sparse": {"codec": {"name": "topk256"}},
     "int8": {"codec": {"name": "int8"}, "outer": {"merge": "mean"}},
-    "int4": {"codec": {"name": "int4"}, "outer": {"merge": "robust"}},
+    "int4": {"codec": {"name": "int4"}},
 }
 
 

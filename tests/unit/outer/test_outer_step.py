@@ -6,8 +6,6 @@ from dataclasses import replace
 
 import pytest
 import torch
-from hypothesis import given
-from hypothesis import strategies as st
 from torch import Tensor
 
 from decentra.compression.decoded import DecodedPacket
@@ -15,14 +13,13 @@ from decentra.compression.packet import decode_packet
 from decentra.config import Manifest, parse_config
 from decentra.fragments.flatten import slot_views
 from decentra.ids import PeerId
-from decentra.outer.aggregation import HIDDEN_STEP, add_weighted_mean
+from decentra.outer.aggregation import HIDDEN_STEP
 from decentra.outer.clipping import WeightedDelta
 from decentra.outer.step import codec_of_deltas, make_update
 from tests.unit.compression.helpers import fragment_of, large_fragment, through_packet, vector
 
 ANNA = PeerId("anna")
 BEN = PeerId("ben")
-CLEO = PeerId("cleo")
 
 FRAGMENT = fragment_of({"embed.weight": (6, 4), "norm": (4,), "up.weight": (5, 4)})
 NUM_ELEMENTS = FRAGMENT.num_elements
@@ -50,42 +47,6 @@ def outer_step(deltas: dict[PeerId, WeightedDelta], **outer: object) -> Tensor:
 
 def tensor_in(values_N: Tensor, name: str) -> Tensor:
     return next(values for slot, values in slot_views(values_N, FRAGMENT) if slot.name == name)
-
-
-def robust_mean(
-    deltas: dict[PeerId, Tensor], weights: dict[PeerId, float], hostile_fraction: float
-) -> Tensor:
-    mean_N = torch.zeros(NUM_ELEMENTS)
-    decoded = {peer: as_decoded(values_N) for peer, values_N in deltas.items()}
-    add_weighted_mean(mean_N, decoded, weights, hostile_fraction=hostile_fraction)
-    return mean_N
-
-
-@given(
-    num_peers=st.integers(3, 9),
-    seed=st.integers(0, 5),
-    hostile_fraction=st.floats(0.0, 0.49),
-    factor=st.sampled_from((-1e15, -100.0, -1.0, -0.1, 0.0)),
-)
-def test_a_hostile_minority_neither_turns_nor_lengthens_the_robust_mean(
-    num_peers: int, seed: int, hostile_fraction: float, factor: float
-) -> None:
-    num_hostile = min(int(hostile_fraction * num_peers), (num_peers - 1) // 2)
-    signal_N = vector(NUM_ELEMENTS, 50 + seed)
-    hostile = [factor * signal_N] * num_hostile  # all together, and in the worst direction
-    honest = [signal_N + vector(NUM_ELEMENTS, index) for index in range(num_hostile, num_peers)]
-    deltas = {PeerId(f"p{index}"): values_N for index, values_N in enumerate(hostile + honest)}
-
-    mean_N = robust_mean(deltas, dict.fromkeys(deltas, 1.0), hostile_fraction)
-    honest_PN = torch.stack(honest)
-    assert mean_N.norm() <= 1.001 * honest_PN.norm(dim=1).max()
-    assert torch.cosine_similarity(mean_N, honest_PN.mean(0), dim=0) > 0.7
-
-
-def test_the_robust_mean_ignores_peers_without_weight() -> None:
-    deltas = {ANNA: ANNA_N, BEN: BEN_N, CLEO: vector(NUM_ELEMENTS, seed=0)}
-    mean_N = robust_mean(deltas, {ANNA: 1.0, BEN: 0.0, CLEO: 0.0}, hostile_fraction=0.375)
-    torch.testing.assert_close(mean_N, ANNA_N)
 
 
 def test_deltas_are_weighted_by_their_tokens() -> None:
