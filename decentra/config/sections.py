@@ -180,7 +180,7 @@ class OuterSpec(FrozenConfig):
         1.0,
         gt=0,
         le=10,
-        description="outer learning rate; rule average adds up the deltas of up to this many peers",
+        description="outer learning rate; rule average adds up at most this many equal deltas",
     )
 
     @model_validator(mode="after")

@@ -78,6 +78,10 @@ class WeightedDelta:
         """Returns how much of a part's claim counts."""
         return self.weights[part] if self.weights else self.claim(part)
 
+    def kept_fraction(self, part: int) -> float:
+        """Returns the fraction of a trained part that clipping has left."""
+        return self.weight(part) / self.claim(part)
+
 
 @dataclass(frozen=True)
 class ClippedDeltas:

@@ -10,13 +10,15 @@ So an outer learning rate of 1 gives the mean, a higher one approaches the sum, 
 applied more than once. In pretraining, `aggregation.stretch` goes between the two lines. DiLoCo has
 Nesterov momentum in its place, which did worse in our trials (tests/bench/LOG.md).
 
-Peers that keep pace (`protocol.clock`) are weighted by their steps. One with more rows has a longer
-delta already, and a weighted mean would count its rows twice. So each delta is first scaled to the
-most steps of the round, as in FedNova (arXiv 2007.07481), which comes to
+Among peers that keep pace (`protocol.clock`), one with more rows has a longer delta already, and a
+weighted mean would count its rows twice. Their deltas are added up, to about what one machine
+would have made of all rows. But if each has gone the whole of a common way, the sum overshoots. So,
+much as in Adasum (arXiv 2006.02924),
 
-    update = min(lr * max w_p, 1) * sum over p of delta_p
+    total  = sum over p of delta_p
+    update = min(1, lr * sum over p of |delta_p|^2 / |total|^2) * total
 
-For up to `lr` peers this is the sum: about what one machine would have made of all their rows.
+Unrelated deltas count in full, and equal ones `lr` times together. Up to 2, that is stable.
 
 Only the reducer does this arithmetic. All other peers decode the update and add it.
 
@@ -137,31 +139,49 @@ def _outer_step(
 
     step_N = torch.zeros(fragment.num_elements)
     for index, (start, length) in enumerate(fragment.spans):
-        total_weight = sum(deltas[peer].weight(index) for peer in sorted(deltas))
-        if not total_weight:
+        counted = {peer: deltas[peer] for peer in sorted(deltas) if deltas[peer].weight(index)}
+        if not counted:
             continue
-        weights = {peer: deltas[peer].weight(index) / total_weight for peer in sorted(deltas)}
+        total_weight = sum(delta.weight(index) for delta in counted.values())
+        weights = {peer: delta.weight(index) / total_weight for peer, delta in counted.items()}
+        largest = max(weights.values())
+        parts = {peer: parts_by_peer[peer][index] for peer in counted}
         step_n = step_N[start : start + length]
-        for peer, weight in weights.items():
-            if weight:
-                scale = _scale_to_most_steps(deltas, peer, index)
-                parts_by_peer[peer][index].add_to(step_n, weight * scale)
+
+        if any(delta.num_steps is None for delta in counted.values()):
+            for peer, part in parts.items():
+                part.add_to(step_n, weights[peer])
+            # This is min(lr, 1 / max w_p), so that no delta is applied more than once.
+            factor = active_fraction * outer.lr / max(1.0, outer.lr * largest)
+        else:
+            kept = {peer: delta.kept_fraction(index) for peer, delta in counted.items()}
+            overlap = _add_up(step_n, parts, kept)
+            # `stretch` expects the length of a mean.
+            factor = outer.lr * largest if is_stretched else outer.lr / max(outer.lr, overlap)
+
         if is_stretched:
             # Kish's effective sample size: P for equal weights, 1 if one peer has all the weight.
             num_effective_peers = 1 / sum(weight**2 for weight in weights.values())
             stretch(fragment.parts[index], step_n, num_effective_peers)
-        # This is min(lr, 1 / max w_p), so that no delta is applied more than once.
-        factor = active_fraction * outer.lr / max(1.0, outer.lr * max(weights.values()))
         if factor != 1:
             step_n.mul_(factor)
     return step_N
 
 
-def _scale_to_most_steps(deltas: Mapping[PeerId, WeightedDelta], peer: PeerId, part: int) -> float:
-    num_steps = deltas[peer].num_steps
-    if num_steps is None:
-        return 1.0
-    return max(delta.weight(part) for delta in deltas.values()) / num_steps
+def _add_up(
+    total_n: Tensor, deltas: Mapping[PeerId, DecodedPacket], fractions: Mapping[PeerId, float]
+) -> float:
+    """Adds a fraction of each delta to `total_n`, which is zero before.
+
+    Returns:
+        How much they overlap: 1 if they are orthogonal, and their number if they are equal.
+    """
+    sum_of_squares = 0.0
+    for peer, delta in deltas.items():
+        values_n = delta.dense()
+        total_n.add_(values_n, alpha=fractions[peer])
+        sum_of_squares += fractions[peer] ** 2 * float(values_n @ values_n)
+    return float(total_n @ total_n) / sum_of_squares if sum_of_squares else 1.0
 
 
 def _parts_of(delta: DecodedPacket, fragment: Fragment) -> list[DecodedPacket]:

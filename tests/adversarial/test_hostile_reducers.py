@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from decentra.config import Manifest, ModelSpec, StopSpec
-from decentra.config.sections import StopSpec
+from decentra.config.sft import PRETRAINING_DEFAULTS
 from decentra.doctor.forecast import with_round_defaults
 from decentra.fragments.magnitude import Magnitude
 from decentra.ids import FragmentId, PeerId
@@ -184,6 +184,7 @@ def test_an_update_over_the_limit_is_refused() -> None:
 
 def test_the_only_trainer_of_an_expert_cannot_raise_its_limit_above_the_others() -> None:
     rules = with_shares(num_experts=4, num_shares=4)
+    rules = rules.model_copy(update={"sft": PRETRAINING_DEFAULTS})
     coordinator, _ = started(rules, MALLORY, *HONEST)
 
     def step(peer: PeerId, serial: int, magnitude: Magnitude) -> FragmentId:
@@ -205,7 +206,7 @@ def test_the_only_trainer_of_an_expert_cannot_raise_its_limit_above_the_others()
 
 def test_the_limit_does_not_grow_once_the_run_is_stopping() -> None:
     rules = with_shares(num_experts=4, num_shares=4)
-    rules = rules.model_copy(update={"stop": StopSpec(tokens=1)})
+    rules = rules.model_copy(update={"stop": StopSpec(tokens=1), "sft": PRETRAINING_DEFAULTS})
     coordinator, _ = started(rules, MALLORY)
     fragment = coordinator.plan.assignments[0].fragment
     seen = [limits.first_limit(rules)]

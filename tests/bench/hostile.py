@@ -25,10 +25,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest
 from decentra.data.domains import read_embedded_domain
-from decentra.fragments.flatten import flatten
 from decentra.fragments.layout import Fragment
 from decentra.ids import FragmentId, PeerId
 from decentra.models.evaluate import evaluate

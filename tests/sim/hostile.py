@@ -163,7 +163,7 @@ class Mallory:
                 honest_receive(sender, *delta)
 
         reducer.receive = receive_own
-        inbox.is_due = lambda _awaited, _now: bool(inbox.deltas)
+        inbox.is_due = lambda *_, **__: bool(inbox.deltas)
 
     def slander(self) -> None:
         """Complains about every honest reducer, and disputes their updates."""

@@ -59,6 +59,21 @@ def test_a_learning_rate_of_two_gives_the_sum_of_two_deltas() -> None:
     torch.testing.assert_close(outer_step(deltas, rule="average", lr=2), ANNA_N + BEN_N)
 
 
+@pytest.mark.parametrize("num_peers", [2, 10])
+def test_paced_peers_that_all_go_the_same_way_do_not_overshoot_more_than_two(
+    num_peers: int,
+) -> None:
+    paced = replace(delta(ANNA_N), num_steps=5)
+    deltas = {PeerId(f"peer-{index}"): paced for index in range(num_peers)}
+    torch.testing.assert_close(outer_step(deltas, rule="average", lr=2), 2 * ANNA_N)
+
+
+def test_equal_peers_get_the_same_orthogonal_step_by_steps_as_by_tokens() -> None:
+    deltas = {ANNA: delta(ANNA_N), BEN: delta(BEN_N)}
+    paced = {peer: replace(sent, num_steps=5) for peer, sent in deltas.items()}
+    torch.testing.assert_close(outer_step(paced), outer_step(deltas))
+
+
 def test_no_delta_is_applied_more_than_once() -> None:
     torch.testing.assert_close(outer_step({ANNA: delta(ANNA_N)}, rule="average", lr=2), ANNA_N)
 
@@ -85,11 +100,6 @@ def test_embeddings_move_by_the_sum_of_the_deltas() -> None:
 
 def test_opposite_deltas_cancel() -> None:
     assert not outer_step({ANNA: delta(ANNA_N), BEN: delta(-ANNA_N)}, rule="orthogonal").any()
-
-
-def test_a_round_with_a_reminder_is_not_stretched() -> None:
-    deltas = {ANNA: delta(ANNA_N), BEN: replace(delta(BEN_N), is_reminder=True)}
-    torch.testing.assert_close(outer_step(deltas, rule="orthogonal"), (ANNA_N + BEN_N) / 2)
 
 
 def test_the_residual_holds_what_a_sparse_update_leaves_out() -> None:

@@ -61,7 +61,7 @@ class Rounds:
             "sft": {"learning_rate": LR},
             "codec": {"name": "fp32"},
             **sections,
-            "outer": {"rule": "average", "lr": 4, **sections.get("outer", {})},
+            "outer": {"rule": "average", "lr": 2, **sections.get("outer", {})},
         }
         self.reducer = Reducer(parse_config(Manifest, settings, "test"))
         zeros_N = torch.zeros(FRAGMENT.num_elements)
@@ -119,10 +119,10 @@ def test_with_a_budget_of_rounds_tokens_count(tmp_path: Path) -> None:
     assert Rounds(tmp_path, stop={"rounds": 9}).applied(LARGE, SMALL) == pytest.approx([1, 0.1])
 
 
-def test_more_peers_than_the_outer_rate_share_the_step(tmp_path: Path) -> None:
+def test_unrelated_deltas_of_many_peers_count_in_full(tmp_path: Path) -> None:
     deltas = [replace(MIDDLE, row=row) for row in range(8)]
     idle = replace(MIDDLE, row=8, scale=0.0)
-    assert Rounds(tmp_path).applied(*deltas, idle) == pytest.approx([0.5] * 8 + [0])
+    assert Rounds(tmp_path).applied(*deltas, idle) == pytest.approx([1] * 8 + [0])
 
 
 @pytest.mark.parametrize(("max_weight", "fraction"), [(2, 0.1), (20, 1.0)])
