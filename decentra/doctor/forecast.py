@@ -361,11 +361,11 @@ def _with_rounds(manifest: Manifest, **changes: float | str) -> Manifest:
 def with_round_defaults(manifest: Manifest, layout: Layout) -> Manifest:
     """Returns the manifest with its sizes, and with default reducers and times for home links.
 
-    Rounds are so far apart that packets take half of a peer's uplink.
+    Rounds that overlap with training are so far apart that packets take half of a peer's uplink.
     """
     manifest = _with_reducers(with_log_sizes(manifest, layout))
     rounds = manifest.rounds
-    if rounds.min_interval_s is not None or not rounds.overlap:
+    if rounds.min_interval_s is not None:
         return manifest
     up_bytes_per_s = bytes_per_s(rounds.up)
     min_interval_s = round(up_bytes_per_round(manifest) / (up_bytes_per_s / 2), 1)
@@ -375,7 +375,7 @@ def with_round_defaults(manifest: Manifest, layout: Layout) -> Manifest:
     longest_round_s = max(min_interval_s, round(last_round_bytes / up_bytes_per_s, 1))
     return _with_rounds(
         manifest,
-        min_interval_s=min_interval_s,
+        min_interval_s=min_interval_s if rounds.overlap else 0.0,
         straggler_timeout_s=max(rounds.straggler_timeout_s, longest_round_s),
         witness_timeout_s=max(rounds.witness_timeout_s, longest_round_s),
     )

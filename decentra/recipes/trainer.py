@@ -28,7 +28,7 @@ from decentra.runtime.ranks import Ranks
 from decentra.swarm.callback import SwarmCallback
 from decentra.swarm.swarm import Swarm
 
-MIN_EPOCH_STEPS = 20  # fewer rows repeat within an epoch, so that a handful of facts is learnt
+MIN_EPOCH_STEPS = 15  # fewer rows repeat within an epoch, so that a handful of facts is learnt
 
 Row = dict[str, Any]
 

@@ -41,7 +41,7 @@ from decentra.runs import defaults
 from decentra.runs.genesis import InitialWeights, new_run, write_run
 from decentra.runs.initial_model import InitialModel, new_model, open_pretrained, read_model_config
 from decentra.runs.initial_weights import adapter_weights, full_weights, sample_base_model
-from decentra.runs.rules import read_rules
+from decentra.runs.rules import parse_early_rules, read_rules
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runtime import libraries
 
@@ -132,7 +132,7 @@ def create_run(
     if model is not None or config_file is not None:  # it replaces the shape in a run.toml
         changes = settings.get("model", {}).get("config", {})
         chosen["model"] = {**chosen["model"], "config": changes}
-    early = _parse_model_rules(chosen)
+    early = parse_early_rules(chosen)
     chosen = merge_settings({"stop": _default_budget(early, model is not None)}, chosen)
 
     if model is None:
@@ -164,17 +164,12 @@ def create_run(
             weights = full_weights(initial.config, read)
         skeleton = pretrained.build_skeleton(initial.config)
         size = measure_model_size(skeleton, with_experts=sharing.placement is not None)
-        merged = merge_settings(_defaults(initial, weights, size, sharing), chosen, computed)
+        usual = _defaults(initial, weights, size, sharing, parse_early_rules(chosen))
+        merged = merge_settings(usual, chosen, computed)
         merged["sft"] = limit_length(initial.config, merged["sft"], SFT_MAX_LENGTH)
         draft = parse_config(Manifest, merged, "init")
         _warn_of_few_experts(draft, weights.num_experts, sharing)
         return write_run(run, draft, weights, size, initial.files)
-
-
-def _parse_model_rules(chosen: Settings) -> Manifest:
-    """Returns a manifest with only those rules that are needed before the defaults are known."""
-    keys = chosen.keys() & {"name", "seed", "model", "sft", "stop", "dataset"}
-    return parse_config(Manifest, {key: chosen[key] for key in keys}, "init")
 
 
 def _default_budget(rules: Manifest, is_pretrained: bool) -> Settings:
@@ -280,7 +275,11 @@ def _open_weights(
 
 
 def _defaults(
-    initial: InitialModel, weights: InitialWeights, size: ModelSize, sharing: Sharing
+    initial: InitialModel,
+    weights: InitialWeights,
+    size: ModelSize,
+    sharing: Sharing,
+    rules: Manifest,
 ) -> Settings:
     num_shares = sharing.num_peers or defaults.NUM_SHARES
     placement = {"num_shares": num_shares} if sharing.placement == "owned" else {}
@@ -293,7 +292,9 @@ def _defaults(
         outer_loop = defaults.ALL_WEIGHTS
         lr = defaults.ALL_WEIGHTS_LR
     elif sharing.placement is None:
-        outer_loop = defaults.adapter(weights.num_parameters)
+        outer_loop = defaults.adapter(weights.num_parameters, rules.rounds.up)
+        if rules.stop.epochs is not None:
+            outer_loop = merge_settings(outer_loop, defaults.PACED_ADAPTER)
         lr = defaults.adapter_lr(size.hidden_size)
     else:
         outer_loop = defaults.EXPERT_ADAPTERS
@@ -304,4 +305,4 @@ def _defaults(
     if sharing.placement is not None and (is_adapter or not trains_dense):
         sft["router_aux_loss_coef"] = 0.0  # a frozen router has nothing to balance
     licence = read_licence(initial.folder) or UNKNOWN_LICENCE  # it binds what is made of the model
-    return {**outer_loop, "placement": placement, "sft": sft, "licence": licence}
+    return merge_settings({"placement": placement, "sft": sft, "licence": licence}, outer_loop)

@@ -21,7 +21,7 @@ from decentra.ids import DENSE, STATISTICS, ModuleId
 from decentra.models.shared import frozen_samples, shared_tensors
 from decentra.runs import defaults
 from decentra.runs.genesis import InitialWeights, new_run, write_run
-from decentra.runs.rules import read_rules
+from decentra.runs.rules import parse_early_rules, read_rules
 
 
 def create_custom_run(
@@ -63,11 +63,13 @@ def create_custom_run(
     run = new_run(folder)
     options = {} if inner_steps is None else {"rounds": {"inner_steps": inner_steps}}
     is_adapter = 2 * weights.num_parameters < count_parameters(model)
+    chosen = read_rules(run, None, options, settings or {})
+    uplink = parse_early_rules(chosen).rounds.up
     rules = merge_settings(
-        defaults.adapter(weights.num_parameters) if is_adapter else defaults.ALL_WEIGHTS,
+        defaults.adapter(weights.num_parameters, uplink) if is_adapter else defaults.ALL_WEIGHTS,
         defaults.CUSTOM,
         {"kind": RunKind.CUSTOM, "placement": {"experts_per_peer": ceil(weights.num_experts / 2)}},
-        read_rules(run, None, options, settings or {}),
+        chosen,
     )
     files = {**files, EXPORTED_TENSORS_FILE: json.dumps(saved_names).encode()}
     return write_run(run, parse_config(Manifest, rules, "init"), weights, ModelSize(), files)

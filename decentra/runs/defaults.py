@@ -5,7 +5,8 @@ They are written into the run's manifest, so a change here affects no existing r
 
 from __future__ import annotations
 
-from decentra.config import Settings
+from decentra.config import Settings, merge_settings
+from decentra.config.sections import bytes_per_s
 from decentra.config.sft import PRETRAINING_DEFAULTS
 
 LORA_RANK = 16
@@ -22,7 +23,8 @@ ALL_WEIGHTS_LR = 2e-5
 ADAPTER_LR_SCALE = 1.2
 EXPERT_ADAPTER_LR_SCALE = 0.5
 MAX_LR_BOOST = 2.0
-SMALL_ADAPTER_PARAMETERS = 4_000_000  # up to about this size, a round takes at most 0.4 MB
+DENSE_CODEC_BITS = {"int4": 4, "int2": 2}
+MAX_UPLOAD_S = 5.0  # of a dense delta of an adapter
 
 # ---------------------------------------------------------------- the budget
 
@@ -75,14 +77,29 @@ EXPERT_ADAPTERS: Settings = {
     "rounds": {"inner_steps": 5},
 }
 CUSTOM: Settings = {"outer": {"lr": 2}}  # over `ALL_WEIGHTS` or `adapter`, for own training loops
+# Over `adapter`, with a budget of epochs. A sum of deltas tolerates little staleness. So peers wait
+# for their round, and Adam forgets sooner: a small peer's last ten steps may span ten rounds.
+PACED_ADAPTER: Settings = {
+    "outer": {"lr": 2},
+    "rounds": {"inner_steps": 20, "overlap": False},
+    "sft": {
+        "per_device_train_batch_size": 4,
+        "adam_beta1": 0.5,
+        "lr_scheduler_type": "linear",
+        "warmup_steps": 0.05,
+    },
+}
 
 
-def adapter(num_parameters: int) -> Settings:
-    """Returns the outer loop for an adapter of this size, which all peers train."""
-    top_k = 256 if num_parameters < SMALL_ADAPTER_PARAMETERS else 128
-    return {
-        # A longer step learns a little faster and forgets three times as much (27 December 2026).
-        "outer": {"rule": "average", "lr": 1},
-        "codec": {"name": f"topk{top_k}", "updates": f"topk{2 * top_k}"},
-        "rounds": {"inner_steps": 5},
-    }
+def adapter(num_parameters: int, uplink: str) -> Settings:
+    """Returns the outer loop for an adapter of this size, which all peers train.
+
+    Where the uplink has the time, deltas are dense and the host reduces them.
+    """
+    # A longer step learns a little faster and forgets three times as much (27 December 2026).
+    common = {"outer": {"rule": "average", "lr": 1}, "rounds": {"inner_steps": 5}}
+    for codec, bits in DENSE_CODEC_BITS.items():
+        if num_parameters * bits / 8 <= MAX_UPLOAD_S * bytes_per_s(uplink):
+            dense = {"codec": {"name": codec}, "rounds": {"reducers": "host"}}
+            return merge_settings(common, dense)
+    return merge_settings(common, {"codec": {"name": "topk128", "updates": "topk256"}})

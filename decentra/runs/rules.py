@@ -8,7 +8,7 @@ from typing import Any
 
 import tomli_w
 
-from decentra.config import Manifest, ModelSpec, Settings, merge_settings, read_toml
+from decentra.config import Manifest, ModelSpec, Settings, merge_settings, parse_config, read_toml
 from decentra.errors import ConfigError
 from decentra.runs.run_dir import RunDir
 
@@ -48,6 +48,12 @@ def read_rules(run: RunDir, file: Path | None, *overrides: Settings) -> dict[str
                 "change that with --set model.config.KEY=VALUE, or give one with --config"
             )
     return rules
+
+
+def parse_early_rules(chosen: Settings) -> Manifest:
+    """Returns a manifest with only those rules that are needed before the defaults are known."""
+    keys = chosen.keys() & {"name", "seed", "model", "sft", "stop", "dataset", "rounds"}
+    return parse_config(Manifest, {key: chosen[key] for key in keys}, "init")
 
 
 def to_toml(manifest: Manifest) -> str:

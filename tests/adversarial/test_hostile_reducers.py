@@ -205,8 +205,8 @@ def test_the_only_trainer_of_an_expert_cannot_raise_its_limit_above_the_others()
 
 
 def test_the_limit_does_not_grow_once_the_run_is_stopping() -> None:
-    rules = with_shares(num_experts=4, num_shares=4)
-    rules = rules.model_copy(update={"stop": StopSpec(tokens=1), "sft": PRETRAINING_DEFAULTS})
+    rules = manifest()
+    rules = rules.model_copy(update={"stop": StopSpec(rounds=1), "sft": PRETRAINING_DEFAULTS})
     coordinator, _ = started(rules, MALLORY)
     fragment = coordinator.plan.assignments[0].fragment
     seen = [limits.first_limit(rules)]
