@@ -141,8 +141,9 @@ def _finetune_rows(_name: str, result: Result) -> list[Row]:
 
 
 def _worth_rows(_name: str, result: Result) -> list[Row]:
-    baselines = f"merged adapters {result['merged']}, one machine {result['pooled']}"
-    return [Row("three peers learn to translate", f"loss {result['together']}", baselines)]
+    accuracy = result["accuracy"]
+    baselines = f"alone at most {max(accuracy['alone']):.0%}, one machine {accuracy['pooled']:.0%}"
+    return [Row("three help desks", f"exact match {accuracy['together']:.0%}", baselines)]
 
 
 def _unequal_rows(_name: str, result: Result) -> list[Row]:

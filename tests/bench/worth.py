@@ -1,194 +1,212 @@
-"""Is it worth it to fine-tune together? Three peers learn to translate, each into one language.
+"""Is it worth it to fine-tune together? Three peers with unequal data tune SmolLM2-135M-Instruct.
 
-    python -m tests.bench.worth --json [--seed 1] [--scale 1]
+    python -m tests.bench.worth --json [--task translation] [--keep DIR] [--only ARM ...]
 
-The peers have 600, 300 and 200 rows, and each sees about 600. A figure is the loss on the answers
-of 200 unseen rows of each language, in nats per token, as a mean over the languages:
+The arms:
+    together  a real swarm with the defaults; for the translations with `join --personalise`
+    alone     plain TRL on each peer's rows, with the better rate and at the best epoch
+    pooled    the same on all rows, for as many epochs as the swarm
+    speeds    two swarms of a tiny model; in one, the smallest peer is 20 times as fast
 
-base               SmolLM2-135M-Instruct as it is
-alone              each peer on its own language only, at its best checkpoint in hindsight
-merged             those three adapters merged by the best of PEFT's methods
-together           `decentra pull` of a real swarm
-personalised       `decentra pull --peer`, each on its own language
-pooled             one machine with all rows, and as many examples seen
-best_in_hindsight  the best of `together`, the last weights, and some kept ones between
-forgetting         the rise of the loss on general text, for `together`
+The figures:
+    accuracy, loss   exact match, and nats per answer token, on unseen rows; lists are by peer
+    paired           the differences between the arms, with their standard errors
+    forgetting       the rise of the loss on English prose
+    final_over_best  the final loss over the lowest among it and two pulls from the live run
+    eta_ratio        the time left that was announced at a quarter of the run, over the true one
+    fast_over_equal  the loss with the fast peer over that with equal machines
 
-`evaluation` has each peer's points on its held-out curve, and the share of its time that they
-took. The first and the last point are not timed, and count with the mean cost of the others.
-
-One seed takes about 70 CPU-minutes. `--scale` multiplies all numbers of rows.
+The help desks take about an hour of one core, and the translations three. With `--keep`, finished
+arms are stored and not run again; delete an arm's file to repeat it.
 """
 
 from __future__ import annotations
 
 import argparse
-import multiprocessing
-import sys
-from collections.abc import Iterable, Mapping
-from concurrent.futures import ProcessPoolExecutor
+import json
+import math
+import shlex
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from statistics import mean
 from typing import Any
 
-from decentra.runs.defaults import LORA_RANK
-from decentra.runs.run_dir import RunDir
+from decentra.runs.defaults import EPOCHS
 from tests.bench import worth_baselines as baselines
-from tests.bench.commands import hosted_run, join_together, run_decentra, scratch_folder
+from tests.bench.commands import scratch_folder
 from tests.bench.measure import describe_machine, make_parser, print_result, report_progress
 from tests.bench.pretrained_base import base_model
-from tests.bench.translations import NUM_TRAIN_ROWS, Split, split_rows
-from tests.bench.worth_baselines import Recipe
-from tests.e2e.chats import write_jsonl
+from tests.bench.translations import Row
+from tests.bench.worth_swarm import train_together
+from tests.bench.worth_tasks import TASKS, accuracy, banking, compare, forgetting, loss, score
+from tests.unit.pretrained import pretrained
 
-NUM_SEEN_ROWS = 600
-NUM_TEST_ROWS = 200
-BATCH_SIZE = 4
-INNER_STEPS = 5
-QUICK_SCALE = 0.2  # peers have personalised weights after four rounds
-HINDSIGHT_FRACTIONS = (0.5, 0.75, 1.0)  # of the run's rounds
-NUM_UNTIMED_EVALUATIONS = 2
+Result = dict[str, Any]
 
-
-def train_together(invite: str, splits: Mapping[str, Split], folder: Path) -> dict[str, Any]:
-    """Runs one peer for each language, and returns the result of each `join`."""
-    options = {}
-    for language, split in splits.items():
-        path = write_jsonl(folder / f"{language}.jsonl", split.train)
-        options[language] = ["--data", str(path)]
-    return join_together(invite, options)
+ARMS = ("together", "alone", "pooled", "speeds")
+RATES = (1e-3, 2e-3)
+MIN_ALONE_STEPS = 40  # a small peer needs more epochs by itself
+SLOW_STEP_S = 0.5  # about 20 times a step of the tiny model
 
 
-def pull_models(invite: str, languages: Iterable[str], folder: Path) -> tuple[int, dict[int, Path]]:
-    """Pulls the default model, each peer's personalised one, and some other kept weights.
+class Arms:
+    """Runs the arms, or reads their stored results. An arm that is left out gives None."""
 
-    Returns:
-        The round of the default model, and the folders of the other weights by their round.
-    """
-    pulled = run_decentra("pull", invite, folder / "together")
-    for language in languages:
-        run_decentra("pull", invite, folder / f"for-{language}", "--peer", language)
-    others = {}
-    for fraction in HINDSIGHT_FRACTIONS:
-        wanted_round = round(fraction * max(pulled["kept_rounds"]))
-        target = folder / f"at-{fraction}"
-        options = ["--last"] if fraction == 1 else ["--at", str(wanted_round)]
-        others[run_decentra("pull", invite, target, *options)["round"]] = target
-    others.pop(pulled["round"], None)
-    return pulled["round"], others
+    def __init__(self, args: argparse.Namespace, folder: Path) -> None:
+        self.args = args
+        self.folder = folder
+        self.task = TASKS[args.task](args.scale)
+        self.base = base_model(folder, is_tiny=args.quick)
+        setting = f"{args.task}-{self.base.name}-scale{args.scale:g}-epochs{args.epochs}"
+        self.results = (args.keep or folder) / setting
+        self.results.mkdir(parents=True, exist_ok=True)
+
+    def together(self) -> Result | None:
+        return self._stored("together", "together", self._run_together)
+
+    def speeds(self) -> Result | None:
+        return self._stored("speeds", "speeds", self._run_speeds)
+
+    def pooled(self) -> Result | None:
+        rows = [row for own_rows in self.task.train.values() for row in own_rows]
+        return self._best_rate("pooled", "all", rows, self.task.test, self.args.epochs)
+
+    def alone(self, peer: str) -> Result | None:
+        rows = self.task.train[peer]
+        num_epochs = self.args.epochs
+        if self.task.is_personalised:
+            num_epochs += 1
+        num_epochs = max(num_epochs, math.ceil(MIN_ALONE_STEPS * baselines.BATCH_SIZE / len(rows)))
+        test = self.task.test[self.task.own_test[peer]]
+        return self._best_rate("alone", peer, rows, test, num_epochs)
+
+    def _stored(self, arm: str, name: str, run: Callable[[Path], Result]) -> Result | None:
+        path = self.results / f"{name}.json"
+        if not path.exists() and arm in self.args.only:
+            report_progress(f"running {name}")
+            path.write_text(json.dumps(run(self.folder / name)))
+        return json.loads(path.read_text()) if path.exists() else None
+
+    def _best_rate(
+        self, arm: str, owner: str, rows: list[Row], test: list[Row], num_epochs: int
+    ) -> Result | None:
+        def run(lr: float, folder: Path) -> Result:
+            checkpoints = baselines.train(self.base, rows, lr, num_epochs, folder)
+            best, scores = baselines.best_checkpoint(self.base, checkpoints, test)
+            result = {"scores": scores, "lr": lr, "epoch": checkpoints.index(best) + 1}
+            if arm == "pooled":
+                result["forgetting"] = forgetting(self.base, best)
+            return result
+
+        results = []
+        for lr in self.args.rates:
+            result = self._stored(arm, f"{arm}-{owner}-{lr:g}", partial(run, lr))
+            if result is not None:
+                results.append(result)
+        if not results:
+            return None
+        best = min(results, key=lambda result: loss(result["scores"]))
+        return best | {"loss_by_rate": {result["lr"]: loss(result["scores"]) for result in results}}
+
+    def _init_options(self, base: Path) -> list[str]:
+        return ["--model", str(base), "--epochs", str(self.args.epochs), *self.args.init]
+
+    def _run_together(self, folder: Path) -> Result:
+        task = self.task
+        run = train_together(task, folder, self._init_options(self.base))
+        earlier = {}
+        for progress, adapter in run.earlier.items():
+            earlier[f"{progress:.2f}"] = loss(score(self.base, adapter, task.test))
+        personalised = []
+        if task.is_personalised:
+            for name, peer in run.peers.items():
+                adapter = Path(peer["personalised"] or run.final)
+                personalised.append(score(self.base, adapter, task.test[task.own_test[name]]))
+        return {
+            "scores": score(self.base, run.final, task.test),
+            "personalised": personalised,
+            "forgetting": forgetting(self.base, run.final),
+            "earlier_losses": earlier,
+            "eta_ratio": run.eta_ratio,
+            "num_steps": [peer["num_steps"] for peer in run.peers.values()],
+        }
+
+    def _run_speeds(self, folder: Path) -> Result:
+        task = banking(self.args.scale)
+        # With the usual small weights, the frozen head would leave an adapter little to learn.
+        base = pretrained(folder / "tiny", initializer_range=0.2)
+        slow_s = 0.0 if self.args.quick else SLOW_STEP_S
+        equal = dict.fromkeys(task.train, 0.0)
+        *larger, _smallest = task.train
+        losses = {"base": loss(score(base, None, task.test))}
+        for name, step_s in {"equal": equal, "fast": equal | dict.fromkeys(larger, slow_s)}.items():
+            run = train_together(task, folder / name, self._init_options(base), step_s)
+            losses[name] = loss(score(base, run.final, task.test))
+        return losses
 
 
-def evaluation_cost(peer: Mapping[str, Any]) -> dict[str, float]:
-    """Returns the points of a peer's held-out curve, and their share of the peer's time."""
-    num_timed = peer.get("swarm/evaluations", 0)
-    num_points = num_timed + NUM_UNTIMED_EVALUATIONS
-    mean_cost_s = peer.get("swarm/evaluation_s", 0.0) / max(1, num_timed)
-    return {"points": num_points, "time_share": num_points * mean_cost_s / peer["seconds"]}
+def measure(arms: Arms) -> Result:
+    """Returns the figures of all arms that ran now or are stored."""
+    figures: Result = {"accuracy": {}, "loss": {}, "forgetting": {}, "loss_by_rate": {}}
+    together = arms.together()
+    pooled = arms.pooled()
+    for name, result in {"together": together, "pooled": pooled}.items():
+        if result:
+            figures["accuracy"][name] = accuracy(result["scores"])
+            figures["loss"][name] = loss(result["scores"])
+            figures["forgetting"][name] = result["forgetting"]
+    if pooled:
+        figures["loss_by_rate"]["pooled"] = pooled["loss_by_rate"]
+
+    alone = {peer: result for peer in arms.task.train if (result := arms.alone(peer))}
+    figures["accuracy"]["alone"] = [accuracy(result["scores"]) for result in alone.values()]
+    figures["loss"]["alone"] = [loss(result["scores"]) for result in alone.values()]
+    figures["loss_by_rate"] |= {peer: result["loss_by_rate"] for peer, result in alone.items()}
+
+    if together:
+        losses = [figures["loss"]["together"], *together["earlier_losses"].values()]
+        figures["final_over_best"] = losses[0] / min(losses)
+        figures["loss"]["personalised"] = [loss(scores) for scores in together["personalised"]]
+        figures["paired"] = _compare_arms(arms, together, pooled, alone)
+        figures |= {key: together[key] for key in ("earlier_losses", "eta_ratio", "num_steps")}
+    if arms.args.task == "banking" and (speeds := arms.speeds()):
+        figures["fast_over_equal"] = speeds["fast"] / speeds["equal"]
+        figures["tiny_losses"] = speeds
+    return figures
 
 
-def measure_swarm(
-    recipe: Recipe, splits: Mapping[str, Split], folder: Path, others: Mapping[int, Path]
-) -> dict[str, Any]:
-    """Evaluates the base model and the models that `train_together` pulled."""
-    base = baselines.load_base(recipe.model)
-    together = baselines.with_adapter(recipe, folder / "together")
-    losses = {
-        "base": baselines.losses_by_language(base, recipe.model, splits),
-        "together": baselines.losses_by_language(together, recipe.model, splits),
-        "personalised": {},
-    }
-    forgetting = baselines.forgetting(together, recipe.model)
-    for language, split in splits.items():
-        model = baselines.with_adapter(recipe, folder / f"for-{language}")
-        losses["personalised"] |= baselines.losses_by_language(
-            model, recipe.model, {language: split}
-        )
-
-    by_round = {}
-    for round_number, adapter in others.items():
-        model = baselines.with_adapter(recipe, adapter)
-        by_round[round_number] = baselines.losses_by_language(model, recipe.model, splits)
-    candidates = [losses["together"], *by_round.values()]
-    losses["best_in_hindsight"] = min(candidates, key=lambda loss: mean(loss.values()))
-    other_rounds = {number: mean(loss.values()) for number, loss in by_round.items()}
-    return {"losses": losses, "forgetting": forgetting, "other_rounds": other_rounds}
-
-
-def measure_separate(recipe: Recipe, splits: Mapping[str, Split], folder: Path) -> dict[str, Any]:
-    """Trains each peer alone, and merges their adapters."""
-    adapters = {}
-    alone = {}
-    for language, split in splits.items():
-        output = folder / f"alone-{language}"
-        adapters[language], alone[language] = baselines.best_alone(recipe, split, output)
-    method, model = baselines.best_merge(recipe, adapters, splits)
-    merged = baselines.losses_by_language(model, recipe.model, splits)
-    return {"losses": {"alone": alone, "merged": merged}, "merge_method": method}
-
-
-def measure_pooled(recipe: Recipe, splits: Mapping[str, Split], folder: Path) -> dict[str, Any]:
-    model = baselines.pooled(recipe, splits, folder / "pooled")
-    return {
-        "losses": {"pooled": baselines.losses_by_language(model, recipe.model, splits)},
-        "pooled_forgetting": baselines.forgetting(model, recipe.model),
-    }
-
-
-def measure(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
-    scale = QUICK_SCALE if args.quick else args.scale
-    num_train_rows = {language: round(scale * num) for language, num in NUM_TRAIN_ROWS.items()}
-    splits = split_rows(num_train_rows, round(scale * NUM_TEST_ROWS), args.seed)
-    num_rounds = round(scale * NUM_SEEN_ROWS / (BATCH_SIZE * INNER_STEPS))
-    base = base_model(folder, is_tiny=args.quick)
-
-    report_progress("the peers train together")
-    options = ["--model", str(base), "--sft", f"per_device_train_batch_size={BATCH_SIZE}"]
-    options += ["--set", f"stop.rounds={num_rounds}", "--set", f"seed={args.seed}"]
-    with hosted_run(folder / "run", *options) as invite:
-        peers = train_together(invite, splits, folder)
-        pulled_round, others = pull_models(invite, splits, folder)
-    num_steps = {language: peer["num_steps"] for language, peer in peers.items()}
-    evaluation = {language: evaluation_cost(peer) for language, peer in peers.items()}
-    report_progress(f"steps: {num_steps}; evaluation: {evaluation}")
-
-    report_progress("the peers train alone, and one machine trains on all rows")
-    sft = RunDir(folder / "run").manifest().sft or {}
-    # Peers train on during an exchange, so the baselines get the steps that were really made.
-    recipe = Recipe(str(base), LORA_RANK, sft, round(mean(num_steps.values())), args.seed)
-    result: dict[str, Any] = {"by_language": {}}
-    with ProcessPoolExecutor(2, multiprocessing.get_context("spawn")) as pool:
-        jobs = [
-            pool.submit(measure_separate, recipe, splits, folder),
-            pool.submit(measure_swarm, recipe, splits, folder, others),
-            pool.submit(measure_pooled, recipe, splits, folder),
-        ]
-        for job in jobs:
-            figures = job.result()
-            print(figures, file=sys.stderr)
-            result["by_language"] |= figures.pop("losses")
-            result |= figures
-
-    means = {name: mean(losses.values()) for name, losses in result["by_language"].items()}
-    return {
-        **means,
-        **result,
-        "pulled_round": pulled_round,
-        "num_steps": num_steps,
-        "evaluation": evaluation,
-        "scale": scale,
-        "seeds": 1,
-        "machine": describe_machine(),
-    }
+def _compare_arms(
+    arms: Arms, together: Result, pooled: Result | None, alone: dict[str, Result]
+) -> Result:
+    paired = {}
+    if pooled:
+        paired["together, pooled"] = compare(together["scores"], pooled["scores"])
+    personalised = dict(zip(arms.task.train, together["personalised"], strict=False))
+    for peer, result in alone.items():
+        own_scores = together["scores"][arms.task.own_test[peer]]
+        paired[f"together, {peer} alone"] = compare(own_scores, result["scores"])
+        if peer in personalised:
+            paired[f"personalised, {peer} alone"] = compare(personalised[peer], result["scores"])
+    return paired
 
 
 def main() -> None:
     parser = make_parser(__doc__)
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--scale", type=float, default=1.0)
+    parser.add_argument("--task", choices=TASKS, default="banking")
+    parser.add_argument("--only", nargs="*", choices=ARMS, default=ARMS, help="the arms to run")
+    parser.add_argument("--keep", type=Path, help="a folder for the results of finished arms")
+    parser.add_argument("--scale", type=float, default=1.0, help="the fraction of the rows to use")
+    parser.add_argument("--epochs", type=int, default=EPOCHS)
+    parser.add_argument("--rates", nargs="+", type=float, default=RATES, help="of the baselines")
+    parser.add_argument("--init", type=shlex.split, default=[], help="options for 'decentra init'")
     args = parser.parse_args()
+    if args.quick:
+        args.epochs = 1
+        args.rates = args.rates[:1]
     with scratch_folder("worth") as folder:
-        result = measure(args, folder)
-    print_result(result, args.json)
+        figures = measure(Arms(args, folder))
+    setting = {"task": args.task, "scale": args.scale, "epochs": args.epochs, "seeds": 1}
+    print_result(figures | setting | {"machine": describe_machine()}, args.json)
 
 
 if __name__ == "__main__":
