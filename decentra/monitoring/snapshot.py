@@ -397,8 +397,8 @@ def describe_clipping(peers: Sequence[PeerSnapshot]) -> str:
         return ""
     return (
         f"Recent deltas were clipped: {', '.join(clipped[:MAX_NAMED_PEERS])}. "
-        "Such a peer is much faster than the others, pulls against them, or sends false deltas. "
-        "A run with outer.merge = 'mean' clips nothing."
+        "Such a peer trains much more than the others, pulls against them, or sends false deltas. "
+        "In a new run, outer.max_weight raises the bound, and outer.merge = 'mean' clips nothing."
     )
 
 

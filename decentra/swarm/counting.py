@@ -1,4 +1,4 @@
-"""Counts a trainer's steps and tokens. The tokens are the weight of its deltas in a round."""
+"""Counts a trainer's steps and tokens. Its deltas are weighted by one of the two."""
 
 from __future__ import annotations
 

@@ -213,6 +213,8 @@ def test_the_limit_does_not_grow_once_the_run_is_stopping() -> None:
     for serial in (1, 2):
         update = report(coordinator, serial, MALLORY, fragment=fragment, magnitude=seen[-1])
         assert committed(submit(coordinator, update))
+        coordinator.tick(0.0, 1.0)
+        assert coordinator.state.is_stopping
         seen.append(coordinator.fragment_states[fragment].limit)
     assert seen[0].rms < seen[1].rms == seen[2].rms
 
