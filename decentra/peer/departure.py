@@ -24,7 +24,6 @@ from decentra.runtime.system import EventSink
 POLL_S = 0.5
 ABSENT_HOST_S = 5.0  # how long a peer that wants to leave waits for a host that is away
 STALLED_S = 600.0  # how long it waits for the others if the log does not grow
-STEPS_LOST = "the host is away, so this peer's steps since its last round were not merged"
 
 
 @dataclass(frozen=True)
@@ -59,8 +58,6 @@ class Departure:
                 if self.sender.has_sent_all:
                     self.heartbeats.send()
             if loop_time() >= unchanged_since + patience_s:
-                if not self.sender.has_sent_all:
-                    self.events.emit("steps-lost", reason=STEPS_LOST)
                 return self._reason()
 
             awaited = _list_names([peer.name for peer in unfinished if peer.is_live])
@@ -104,7 +101,7 @@ class Departure:
 
     def _reason(self) -> str:
         if not self.sender.has_sent_all:
-            return "it has done its steps; the others lack the last ones, since the host is away"
+            return "the host is away, so this peer's steps since its last round were not merged"
         if self.trainer.waits_for_others:
             return "all peers have done their steps"
         return "it has done its steps"
