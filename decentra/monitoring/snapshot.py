@@ -29,7 +29,7 @@ from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
 from decentra.protocol.log import FragmentState, RunSummary
 from decentra.protocol.messages import PeerView, Role, Route, SwarmView
 
-SCHEMA_VERSION = 5
+SCHEMA_VERSION = 6
 NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it
 MAX_NAMED_PEERS = 16  # in one sentence
 OFTEN_CLIPPED_FRACTION = 0.5  # honest peers are clipped now and then, but less often

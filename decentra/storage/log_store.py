@@ -24,7 +24,7 @@ MAX_CHECKED_BYTES = 32 << 20
 MAX_COPIED_ENTRIES = 100_000  # in a peer's copy
 
 _APPLICATION_ID = 0x44454354  # "DECT"
-_FORMAT = 10
+_FORMAT = 11
 # A row of `line` is a log entry. `is_start_or_checkpoint` marks those that a service can start at.
 _SCHEMA = (
     "CREATE TABLE IF NOT EXISTS line("

@@ -47,6 +47,7 @@ ENTRIES: list[log.Entry] = [
     log.Placed(ANNA, (0, 1)),
     log.Dealt((DealtShard(0, ANNA, 7), DealtShard(1, ANNA))),
     log.Commit((log.CommittedDelta(ANNA, "process", 1, 9),), (UPDATE,)),
+    log.Advanced(0.25),
     log.Rollback(((DENSE, fake_digest("w0")),), "back"),
     log.Revocation(ANNA, "it lied"),
     log.Checkpoint(MANIFEST.run_id(), (STATE,), 1, shares=(Share(ANNA, "anna", (0, 1)),)),
