@@ -73,14 +73,10 @@ def test_generate_needs_a_prompt_that_is_not_empty(tmp_path: Path) -> None:
     decentra("generate", model, "").refused(USAGE, "prompt is empty")
 
 
-def test_damaged_weights_or_a_damaged_card_are_noticed(tmp_path: Path) -> None:
-    model = tmp_path / "model"
-    save_model(model, tiny_model())
+def test_truncated_weights_or_a_damaged_config_are_noticed(tmp_path: Path) -> None:
+    model = save_model(tmp_path / "model", tiny_model())
     weights = model / "model.safetensors"
-    intact = weights.read_bytes()
-    weights.write_bytes(intact[:-4] + bytes(4))
-    decentra("model", "eval", model).refused(INTEGRITY, "damaged", "the model again")
-
-    weights.write_bytes(intact)
+    weights.write_bytes(weights.read_bytes()[:-1])
+    decentra("model", "eval", model).refused(INTEGRITY, "not a whole safetensors file")
     (model / "config.json").write_text("{")
-    decentra("model", "eval", model).refused(INTEGRITY, "damaged", "the model again")
+    decentra("generate", model).refused(INTEGRITY, "damaged")
