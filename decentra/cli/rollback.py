@@ -10,6 +10,8 @@ from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app
 from decentra.cli.output import print_answer
 from decentra.errors import ConfigError
 
+BUDGET_NOTE = "A run's budget does not go back; after its end, 'decentra resume' adds it again"
+
 
 @app.command()
 def rollback(
@@ -44,5 +46,5 @@ def rollback(
     if record is None:
         answer = "nothing changes: the run has the weights of that time already"
     else:
-        answer = str(record)
+        answer = f"{record}. {BUDGET_NOTE}"
     print_answer(answer, as_json=as_json)

@@ -259,12 +259,14 @@ class StopSpec(FrozenConfig):
     rounds: int | None = Field(None, ge=1, description="committed rounds")
     tokens: int | None = Field(None, ge=1, description="tokens that all peers trained on")
     date: float | None = Field(None, description="Unix time in seconds")
-    peers: int = Field(1, ge=1, le=4096, description="with epochs: the peers to wait for at first")
+    peers: int = Field(
+        1, ge=1, le=4096, description="the peers that a paced run waits for at first"
+    )
     patience_s: float = Field(
         300.0,
         gt=0,
         le=1e8,
-        description="with epochs: how long peers wait for one that is away or does not advance",
+        description="how long paced peers wait for one that is away or does not advance",
     )
 
     @model_validator(mode="after")

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
@@ -114,7 +115,11 @@ class Aggregator:
         has_incomplete = False
         for fragment, trainers in awaited.items():
             inbox = self._reducer.inbox(fragment)
-            if inbox.is_due(trainers, now, is_paced=bool(self._paced(trainers))):
+            if self._paced(trainers):
+                is_due = now >= inbox.paced_due_at(trainers)
+            else:
+                is_due = inbox.is_due(trainers, now)
+            if is_due:
                 due.append(fragment)
             elif inbox.deltas:
                 has_incomplete = True
@@ -131,8 +136,10 @@ class Aggregator:
     def _wake_at_next_cut_off(self, awaited: AwaitedTrainers, now: float) -> None:
         for fragment, trainers in awaited.items():
             inbox = self._reducer.inbox(fragment)
-            due_at = inbox.due_at(trainers, is_paced=bool(self._paced(trainers)))
-            if due_at > now:
+            due_at = (
+                inbox.paced_due_at(trainers) if self._paced(trainers) else inbox.due_at(trainers)
+            )
+            if now < due_at < math.inf:
                 self.wakeup.set_at(due_at)
 
     def _linger_until(self, due: Sequence[FragmentId]) -> float:

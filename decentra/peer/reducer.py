@@ -98,28 +98,26 @@ class DeltaInbox:
             if fate is not log.Fate.OPEN or not delta.packet:
                 del self.deltas[peer]
 
-    def is_due(self, awaited: Collection[PeerId], now: float, *, is_paced: bool = False) -> bool:
-        """Returns whether to merge now. See `due_at`."""
+    def is_due(self, awaited: Collection[PeerId], now: float) -> bool:
+        """Returns whether to merge now."""
         if not any(delta.packet for delta in self.deltas.values()):
             return False
-        if is_paced:
-            return self.deltas.keys() >= set(awaited) or now >= self.due_at(awaited, is_paced=True)
         if not self._stragglers.is_enough(awaited, self._arrival_times(), now):
             return False
         return now >= self._minority_due_at(awaited)
 
-    def due_at(self, awaited: Collection[PeerId], *, is_paced: bool = False) -> float:
-        """Returns when to merge without the trainers that are still missing.
-
-        Args:
-            awaited: The trainers whose deltas to expect.
-            is_paced: They keep pace, so the run would gain nothing by leaving out a slow one.
-        """
-        if is_paced:
-            first_at = min(self._arrival_times().values(), default=-math.inf)
-            return first_at + self._manifest.rounds.straggler_timeout_s
+    def due_at(self, awaited: Collection[PeerId]) -> float:
+        """Returns when to merge without the trainers that are still missing."""
         cut_off_at = self._stragglers.deadline(awaited, self._arrival_times())
         return max(cut_off_at, self._minority_due_at(awaited))
+
+    def paced_due_at(self, awaited: Collection[PeerId]) -> float:
+        """Returns when to merge if trainers keep pace. Leaving out a slow one gains nothing."""
+        arrivals = [delta.arrived_at for delta in self.deltas.values() if delta.packet]
+        first_at = min(arrivals, default=math.inf)
+        if self.deltas.keys() >= set(awaited):
+            return first_at
+        return first_at + self._manifest.rounds.straggler_timeout_s
 
     def select(self, awaited: Collection[PeerId]) -> dict[PeerId, ReceivedDelta]:
         """Returns the deltas for a merge that has waited for these trainers.

@@ -110,7 +110,7 @@ class Clock:
             if record.role is not Role.TRAINER or peer in state.revoked or counts_no_epochs:
                 continue
             place = max(start, record.epochs or 0.0)
-            has_come = record.is_live or place > start
+            has_come = (record.is_live and record.has_weights) or place > start
             if has_come and place >= state.epochs:
                 places[peer] = place
         # Without a budget, only a first delta shows that some loop knows its total.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import subprocess
 import sys
@@ -293,6 +294,9 @@ class Run:
         """Returns the arguments that do not depend on the machine."""
         check_arguments(overrides)
         arguments = {**self._default_arguments(), **(self.manifest.sft or {}), **overrides}
+        if self.manifest.stop.epochs is not None and _BATCH_SIZE not in overrides:
+            # A peer counts by its steps, so their number must not depend on its devices.
+            arguments[_BATCH_SIZE] = math.ceil(self.manifest.batch_size / Ranks.connect().num_ranks)
         if "max_length" in overrides:  # `init` has limited the run's
             arguments = limit_length(load_model_config(self.folder), arguments, SFT_MAX_LENGTH)
         if is_prepared(rows):
@@ -333,7 +337,7 @@ def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
         trust_tokenizer: Use the run's tokenizer and chat template even if the Hub's differ.
 
     Raises:
-        ConfigError: The run cannot be fetched, or its peers bring their overrides model.
+        ConfigError: The run cannot be fetched, or its peers bring their own model.
         VersionMismatch: A library is older or newer than decentra allows.
     """
     libraries.check_supported()
@@ -347,7 +351,7 @@ def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
     if manifest.kind is RunKind.CUSTOM:
         raise ConfigError(
             f"run '{manifest.name}' trains a model that its peers bring: "
-            "put decentra.Swarm(INVITE, model, optimizer) around your overrides loop"
+            "put decentra.Swarm(INVITE, model, optimizer) around your own loop"
         )
     differences = libraries.describe_differences(manifest.libraries)
     if differences:

@@ -19,6 +19,7 @@ from transformers import PrinterCallback, TrainerCallback
 from transformers.utils import logging
 
 from decentra.config import PeerConfig
+from decentra.data.splits import MIN_TRAINING_ROWS
 from decentra.errors import ConfigError, DecentraError, OutOfMemory, is_raised_by_decentra
 from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, SidecarProcess
 from decentra.monitoring.terminal import format_bytes
@@ -30,6 +31,7 @@ from decentra.runtime.ranks import Ranks, is_failed_collective, lost_rank_error
 from decentra.swarm.callback import SwarmCallback
 from decentra.swarm.swarm import Swarm
 
+MIN_JUDGING_ROWS = 10
 PROGRESS_INTERVAL_S = 5.0  # below `activity.MAX_SILENCE_S`, with time for one more step
 
 
@@ -168,10 +170,11 @@ def _make_printing_trainer(
         "options": restart_options,
     }
     trainer = make_trainer(invite, config.model_copy(update=resolved), swarm_options)
-    if config.personalise and trainer.eval_dataset is None:
+    if config.personalise and len(trainer.eval_dataset or ()) < MIN_JUDGING_ROWS:
         raise ConfigError(
-            "--personalise compares two models on held-out rows, and your data has too few rows "
-            "to hold any out: add rows, or leave the option out"
+            f"--personalise compares two models on at least {MIN_JUDGING_ROWS} held-out rows, and "
+            f"your data is too small to spare them: bring {MIN_TRAINING_ROWS + MIN_JUDGING_ROWS} "
+            "different rows, or leave the option out"
         )
     trainer.remove_callback(PrinterCallback)  # it prints dictionaries to stdout
     trainer.add_callback(_ProgressPrinter(trainer))

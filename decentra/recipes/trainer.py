@@ -8,6 +8,7 @@ learning rate follows the run's progress, and the run's end stops the training.
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from itertools import count, islice
 from typing import Any
@@ -83,6 +84,7 @@ class SwarmTrainer(SFTTrainer):
 
         self.swarm_callback = None
         if swarm_options is not None:
+            self._warn_of_other_step_size()
             self.swarm_callback = SwarmCallback(
                 run.invite,
                 evaluator=make_evaluator(self, self.manifest),
@@ -143,6 +145,17 @@ class SwarmTrainer(SFTTrainer):
         for name in self.unused_arguments:
             if getattr(self.args, name) != getattr(SFTConfig, name):
                 raise ConfigError(f"sft.{name} would have no effect in this run: leave it out")
+
+    def _warn_of_other_step_size(self) -> None:
+        accumulation_steps = (self.manifest.sft or {}).get("gradient_accumulation_steps")
+        usual_rows = self.manifest.batch_size * int(accumulation_steps or 1)
+        if self.manifest.stop.epochs is not None and self.rows_per_step != usual_rows:
+            warnings.warn(
+                f"a step of this peer has {self.rows_per_step} rows, and the run's {usual_rows}. "
+                f"Peers count by their steps, so each of its rows counts "
+                f"{usual_rows / self.rows_per_step:.2g} times as much as another peer's",
+                stacklevel=1,
+            )
 
     def _report_expert_tokens(self, num_tokens: dict[int, int]) -> None:
         if self.swarm is not None:

@@ -357,7 +357,9 @@ class Swarm:
         """
         last_step = None if num_steps is None else self._counter.num_steps + num_steps
         num_batches = length_of(loader)
-        self._total_steps = self._total_steps or num_steps or num_batches or None
+        self._total_steps = self._total_steps or num_steps or None
+        if self._paced_steps_per_epoch is None:
+            self._steps_per_epoch = num_batches or None
         self.update_stats(num_rows=length_of(getattr(loader, "dataset", None)))
         epoch = 0
         while True:

@@ -1,6 +1,6 @@
 """Two peers teach SmolLM2-135M-Instruct made-up facts, with the commands of the README.
 
-    python -m tests.bench.facts [--json] [--rounds 10] [--bits 4,32]
+    python -m tests.bench.facts [--json] [--epochs 3] [--bits 4,32]
 
 Anna and Ben have four facts each. Each row counts the facts that one model answers word for word.
 `seconds` is the duration of the whole benchmark.
@@ -15,6 +15,8 @@ from typing import Any
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from decentra.recipes.trainer import MIN_EPOCH_STEPS
+from decentra.runs.defaults import EPOCHS
 from tests.bench.commands import (
     hosted_run,
     join_together,
@@ -34,7 +36,6 @@ from tests.bench.questions import FACTS
 from tests.e2e.chats import write_jsonl
 
 NAMES = ("anna", "ben")
-INNER_STEPS = 5  # the default of a run that trains an adapter
 MAX_ANSWER_TOKENS = 20
 
 
@@ -52,16 +53,15 @@ def write_training_rows(folder: Path, name: str) -> str:
     return str(write_jsonl(folder / f"{name}.jsonl", rows))
 
 
-def train_models(folder: Path, base: Path, num_rounds: int, bits: Sequence[str]) -> dict[str, Path]:
+def train_models(folder: Path, base: Path, num_epochs: int, bits: Sequence[str]) -> dict[str, Path]:
     """Returns the folders of all models to compare, by their label."""
     data = {name: write_training_rows(folder, name) for name in NAMES}
-    options = ["--set", "rounds.min_interval_s=0", "--set", f"stop.rounds={num_rounds}"]
-    options += ["--sft", "per_device_train_batch_size=2"]
+    options = ["--epochs", str(num_epochs)]
     models = {"as it came": base}
     with hosted_run(folder / "run", "--model", base, *options) as invite:
         report_progress("anna and ben train alone")
         jobs = {f"{name} alone": [data[name]] for name in NAMES}
-        models |= train_alone(invite, jobs, num_rounds * INNER_STEPS, folder)
+        models |= train_alone(invite, jobs, num_epochs * MIN_EPOCH_STEPS, folder)
 
         report_progress("anna and ben train together")
         join_options = {name: ["--data", data[name]] for name in NAMES}
@@ -99,15 +99,15 @@ def print_table(rows: Sequence[dict[str, Any]]) -> None:
 
 def main() -> None:
     parser = make_parser(__doc__)
-    parser.add_argument("--rounds", type=int, default=10)
+    parser.add_argument("--epochs", type=int, default=EPOCHS)
     parser.add_argument("--bits", help="of anna's and ben's frozen weights; default: what fits")
     args = parser.parse_args()
 
-    num_rounds = 2 if args.quick else args.rounds
+    num_epochs = 1 if args.quick else args.epochs
     bits = args.bits.split(",") if args.bits else []
     with scratch_folder("facts") as folder:
         base = base_model(folder, is_tiny=args.quick)
-        models = train_models(folder, base, num_rounds, bits)
+        models = train_models(folder, base, num_epochs, bits)
         report_progress("asking all models")
         rows = [{"model": label, **count_correct_answers(path)} for label, path in models.items()]
 
@@ -116,7 +116,7 @@ def main() -> None:
         return
     result = {
         "rows": rows,
-        "rounds": num_rounds,
+        "epochs": num_epochs,
         "seconds": round(elapsed_s()),
         "machine": describe_machine(),
     }

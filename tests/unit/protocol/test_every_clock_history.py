@@ -125,7 +125,7 @@ def search() -> int:
     """Checks every state that can be reached, and returns their number."""
     state = RunState(RULES)
     for peer in STEPS_PER_EPOCH:
-        state.roster.put(PeerRecord(peer, peer, Role.TRAINER, is_live=False))
+        state.roster.put(PeerRecord(peer, peer, Role.TRAINER, is_live=False, position=1))
     first = History(clock.Clock(state), ClockView())
     seen = {first.key()}
     pending = [first]
