@@ -84,7 +84,7 @@ def make_update(
     step_fraction: float = 1.0,
     limit: Magnitude | None = None,
 ) -> EncodedUpdate:
-    """Makes the outer step along the mean of the deltas, and encodes it.
+    """Makes the outer step, and encodes it.
 
     Args:
         fragment: The fragment that the deltas belong to.
@@ -213,7 +213,8 @@ def is_plausible(
         return True
     outer = manifest.outer_optimizer_of(fragment.id)
     gain = ORTHOGONAL_GAIN if outer.rule == "orthogonal" else max(1.0, outer.lr)
-    if update.ratio_to(delta) > LENGTH_SLACK * gain * step_fraction:
+    is_mean = manifest.stop.epochs is None  # a sum may be far longer than a small peer's delta
+    if is_mean and update.ratio_to(delta) > LENGTH_SLACK * gain * step_fraction:
         return False
     mean_product = float(update_N @ delta_N) / fragment.num_elements
     return mean_product > MIN_COSINE * update.rms * delta.rms

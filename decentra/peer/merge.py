@@ -23,11 +23,11 @@ from decentra.outer.step import make_update
 from decentra.peer.tasks import MAX_REASON_CHARS
 from decentra.protocol.messages import IncludedDelta, UpdateReport
 from decentra.protocol.pace import ROUNDING_EPOCHS
+from decentra.protocol.validation import MAX_DELTA_TOKENS
 from decentra.storage.fragment_store import CheckedUpdate, FragmentStore
 
 # A delta may move a value by this much: far more than training does, and its square is finite.
 MAX_CHANGE = 2.0**40
-MAX_DELTA_TOKENS = 1 << 40
 USUAL_STEP = 0.5  # Adam moves a weight by about this fraction of the learning rate
 
 
@@ -133,7 +133,7 @@ def _with_steps(job: MergeJob, peer: PeerId, delta: WeightedDelta) -> WeightedDe
     """Adds the steps that a delta claims, as far as its sender has advanced in its rows.
 
     A peer that the others wait for has rounds of its own. Without this bound it could claim the
-    same rows in each of them.
+    same rows in each of them. One that names no place, or one too far ahead, is not waited for.
     """
     header = job.deltas[peer].header
     num_steps = max(1, header.num_steps)  # a last delta may only bring what a codec left out
@@ -176,7 +176,7 @@ def _outer_step(job: MergeJob, clipped: ClippedDeltas, damaged: Sequence[PeerId]
             peer=peer,
             stamp=job.deltas[peer].header.stamp,
             num_tokens=sum(delta.tokens),
-            is_clipped=delta.is_clipped or is_shortened,
+            is_clipped=delta.is_clipped or is_shortened or delta.num_steps == 0,
         )
         for peer, delta in clipped.deltas.items()
     )

@@ -72,13 +72,14 @@ def _senders_of(
             deltas_by_key.setdefault(_DeltaKey.of(delta), []).append(delta)
     senders = {}
     for key, deltas in sorted(deltas_by_key.items()):
+        places = [delta.stamp.epochs for delta in deltas if delta.stamp.epochs is not None]
         senders[key] = log.CommittedDelta(
             peer=key.peer,
             process=key.process,
             serial=key.serial,
             num_tokens=max(delta.num_tokens for delta in deltas),
             is_clipped=any(delta.is_clipped for delta in deltas),
-            epochs=_bounded_epochs(state, deltas[0].stamp.epochs),
+            epochs=_bounded_epochs(state, max(places, default=None)),
         )
     return senders
 

@@ -106,6 +106,11 @@ def test_a_delta_that_comes_alone_is_compared_with_the_absent_trainers(num_token
     assert update_N.norm() < 1.05 * MAX_INFLUENCE * (COMMON_N + noise(0)).norm()
 
 
+def test_a_small_peer_does_not_dispute_a_long_sum() -> None:
+    manifest = parse_config(Manifest, {"name": "m", "stop": {"epochs": 3}}, "test")
+    assert is_plausible(FRAGMENT, manifest, noise(0) + 10 * noise(1), noise(0))
+
+
 def test_a_delta_of_zeros_counts_nothing() -> None:
     deltas = honest_deltas() | {MALLORY: as_delta(0 * COMMON_N)}
     expected_N = update_of(Clipper(FRAGMENT), honest_deltas())
