@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ from datasets import Dataset
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from trl import SFTConfig, SFTTrainer
 
+from decentra.recipes.trainer import shuffled_rows
 from decentra.runs.run_dir import RunDir
 from tests.e2e.chats import chat, write_jsonl
 from tests.e2e.command_line import repeat_option
@@ -46,11 +48,11 @@ def greedy_answer(model: Any, tokenizer: Any, question: str) -> str:
 def losses_of_trl_alone(
     base: Path, rows: list[dict[str, Any]], settings: dict[str, Any]
 ) -> list[float]:
-    """Trains without decentra, with a run's default settings, and returns each step's loss."""
+    """Trains without decentra, on the rows in their order, and returns each step's loss."""
     config = SFTConfig(
         output_dir=str(base.parent / "plain"),
-        lr_scheduler_type="constant_with_warmup",
-        warmup_steps=10,
+        train_sampling_strategy="sequential",
+        pad_to_multiple_of=None,
         report_to="none",
         save_strategy="no",
         bf16=False,
@@ -99,7 +101,8 @@ def test_a_peer_has_exactly_the_losses_of_trl_until_its_first_round(tmp_path: Pa
     rows = [chat(f"{number} and {number}?", str(2 * number)) for number in range(12)]
     data = write_jsonl(tmp_path / "chats.jsonl", rows)
     settings = {
-        "seed": 7,
+        "data_seed": 7,
+        "lr_scheduler_type": "constant",
         "max_steps": 5,
         "logging_steps": 1,
         "per_device_train_batch_size": 2,
@@ -107,12 +110,13 @@ def test_a_peer_has_exactly_the_losses_of_trl_until_its_first_round(tmp_path: Pa
     }
     sft_options = repeat_option("--sft", [f"{key}={value}" for key, value in settings.items()])
     with LocalCluster(tmp_path) as cluster:
-        host = start_host(cluster)
+        host = start_host(cluster, "--set", "stop.rounds=10")
         invite = cluster.invite_of(host)
         peer = cluster.command("anna", "join", invite, "--data", str(data), *sft_options, "--json")
         result = peer.start().wait_for_success(120)
         host.interrupt()
 
-    expected_losses = losses_of_trl_alone(tmp_path / BASE_FOLDER, rows, settings)
+    ordered = list(islice(shuffled_rows(rows, seed=7, first_row=0), len(rows)))
+    expected_losses = losses_of_trl_alone(tmp_path / BASE_FOLDER, ordered, settings)
     assert result["losses"] == expected_losses
     assert len(set(expected_losses)) == 5

@@ -101,7 +101,7 @@ def test_rows_are_cut_to_the_positions_of_the_model(own: dict[str, Any], tmp_pat
     source = pretrained(tmp_path / "source", "gpt2", max_position_embeddings=16)
     with pytest.warns(UserWarning, match="has 16 positions"):
         run = finetuning_run(tmp_path, source)
-    assert default_workload(run.manifest()).step_tokens == 8 * 16
+    assert default_workload(run.manifest()).step_tokens == run.manifest().batch_size * 16
     train(run, **own)
 
 
