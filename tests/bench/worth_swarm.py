@@ -26,7 +26,7 @@ from tests.bench.worth_tasks import Task
 from tests.e2e.chats import write_jsonl
 from tests.e2e.command_line import CLI
 
-POLL_S = 10.0
+POLL_S = 20.0  # each poll starts an interpreter
 ETA_PROGRESS = 0.25
 PULL_PROGRESS = (0.6, 0.8)
 
