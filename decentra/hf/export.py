@@ -13,7 +13,6 @@ import shutil
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
-from math import prod
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -34,7 +33,6 @@ from decentra.hf.files import (
 )
 from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS, EXPORTED_TENSORS_FILE
 from decentra.hf.pretrained import (
-    draw_lora_a,
     peft_loader_settings,
     serialize_adapter_config,
 )
@@ -51,7 +49,7 @@ class ExportedTensor(NamedTuple):
     """How one tensor of the exported model is made: a list in `EXPORTED_TENSORS_FILE`.
 
     Attributes:
-        run_name: Its name in the run. A LoRA A is not in the run, and is drawn from this name.
+        run_name: Its name in the run.
         dtype: The name of its dtype in torch.
         shape: Its shape.
     """
@@ -99,8 +97,6 @@ def list_saved_tensors(
         run_name = run_name_by_id.get(id(value))
         if id(value) not in model_tensor_ids:  # PEFT saves a copy of a trained prompt
             run_name = _find_original(saved_name, value, shared)
-        if run_name is None and ".lora_A." in saved_name and value.is_meta:
-            run_name = saved_name  # its values are drawn from its name
 
         if run_name is not None:
             dtype = _dtype_name(value.dtype)
@@ -273,16 +269,12 @@ def copy_model(source: Path, target: Path) -> None:
 def _check_exported(exported: Mapping[str, ExportedTensor], state: Mapping[str, Tensor]) -> None:
     num_exported = 0
     for tensor in exported.values():
-        could_be_lora_a = len(tensor.shape) == 2 and all(tensor.shape)
-        if tensor.run_name in state:
-            num_exported += state[tensor.run_name].numel()
-        elif could_be_lora_a:
-            num_exported += prod(tensor.shape)
-        else:
+        if tensor.run_name not in state:
             raise IntegrityError(
                 f"the run's {EXPORTED_TENSORS_FILE} lists {tensor.run_name!r:.80}, "
                 "which the run lacks"
             )
+        num_exported += state[tensor.run_name].numel()
     num_trained = sum(values.numel() for values in state.values())
     if num_exported > MAX_EXPORT_FACTOR * num_trained:
         raise IntegrityError(
@@ -297,11 +289,7 @@ def _export_tensors(
     frozen: Path | None,
 ) -> Iterator[tuple[str, Tensor]]:
     for saved_name, tensor in exported.items():
-        if tensor.run_name in state:
-            values = state[tensor.run_name]
-        else:
-            values = draw_lora_a(tensor.run_name, tensor.shape)
-        yield saved_name, values.to(getattr(torch, tensor.dtype))
+        yield saved_name, state[tensor.run_name].to(getattr(torch, tensor.dtype))
     if frozen is None:
         return
     with safetensors.safe_open(frozen, framework="pt") as file:

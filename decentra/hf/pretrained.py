@@ -21,7 +21,6 @@ import torch
 from torch import Tensor
 
 from decentra.errors import ConfigError, IntegrityError
-from decentra.fragments.layout import unwrapped_name
 from decentra.hf import gate
 from decentra.hf.files import CONFIG_FILE, INDEX_FILE, WEIGHTS_FILE, TensorFiles, read_json
 from decentra.hf.hub import NO_WEIGHTS, download_config, download_weights
@@ -521,11 +520,11 @@ def adapter_view(folder: Path, config: Any) -> Iterator[str]:
         yield str(view)
 
 
-def add_ffa_lora(model: Any, config: Any) -> Any:
-    """Returns the model with a LoRA adapter of which only B is trained (arXiv 2403.12313).
+def add_lora(model: Any, config: Any) -> Any:
+    """Returns the model with an ordinary LoRA adapter. A peer gets its values when it joins.
 
-    A is the same fixed random matrix at all peers. So the mean of two adapters is the mean of what
-    they change, and peers send half as much.
+    Both factors are trained. Adding up their deltas is exact only to first order, but a fixed A
+    learns much less (tests/bench/LOG.md, 27 December 2026).
 
     Args:
         model: A model of transformers, which PEFT changes in place.
@@ -533,23 +532,11 @@ def add_ffa_lora(model: Any, config: Any) -> Any:
     """
     from peft import get_peft_model
 
-    adapted: Any = get_peft_model(model, config)
-    with torch.no_grad():
-        for name, parameter in adapted.named_parameters():
-            if ".lora_A." not in name:
-                continue
-            parameter.requires_grad_(False)
-            if not parameter.is_meta:
-                parameter.copy_(draw_lora_a(unwrapped_name(name), parameter.shape))
-    # Otherwise PEFT unfreezes A whenever it switches adapters, as TRL does for a reference model.
-    for layer in adapted.modules():
-        if hasattr(layer, "lora_A"):
-            layer.frozen_peft_weight_names = {adapted.active_adapter: ("lora_A",)}
-    return adapted
+    return get_peft_model(model, config)
 
 
 def draw_lora_a(name: str, shape: Sequence[int]) -> Tensor:
-    """Returns the fixed A of an adapter in fp32, uniform within 1 / sqrt(inputs) of zero.
+    """Returns the initial A of an adapter in fp32, uniform within 1 / sqrt(inputs) of zero.
 
     Args:
         name: The matrix's name, which seeds its values.

@@ -44,7 +44,7 @@ def _check_shapes(
         return
     if any(".lora_A." in name for name in differing):
         raise ConfigError(
-            "this run has a LoRA adapter of its own, which keeps its A matrices: "
+            "this run has a LoRA adapter of its own, with another rank or other layers: "
             "decentra.recipes.fetch_run(INVITE).adapted(model) puts it on yours"
         )
     examples = []

@@ -26,7 +26,7 @@ from decentra.hf.architecture import adapter_targets
 from decentra.hf.files import save_tensors
 from decentra.hf.gate import ADAPTER_WEIGHTS, MAX_RANK
 from decentra.hf.pretrained import (
-    add_ffa_lora,
+    add_lora,
     build_skeleton,
     check_adapter_size,
     draw_lora_a,
@@ -118,7 +118,7 @@ def build_adapted_skeleton(model_config: Any, config: Any) -> Any:
         add_adapters(model, config)
         return model
     try:
-        return add_ffa_lora(build_skeleton(model_config), config)
+        return add_lora(build_skeleton(model_config), config)
     except ValueError as error:
         raise ConfigError(
             f"PEFT has no adapter for this model, --full trains all of its weights: {error!s:.300}"

@@ -19,9 +19,8 @@ MIN_BATCH_SIZE = 4
 MAX_BATCH_SIZE = 8
 
 ALL_WEIGHTS_LR = 2e-5
-# An adapter's learning rate is its scale divided by the hidden size (21 and 26 December 2026).
-ADAPTER_LR_SCALE = 1.2
-EXPERT_ADAPTER_LR_SCALE = 0.5
+# An adapter's learning rate is its scale divided by the hidden size (26 and 27 December 2026).
+ADAPTER_LR_SCALE = 0.5
 MAX_LR_BOOST = 2.0
 DENSE_CODEC_BITS = {"int4": 4, "int2": 2}
 MAX_UPLOAD_S = 5.0  # of a dense delta of an adapter
@@ -57,7 +56,7 @@ def adapter_lr(hidden_size: int) -> float:
 def expert_adapter_lr(hidden_size: int, share: float) -> float:
     """Returns the learning rate of adapters that see this share of a peer's tokens."""
     boost: float = min(MAX_LR_BOOST, share**-0.5)
-    return round(boost * EXPERT_ADAPTER_LR_SCALE / hidden_size, 5)
+    return round(boost * ADAPTER_LR_SCALE / hidden_size, 5)
 
 
 # ---------------------------------------------------------------- the outer loop

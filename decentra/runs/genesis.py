@@ -109,11 +109,6 @@ def read_fragment(read: Callable[[str], Tensor], fragment: Fragment) -> Tensor:
     return flat_N
 
 
-def zero_fragment(fragment: Fragment) -> Tensor:
-    """Returns the values of a fragment of a new adapter, whose B matrices are zero."""
-    return torch.zeros(fragment.num_elements)
-
-
 def add_layout(
     draft: Manifest,
     weights: InitialWeights,

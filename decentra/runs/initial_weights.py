@@ -9,14 +9,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from decentra.hf.pretrained import build_skeleton, read_first_rows
+import torch
+
+from decentra.hf.pretrained import build_skeleton, draw_lora_a, read_first_rows
 from decentra.ids import DENSE, ROUTER, ModuleId
 from decentra.models.building import META, build_empty
 from decentra.models.checkpoints import ReadTensor, tensor_shapes
 from decentra.models.shared import NUM_SAMPLED_ROWS, frozen_matrices, sample_matrix, shared_tensors
 from decentra.models.size import assign_modules
 from decentra.outer.aggregation import is_router
-from decentra.runs.genesis import InitialWeights, read_fragment, zero_fragment
+from decentra.runs.genesis import InitialWeights, read_fragment
 
 
 def full_weights(config: Any, read: ReadTensor, *, trains_dense: bool = True) -> InitialWeights:
@@ -47,12 +49,17 @@ def full_weights(config: Any, read: ReadTensor, *, trains_dense: bool = True) ->
 
 
 def adapter_weights(adapted: Any) -> InitialWeights:
-    """Returns the B matrices of a new adapter, which are zero, from `build_adapted_skeleton`."""
+    """Returns the trained matrices of a new adapter, from `build_adapted_skeleton`. B is zero."""
     shared = shared_tensors(adapted, may_be_empty=True)
+
+    def read(name: str) -> torch.Tensor:
+        shape = shared[name].shape
+        return draw_lora_a(name, shape) if ".lora_A." in name else torch.zeros(shape)
+
     return InitialWeights(
         shapes={name: tensor.shape for name, tensor in shared.items()},
         modules=assign_modules(build_skeleton(adapted.config), shared),
-        vector=zero_fragment,
+        vector=partial(read_fragment, read),
     )
 
 

@@ -30,7 +30,7 @@ from decentra.hf.files import TensorFiles
 from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from decentra.hf.pretrained import (
     adapter_view,
-    add_ffa_lora,
+    add_lora,
     build_skeleton,
     check_adapter_limits,
     check_fits_weights,
@@ -261,7 +261,7 @@ def add_run_adapter(model: Any, manifest: Manifest, folder: Path) -> Any:
     max_parameters = max_adapter_parameters(manifest)
     check_adapter_limits(load_model_config(model_source(manifest, folder)), adapter, max_parameters)
     if not manifest.has_experts:
-        return add_ffa_lora(model, adapter)
+        return add_lora(model, adapter)
 
     # PEFT fills these in for the adapters that it builds itself.
     name, _, revision = (manifest.hub or "").partition("@")

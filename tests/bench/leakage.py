@@ -33,7 +33,7 @@ from decentra.config import Manifest
 from decentra.data.domains import read_embedded_domain
 from decentra.fragments.flatten import flatten, rows_of_slot, slot_views
 from decentra.fragments.layout import Layout
-from decentra.hf.pretrained import add_ffa_lora
+from decentra.hf.pretrained import add_lora
 from decentra.models.shared import shared_tensors
 from decentra.outer.step import codec_of_deltas
 from decentra.recipes.schedule import Schedule
@@ -219,7 +219,7 @@ def regression_on_gradients(model: nn.Module, rows_RT1: Tensor) -> Tensor:
 def infer_membership(base: nn.Module, candidates_RT1: Tensor, num_draws: int) -> dict[str, Any]:
     """Measures how well a LoRA delta reveals which of the candidate rows it was trained on."""
     config = LoraConfig(r=LORA_RANK, lora_alpha=LORA_RANK, target_modules="all-linear")
-    adapted = add_ffa_lora(copy.deepcopy(base), config)
+    adapted = add_lora(copy.deepcopy(base), config)
     run = default_run(adapted)
     before = weights_of(adapted)
     regression_RN = regression_on_gradients(adapted, candidates_RT1)
