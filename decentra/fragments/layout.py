@@ -31,6 +31,7 @@ MIN_ELEMENTS = 1 << 19
 MAX_FRAGMENTS = 256
 
 LARGE_MODEL_ELEMENTS = 1 << 26  # see `Layout.is_large`
+LORA_SCALE = "lora.scale"  # its name among the samples of frozen values
 
 # Bounds on a layout that comes from an organiser.
 MAX_DIMENSIONS = 8

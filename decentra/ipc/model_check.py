@@ -8,13 +8,17 @@ import torch
 from torch import Tensor
 
 from decentra.errors import ConfigError, ManifestMismatch
-from decentra.fragments.layout import APPROXIMATE_MARK, Layout
+from decentra.fragments.layout import APPROXIMATE_MARK, LORA_SCALE, Layout
 
 MAX_NAMED_TENSORS = 5  # in an error message
 # Not all values of one base model are equal: loading it as fp16 changes a few.
 MIN_EQUAL_FRACTION = 0.9
 # Squared error over squared values. It is 0.01 to 0.02 in 4 bits, and 2 for another model.
 MAX_QUANTIZATION_ERROR = 0.1
+OTHER_ADAPTER = (
+    "this run's LoRA adapter has another rank, alpha or layers than yours: "
+    "decentra.recipes.fetch_run(INVITE).adapted(model) puts it on your model"
+)
 
 
 def check_parameters(
@@ -43,10 +47,7 @@ def _check_shapes(
     if not differing:
         return
     if any(".lora_A." in name for name in differing):
-        raise ConfigError(
-            "this run has a LoRA adapter of its own, with another rank or other layers: "
-            "decentra.recipes.fetch_run(INVITE).adapted(model) puts it on yours"
-        )
+        raise ConfigError(OTHER_ADAPTER)
     examples = []
     for name in differing[:MAX_NAMED_TENSORS]:
         our_shape = list(ours.get(name, ())) or "-"
@@ -61,11 +62,13 @@ def _check_shapes(
 
 
 def _check_base_model(ours: Mapping[str, str], theirs: Mapping[str, str]) -> None:
+    if LORA_SCALE in ours.keys() & theirs.keys() and ours[LORA_SCALE] != theirs[LORA_SCALE]:
+        raise ConfigError(OTHER_ADAPTER)
     num_compared = 0
     differing = []
     for name, their_sample in theirs.items():
         our_sample = ours.get(name, "")
-        if len(_digits(our_sample)) != len(_digits(their_sample)):
+        if name == LORA_SCALE or len(_digits(our_sample)) != len(_digits(their_sample)):
             continue
         num_compared += 1
         if not _is_same_matrix(our_sample, their_sample):

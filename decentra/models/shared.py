@@ -18,7 +18,14 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from decentra.errors import ConfigError
-from decentra.fragments.layout import APPROXIMATE_MARK, Fragment, Slot, Transfer, unwrapped_name
+from decentra.fragments.layout import (
+    APPROXIMATE_MARK,
+    LORA_SCALE,
+    Fragment,
+    Slot,
+    Transfer,
+    unwrapped_name,
+)
 from decentra.ids import DENSE, STATISTICS, FragmentId, ModuleId
 from decentra.models import sharding
 from decentra.models.experts import Projection
@@ -333,7 +340,7 @@ def frozen_samples(model: nn.Module, shared: Mapping[str, SharedTensor]) -> dict
     A quantized layer is sampled through its outputs for unit vectors. Such a sample begins with
     `APPROXIMATE_MARK`. A matrix that `device_map` has offloaded has no values, and so no sample.
     """
-    samples = {}
+    samples = sample_lora_scale(model)
     for name, (layer, parameter) in frozen_matrices(model, shared).items():
         if parameter.is_meta:
             continue
@@ -345,6 +352,16 @@ def frozen_samples(model: nn.Module, shared: Mapping[str, SharedTensor]) -> dict
             bias = 0.0 if layer.bias is None else layer.bias
             samples[name] = APPROXIMATE_MARK + sample_matrix(layer(unit_vectors) - bias)
     return samples
+
+
+def sample_lora_scale(model: nn.Module) -> dict[str, str]:
+    """Returns the factor on PEFT's first LoRA layer as a sample, since no tensor shows it."""
+    for layer in model.modules():
+        scales = getattr(layer, "scaling", None)
+        if isinstance(scales, dict) and scales:
+            first_scale = next(iter(scales.values()))
+            return {LORA_SCALE: sample_matrix(torch.tensor([[first_scale]]))}
+    return {}
 
 
 def sample_matrix(matrix: Tensor) -> str:

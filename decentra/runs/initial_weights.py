@@ -15,7 +15,13 @@ from decentra.hf.pretrained import build_skeleton, draw_lora_a, read_first_rows
 from decentra.ids import DENSE, ROUTER, ModuleId
 from decentra.models.building import META, build_empty
 from decentra.models.checkpoints import ReadTensor, tensor_shapes
-from decentra.models.shared import NUM_SAMPLED_ROWS, frozen_matrices, sample_matrix, shared_tensors
+from decentra.models.shared import (
+    NUM_SAMPLED_ROWS,
+    frozen_matrices,
+    sample_lora_scale,
+    sample_matrix,
+    shared_tensors,
+)
 from decentra.models.size import assign_modules
 from decentra.outer.aggregation import is_router
 from decentra.runs.genesis import InitialWeights, read_fragment
@@ -76,4 +82,5 @@ def sample_base_model(adapted: Any, folder: Path, hub: str | None) -> dict[str, 
         plain_name = name.removeprefix("base_model.model.").replace(".base_layer.", ".")
         adapted_names[plain_name] = name
     first_rows = read_first_rows(folder, hub, list(adapted_names), NUM_SAMPLED_ROWS)
-    return {adapted_names[name]: sample_matrix(rows) for name, rows in first_rows.items()}
+    samples = {adapted_names[name]: sample_matrix(rows) for name, rows in first_rows.items()}
+    return samples | sample_lora_scale(adapted)

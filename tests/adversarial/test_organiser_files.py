@@ -310,7 +310,7 @@ def test_the_adapters_of_experts_are_no_larger_than_announced(tmp_path: Path) ->
 
 
 def test_the_list_of_tensor_names_cannot_inflate_the_export(tmp_path: Path) -> None:
-    names = json.dumps({"a": ["unknown", "float32", [10**6, 10**6]]}).encode()
+    names = json.dumps({f"copy{index}": ["b", "float32", [4]] for index in range(100)}).encode()
     with pytest.raises(IntegrityError, match="far more"):
         write_listed_tensors(
             tmp_path, {gate.EXPORTED_TENSORS_FILE: names}, {"b": torch.zeros(4)}, None

@@ -125,7 +125,7 @@ def test_an_adapter_has_the_chosen_rank_and_targets(
     result = decentra("init", str(run.root), "--model", str(bases / base), *options)
     assert result.code == 0, result.err
     state = random_state(run)
-    assert {tensor.shape[1] for tensor in state.values()} == {3}
+    assert {min(tensor.shape) for tensor in state.values()} == {3}
     layers = {name.partition(".lora")[0].rpartition(".")[2] for name in state}
     assert layers == {target.rpartition(".")[2] for target in targets.split(",")}
 
