@@ -22,7 +22,6 @@ LOG_FILE = "log"
 MAX_LOG_BYTES = 5_000_000
 REMINDER_INTERVAL_S = 3600.0  # a lasting state is logged again after this time
 MAX_REMEMBERED_LINES = 1000
-TRAINING_MESSAGE = "takes part in the run"
 
 # These events are logged as INFO, all others as DEBUG.
 _INFO_EVENTS = frozenset(
@@ -87,7 +86,7 @@ _RESOLVES = {
 _NEVER_REPEATS = ("disk-state", "memory-state", "rolled-back", "router-state", "share")
 # The user of a training loop sees only these events.
 _TRAINER_MESSAGES = {
-    "training": TRAINING_MESSAGE,
+    "training": "takes part in the run",
     "service-away": ("the run's host does not answer; rounds resume when it is back"),
     "service-connected": "the run's host answers again",
     "rolled-back": "the run was rolled back to other weights: {reason}",

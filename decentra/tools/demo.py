@@ -20,7 +20,6 @@ from decentra.config import parse_settings
 from decentra.data.domains import embedded_domain_names, write_domain
 from decentra.errors import DecentraError, Unreachable
 from decentra.monitoring import reader
-from decentra.monitoring.logs import TRAINING_MESSAGE
 from decentra.monitoring.snapshot import RunSnapshot
 from decentra.runs.create import create_run
 from decentra.runs.export import pull
@@ -46,7 +45,6 @@ MIN_EXPERT_FRACTION = 0.6  # the demo goes on until every expert has this many
 # A shorter demo has no fixed end, because the killed peer may need more rounds to come back.
 MIN_ROUNDS_FOR_FIXED_END = 24
 
-STARTUP_POLL_S = 0.2
 STATUS_POLL_S = 1.0
 START_TIMEOUT_S = 120.0
 PEER_EXIT_TIMEOUT_S = 60.0
@@ -244,14 +242,13 @@ class Demo:
             await asyncio.to_thread(_write_texts, texts, domain)
             arguments = ["join", self._root / INVITE_FILE, *PEER_OPTIONS.split()]
             arguments += ["--name", name, "--dir", self._root / name, "--data", texts]
+            # Otherwise the first peer would use up rounds while the others load their libraries.
+            arguments += ["--min-peers", str(len(self._peer_names))]
             peer = ChildCommand(name, arguments, self._root / "logs")
             self._peers.append(peer)
             self._domain_of[name] = domain
             await peer.start()
             self._display.report(f"{name} joins and trains on {domain}")
-            if index == 0:
-                # A round needs only one peer, so the first gets all cores until it trains.
-                await _wait_until_training(peer)
 
     async def _supervise(
         self,
@@ -373,11 +370,3 @@ def _write_texts(folder: Path, own_domain: str) -> None:
 async def _evaluate_folder(folder: Path) -> dict[str, Any]:
     with activity.step(f"evaluating {folder.name} on held-out text"):
         return await asyncio.to_thread(evaluate_checkpoint, folder)
-
-
-async def _wait_until_training(peer: ChildCommand) -> None:
-    deadline_s = time.monotonic() + START_TIMEOUT_S
-    while peer.exit_code is None and time.monotonic() < deadline_s:
-        if TRAINING_MESSAGE in peer.log_tail():
-            return
-        await asyncio.sleep(STARTUP_POLL_S)

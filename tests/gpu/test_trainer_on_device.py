@@ -124,11 +124,14 @@ def test_gradients_pass_frozen_experts(storage: FrozenStorage, device: torch.dev
     assert_as_on_cpu(gradients, device)
 
 
-def test_pretraining_steps_in_16_bits(device: torch.device, tmp_path: Path) -> None:
+def test_pretraining_steps_in_16_bits(
+    device: torch.device, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Four steps give every matrix its turn with the orthogonal step."""
     run = tiny_scratch_run(tmp_path)
 
     def losses(on: torch.device) -> Tensor:
+        monkeypatch.setenv("ACCELERATE_TORCH_DEVICE", str(on))  # the simulated device sets it
         arguments = {"max_steps": 4, "logging_steps": 1, "activation_checkpointing": True}
         trainer = trainer_alone(run, device=on.type, **arguments)
         trainer.train()
