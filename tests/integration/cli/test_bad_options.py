@@ -51,7 +51,7 @@ def test_an_unreadable_toml_is_named(content: bytes | None, words: str, tmp_path
         ("model.config.num_key_value_heads=3", ("no multiple of num_key_value_heads 3",)),
         ("codec.name=gzip", ("codec.name", "gzip")),
         ("rounds.inner_steps", ("section.key=value",)),
-        ("name.x=1", ("no section",)),
+        ("name.x=1", ("'name'", "string")),
     ],
 )
 def test_an_invalid_setting_is_named(setting: str, words: tuple[str, ...], tmp_path: Path) -> None:

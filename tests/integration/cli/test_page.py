@@ -53,6 +53,8 @@ PEER = {
 STATUS: dict[str, Any] = {
     "name": "my-run",
     "headline": "1 peer trains. 96 rounds done.",
+    "progress": 0.25,
+    "time_left_s": 600.0,
     "clipping": "",
     "fork": "The host has signed two logs.",
     "traffic": "The host passes on deltas and updates for 1 peer.",
@@ -131,6 +133,7 @@ def test_the_page_has_security_headers() -> None:
 def test_browsers_get_no_peer_ids_and_no_addresses() -> None:
     run = json.loads(fetch("/secret/events").body.removeprefix(b"data: "))
     assert run.pop("shares").startswith("Owners of experts: anna <b> 0.")
+    assert run["time_left"] == "25%, 10 min left"
     assert "12D3KooW" not in json.dumps(run)
     assert PEER.keys() - run["peers"][0] == {"peer", "position", "addresses"}
 
@@ -180,6 +183,7 @@ def test_a_phone_draws_the_page_and_follows_the_run() -> None:
 
     async def check_tab(tab: Any) -> None:
         await tab.get_by_text(STATUS["headline"]).wait_for()
+        await tab.get_by_role("progressbar", name="25%, 10 min left").wait_for()
         await tab.get_by_text(STATUS["fork"]).wait_for()
         await tab.get_by_text(STATUS["traffic"]).wait_for()
         await tab.get_by_role("cell", name=PEER["route"]).wait_for()

@@ -39,13 +39,11 @@ def test_orders_need_a_service(offline: RunDir) -> None:
 
 
 def test_ctrl_c_in_pull_leaves_no_process_and_no_files(hosted: HostedRun, tmp_path: Path) -> None:
-    """The signal comes while the weights are written, when a p2p daemon is running."""
+    """The signal comes between the weights and the model card, when a p2p daemon is running."""
     scratch = tmp_path / "scratch"
     scratch.mkdir()
     pull = ("pull", hosted.invite, str(tmp_path / "model"))
-    process = run_with_signal(
-        "open", "model.safetensors", signal.SIGINT, *pull, TMPDIR=str(scratch)
-    )
+    process = run_with_signal("open", "README.md", signal.SIGINT, *pull, TMPDIR=str(scratch))
 
     assert process.returncode == 130, process.stderr
     assert process.stdout == ""

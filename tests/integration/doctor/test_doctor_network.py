@@ -158,7 +158,7 @@ def test_a_run_is_healthy_and_then_unreachable_when_its_host_is_gone(tmp_path: P
     bootstrap_address = without_peer_id(invite.bootstrap[0])
     assert checks["bootstrap"].detail.startswith(f"{bootstrap_address} is 12D3KooW")
     assert "the run key signed its TLS certificate" in checks["averaging service"].detail
-    assert {"clock", "invite", "embedded text", "memory for this run", "p2p node"} <= checks.keys()
+    assert {"clock", "invite", "memory for this run", "p2p node"} <= checks.keys()
     assert not any(check.startswith("port ") for check in checks), "a peer needs no fixed port"
 
     assert exit_code(gone) is ExitCode.UNREACHABLE
