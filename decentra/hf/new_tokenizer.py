@@ -27,7 +27,7 @@ def make_byte_tokenizer() -> Any:
     backend = Tokenizer(models.BPE({token: byte for byte, token in tokens.items()}, []))
     backend.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
     backend.decoder = decoders.ByteLevel()
-    return PreTrainedTokenizerFast(tokenizer_object=backend, eos_token=EOS_TOKEN)
+    return PreTrainedTokenizerFast(tokenizer_object=backend, eos_token=EOS_TOKEN)  # type: ignore[no-untyped-call]
 
 
 def open_tokenizer(source: str | Path, eos_token_id: Any = None) -> Any:

@@ -61,7 +61,10 @@ def make_trainer(
     if peer.experts is None and peer.num_experts is None:
         print_adoption_notice(run.manifest, plan.workload)
 
-    defaults = {"do_eval": held_out is not None, "lr_scheduler_type": DEFAULT_SCHEDULER}
+    defaults: dict[str, Any] = {
+        "do_eval": held_out is not None,
+        "lr_scheduler_type": DEFAULT_SCHEDULER,
+    }
     if "num_train_epochs" not in peer.sft:
         defaults["max_steps"] = ENDLESS_STEPS
     arguments = defaults | run.arguments(rows, peer.sft, plan)

@@ -52,6 +52,14 @@ class SwarmTrainer(SFTTrainer):
         ConfigError: An argument would have no effect, or the ranks of a job have different rows.
     """
 
+    # The base class types these as optional, or without the fields of `SFTConfig`.
+    args: Any
+    model: Any
+    optimizer: Any
+    train_dataset: Any
+    eval_dataset: Any
+    lr_scheduler: ProgressScheduler
+
     unused_arguments: tuple[str, ...] = (
         "auto_find_batch_size",
         "dataloader_num_workers",
@@ -106,7 +114,7 @@ class SwarmTrainer(SFTTrainer):
         """The rows of an optimizer step, over all ranks."""
         return int(self.get_total_train_batch_size(self.args))
 
-    def get_train_dataloader(self) -> Iterator[dict[str, Tensor]]:
+    def get_train_dataloader(self) -> Iterator[dict[str, Tensor]]:  # type: ignore[override]
         """Yields this rank's batches. The first is asked for when the peer has joined."""
         self.lr_scheduler.refresh()  # only now is the run's progress known
         rows = self._stream_rows()
@@ -184,7 +192,7 @@ class SwarmTrainer(SFTTrainer):
 class PretrainingTrainer(SwarmTrainer):
     """Adds the router z-loss and early exits, as `models.scratch.training_loss` describes."""
 
-    loss_is_scaled_for_ga = False
+    loss_is_scaled_for_ga: Any = False
     unused_arguments = (*SwarmTrainer.unused_arguments, "label_smoothing_factor", "loss_type")
 
     def compute_loss(self, model: Any, inputs: Any, *_: Any, **__: Any) -> Tensor:

@@ -227,7 +227,7 @@ def load_run_model(manifest: Manifest, folder: Path, plan: DevicePlan, **argumen
     storage = storage_of(plan.workload, folder)
     trains_dense = manifest.model.size.logged_dense > 0 and not manifest.is_adapter
     dtype = torch.float32 if trains_dense else DTYPES[plan.precision]
-    placed = {"device": building_device(plan), "dtype": dtype} | arguments
+    placed: dict[str, Any] = {"device": building_device(plan), "dtype": dtype} | arguments
 
     if is_loaded_whole and has_own_precision(arguments):
         model = load_model(source, **arguments)
