@@ -40,9 +40,9 @@ def rows_fine_tuned(record: Path, base: Path) -> list[int]:
     return [int(number) for number in ROW_MARK.findall(text)]
 
 
-def assert_passes(rows: Sequence[int], num_training_rows: int, num_lost: int = 0) -> None:
+def assert_passes(rows: Sequence[int], num_training_rows: int) -> None:
     """Asserts that the rows are one complete pass, and then a part of the next."""
-    first_pass = rows[: num_training_rows - num_lost]
+    first_pass = rows[:num_training_rows]
     second_pass = rows[len(first_pass) :]
     assert len(set(first_pass)) == len(first_pass)
     assert 0 < len(second_pass) == len(set(second_pass))
@@ -60,11 +60,10 @@ def test_a_peer_that_joins_again_goes_on_where_it_was(tmp_path: Path) -> None:
             result = peer.start().wait_for_success(DEADLINE_S)
         status = cluster.status(invite)
 
-    # A peer that leaves has begun a row, whose rest is left for the next pass.
-    assert_passes(rows_trained(tmp_path / "record"), 186, num_lost=1)
+    assert_passes(rows_trained(tmp_path / "record"), 180)  # a tenth is held out
     assert result["held_out_loss"] < result["initial_held_out_loss"]
     assert "Pass 2 over the data set: " in status["headline"]
-    assert status["num_passes"] == pytest.approx(240 / 186, abs=0.02)
+    assert status["num_passes"] == pytest.approx(240 / 180, abs=0.02)
 
 
 def test_ctrl_c_ends_a_peer_whose_server_is_down(tmp_path: Path) -> None:
