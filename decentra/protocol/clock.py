@@ -7,7 +7,7 @@ its trainer's place, in epochs over its own rows, and four rules hold:
    until it is done or revoked, or the run has passed its place.
 2. A trainer leads by at most a twentieth of the budget, rounded up to a step. Then it waits.
 3. The run leaves its start only when `stop.peers` trainers have come.
-4. If a trainer has waited for `stop.patience_s` and the run has hardly moved, the run moves on to
+4. If a trainer has led for `stop.patience_s` and the run has hardly moved, the run moves on to
    the next present trainer.
 
 A trainer that was passed, or came late, goes on at the run's epochs. So it keeps pace again with
@@ -76,7 +76,7 @@ class Clock:
         ahead = {peer for peer, place in places.items() if has_reached(place, self._max_epochs)}
         behind = [peer for peer in places.keys() - ahead if not self._has_finished(peer)]
         is_held_up = bool(behind or self._num_missing(places))
-        is_waiting = is_held_up and any(map(self._is_present, ahead))
+        is_waiting = is_held_up and self._has_present_leader(places)
         self._renew_deadline(places, now, is_waiting=is_waiting)
         self._time_progress(now)
         return ClockView(
@@ -136,6 +136,12 @@ class Clock:
     def _gained_epochs(self) -> float:
         """The run has to get here before the deadline."""
         return min(self._waiting_at_epochs + MIN_GAIN * self._budget_epochs, self.state.end_epochs)
+
+    def _has_present_leader(self, places: Places) -> bool:
+        """A trainer waits before it has its full lead, because rounds wait for those behind it."""
+        lead_epochs = min(self.state.epochs + MIN_GAIN * self._budget_epochs, self._max_epochs)
+        leaders = [peer for peer, place in places.items() if has_reached(place, lead_epochs)]
+        return any(map(self._is_present, leaders))
 
     def _renew_deadline(self, places: Places, now: float, *, is_waiting: bool) -> None:
         if self.state.epochs >= self._gained_epochs or not is_waiting:

@@ -119,6 +119,17 @@ def test_the_run_passes_a_peer_that_is_gone_and_tells_a_latecomer_what_it_missed
     run(scenario())
 
 
+def test_a_peer_that_never_advances_delays_the_rounds_of_a_long_run_only_once() -> None:
+    async def scenario() -> None:
+        world = hosted(3, rounds={"overlap": False})
+        world.start(ANNA, steps_per_epoch=1000)
+        world.start(BEN, steps_per_epoch=1000)
+        world.start(CLEO, steps_per_epoch=1000, step_s=1e6)
+        await world.until(lambda: world.coordinator.state.progress >= 0.04, 2 * PATIENCE_S)
+
+    run(scenario())
+
+
 def test_a_peer_with_a_hundred_times_the_rows_is_hardly_slowed_down() -> None:
     async def scenario() -> None:
         world = hosted(3, rounds={"inner_steps": 20})
