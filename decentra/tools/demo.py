@@ -134,7 +134,7 @@ class Demo:
         root: Where all files go. An earlier demo there is replaced.
         num_peers: How many trainers to start.
         num_rounds: The run ends after this many rounds, once the killed peer is back. A
-            `stop.rounds` in the run's settings takes precedence.
+            A lower `stop.rounds` in the run's settings ends it sooner.
         display: Shows the progress.
     """
 
@@ -204,7 +204,7 @@ class Demo:
 
     async def _run_swarm(self, run: RunDir) -> DemoResult:
         manifest = run.manifest()
-        self._num_rounds = manifest.stop.rounds or self._num_rounds
+        self._num_rounds = min(self._num_rounds, manifest.stop.rounds or self._num_rounds)
         with activity.step("starting the host"):
             invite = await self._start_host()
         with activity.step("saving the initial model"):
