@@ -31,10 +31,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class JoinResult:
-    """What a peer has after it has left.
+    """The results of a peer that has left the run.
 
     Attributes:
-        outcome: Of its training in the run.
+        outcome: The outcome of its training in the run.
         model: The folder of the run's model, if the run is over.
         personalised: With `--personalise`, the folder of the model that fits its rows better.
     """

@@ -119,7 +119,7 @@ class PeerConfig(FrozenConfig):
 
     @property
     def has_own_end(self) -> bool:
-        """Whether the peer leaves after its own number of steps or epochs, and waits for nobody."""
+        """Whether the peer leaves after its own number of steps or epochs, without waiting."""
         return bool(self.max_steps or self.sft.keys() & {"max_steps", "num_train_epochs"})
 
     @property

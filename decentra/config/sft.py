@@ -48,7 +48,7 @@ SHARED_SFT_ARGUMENTS: dict[str, Any] = {
 SFT_BATCH_SIZE = 8
 SFT_MAX_LENGTH = 1024
 
-# What `decentra init` sets in a run from scratch. They suit the default model.
+# The defaults of a run from scratch. They suit the default model.
 PRETRAINING_DEFAULTS: Mapping[str, Any] = {
     "learning_rate": 1.4e-3,
     "warmup_steps": 20,
