@@ -104,15 +104,15 @@ class DuplicateProcess(Refused):
 
 
 class LogBehind(Refused):
-    """A service that has just started has an older log than this peer.
+    """The service wants this peer's log, which may have entries that its own lacks."""
 
-    Attributes:
-        number: The number of the service's newest entry.
-    """
 
-    def __init__(self, reason: str, number: int = 0) -> None:
-        super().__init__(reason)
-        self.number = number
+class StillStarting(Refused):
+    """The service waits for its peers before it begins its term."""
+
+
+class Superseded(Refused):
+    """A later term has begun, so this process of the host must not write any more."""
 
 
 class Expired(Refused):
@@ -126,6 +126,10 @@ class IntegrityError(DecentraError):
     """Bytes do not match their digest or signature, or this machine computes different bits."""
 
     exit_code = ExitCode.INTEGRITY
+
+
+class LogForked(IntegrityError):
+    """The service has signed two different entries with the same term and number."""
 
 
 class RejectedPayload(IntegrityError):

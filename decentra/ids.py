@@ -7,22 +7,25 @@ from functools import lru_cache
 from typing import Annotated, NewType
 
 import base58
-from annotated_types import MaxLen
 from blake3 import blake3
 from pydantic import StringConstraints
 
 Buffer = bytes | bytearray | memoryview
 
 # These bounds are checked wherever a message, a manifest or a state file is parsed.
-_Id = Annotated[str, MaxLen(64)]
 # Digests name files and folders, so they must never be paths. An empty one stands for none.
 _Hex = Annotated[str, StringConstraints(max_length=64, pattern="^([0-9a-f]{64})?$")]
 
+_MODULE = r"[a-z]{1,16}(\.[0-9]{1,4}){0,2}"
+_Module = Annotated[str, StringConstraints(max_length=64, pattern=f"^{_MODULE}$")]
+_Fragment = Annotated[str, StringConstraints(max_length=64, pattern=f"^({_MODULE}/[0-9]+)?$")]
+_Word = Annotated[str, StringConstraints(max_length=64, pattern="^[0-9A-Za-z_-]*$")]
+
 Digest = NewType("Digest", _Hex)  # BLAKE3, in hex
 RunId = NewType("RunId", _Hex)  # the digest of the manifest
-PeerId = NewType("PeerId", _Id)  # a libp2p peer id in base58, which encodes an Ed25519 public key
-ModuleId = NewType("ModuleId", _Id)  # "dense", "router", "expert.3", or "expert.8.15" for 8 to 15
-FragmentId = NewType("FragmentId", _Id)  # "<module>/<index>", for example "expert.3/0"
+PeerId = NewType("PeerId", _Word)  # a libp2p peer id in base58, which encodes an Ed25519 key
+ModuleId = NewType("ModuleId", _Module)  # "dense", "router", "expert.3", or "expert.8.15"
+FragmentId = NewType("FragmentId", _Fragment)  # "<module>/<index>", for example "expert.3/0"
 
 DENSE = ModuleId("dense")
 ROUTER = ModuleId("router")

@@ -1,9 +1,10 @@
 # Organiser, once:   docker compose -f deploy/compose.yaml run --rm init
 # Organiser:         DECENTRA_ADDRESS=my.public.name docker compose -f deploy/compose.yaml up -d host
-#                    docker compose -f deploy/compose.yaml logs host     shows the invite
-# Peer, elsewhere:   put the invite into deploy/secrets/invite and your text into deploy/data (user 10001 has to be able to read both), then
+#                    docker compose -f deploy/compose.yaml logs host     shows an invite for one peer
+#                    docker compose -f deploy/compose.yaml exec host decentra invite /state/run anna,ben     makes more
+# Peer, elsewhere:   put your invite into deploy/secrets/invite and your text into deploy/data (user 10001 has to be able to read both), then
 #                    docker compose -f deploy/compose.yaml up -d trainer
-# A second storage peer that others can reach (open port 7420 to it):
+# A second storage peer that others can reach (open port 7420 to it), with an invite of its own:
 #                    DECENTRA_ANNOUNCE=/dns4/my.other.name/tcp/7420 docker compose -f deploy/compose.yaml up -d storage
 # A bootstrap node on a small server, which relays for hosts without an open port (open port 7410 to it):
 #                    DECENTRA_RELAY=/dns4/my.server.name/tcp/7410 docker compose -f deploy/compose.yaml up -d bootstrap

@@ -1,6 +1,7 @@
 #!/bin/bash
 # Ten peers of one run on a Slurm cluster, a GPU each:   sbatch deploy/swarm.sbatch INVITE_FILE TEXT_FOLDER
-# INVITE_FILE holds the invite; each task has a state directory of its own, so a job that is requeued goes on where it stopped.
+# INVITE_FILE holds an invite for ten peers, from 'decentra invite RUN --uses 10'.
+# Each task has a state directory of its own, so a job that is requeued goes on where it stopped.
 #SBATCH --job-name=decentra
 #SBATCH --ntasks=10
 #SBATCH --gpus-per-task=1

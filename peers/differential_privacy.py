@@ -1,7 +1,7 @@
 """Differential privacy in a swarm: two peers learn to read digits, and each protects its rows.
 
     python peers/differential_privacy.py create my-run   # the organiser, once
-    decentra host my-run                                 # prints the invite
+    decentra host my-run --uses 2                        # prints an invite for two peers
     python peers/differential_privacy.py INVITE even     # a peer
     python peers/differential_privacy.py INVITE odd      # another one
 

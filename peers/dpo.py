@@ -1,7 +1,7 @@
 """Learns from the preferences of all peers of a run, with TRL's DPOTrainer (arXiv 2305.18290).
 
     decentra init liked --model MODEL                 # the organiser, once
-    decentra host liked                               # prints the invite
+    decentra host liked --uses 4                      # prints an invite for four peers
     python peers/dpo.py INVITE my-preferences.jsonl   # each peer
 
 A row has "prompt", "chosen" and "rejected", as texts or as lists of messages.
@@ -15,7 +15,7 @@ from peft import PeftModel
 from trl import DPOConfig, DPOTrainer
 
 import decentra
-from decentra.recipes import fetch_run
+from decentra.train import fetch_run
 
 DEVICE_KEYS = ("use_cpu", "bf16", "fp16", "dataloader_pin_memory")  # chosen for this machine
 ARGUMENTS = {

@@ -1,1 +1,1 @@
-../decentra/recipes/recipe.py
+../decentra/train/recipe.py

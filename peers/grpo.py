@@ -1,7 +1,7 @@
 """Learns from rewards together with the peers of a run, with TRL's GRPOTrainer (arXiv 2402.03300).
 
     decentra init solver --model MODEL              # the organiser, once
-    decentra host solver                            # prints the invite
+    decentra host solver --uses 4                   # prints an invite for four peers
     python peers/grpo.py INVITE my-problems.jsonl   # each peer
 
 A row has a "prompt", which is a list of messages, and the whole number that is its "answer". Each
@@ -17,7 +17,7 @@ from peft import PeftModel
 from trl import GRPOConfig, GRPOTrainer
 
 import decentra
-from decentra.recipes import fetch_run
+from decentra.train import fetch_run
 
 WRONG_NUMBER_REWARD = 0.1  # so that a model that is never right has something to learn
 DEVICE_KEYS = ("use_cpu", "bf16", "fp16", "dataloader_pin_memory")  # chosen for this machine

@@ -1,7 +1,7 @@
 """A LightningModule in a swarm: two peers learn to add, each from numbers of its own range.
 
     python peers/own_lightning.py create my-run   # the organiser, once
-    decentra host my-run                          # prints the invite
+    decentra host my-run --uses 2                 # prints an invite for two peers
     python peers/own_lightning.py INVITE small    # a peer
     python peers/own_lightning.py INVITE large    # another one
 

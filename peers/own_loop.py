@@ -1,7 +1,7 @@
 """Your own training loop in a swarm: each peer sees one style of font, and learns to read both.
 
     python peers/own_loop.py create my-run   # the organiser, once
-    decentra host my-run                     # prints the invite
+    decentra host my-run --uses 2            # prints an invite for two peers
     python peers/own_loop.py INVITE serif    # a peer
     python peers/own_loop.py INVITE sans     # another one
 

@@ -1,7 +1,7 @@
 """Regression on a table in a swarm: each peer has half of a height map, and both learn all of it.
 
     python peers/own_table.py create my-run   # the organiser, once
-    decentra host my-run                      # prints the invite
+    decentra host my-run --uses 2             # prints an invite for two peers
     python peers/own_table.py INVITE west     # a peer
     python peers/own_table.py INVITE east     # another one
 

@@ -18,7 +18,7 @@ from torch import nn
 
 from decentra.cli.main import main
 from decentra.models.scratch import TrainingLoss, training_loss
-from decentra.recipes import trainer
+from decentra.train import trainer
 
 UNALTERED = ("-m", "decentra.cli.main")
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from decentra.compression.packet import decode_packet, encode_packet
-from decentra.fragments.flatten import slot_views
-from decentra.fragments.layout import Fragment
-from decentra.outer.clipping import WeightedDelta
+from decentra.deltas.compression.packet import decode_packet, encode_packet
+from decentra.deltas.fragments.flatten import slot_views
+from decentra.deltas.fragments.layout import Fragment
+from decentra.deltas.outer.clipping import WeightedDelta
 
 
 @dataclass(frozen=True)

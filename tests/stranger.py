@@ -36,6 +36,7 @@ HABITS = (
     "deaf",  # sends many requests, and reads no answer
     "cancel",  # begins requests as fast as it can, and gives each up at once
 )
+ADDRESS = "127.0.0.2"  # honest callers come from 127.0.0.1; only Linux has this address by default
 LARGE_BYTES = 4_000_000
 HTTP2_DATA = 0
 HTTP2_HEADERS = 1
@@ -89,7 +90,7 @@ def _service_scripts() -> dict[str, bytes]:
     preface += http2_frame(HTTP2_SETTINGS, 0, 0)
     preface += http2_frame(HTTP2_SETTINGS, ACK, 0)
 
-    large_call = grpc_call(1, "Restore")
+    large_call = grpc_call(1, "Upload")
     large_call += http2_frame(HTTP2_DATA, 0, 1, struct.pack(">BI", 0, LARGE_BYTES))
     large_call += http2_frame(HTTP2_DATA, 0, 1, bytes(16_000)) * (LARGE_BYTES // 16_000)
 
@@ -167,6 +168,7 @@ async def hold_once(kind: str, port: int, habit: str, counts: Counts) -> None:
     counts.num_open += 1
     counts.max_open = max(counts.max_open, counts.num_open)
     try:
+        connection.bind((ADDRESS, 0))
         connection.connect_ex(("127.0.0.1", port))
         await _write(connection, b"")  # returns once it is connected
         if habit != "silent":

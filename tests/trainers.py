@@ -9,8 +9,8 @@ from datasets import Dataset
 from trl import SFTConfig
 
 from decentra.models.experts import unfreeze_experts
-from decentra.recipes import Run
-from decentra.recipes.trainer import PretrainingTrainer, SwarmTrainer
+from decentra.train import Run
+from decentra.train.trainer import PretrainingTrainer, SwarmTrainer
 from tests.runs import scratch_run
 from tests.unit.runs.without_host import fetch
 

@@ -6,12 +6,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from decentra.auth.credentials import Admission, Ownership, TrustChain
 from decentra.averaging import rpc
 from decentra.errors import Refused, Unreachable, VersionMismatch
+from decentra.protocol.auth.credentials import Admission, Ownership, TrustChain
 from decentra.protocol.messages import Role
-from decentra.transport import limits
-from decentra.transport.listener import Connection, Listener
+from decentra.runtime.transport import limits
+from decentra.runtime.transport.listener import Connection, Listener
 
 MAX_UNADMITTED_CALLS = 16  # on one connection, finished or not
 
@@ -24,17 +24,22 @@ class AccessControl:
     Args:
         trust: Verifies credentials and tokens.
         wall: Returns the Unix time.
+        listener: The service's public port.
         is_open: Whether the run has open admission, so that reading needs no invite.
-
-    Attributes:
-        listener: The service's public port. Calls fail until it is set.
     """
 
-    def __init__(self, trust: TrustChain, wall: Callable[[], float], *, is_open: bool) -> None:
-        self.listener: Listener | None = None
+    def __init__(
+        self,
+        trust: TrustChain,
+        wall: Callable[[], float],
+        listener: Listener,
+        *,
+        is_open: bool,
+    ) -> None:
         self.is_open = is_open
         self._trust = trust
         self._wall = wall
+        self._listener = listener
 
     def begin_call(self, context: Any) -> CallMetadata:
         """Admits the call's connection if the metadata allows that, or else counts the call.
@@ -58,7 +63,7 @@ class AccessControl:
             raise Unreachable("too many calls without credentials; connect again")
         metadata = _metadata_of(context)
         owner = self._owner_in(metadata)
-        if owner is None and self.is_open and connection.is_invited:
+        if owner is None and self.is_open:
             owner = f"readers at {connection.address}"
         if owner is not None:
             self.admit(context, owner)
@@ -67,12 +72,19 @@ class AccessControl:
     def admit(self, context: Any, owner: str) -> None:
         """Moves the call's connection from the budget for strangers to that of `owner`."""
         connection = self._connection_of(context)
-        if self.listener is not None and connection is not None:
-            self.listener.admit(connection, owner)
+        if connection is not None:
+            self._listener.admit(connection, owner)
 
     def admit_peer(self, context: Any, admission: Admission) -> None:
         """Moves the call's connection to the budget of a peer whose signature it has carried."""
         self.admit(context, _owner_of(admission, "peer"))
+
+    def check_peer(self, metadata: CallMetadata) -> Admission:
+        """Returns the admission of a caller that has proved to own it, or raises `Refused`."""
+        admission = self._trust.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""))
+        # A revoked peer has seen the credentials of all others.
+        self._trust.verify(Ownership, metadata.get(rpc.OWNERSHIP_KEY, b""), admission.peer)
+        return admission
 
     def check_reader(self, metadata: CallMetadata) -> Role | None:
         """Checks that a caller may read the run's manifest, log and status.
@@ -88,10 +100,7 @@ class AccessControl:
         credentials = metadata.get(rpc.CREDENTIALS_KEY, b"")
         if credentials:
             try:
-                admission = self._trust.check_credentials(credentials)
-                # A revoked peer has seen the credentials of all others.
-                self._trust.verify(Ownership, metadata.get(rpc.OWNERSHIP_KEY, b""), admission.peer)
-                return admission.role
+                return self.check_peer(metadata).role
             except Refused:
                 if not self.is_open:
                     raise
@@ -121,15 +130,15 @@ class AccessControl:
 
     def _connection_of(self, context: Any) -> Connection | None:
         port = context.peer().rpartition(":")[2]
-        if self.listener is None or not port.isdecimal():
+        if not port.isdecimal():
             return None
-        return self.listener.connection_from(int(port))
+        return self._listener.connection_from(int(port))
 
 
 def _owner_of(admission: Admission, prefix: str) -> str:
     """Returns the name of the budget that an admission's connections count against."""
     if admission.role is Role.OBSERVER:  # an invite admits any number of them, so they share one
-        return f"observers of invite {admission.token}"
+        return f"observers of invite {admission.rights.invite}"
     return f"{prefix} {admission.peer}"
 
 

@@ -13,13 +13,10 @@ from typing import Any, Protocol
 
 import grpc
 
-from decentra.auth.credentials import Certificate, TrustChain, sign_statement
-from decentra.auth.keys import Keypair
 from decentra.averaging import rpc
 from decentra.averaging.error_mapping import client_errors
 from decentra.averaging.frames import parse_service_frame
-from decentra.averaging.ticket import new_ticket
-from decentra.averaging.tls import TLS_NAME, fetch_certificate, fingerprint_of, takes_tickets
+from decentra.averaging.tls import TLS_NAME, fetch_certificate, fingerprint_of
 from decentra.errors import (
     ConfigError,
     DecentraError,
@@ -32,16 +29,19 @@ from decentra.errors import (
 )
 from decentra.ids import RunId
 from decentra.pb import averaging_pb2 as pb
+from decentra.protocol import timing
 from decentra.protocol.addresses import is_relayed
+from decentra.protocol.auth.credentials import Certificate, TrustChain, sign_statement
+from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.bounds import MAX_TIME_S
-from decentra.transport import limits
-from decentra.transport.hostnames import split_address
-from decentra.transport.protobuf import dump, parse
-from decentra.transport.streams import accepts_connections
+from decentra.runtime.transport import limits
+from decentra.runtime.transport.hostnames import split_address
+from decentra.runtime.transport.protobuf import dump, parse
+from decentra.runtime.transport.streams import accepts_connections
 
 # Longer than the service's own deadline, whose error can name the reason for the delay.
-UNARY_CALL_S = rpc.WRITE_S + rpc.CALL_S
-STREAMING_CALL_S = 6 * rpc.CALL_S
+UNARY_CALL_S = rpc.WRITE_S + timing.CALL_S
+STREAMING_CALL_S = 6 * timing.CALL_S
 DIRECT_PROBE_S = 1.5  # for a direct address, if a relay can be tried instead
 
 
@@ -87,17 +87,14 @@ class PinnedChannel:
         expires_at_s = self.wall() + self.clock_offset_s + limits.FRESH_S
         return sign_statement(key, self.run, statement, expires_at_s)
 
-    def parse_frame(self, frame: bytes) -> list[Any]:
-        """Returns the messages in a frame from this service; see `parse_service_frame`."""
-        return parse_service_frame(frame, self.run, self.certificate.service_public)
-
     async def call(
         self, method: str, request: bytes, metadata: rpc.Metadata = rpc.metadata_of()
     ) -> bytes:
         """Calls a method of the proto file that has one reply, and returns that reply."""
         invoke = rpc.multicallable(self.channel, method)
-        with client_errors(self.address):
-            return bytes(await invoke(request, timeout=UNARY_CALL_S, metadata=metadata))
+        call = invoke(request, timeout=UNARY_CALL_S, metadata=metadata)
+        with client_errors(self.address, call):
+            return bytes(await call)
 
     async def read(self, method: str, request: bytes, metadata: rpc.Metadata) -> list[Any]:
         """Calls a method that replies with a stream of frames, and returns all their messages."""
@@ -106,7 +103,7 @@ class PinnedChannel:
         messages = []
         with client_errors(self.address, call):
             async for frame in call:
-                messages.extend(self.parse_frame(frame))
+                messages.extend(parse_service_frame(frame))
         return messages
 
 
@@ -159,19 +156,18 @@ async def _connect(
 ) -> PinnedChannel:
     target = address
     if is_relayed(address):
-        assert pipes is not None, "a client of a relayed service needs pipes"
+        if pipes is None:
+            raise Unreachable(f"this client cannot use the relayed address {address[:200]!r}")
         target = await pipes.local_address(address)
     try:
-        pem = await fetch_certificate(target, new_ticket(trust.run_public), rpc.CALL_S)
+        pem = await fetch_certificate(target, timing.CALL_S)
     except Unreachable:
         if target == address:
             raise
         raise Unreachable(
             f"the host at {address} answers, but its averaging service does not yet"
         ) from None
-    # A client must also reach an older host, to learn its version.
-    server_name = new_ticket(trust.run_public) if takes_tickets(pem) else TLS_NAME
-    options = [*rpc.CLIENT_OPTIONS, ("grpc.ssl_target_name_override", server_name)]
+    options = [*rpc.CLIENT_OPTIONS, ("grpc.ssl_target_name_override", TLS_NAME)]
     channel = grpc.aio.secure_channel(target, grpc.ssl_channel_credentials(pem), options=options)
     try:
         return await _pin(address, channel, fingerprint_of(pem), trust, wall)
@@ -186,7 +182,7 @@ async def _pin(
     """Asks the server to describe itself, with an empty request, and verifies its reply."""
     sent_at_s = wall()
     with client_errors(address):
-        data = await rpc.multicallable(channel, "Describe")(dump(pb.Empty()), timeout=rpc.CALL_S)
+        data = await rpc.multicallable(channel, "Describe")(dump(pb.Empty()), timeout=timing.CALL_S)
     received_at_s = wall()
     reply = parse(pb.DescribeReply, data)
 

@@ -1,31 +1,20 @@
-"""A peer's gRPC client of the averaging service. It verifies signatures and makes no decisions."""
+"""A peer's gRPC client of the averaging service. It makes no decisions."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import grpc
 from google.protobuf.message import Message
 
-from decentra.auth.credentials import (
-    Command,
-    Join,
-    Ownership,
-    TrustChain,
-    TunnelRequest,
-    pack_credentials,
-    sign_statement,
-)
-from decentra.auth.keys import Keypair
 from decentra.averaging import rpc
-from decentra.averaging.channel import UNARY_CALL_S, PinnedChannel, Pipes, open_channel
+from decentra.averaging.channel import PinnedChannel, Pipes, open_channel
 from decentra.averaging.error_mapping import client_errors, error_of_finished_call
-from decentra.averaging.frames import pack_frames
-from decentra.averaging.tunnel import Tunnel
+from decentra.averaging.frames import pack_frames, parse_service_frame
 from decentra.config import Manifest
 from decentra.errors import (
     DecentraError,
@@ -35,20 +24,32 @@ from decentra.errors import (
     RejectedPayload,
     Unreachable,
 )
+from decentra.ids import Buffer
 from decentra.pb import averaging_pb2 as pb
+from decentra.protocol import serialization, timing
+from decentra.protocol.auth.credentials import (
+    Command,
+    Join,
+    Ownership,
+    TrustChain,
+    pack_credentials,
+    sign_statement,
+)
+from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.auth.signed_log import SignedLog
+from decentra.protocol.coordination.views import RunStatus, merge_views
 from decentra.protocol.evaluation import PeerEvaluation
-from decentra.protocol.log import RunSummary, SignedEntries
-from decentra.protocol.messages import Hello, PeerMessage, Role, SwarmView
-from decentra.protocol.views import merge_views
-from decentra.transport import limits
-from decentra.transport.protobuf import dump, parse
+from decentra.protocol.log import SignedEntries
+from decentra.protocol.messages import Diagnostics, Hello, PeerMessage, Role, SwarmView
+from decentra.protocol.requests import GetBlob, PutDeltas, PutLog, PutUpdates, TakeChunk
+from decentra.runtime.transport import limits
+from decentra.runtime.transport.protobuf import dump, parse
 
-CLOSE_S = 1.0
-HELLO_REPLY_S = 2 * rpc.CALL_S
+MAX_ADDRESSES = 12
 
 
 class GrpcSession:
-    """A peer's long-lived stream to the service. `AveragingClient.attend` opens it.
+    """A peer's long-lived stream to the service. `AveragingClient.connect` opens it.
 
     Its methods raise `Unreachable` if the stream breaks or stalls, and `Refused` if the service
     ends it on purpose.
@@ -60,14 +61,10 @@ class GrpcSession:
         self._call = call
         self._pending_read: asyncio.Task[bytes | None] | None = None
 
-    @property
-    def is_open(self) -> bool:
-        return not self._call.done()
-
     async def send_hello(self, signed_hello: bytes) -> None:
         """Sends the first frame, and waits until the service accepts or refuses it."""
         try:
-            async with asyncio.timeout(rpc.CALL_S):
+            async with asyncio.timeout(timing.CALL_S):
                 with client_errors(self._address, self._call):
                     metadata = dict(await self._call.initial_metadata())
                     if rpc.OPEN_KEY not in metadata:
@@ -80,7 +77,7 @@ class GrpcSession:
 
         # The answer is a refusal, or the first frame that `messages` will yield.
         first_read = self._start_read()
-        await asyncio.wait([first_read], timeout=HELLO_REPLY_S)
+        await asyncio.wait([first_read], timeout=timing.IDLE_S)
         if not first_read.done():
             raise Unreachable(
                 f"the averaging service at {self._address} received the hello but did not answer"
@@ -98,16 +95,16 @@ class GrpcSession:
         """Yields the service's messages until it closes the stream. Only one task may read.
 
         Raises:
-            IntegrityError: A frame is malformed, or has log entries that the service did not sign.
+            RejectedPayload: A frame is malformed.
         """
         while (frame := await self._read()) is not None:
-            for message in self._pinned.parse_frame(frame):
+            for message in parse_service_frame(frame):
                 yield message
 
     async def close(self) -> None:
         """Ends the stream, after giving the messages that were sent a moment to arrive."""
         with suppress(DecentraError, TimeoutError):
-            async with asyncio.timeout(CLOSE_S):
+            async with asyncio.timeout(timing.RETRY_S):
                 with client_errors(self._address, self._call):
                     await self._call.done_writing()
                 while await self._read() is not None:
@@ -119,19 +116,19 @@ class GrpcSession:
 
     async def _write(self, frame: bytes) -> None:
         try:
-            async with asyncio.timeout(rpc.CALL_S):
+            async with asyncio.timeout(timing.CALL_S):
                 with client_errors(self._address, self._call):
                     await self._call.write(frame)
         except Unreachable as error:
             # gRPC may only report that the write failed. The call's status has the reason.
             with suppress(TimeoutError):
-                async with asyncio.timeout(CLOSE_S):
+                async with asyncio.timeout(timing.RETRY_S):
                     raise await error_of_finished_call(self._call, self._address) from None
             raise error from None
         except TimeoutError:
             self._call.cancel()
             raise Unreachable(
-                f"the service at {self._address} accepted no message for {rpc.CALL_S:.0f} s"
+                f"the service at {self._address} accepted no message for {timing.CALL_S:.0f} s"
             ) from None
 
     async def _read(self) -> bytes | None:
@@ -192,14 +189,8 @@ class AveragingClient:
         self._pipes = pipes
         self._wall = wall
         self._ownership = b"" if key is None else sign_statement(key, trust.run_id, Ownership())
-        self._pinned: PinnedChannel | None = None  # shared by all calls but `attend`
+        self._pinned: PinnedChannel | None = None  # shared by all calls but `connect`
         self._connect_lock = asyncio.Lock()
-        self._session: GrpcSession | None = None
-
-    @property
-    def is_attached(self) -> bool:
-        """Whether the stream that `attend` opened last is still open."""
-        return self._session is not None and self._session.is_open
 
     async def describe(self) -> tuple[Manifest, PinnedChannel]:
         """Returns the run's manifest and the channel to its service, both verified."""
@@ -213,18 +204,15 @@ class AveragingClient:
                 )
             return self._trust.check_manifest(reply.manifest), pinned
 
-    async def join(
-        self, role: Role, process: str, name: str, *, is_returning: bool = False
-    ) -> None:
+    async def join(self, role: Role, process: str, name: str) -> None:
         """Asks to be admitted, and stores the result in `credentials`.
 
         Args:
             role: The role to ask for.
             process: An id that differs each time the peer starts.
             name: The display name to ask for.
-            is_returning: Whether the peer was in the run before; see `Join`.
         """
-        request = Join(role, process, name, token=self._token, is_returning=is_returning)
+        request = Join(role, process, name, token=self._token)
         async with self._shared_channel() as pinned:
             signed_request = pinned.sign_fresh(self._key, request)
             data = await pinned.call("Join", signed_request, self._metadata)
@@ -233,11 +221,17 @@ class AveragingClient:
             self._trust.check_credentials(credentials)
         self.credentials = credentials
 
-    async def attend(self, hello: Hello) -> GrpcSession:
+    async def connect(self, hello: Hello, addresses: Sequence[str] = ()) -> GrpcSession:
         """Opens the peer's stream, and returns once the service has accepted the hello.
 
-        It joins again if necessary: a service that was restored from a copy may not know the peer.
+        It joins again if necessary: a new term may have lost the peer's admission.
+
+        Args:
+            hello: The first message.
+            addresses: Those in the peer's log. New ones are tried first.
         """
+        new = [address for address in addresses if address not in self.addresses]
+        self.addresses = (*new, *self.addresses)[:MAX_ADDRESSES]
         try:
             return await self._open_session(hello)
         except NotAdmitted:
@@ -247,40 +241,76 @@ class AveragingClient:
     async def _open_session(self, hello: Hello) -> GrpcSession:
         # The stream has its own channel, because a slow call closes the shared one.
         pinned = await self._open_channel()
-        call = rpc.multicallable(pinned.channel, "Attend")(metadata=self._metadata)
+        if self._pinned is not None and self._pinned.certificate != pinned.certificate:
+            await self.close_channel()
+        call = rpc.multicallable(pinned.channel, "Connect")(metadata=self._metadata)
         session = GrpcSession(pinned, call)
         try:
             await session.send_hello(pinned.sign_fresh(self._key, hello))
+            if pinned.certificate.host < hello.position.term.host:
+                self.addresses = (*self.addresses[1:], pinned.address)
+                raise Unreachable(f"the host at {pinned.address} was replaced, and has not stopped")
         except BaseException:
             call.cancel()
             await asyncio.shield(pinned.channel.close())
             raise
-        self._session = session
         return session
 
-    async def restore(self, lines: Sequence[bytes]) -> int:
-        """Sends signed log entries to a service that was restored from an older copy.
-
-        Returns:
-            The number of the service's newest entry afterwards.
-        """
+    async def get_blob(self, request: GetBlob, take: TakeChunk) -> None:
+        """Downloads a blob from the host, chunk by chunk. The caller sets the deadlines."""
+        frame = pb.Frame(messages=[serialization.pack(request)])
         async with self._shared_channel() as pinned:
-            data = await pinned.call("Restore", dump(pb.Frame(lines=lines)), self._metadata)
-        return parse(pb.LogPosition, data).number
+            invoke = rpc.multicallable(pinned.channel, "GetBlob")
+            call = invoke(dump(frame), metadata=self._metadata)
+            try:
+                with client_errors(pinned.address, call):
+                    while (data := await call.read()) is not grpc.aio.EOF:
+                        take(parse(pb.Frame, data).data)
+            finally:
+                call.cancel()
 
-    async def status(self, *, with_counters: bool = True) -> tuple[SwarmView, RunSummary]:
-        """Returns the peers and a summary of the run, as the service sees them.
+    async def upload(
+        self, request: PutDeltas | PutUpdates | PutLog, chunks: AsyncIterable[Buffer]
+    ) -> None:
+        """Sends packets to the host, and returns once it has accepted them.
+
+        The host gives up after a silence, and keepalive pings notice a host that is gone.
 
         Args:
+            request: Announces the packets.
+            chunks: Their bytes. No chunk has parts of two packets.
+        """
+
+        async def frames() -> AsyncIterator[bytes]:
+            yield dump(pb.Frame(messages=[serialization.pack(request)]))
+            async for chunk in chunks:
+                yield dump(pb.Frame(data=bytes(chunk)))
+
+        async with self._shared_channel() as pinned:
+            invoke = rpc.multicallable(pinned.channel, "Upload")
+            call = invoke(frames(), metadata=self._metadata)
+            with client_errors(pinned.address, call):
+                await call
+
+    async def status(self, manifest: Manifest, *, with_counters: bool = True) -> RunStatus:
+        """Returns the run as the service sees it.
+
+        Args:
+            manifest: The run's rules.
             with_counters: Whether to include what peers report: losses, steps and addresses.
+
+        Raises:
+            IntegrityError: The log is not signed by the run's service.
         """
         request = pb.StatusRequest(without_figures=not with_counters)
         messages = await self._read("ReadStatus", request)
+        signed_log = SignedLog(manifest, self._trust)
+        signed_log.extend(_entries_in(messages))
         views = [message for message in messages if isinstance(message, SwarmView)]
-        if not views or not isinstance(messages[-1], RunSummary):
-            detail = "expected the peers and a summary of the run"
+        if not views or not signed_log.tail or not isinstance(messages[-1], Diagnostics):
+            detail = "expected the log and the peers of the run"
             raise RejectedPayload("malformed", detail, peer="the averaging service")
-        return merge_views(views), messages[-1]
+        return RunStatus(signed_log.state, merge_views(views), messages[-1])
 
     async def evaluations(self) -> list[PeerEvaluation]:
         """Returns the losses that the trainers have reported, each one's oldest first."""
@@ -289,12 +319,7 @@ class AveragingClient:
 
     async def log(self, after: int = 0, limit: int = 1000) -> list[bytes]:
         """Returns at most `limit` signed log entries, starting with number `after + 1`."""
-        messages = await self._read("ReadLog", pb.LogRequest(after=after, limit=limit))
-        entries: list[bytes] = []
-        for message in messages:
-            if isinstance(message, SignedEntries):
-                entries.extend(message.entries)
-        return entries
+        return _entries_in(await self._read("ReadLog", pb.LogRequest(after=after, limit=limit)))
 
     async def command(self, run_key: Keypair, kind: str, argument: str = "") -> str:
         """Sends a command of the organiser, and returns the service's account of what it did.
@@ -307,23 +332,6 @@ class AveragingClient:
         async with self._shared_channel() as pinned:
             data = await pinned.call("Command", pinned.sign_fresh(run_key, Command(kind, argument)))
         return parse(pb.CommandReply, data).answer
-
-    async def open_tunnel(self) -> Tunnel:
-        """Opens a byte stream to the host's storage peer, through the service's port."""
-        async with self._shared_channel() as pinned:
-            call = rpc.multicallable(pinned.channel, "Tunnel")(metadata=self._metadata)
-            first_frame = pb.Frame(hello=pinned.sign_fresh(self._key, TunnelRequest()))
-            try:
-                # The write waits while the channel has too many streams. `Unreachable` then
-                # closes the channel, and the next one has none.
-                async with asyncio.timeout(UNARY_CALL_S):
-                    with client_errors(pinned.address, call):
-                        await call.write(dump(first_frame))
-            except TimeoutError:
-                raise Unreachable(
-                    f"the host at {pinned.address} opened no tunnel in time"
-                ) from None
-            return Tunnel(call.read, call.write, call.cancel)
 
     async def close(self) -> None:
         """Closes the shared channel and the pipes. The owners of sessions close those."""
@@ -369,3 +377,8 @@ class AveragingClient:
     @property
     def _metadata(self) -> rpc.Metadata:
         return rpc.metadata_of(self.credentials, self._token, self._ownership)
+
+
+def _entries_in(messages: Sequence[Any]) -> list[bytes]:
+    batches = [message for message in messages if isinstance(message, SignedEntries)]
+    return [signed for batch in batches for signed in batch.entries]

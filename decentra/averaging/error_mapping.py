@@ -14,11 +14,11 @@ from typing import Any
 import grpc
 
 from decentra import errors
-from decentra.errors import DecentraError, LogBehind, RejectedPayload, Unreachable, without_escapes
+from decentra.errors import DecentraError, RejectedPayload, Unreachable, without_escapes
 
 MAX_DETAIL_CHARS = 1000
 ERROR_KEY = "decentra-error"  # the name of the exception's class
-REASON_KEY = "decentra-reason"  # `RejectedPayload.reason` or `LogBehind.number`
+REASON_KEY = "decentra-reason"  # `RejectedPayload.reason`
 
 
 @asynccontextmanager
@@ -33,7 +33,7 @@ async def server_errors(context: Any, on_bug: Callable[[Exception], None]) -> As
         yield
     except DecentraError as error:
         detail = error.detail if isinstance(error, RejectedPayload) else str(error)
-        reason = str(error.number) if isinstance(error, LogBehind) else getattr(error, "reason", "")
+        reason = getattr(error, "reason", "")
         metadata = ((ERROR_KEY, type(error).__name__), (REASON_KEY, reason))
         await context.abort(grpc.StatusCode.ABORTED, detail[:MAX_DETAIL_CHARS], metadata)
     except grpc.aio.InternalError:
@@ -50,7 +50,7 @@ def client_errors(address: str, call: Any = None) -> Iterator[None]:
 
     Args:
         address: The service's address, for the message.
-        call: The streaming call that the block uses, if any.
+        call: The call that the block uses, if another task may close its channel.
     """
     try:
         yield
@@ -98,8 +98,6 @@ def error_of(code: Any, details: str | None, metadata: Any, address: str) -> Dec
     if error_class is RejectedPayload:
         reason = fields.get(REASON_KEY, "malformed")
         return RejectedPayload(reason, detail, peer=f"this machine, judged by {address}")
-    if error_class is LogBehind and fields.get(REASON_KEY, "").isdecimal():
-        return LogBehind(detail, int(fields[REASON_KEY]))
     if isinstance(error_class, type) and issubclass(error_class, DecentraError):
         error = error_class.__new__(error_class)  # some constructors need more than a message
         error.args = (f"the averaging service at {address}: {detail}",)

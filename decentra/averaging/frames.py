@@ -8,44 +8,29 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from decentra.auth.credentials import purpose_of
-from decentra.auth.keys import Keypair, is_signed
-from decentra.errors import IntegrityError, RejectedPayload
-from decentra.ids import PeerId, RunId, digest_of
+from decentra.errors import RejectedPayload
+from decentra.ids import PeerId
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import log, serialization
 from decentra.protocol.evaluation import PeerEvaluation
-from decentra.protocol.heads import SignedHead
 from decentra.protocol.messages import (
-    Dispute,
+    Diagnostics,
     Goodbye,
     Heartbeat,
     Plan,
-    ReducerComplaint,
     Rejected,
     SwarmView,
-    UpdateRejected,
     UpdateReport,
-    WitnessReport,
 )
+from decentra.protocol.requests import PutDeltas, PutLog, PutUpdates
 from decentra.protocol.shards import ShardGrant, ShardReport
-from decentra.transport import limits
-from decentra.transport.protobuf import dump, parse
+from decentra.runtime.transport import limits
+from decentra.runtime.transport.protobuf import dump, parse
 
-LOG_KIND = "log"
-PEER_MESSAGES_BY_TAG = serialization.classes_by_tag(
-    UpdateReport, WitnessReport, Dispute, ReducerComplaint, Heartbeat, ShardReport, Goodbye
-)
+PEER_MESSAGES_BY_TAG = serialization.classes_by_tag(UpdateReport, Heartbeat, ShardReport, Goodbye)
+UPLOADS_BY_TAG = serialization.classes_by_tag(PutDeltas, PutUpdates, PutLog)
 SERVICE_MESSAGES_BY_TAG = serialization.classes_by_tag(
-    log.Head,
-    SignedHead,
-    Plan,
-    SwarmView,
-    Rejected,
-    UpdateRejected,
-    ShardGrant,
-    log.RunSummary,
-    PeerEvaluation,
+    Plan, SwarmView, Rejected, ShardGrant, Diagnostics, PeerEvaluation
 )
 
 
@@ -88,53 +73,17 @@ def parse_peer_frame(data: bytes, peer: PeerId) -> list[Any]:
     return [serialization.unpack(packed, PEER_MESSAGES_BY_TAG) for packed in frame.messages]
 
 
-def parse_service_frame(data: bytes, run: RunId, service_public: bytes) -> list[Any]:
-    """Returns the messages in a frame from the service.
-
-    Args:
-        data: The serialised frame.
-        run: The run that its log entries have to belong to.
-        service_public: The key that has to have signed them.
-
-    Returns:
-        The messages. Log entries come as one `SignedEntries`, first or directly after the `Head`.
+def parse_service_frame(data: bytes) -> list[Any]:
+    """Returns the messages in a frame from the service, after its log entries if it has any.
 
     Raises:
         RejectedPayload: The frame is too large or malformed.
-        IntegrityError: The service did not sign the entries.
     """
-    frame = parse(pb.Frame, data)
-    messages: list[Any] = []
+    frame = parse(pb.Frame, data, max_bytes=limits.MAX_SERVICE_MESSAGE_BYTES)
+    messages: list[Any] = [log.SignedEntries(tuple(frame.lines))] if frame.lines else []
     for packed in frame.messages:
         message = serialization.unpack(
             packed, SERVICE_MESSAGES_BY_TAG, max_bytes=limits.MAX_MESSAGE_BYTES
         )
         messages.append(message)
-    if frame.lines:
-        # The last signature covers all entries, because each has the hash of the one before it.
-        verify_entry(service_public, run, frame.lines[-1])
-        num_heads = sum(isinstance(message, log.Head) for message in messages)
-        messages.insert(num_heads, log.SignedEntries(tuple(frame.lines)))
     return messages
-
-
-def sign_entry(key: Keypair, run: RunId, entry: bytes) -> bytes:
-    """Returns the service's signature over a serialised log entry, followed by the entry."""
-    return key.sign(purpose_of(LOG_KIND, run), digest_of(entry).encode()) + entry
-
-
-def verify_entry(service_public: bytes, run: RunId, signed: bytes) -> bytes:
-    """Verifies the result of `sign_entry`, and returns the entry without its signature.
-
-    Raises:
-        IntegrityError: The run's service did not sign it.
-    """
-    signature = signed[: log.SIGNATURE_BYTES]
-    entry = log.without_signature(signed)
-    digest = digest_of(entry).encode()
-    if not is_signed(service_public, purpose_of(LOG_KIND, run), digest, signature):
-        raise IntegrityError(
-            "a log entry is not signed by the run's averaging service; "
-            "a host needs log.db and service.key from the same backup"
-        )
-    return entry

@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from decentra.auth.invite import without_invites
 from decentra.errors import ConfigError, Refused, Unreachable
 from decentra.ids import Digest, FragmentId, PeerId, is_peer_id
 from decentra.protocol import log
-from decentra.protocol.coordinator import Order
+from decentra.protocol.auth.invite import without_invites
+from decentra.protocol.coordination.coordinator import Order
 from decentra.protocol.messages import ResumePoint
 from decentra.protocol.names import Subject, SubjectKind, is_invite_id
 from decentra.protocol.run_state import RunState
@@ -47,6 +47,8 @@ class OrderHandler:
                 return await self._stop(argument)
             case "resume":
                 return await self._resume()
+            case "close":
+                return await self._close_invite(argument)
             case "rollback":
                 return await self._roll_back(argument)
             case "revoke":
@@ -94,33 +96,41 @@ class OrderHandler:
         return "the weights go back"
 
     async def _revoke_peer(self, peer: PeerId) -> str:
-        record = self.state.roster.find(peer)
+        if peer == self.state.host:
+            raise Refused("a run needs its host; 'decentra host --take-over' replaces it")
+        member = self.state.members.get(peer)
         await self.submit(log.Revocation(peer, REVOCATION_REASON))
-        if record is None:
+        if member is None:
             return f"revoked the peer {peer}"
-        answer = f"revoked the peer {record.name} ({peer})"
-        if is_invite_id(record.token) and record.token not in self.state.revoked:
+        answer = f"revoked the peer {member.name} ({peer})"
+        invite = member.rights.invite
+        if invite and invite not in self.state.revoked:
             answer += (
-                ". Holders of its invite can still read, and join if the invite has places left; "
-                f"revoking invite:{record.token} ends that, and all peers that came with it"
+                ". It came with an invite for many, whose holders can still read, and join until "
+                f"it is closed; revoking invite:{invite} ends that, and all peers that came with it"
             )
         return answer
 
-    async def _revoke_invite(self, token: str) -> str:
-        if not is_invite_id(token):
-            raise Refused(f"expected the id of an invite, 16 hex digits, got {token[:40]!r}")
-        await self.submit(log.Revocation(token, REVOCATION_REASON))
-        records = self.state.roster.peers.values()
-        names = sorted(record.name for record in records if record.token == token)
-        answer = f"revoked the invite {token}"
-        if names:
-            answer += f", and the peers that came with it: {', '.join(names)}"
-        return answer
+    async def _revoke_invite(self, invite: str) -> str:
+        await self.submit(log.Revocation(_invite_id(invite), REVOCATION_REASON))
+        answer = f"revoked the invite {invite}"
+        names = self._names_with(invite)
+        return f"{answer}, and the peers that came with it: {names}" if names else answer
+
+    async def _close_invite(self, invite: str) -> str:
+        await self.submit(log.InviteClosed(_invite_id(invite)))
+        answer = f"the invite {invite} admits no more peers"
+        names = self._names_with(invite)
+        return f"{answer}; those that came with it stay: {names}" if names else answer
+
+    def _names_with(self, invite: str) -> str:
+        members = self.state.members.values()
+        return ", ".join(sorted(m.name for m in members if m.rights.invite == invite))
 
     def _find_peer(self, subject: Subject) -> PeerId:
         if subject.kind is SubjectKind.ID and is_peer_id(subject.value):
             return PeerId(subject.value)  # it may be an observer, of which there is no record
-        names = self.state.names_in_memory() | self.state.names_like(subject.value)
+        names = {member.peer: member.name for member in self.state.members.values()}
         try:
             peer = subject.find(names)
         except ConfigError as error:
@@ -135,3 +145,9 @@ class OrderHandler:
     def _check_not_over(self) -> None:
         if self.state.is_over:
             raise Refused("the run is over already; 'decentra resume' continues it")
+
+
+def _invite_id(text: str) -> str:
+    if not is_invite_id(text):
+        raise Refused(f"expected the id of an invite, 16 hex digits, got {text[:40]!r}")
+    return text

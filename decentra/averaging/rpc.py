@@ -12,8 +12,9 @@ import grpc
 
 from decentra.averaging.tls import TLS_NAME
 from decentra.pb import averaging_pb2
-from decentra.transport import limits
-from decentra.transport.protobuf import dump, parse
+from decentra.protocol import timing
+from decentra.runtime.transport import limits
+from decentra.runtime.transport.protobuf import dump, parse
 
 Metadata = tuple[tuple[str, str | bytes], ...]
 
@@ -33,19 +34,16 @@ OWNERSHIP_KEY = "decentra-ownership-bin"
 # write would only see a broken stream, and not the reason.
 OPEN_KEY = "decentra-open"
 
-CALL_S = 10.0
-# The deadline of a call that writes the log. It is longer than a restarted service waits for its
-# peers to return (`restart_gate.MAX_WAIT_S`).
-WRITE_S = 20.0
+# The deadline of a call that writes the log. It is longer than a new term waits for its peers.
+WRITE_S = timing.TERM_WAIT_S + timing.CALL_S
 KEEPALIVE_MS = 30_000
 KEEPALIVE_TIMEOUT_MS = 20_000  # a saturated home uplink can hold a ping back for seconds
 MAX_STREAMS_PER_CONNECTION = 64
 
 # Both sides limit the size of messages and metadata, and detect dead connections.
 _COMMON_OPTIONS = [
-    ("grpc.max_receive_message_length", limits.MAX_MESSAGE_BYTES),
     # The sender's limit is higher, so that the receiver refuses a message and names the reason.
-    ("grpc.max_send_message_length", 2 * limits.MAX_MESSAGE_BYTES),
+    ("grpc.max_send_message_length", 2 * limits.MAX_SERVICE_MESSAGE_BYTES),
     ("grpc.max_metadata_size", limits.MAX_METADATA_BYTES),
     ("grpc.absolute_max_metadata_size", limits.MAX_METADATA_BYTES),
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
@@ -58,6 +56,7 @@ _COMMON_OPTIONS = [
 ]
 SERVER_OPTIONS = [
     *_COMMON_OPTIONS,
+    ("grpc.max_receive_message_length", limits.MAX_MESSAGE_BYTES),
     # Otherwise another process could share the port.
     ("grpc.so_reuseport", 0),
     ("grpc.max_concurrent_streams", MAX_STREAMS_PER_CONNECTION),
@@ -66,14 +65,9 @@ SERVER_OPTIONS = [
     # connection ("too_many_pings").
     ("grpc.http2.max_ping_strikes", 0),
 ]
-STRANGERS_SERVER_OPTIONS = [
-    *SERVER_OPTIONS,
-    # Calls that wait for a handler. gRPC cancels any further ones.
-    ("grpc.server.max_pending_requests", 32),
-    ("grpc.server.max_pending_requests_hard_limit", 64),
-]
 CLIENT_OPTIONS = [
     *_COMMON_OPTIONS,
+    ("grpc.max_receive_message_length", limits.MAX_SERVICE_MESSAGE_BYTES),
     ("grpc.default_authority", TLS_NAME),
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
@@ -116,8 +110,9 @@ class Handlers(grpc.GenericRpcHandler):  # type: ignore[misc]
 def with_signer(statement: bytes, signer: bytes) -> bytes:
     """Returns a signed statement with another public key in it.
 
-    The service leaves the run's key out of what it shows to strangers, since tickets are made with
-    it. The client puts it back from its invite.
+    The service leaves the run's public key out of what it shows to strangers, because the key that
+    encrypts the peers' DHT records follows from it (`gossip.records`). The client puts it back from
+    its invite.
 
     Raises:
         RejectedPayload: The bytes are not a signed statement.

@@ -5,59 +5,56 @@ from __future__ import annotations
 import asyncio
 import socket
 import traceback
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass
-from typing import Any
-from weakref import WeakSet
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Protocol
+from weakref import WeakSet, WeakValueDictionary
 
 import grpc
 from google.protobuf.message import Message
 
-from decentra.auth.credentials import (
+from decentra.averaging import rpc
+from decentra.averaging.access_control import AccessControl, CallMetadata
+from decentra.averaging.error_mapping import server_errors
+from decentra.averaging.frames import UPLOADS_BY_TAG, pack_frames, parse_peer_frame
+from decentra.averaging.mailbox import Mailbox
+from decentra.averaging.service import Service
+from decentra.averaging.tls import ServerTls
+from decentra.errors import ConfigError, PortTaken, Refused, RejectedPayload, Revoked, Unreachable
+from decentra.ids import Buffer, PeerId
+from decentra.pb import averaging_pb2 as pb
+from decentra.protocol import log, serialization, timing
+from decentra.protocol.auth.credentials import (
     Admission,
     Command,
     Join,
     TrustChain,
-    TunnelRequest,
     sign_statement,
 )
-from decentra.auth.keys import Keypair
-from decentra.averaging import rpc
-from decentra.averaging.access_control import AccessControl, CallMetadata
-from decentra.averaging.error_mapping import server_errors
-from decentra.averaging.frames import pack_frames, parse_peer_frame
-from decentra.averaging.mailbox import Mailbox
-from decentra.averaging.service import Service
-from decentra.averaging.ticket import TicketChecker
-from decentra.averaging.tls import ServerTls
-from decentra.averaging.tunnel import Tunnel
-from decentra.errors import ConfigError, PortTaken, Refused, RejectedPayload, Revoked, Unreachable
-from decentra.ids import PeerId
-from decentra.pb import averaging_pb2 as pb
-from decentra.protocol import log
+from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.auth.signed_log import MAX_BATCH_BYTES
+from decentra.protocol.coordination.admission import Applicant
+from decentra.protocol.coordination.views import split_view
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import Hello, Rejected, Role
-from decentra.protocol.views import split_view
-from decentra.transport import limits
-from decentra.transport.hostnames import LOOPBACK, join_address, split_address
-from decentra.transport.listener import Listener, bind
-from decentra.transport.protobuf import dump, parse
+from decentra.protocol.requests import GetBlob, PutLog, ReadPacket
+from decentra.runtime.transport import limits
+from decentra.runtime.transport.hostnames import LOOPBACK, join_address, split_address
+from decentra.runtime.transport.listener import Listener, bind
+from decentra.runtime.transport.protobuf import dump, parse
 
 # The server pauses after each frame of a peer, and once more for each `USUAL_FRAME_BYTES` in it.
 # gRPC's flow control then slows down a peer that floods.
 FRAME_PAUSE_S = 0.002
 USUAL_FRAME_BYTES = 2048
 MAX_MALFORMED_FRAMES = 20  # in one stream, before it is ended
-STOP_GRACE_S = 0.2  # for calls that are in progress when the server closes
-STOP_HANDLERS_S = 1.0
-UNLIMITED_USES = 1 << 30
 ENTRIES_PER_PAGE = 256
-# Connections without a ticket. Honest ones only come to learn that this is another run or version.
-MAX_STRANGERS = 16
+MAX_STRANGERS = 128  # connections that have not shown credentials yet
 
 UnaryHandler = Callable[[bytes, CallMetadata, Any], Awaitable[Message]]
-StreamingHandler = Callable[[CallMetadata, Any], Awaitable[None]]
+StreamingHandler = Callable[[CallMetadata, Any], Awaitable[bytes | None]]
 
 
 @dataclass(frozen=True)
@@ -93,38 +90,37 @@ class ServiceIdentity:
             )
 
 
+class Evaluations(Protocol):
+    """The losses that the trainers have reported."""
+
+    def read(self) -> Sequence[PeerEvaluation]:
+        """Returns all of them, each trainer's oldest first."""
+        ...
+
+    def newest(self) -> tuple[PeerEvaluation, ...]:
+        """Returns each trainer's newest."""
+        ...
+
+
 class AveragingServer:
     """Serves the calls of `averaging.proto` for one run.
 
     Args:
         identity: The service's keys and certificate.
         service: Makes the decisions and writes the log.
-        evaluations: Returns the losses that the trainers have reported.
-
-    Attributes:
-        tunnel: Serves a peer's byte stream to the host. The host sets it once its storage peer has
-            started.
+        evaluations: Are shown to readers.
     """
 
     def __init__(
-        self,
-        identity: ServiceIdentity,
-        service: Service,
-        evaluations: Callable[[], Iterable[PeerEvaluation]] = tuple,
+        self, identity: ServiceIdentity, service: Service, evaluations: Evaluations
     ) -> None:
         self.identity = identity
         self.service = service
         self._evaluations = evaluations
-        self.tunnel: Callable[[PeerId, Tunnel], Awaitable[None]] | None = None
-
-        self._trust = identity.chain
-        # Both share one set, so a revocation takes effect as soon as the log has it.
-        self._trust.revoked = service.coordinator.revoked
-        is_open = service.manifest.admission.mode == "open"
-        self._access = AccessControl(self._trust, lambda: service.wall_clock(), is_open=is_open)
+        self._trust = service.trust
         self._frame_cache = _FrameCache()
-        self._num_tunnels = Counter[str]()
-        self._grpc_servers: list[Any] = []
+        # A log is large, so each peer has one at a time in memory.
+        self._log_uploads = WeakValueDictionary[PeerId, asyncio.Lock]()
         self._handler_tasks: WeakSet[Any] = WeakSet()
 
     async def start(self, listen: str) -> int:
@@ -141,15 +137,19 @@ class AveragingServer:
             reason = "the port is in use, or it is not this machine's address"
             raise PortTaken(f"cannot listen on {listen}: {reason}; see --service-port") from None
         port: int = listening.getsockname()[1]
-        server_port = await self._start_grpc(rpc.SERVER_OPTIONS)
-        # A gRPC server has one queue for new calls, so strangers get a server of their own.
-        strangers_port = await self._start_grpc(rpc.STRANGERS_SERVER_OPTIONS)
-        self._access.listener = Listener(
-            [listening],
-            server_port,
-            max_strangers=MAX_STRANGERS,
-            strangers_port=strangers_port,
-            has_ticket=TicketChecker(self._trust.run_public).has_ticket,
+
+        # No limit on all calls together: a stranger that reached it would lock the organiser out.
+        self._grpc_server = grpc.aio.server(options=rpc.SERVER_OPTIONS)
+        self._grpc_server.add_generic_rpc_handlers((self._handlers(),))
+        tls = self.identity.tls
+        credentials = grpc.ssl_server_credentials([(tls.key_pem, tls.certificate_pem)])
+        server_port = self._grpc_server.add_secure_port(join_address(LOOPBACK, 0), credentials)
+        await self._grpc_server.start()
+
+        self._listener = Listener([listening], server_port, max_strangers=MAX_STRANGERS)
+        is_open = self.service.manifest.admission.mode == "open"
+        self._access = AccessControl(
+            self._trust, self.service.wall_clock, self._listener, is_open=is_open
         )
         self.service.events.emit(
             "service-listening", address=listen, port=port, run=self._trust.run_id
@@ -158,31 +158,16 @@ class AveragingServer:
 
     def accept(self, caller: socket.socket, address: str) -> None:
         """Takes over a connection that did not come to the port; see `Listener.accept`."""
-        assert self._access.listener is not None, "the server has not started"
-        self._access.listener.accept(caller, address)
-
-    async def _start_grpc(self, options: Sequence[tuple[str, int]]) -> int:
-        """Starts a gRPC server on loopback, and returns its port."""
-        # No limit on all calls together: a stranger that reached it would lock the organiser out.
-        server = grpc.aio.server(options=options)
-        server.add_generic_rpc_handlers((self._handlers(),))
-        tls = self.identity.tls
-        credentials = grpc.ssl_server_credentials([(tls.key_pem, tls.certificate_pem)])
-        port: int = server.add_secure_port(join_address(LOOPBACK, 0), credentials)
-        await server.start()
-        self._grpc_servers.append(server)
-        return port
+        self._listener.accept(caller, address)
 
     async def close(self) -> None:
         """Stops listening and ends every stream. Peers reconnect when a service listens again."""
-        listener = self._access.listener
-        if listener is not None:
-            listener.stop_accepting()
-            await asyncio.gather(*(server.stop(STOP_GRACE_S) for server in self._grpc_servers))
-            await listener.close()
+        self._listener.stop_accepting()
+        await self._grpc_server.stop(timing.TICK_S)
+        await self._listener.close()
         # gRPC prints a traceback for each handler that outlives the event loop.
         if self._handler_tasks:
-            await asyncio.wait(self._handler_tasks, timeout=STOP_HANDLERS_S)
+            await asyncio.wait(self._handler_tasks, timeout=timing.RETRY_S)
 
     # ---------------------------------------------------------------- dispatch
 
@@ -191,9 +176,9 @@ class AveragingServer:
             "Describe": self._unary(self._describe),
             "Join": self._unary(self._join),
             "Command": self._unary(self._command),
-            "Restore": self._unary(self._restore),
-            "Attend": self._streaming(self._attend),
-            "Tunnel": self._streaming(self._tunnel),
+            "Connect": self._streaming(self._connect),
+            "GetBlob": self._streaming(self._get_blob),
+            "Upload": self._streaming(self._upload),
             "ReadLog": self._streaming(self._read_log),
             "ReadStatus": self._streaming(self._read_status),
             "ReadProgress": self._streaming(self._read_progress),
@@ -205,8 +190,7 @@ class AveragingServer:
             self._handler_tasks.add(asyncio.current_task())
             async with server_errors(context, self._report_bug):
                 metadata = self._access.begin_call(context)
-                # A peer that restores the log sends megabytes, perhaps on a slow link.
-                request = await _read_request(context, rpc.WRITE_S)
+                request = await _read_request(context)
                 try:
                     async with asyncio.timeout(rpc.WRITE_S):
                         return dump(await handler(request, metadata, context))
@@ -220,11 +204,12 @@ class AveragingServer:
         return serve
 
     def _streaming(self, handler: StreamingHandler) -> Any:
-        async def serve(_requests: Any, context: Any) -> None:
+        async def serve(_requests: Any, context: Any) -> bytes | None:
             self._handler_tasks.add(asyncio.current_task())
             async with server_errors(context, self._report_bug):
                 metadata = self._access.begin_call(context)
-                await handler(metadata, context)
+                return await handler(metadata, context)
+            return None
 
         return serve
 
@@ -258,47 +243,33 @@ class AveragingServer:
 
     async def _join(self, request: bytes, metadata: CallMetadata, context: Any) -> Message:
         join, peer = self._trust.verify(Join, request, signer=None, now_s=self.service.wall_clock())
-        credentials = metadata.get(rpc.CREDENTIALS_KEY, b"")
-        earlier = self._trust.earlier_admission(credentials, peer)
-        if earlier is not None and earlier.role is join.role:
-            invite_id = await self._join_with_credentials(peer, join, credentials)
-        else:
-            invite_id = await self._join_with_invite(peer, join)
-
-        record = self.service.coordinator.find_peer(peer)
-        if record is not None:
-            invite_id = record.token
-        admission = Admission(peer, join.role, invite_id)
+        applicant = self._applicant(peer, join, metadata.get(rpc.CREDENTIALS_KEY, b""))
+        admission = Admission(peer, join.role, await self.service.join(applicant))
         self._access.admit_peer(context, admission)
         signed = sign_statement(self.identity.service_key, self._trust.run_id, admission)
         return pb.JoinReply(admission=signed)
 
-    async def _join_with_credentials(self, peer: PeerId, join: Join, credentials: bytes) -> str:
-        """Readmits a peer without a valid invite, and returns the id of its original invite."""
-        invite_id = self._trust.check_credentials(credentials, peer).token
-        is_known = self.service.coordinator.find_peer(peer) is not None
-        if is_known or not join.is_returning:
-            await self._register(peer, join, invite_id, UNLIMITED_USES)
-        return invite_id
-
-    async def _join_with_invite(self, peer: PeerId, join: Join) -> str:
-        """Admits a peer by its token, and returns the token's id, or "" if it has none."""
+    def _applicant(self, peer: PeerId, join: Join, credentials: bytes) -> Applicant:
+        """Verifies what a peer shows. With an earlier admission, it needs no valid invite."""
+        applicant = Applicant(peer, join.role, join.process, join.name)
+        earlier = self._trust.earlier_admission(credentials, peer)
+        if earlier is not None and earlier.role is join.role:
+            return replace(applicant, rights=self._trust.check_credentials(credentials).rights)
         if not join.token:
-            await self._register(peer, join, None, UNLIMITED_USES)
-            return ""
+            return applicant
         token = self._trust.check_token(join.token, self.service.wall_clock())
         if token.role not in (None, join.role):
             raise Refused(
                 f"this invite is for {token.role.noun}; "
                 f"join as {token.role.noun} or ask for another invite"
             )
-        await self._register(peer, join, token.id, token.uses)
-        return token.id
-
-    async def _register(
-        self, peer: PeerId, join: Join, invite_id: str | None, max_uses: int
-    ) -> None:
-        await self.service.join(peer, join.role, join.process, join.name, invite_id, max_uses)
+        return replace(
+            applicant,
+            name=token.name or join.name,
+            rights=token.rights,
+            max_uses=token.uses,
+            is_replacement=token.is_replacement,
+        )
 
     async def _command(self, request: bytes, _metadata: CallMetadata, context: Any) -> Message:
         command, _ = self._trust.verify(
@@ -310,12 +281,43 @@ class AveragingServer:
         self.service.events.emit("command", kind=command.kind, answer=answer)
         return pb.CommandReply(answer=answer[: limits.MAX_COMMAND_REPLY_CHARS])
 
-    async def _restore(self, request: bytes, metadata: CallMetadata, _context: Any) -> Message:
-        role = self._access.check_reader(metadata)
-        if role in (None, Role.OBSERVER):
+    # ---------------------------------------------------------------- large transfers
+
+    async def _get_blob(self, metadata: CallMetadata, context: Any) -> None:
+        await self._transfer(metadata, context, {GetBlob.TAG: GetBlob})
+
+    async def _upload(self, metadata: CallMetadata, context: Any) -> bytes:
+        try:
+            await self._transfer(metadata, context, UPLOADS_BY_TAG)
+        except (Refused, RejectedPayload):
+            await _discard_input(context)
+            raise
+        return dump(pb.Empty())
+
+    async def _transfer(
+        self, metadata: CallMetadata, context: Any, requests: dict[str, type[Any]]
+    ) -> None:
+        admission = self._access.check_peer(metadata)
+        self._access.admit_peer(context, admission)
+        frame = parse(pb.Frame, await _read_request(context))
+        request = serialization.unpack(b"".join(frame.messages), requests)
+        read = partial(_read_packet, context)
+        if isinstance(request, PutLog):
+            await self._take_log(admission, request, read)
+            return
+        await asyncio.wait([self.service.host_peer], timeout=timing.CALL_S)
+        if not self.service.host_peer.done():
+            raise Unreachable("the host has just started, and still loads its weights")
+        host_peer = self.service.host_peer.result()
+        await host_peer.answer(admission.peer, request, read, partial(_send_chunk, context))
+
+    async def _take_log(self, admission: Admission, request: PutLog, read: ReadPacket) -> None:
+        if admission.role is Role.OBSERVER:
             raise Refused("only trainers and storage peers have a copy of the log")
-        entries = tuple(parse(pb.Frame, request).lines)
-        return pb.LogPosition(number=await self.service.restore(entries))
+        if sum(request.sizes) > MAX_BATCH_BYTES:
+            raise RejectedPayload("size", f"expected a log of at most {MAX_BATCH_BYTES} bytes")
+        async with self._log_uploads.setdefault(admission.peer, asyncio.Lock()):
+            await self.service.take_log([await read(size) for size in request.sizes])
 
     # ---------------------------------------------------------------- calls that read the run
 
@@ -329,30 +331,35 @@ class AveragingServer:
                 f"got one for {request.limit} after number {request.after}",
             )
         position = request.after
-        end = request.after + request.limit
-        while position < end:
-            page = await self.service.read_entries(position, min(ENTRIES_PER_PAGE, end - position))
+        for num_sent in range(0, request.limit, ENTRIES_PER_PAGE):
+            limit = min(ENTRIES_PER_PAGE, request.limit - num_sent)
+            page = await self.service.read_entries(position, limit)
             if not page:
                 break
             await self._send(context, [log.SignedEntries(tuple(page))])
-            position += len(page)
+            position, _ = log.link_of(log.without_signature(page[-1]))
 
     async def _read_status(self, metadata: CallMetadata, context: Any) -> None:
         self._access.check_reader(metadata)
         request = parse(pb.StatusRequest, await _read_request(context))
-        swarm, summary = await self.service.status(with_counters=not request.without_figures)
-        await self._send(context, [*split_view(swarm), summary])
+        swarm, diagnostics = self.service.status(with_counters=not request.without_figures)
+        if not request.without_figures:
+            diagnostics = replace(diagnostics, evaluations=self._evaluations.newest())
+        tail = log.SignedEntries(self.service.signed_log.tail)
+        if not tail.entries:
+            raise Unreachable("the host has just started; try again")
+        await self._send(context, [tail, *split_view(swarm), diagnostics])
 
     async def _read_progress(self, metadata: CallMetadata, context: Any) -> None:
         self._access.check_reader(metadata)
         await _read_request(context)
-        await self._send(context, list(self._evaluations()))
+        await self._send(context, list(self._evaluations.read()))
 
     # ---------------------------------------------------------------- a peer's streams
 
-    async def _attend(self, metadata: CallMetadata, context: Any) -> None:
+    async def _connect(self, metadata: CallMetadata, context: Any) -> None:
         hello = await self._receive_hello(metadata, context)
-        mailbox = await self.service.attend(hello)
+        mailbox = await self.service.connect(hello)
         try:
             async with asyncio.TaskGroup() as group:
                 receiving = group.create_task(self._receive_frames(mailbox, context))
@@ -398,32 +405,6 @@ class AveragingServer:
             await asyncio.sleep(FRAME_PAUSE_S * (1 + len(frame) // USUAL_FRAME_BYTES))
         mailbox.close("")
 
-    async def _tunnel(self, metadata: CallMetadata, context: Any) -> None:
-        # The caller also has to sign a request, because peers see each other's credentials.
-        signed_request = await _read_first_statement(context)
-        _, peer = self._trust.verify(
-            TunnelRequest, signed_request, signer=None, now_s=self.service.wall_clock()
-        )
-        admission = self._trust.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""), peer)
-        self._access.admit_peer(context, admission)
-        if self.tunnel is None:
-            raise Unreachable(
-                "this averaging service has no storage peer yet; "
-                "'decentra host' starts one within a few seconds"
-            )
-
-        # An invite admits any number of observers, so they share its tunnels.
-        holder = admission.token if admission.role is Role.OBSERVER else peer
-        if self._num_tunnels[holder] >= rpc.MAX_STREAMS_PER_CONNECTION:
-            raise Refused("this peer has too many tunnels already")
-        self._num_tunnels[holder] += 1
-        try:
-            await self.tunnel(peer, Tunnel(context.read, context.write, close=lambda: None))
-        finally:
-            self._num_tunnels[holder] -= 1
-            if self._num_tunnels[holder] == 0:
-                del self._num_tunnels[holder]
-
 
 class _FrameCache:
     """Keeps the frames that were packed last, because most peers get the same messages."""
@@ -439,7 +420,7 @@ class _FrameCache:
         return self._frames
 
 
-async def _read_request(context: Any, timeout_s: float = rpc.CALL_S) -> bytes:
+async def _read_request(context: Any, timeout_s: float = timing.CALL_S) -> bytes:
     """Returns the first message of a call.
 
     Raises:
@@ -458,3 +439,26 @@ async def _read_request(context: Any, timeout_s: float = rpc.CALL_S) -> bytes:
 async def _read_first_statement(context: Any) -> bytes:
     """Returns the signed statement in the first frame of a stream."""
     return parse(pb.Frame, await _read_request(context)).hello
+
+
+async def _read_packet(context: Any, num_bytes: int) -> bytes:
+    """Returns the next packet of an upload. No frame has parts of two."""
+    packet = bytearray()
+    while len(packet) < num_bytes:
+        chunk = parse(pb.Frame, await _read_request(context, timing.IDLE_S)).data
+        if not 0 < len(chunk) <= num_bytes - len(packet):
+            raise RejectedPayload("size", f"expected a packet of {num_bytes} bytes")
+        packet += chunk
+    return bytes(packet)
+
+
+async def _discard_input(context: Any) -> None:
+    """Lets a caller finish its upload. gRPC hides the reason for a refusal from one that writes."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timing.CALL_S):
+            while await context.read() is not grpc.aio.EOF:
+                pass
+
+
+async def _send_chunk(context: Any, chunk: Buffer) -> None:
+    await context.write(dump(pb.Frame(data=bytes(chunk))))

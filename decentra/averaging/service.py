@@ -13,43 +13,45 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
-from decentra.auth.keys import Keypair
 from decentra.averaging.entry_events import EntryReporter
-from decentra.averaging.head_signatures import HeadSigner
 from decentra.averaging.mailbox import Mailbox, StateMessage
-from decentra.averaging.orders import OrderHandler, WeightsLookup
-from decentra.averaging.restart_gate import RestartGate
-from decentra.averaging.signed_log import LogBatch, SignedLog
+from decentra.averaging.orders import OrderHandler
+from decentra.averaging.term_gate import TermGate
 from decentra.config import Manifest
-from decentra.errors import LogBehind, Refused, Unreachable
-from decentra.ids import PeerId, short
-from decentra.protocol import log
-from decentra.protocol.admission import Applicant
-from decentra.protocol.coordinator import Coordinator, Order
-from decentra.protocol.effects import Effect, Send
-from decentra.protocol.evaluation import PeerEvaluation
-from decentra.protocol.heads import SignedHead, log_state_of
+from decentra.errors import LogBehind, Refused, StillStarting, Superseded, Unreachable
+from decentra.ids import Digest, FragmentId, PeerId, short
+from decentra.protocol import log, timing
+from decentra.protocol.auth.credentials import TrustChain
+from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.auth.signed_log import (
+    MAX_MISSED_ENTRIES,
+    Continuation,
+    SignedLog,
+    sign_entries,
+)
+from decentra.protocol.coordination import admission
+from decentra.protocol.coordination.admission import Applicant
+from decentra.protocol.coordination.coordinator import Coordinator, Order
+from decentra.protocol.coordination.effects import Effect, Send, Write
 from decentra.protocol.messages import (
-    NO_PEER,
     Counters,
+    Diagnostics,
     Heartbeat,
     Hello,
     PeerMessage,
     Plan,
-    ReducerComplaint,
     Rejected,
     Role,
     SwarmView,
+    Term,
+    next_number,
 )
+from decentra.protocol.requests import LocalPeer
 from decentra.protocol.shards import ShardReport
 from decentra.runtime.system import EventSink, backoff
 from decentra.storage.log_store import LogStore
-
-# The time between two ticks of the coordinator.
-MIN_TICK_S = 0.25
-MAX_TICK_S = 1.0
 
 MAX_BATCH_JOBS = 256
 # The queue grows while the disk is full. Beyond this, messages that peers repeat are dropped.
@@ -60,6 +62,19 @@ PAUSE_PER_PEER_S = 1e-4
 REVOKED = "the organiser revoked this peer"
 STARTING = "the host has just started; waits for peers to come back"
 DISK_FULL = "the host cannot write its log: rounds wait until its disk has room"
+REPLACED = (
+    "this host was replaced: the run goes on with a host that has taken it over. "
+    "To bring the run back here, use 'decentra host --take-over' with a peer's folder"
+)
+OUTDATED = "a peer had a later log than this host, which has stored it; start the host again"
+
+
+class HostPeer(LocalPeer, Protocol):
+    """The storage peer beside the service."""
+
+    def weights_until(self, number: int) -> dict[FragmentId, Digest] | None:
+        """Returns its newest weights up to an entry, or None while it loads them."""
+        ...
 
 
 @dataclass
@@ -93,132 +108,123 @@ class _Job:
 
 @dataclass
 class Service:
-    """The averaging service of one run. Call `recover`, then keep `run` running.
+    """One term of a run's averaging service. Call `recover`, then keep `run` running.
 
     Attributes:
         manifest: The run's rules.
+        trust: Verifies the run's statements. The service keeps its revocations up to date.
+        certificate: The run key's signed statement that names `key`.
+        key: Signs the log.
         store: Stores the log.
         events: Receives events for people.
         compute: Runs a blocking function outside the event loop.
-        key: Signs the log.
         wall_clock: Returns Unix time.
-        host: The storage peer beside the service, if there is one.
-        weights_until: Finds the host's weights for a rollback.
-        evaluations: Returns `log.RunSummary.evaluations`.
-        describe_forks: Returns `log.RunSummary.fork`.
-        process: The id of this process, see `Plan.service_process`.
+        host: The id of the storage peer beside the service.
+        host_peer: That peer, which takes longer to start.
+        signed_log: The log as it is on disk.
         coordinator: The state machine. Others may read it; only the service changes it.
-        signed_log: The log.
-        gate: Holds back writes after a restart.
+        blocked_reason: Why no entry can be written now, for people; empty if one can.
     """
 
     manifest: Manifest
+    trust: TrustChain
+    certificate: bytes
+    key: Keypair
     store: LogStore
     events: EventSink
     compute: Callable[..., Awaitable[Any]]
-    key: Keypair
     wall_clock: Callable[[], float]
-    host: PeerId = NO_PEER
-    weights_until: WeightsLookup = lambda _: None
-    evaluations: Callable[[], tuple[PeerEvaluation, ...]] = tuple
-    describe_forks: Callable[[], str] = str
-    process: str = field(default_factory=lambda: os.urandom(4).hex())
-    coordinator: Coordinator = field(init=False)
+    host: PeerId
+    host_peer: asyncio.Future[HostPeer]
     signed_log: SignedLog = field(init=False)
-    gate: RestartGate = field(init=False, default_factory=RestartGate)
-    _signer: HeadSigner = field(init=False)
-    _signed_head: SignedHead = field(init=False)
+    coordinator: Coordinator = field(init=False)
+    blocked_reason: str = field(init=False, default=STARTING)
+    _gate: TermGate = field(init=False)
+    _has_begun: asyncio.Event = field(init=False, default_factory=asyncio.Event)
     _reporter: EntryReporter = field(init=False)
     _mailboxes: dict[PeerId, Mailbox] = field(init=False, default_factory=dict)
     _queue: asyncio.Queue[_Job] = field(init=False, default_factory=asyncio.Queue)
     _ticked_at: float = field(init=False, default=-1.0)
     _published_plan: Plan | None = field(init=False, default=None)
-    # While the disk is full, the coordinator is ahead of it. Readers get this instead.
-    _summary_on_disk: log.RunSummary | None = field(init=False, default=None)
+    _later_log: Sequence[bytes] = field(init=False, default=())  # it ends this term
 
     def recover(self, now: float) -> None:
-        """Reads the log, or begins it. Blocks.
+        """Reads the log, if the run has begun. Blocks.
 
         Args:
             now: The event loop's time.
 
         Raises:
             IntegrityError: The log is not this run's, or was edited.
+            Superseded: Another host has taken the run over.
         """
-        run = self.manifest.run_id()
-        self.signed_log = SignedLog(self.store, self.key, run)
-        self.coordinator = Coordinator(
-            self.manifest,
-            now,
-            host=self.host,
-            service_process=self.process,
-            secret=self.key.sign("order of reducers", run.encode()).hex(),
-            load_row=self.signed_log.load_row,
+        self.signed_log = SignedLog(self.manifest, self.trust)
+        self.coordinator = Coordinator(self.manifest, now)
+        self._gate = TermGate(self.host, now)
+        first, tail = self.store.newest()
+        if not tail:
+            self.events.emit("service-started", run=self.trust.run_id)
+            return
+        self.signed_log.extend(tail)
+        num_earlier = min(first - 1, MAX_MISSED_ENTRIES)
+        self.signed_log.keep_earlier(self.store.read(first - 1 - num_earlier, num_earlier))
+        self._start_from_log()
+        self.events.emit(
+            "service-resumed", num_entries=self.signed_log.position.number, run=self.trust.run_id
         )
-        entries = self.signed_log.load()
-        if entries:
-            self.coordinator.resume(((logged.number, logged.entry) for logged in entries), now)
-            self.gate.await_peers(self.coordinator.state, entries, now)
-            self.events.emit("service-resumed", num_entries=self._num_entries, run=run)
-        else:
-            self.events.emit("service-started", run=run)
-            self.signed_log.write(self.signed_log.sign(self.coordinator.start()))
-            self.gate.open()
-        self._reporter = EntryReporter(self.events, self.coordinator.num_rounds)
-        self._begin_signing(self.process, now)
 
-    def _begin_signing(self, process: str, now: float) -> None:
-        """Adds a process to the lineage, and signs the present head as its first."""
-        self._signer = HeadSigner(
-            key=self.key,
-            run=self.signed_log.run,
-            lineage=self.signed_log.add_process(process),
-            first_number=self._num_entries,
-            wall_s=self.wall_clock(),
-            now=now,
-        )
-        self._sign_head(now)
+    def _start_from_log(self) -> None:
+        self._check_not_replaced()
+        self.coordinator.load(self.signed_log.state)
+        self.trust.revoked |= self.signed_log.state.revoked
+        self._gate.expect(self.signed_log.state)
 
-    def _sign_head(self, now: float) -> None:
-        coordinator = self.coordinator
-        state = log_state_of(coordinator.fragment_states.values(), coordinator.revoked)
-        self._signed_head = self._signer.sign(self.signed_log.chain, state, now)
-
-    @property
-    def blocked_reason(self) -> str:
-        """Why no entry can be written now, for people; empty if one can."""
-        if not self.gate.is_open:
-            return STARTING
-        if self._summary_on_disk is not None:
-            return DISK_FULL
-        return ""
-
-    @property
-    def _num_entries(self) -> int:
-        return self.signed_log.chain.number
+    def _check_not_replaced(self) -> None:
+        if self.signed_log.state.term.host > self.trust.check_certificate(self.certificate).host:
+            raise Superseded(REPLACED)
 
     # ------------------------------------------------------------ the pump
 
     async def run(self) -> None:
-        """Processes the queue until it is cancelled."""
+        """Begins a term, and processes the queue until it is cancelled.
+
+        Raises:
+            Superseded: A peer has shown a later term.
+        """
+        await self._gate.wait()
+        await self._begin_term()
         while True:
             jobs = await self._next_jobs()
-            await self.gate.open_by_deadline()
+            self._end_if_superseded()
             jobs = [job for job in jobs if not job.is_cancelled]
 
-            summary_before = self._summary()
             effects = self._decide(jobs)
-            batch = self.signed_log.sign(effects)
-            if batch.entries:
-                await self._write(batch, summary_before)
-                self._sign_head(_now())
+            signed_entries = await self._write(effects)
             self._dispatch(effects)
-            num_receivers = self._broadcast(batch.entries)
+            num_receivers = self._broadcast(signed_entries)
             for job in jobs:
                 job.finish()
 
             has_backlog = self._queue.qsize() >= MAX_BATCH_JOBS
             await asyncio.sleep(0 if has_backlog else PAUSE_PER_PEER_S * num_receivers)
+
+    async def _begin_term(self) -> None:
+        self._end_if_superseded()
+        self.blocked_reason = ""
+        start = next_number(self.signed_log.state.term.start, self.wall_clock())
+        host = self.trust.check_certificate(self.certificate).host
+        term = Term(*host, start, os.urandom(8).hex())
+        await self._write(self.coordinator.begin_term(term, self.certificate, self.host, _now()))
+        self._reporter = EntryReporter(self.events, self.signed_log.state.num_rounds)
+        self._has_begun.set()
+
+    def _end_if_superseded(self) -> None:
+        if not self._later_log:
+            return
+        with suppress(OSError):  # a peer will show it again
+            self._store(self.signed_log.verify(self._later_log))
+        self._check_not_replaced()
+        raise Superseded(OUTDATED)
 
     async def _submit(
         self, call: Callable[[float], list[Effect]], answer: Callable[[], Any] = lambda: None
@@ -232,19 +238,19 @@ class Service:
         """Waits for the next batch of jobs, and adds a tick if one is due."""
         jobs = []
         with suppress(TimeoutError):
-            async with asyncio.timeout(MAX_TICK_S):
+            async with asyncio.timeout(timing.RETRY_S):
                 jobs.append(await self._queue.get())
         while not self._queue.empty() and len(jobs) < MAX_BATCH_JOBS:
             jobs.append(self._queue.get_nowait())
         now = _now()
-        if not jobs or now >= self._ticked_at + MIN_TICK_S:
+        if not jobs or now >= self._ticked_at + timing.TICK_S:
             self._ticked_at = now
             jobs.append(_Job(partial(self.coordinator.tick, self.wall_clock())))
         return jobs
 
     def _decide(self, jobs: Sequence[_Job]) -> list[Effect]:
         now = _now()
-        effects = []
+        effects = self.coordinator.take_snapshot(now) if self.signed_log.is_snapshot_due else []
         for job in jobs:
             try:
                 effects += job.call(now)
@@ -252,20 +258,27 @@ class Service:
                 job.refusal = error
         return effects + self.coordinator.commit(now)
 
-    async def _write(self, batch: LogBatch, summary_before: log.RunSummary) -> None:
-        """Writes a batch, and retries for as long as the disk is full. Peers train on meanwhile."""
-        self.gate.has_diverged = True
-        for pause_s in backoff(1.0, 10.0):
+    async def _write(self, effects: Sequence[Effect]) -> list[bytes]:
+        """Stores the new entries, and returns them signed. It retries while the disk is full."""
+        entries = [effect.entry for effect in effects if isinstance(effect, Write)]
+        if not entries:
+            return []
+        signed_entries = sign_entries(
+            self.key, self.trust.run_id, self.signed_log.position, entries
+        )
+        for pause_s in backoff(timing.RETRY_S, timing.CALL_S):
             try:
-                await self.compute(self.signed_log.write, batch)
+                await self.compute(self.store.append, signed_entries)
+                break
             except OSError as error:
-                self._summary_on_disk = summary_before
+                self.blocked_reason = DISK_FULL
                 reason = f"the log cannot be written ({error}): rounds wait; free some space"
                 self.events.emit("disk-full", reason=reason)
                 await asyncio.sleep(pause_s)
-            else:
-                self._summary_on_disk = None
-                return
+        self.blocked_reason = ""
+        self.signed_log.extend(signed_entries)
+        self.trust.revoked |= self.signed_log.state.revoked
+        return signed_entries
 
     def _dispatch(self, effects: Sequence[Effect]) -> None:
         """Sends the messages for single peers, and reacts to the entries that are now on disk."""
@@ -274,7 +287,7 @@ class Service:
                 self._send(effect)
                 continue
             entry = effect.entry
-            self._reporter.report(entry, self.coordinator.num_rounds)
+            self._reporter.report(entry, self.signed_log.state.num_rounds)
             if isinstance(entry, log.Revocation):
                 self._close_mailbox(PeerId(entry.subject), REVOKED)
 
@@ -290,14 +303,14 @@ class Service:
 
     def _broadcast(self, signed_entries: Sequence[bytes]) -> int:
         """Sends new entries, the plan and changes to all peers. Returns the number of receivers."""
-        messages: list[StateMessage] = [self._signed_head] if signed_entries else []
-        if self.coordinator.plan is not self._published_plan:
+        messages: list[StateMessage] = []
+        if self.coordinator.plan != self._published_plan:
             self._published_plan = self.coordinator.plan
             messages.append(self.coordinator.plan)
         change = self.coordinator.views.take_change()
         if change is not None:
             messages.append(change)
-        if not messages:
+        if not messages and not signed_entries:
             return 0
         for mailbox in self._mailboxes.values():
             mailbox.put_entries(*signed_entries)
@@ -307,22 +320,24 @@ class Service:
 
     # ------------------------------------------------------------ peers
 
-    async def join(
-        self, peer: PeerId, role: Role, process: str, name: str, token: str | None, max_uses: int
-    ) -> None:
-        """Admits a peer to the run. `Applicant` describes the arguments.
+    async def join(self, applicant: Applicant) -> log.Rights:
+        """Admits a peer to the run, and returns its rights.
 
         Raises:
             Refused: The peer may not join.
         """
-        applicant = Applicant(peer, role, process, name, token, max_uses)
-        if role is Role.OBSERVER or self.coordinator.find_peer(peer) is not None:
+        members = self.coordinator.state.members
+        if applicant.role is Role.OBSERVER or applicant.peer in members:
             # Nothing has to be written, so neither a restart nor a full disk delays the answer.
             self.coordinator.admit(applicant, _now())
+        elif 2 * self.signed_log.snapshot_bytes > log.MAX_ENTRY_BYTES:
+            raise Refused(f"the run is full: its log has no room beyond {len(members)} members")
         else:
             await self._submit(partial(self.coordinator.admit, applicant))
+        member = self.coordinator.state.members.get(applicant.peer)
+        return applicant.rights if member is None else member.rights
 
-    async def attend(self, hello: Hello) -> Mailbox:
+    async def connect(self, hello: Hello) -> Mailbox:
         """Accepts a peer's stream.
 
         Returns:
@@ -330,24 +345,30 @@ class Service:
 
         Raises:
             Refused: The peer may not connect.
-            LogBehind: The peer has later entries, which it should hand to `restore` first.
+            LogBehind: The peer should call `take_log`, and then try again at once.
+            StillStarting: The term has not begun. The peer should try again at once too.
         """
-        if hello.position > self._num_entries and self.gate.should_request_entries(hello.peer):
-            self.gate.count_request(hello.peer)
-            raise LogBehind(f"the log here ends with entry {self._num_entries}", self._num_entries)
-        await self.gate.arrive(hello.peer)
-        self.coordinator.check_hello(hello, _now())
+        if hello.position > self.signed_log.position or not self.trust.revoked.issuperset(
+            hello.revoked
+        ):
+            raise LogBehind("the host lacks entries that this peer has")
+        if not self._has_begun.is_set():
+            self._gate.arrive(hello.peer, _now())
+            try:
+                # Gossip may bring the peer a newer log meanwhile, which its next hello shows.
+                await asyncio.wait_for(self._has_begun.wait(), timing.FLUSH_S)
+            except TimeoutError:
+                raise StillStarting(self.blocked_reason or STARTING) from None
+        admission.check_hello(self.coordinator.membership, hello, _now())
         self._close_mailbox(hello.peer, "")  # the new stream takes over
-        mailbox = Mailbox(hello.peer, hello.process)
-        await self._submit(
-            partial(self.coordinator.handle, hello.peer, hello),
-            answer=partial(self._welcome, mailbox, hello),
+        mailbox: Mailbox = await self._submit(
+            partial(self.coordinator.handle, hello.peer, hello), partial(self._welcome, hello)
         )
         return mailbox
 
     def deliver(self, peer: PeerId, message: PeerMessage) -> None:
         """Queues a message from a peer's stream."""
-        will_be_repeated = isinstance(message, Heartbeat | ReducerComplaint | ShardReport)
+        will_be_repeated = isinstance(message, Heartbeat | ShardReport)
         if will_be_repeated and self._queue.qsize() >= MAX_QUEUED_JOBS:
             return
         self._queue.put_nowait(_Job(partial(self.coordinator.handle, peer, message)))
@@ -360,65 +381,65 @@ class Service:
         call = partial(self.coordinator.detach, mailbox.peer, mailbox.process)
         self._queue.put_nowait(_Job(call))
 
-    async def restore(self, signed_entries: Sequence[bytes]) -> int:
-        """Takes entries from a peer that a host lost when it was restored from an older copy.
+    async def take_log(self, signed_entries: Sequence[bytes]) -> None:
+        """Takes a peer's log. Its revocations hold here, even if its other entries are lost.
 
-        Returns:
-            The number of the newest entry afterwards.
+        Before the term has begun, it starts from a later log. Afterwards a later term ends it.
 
         Raises:
-            Refused: The service has gone on without these entries.
-            IntegrityError: They are forged, or do not continue this log.
+            IntegrityError: The entries are forged.
             Unreachable: The disk is full.
         """
-        if self.gate.has_diverged:
-            raise Refused("the service has gone on with its own log since it started")
-        first_missing = self._num_entries + 1
-        try:
-            entries = self.signed_log.extend(signed_entries)
-        except OSError as error:
-            self.gate.await_disk_space(_now())
-            raise Unreachable(
-                f"the host cannot write its log ({error}): free some space there"
-            ) from None
-        if not entries:
-            return self._num_entries
+        shown = SignedLog(self.manifest, self.trust)
+        shown.extend(signed_entries)
+        is_starting = self.blocked_reason == STARTING
+        is_replaced = shown.state.term.host > self.trust.check_certificate(self.certificate).host
+        if is_replaced or (not is_starting and shown.state.term > self.coordinator.state.term):
+            self._later_log = signed_entries
+            self._gate.open()
+        elif is_starting:
+            self._start_from_peer(signed_entries)
+            self.coordinator.state.revoked |= shown.state.revoked
+            self.trust.revoked |= shown.state.revoked
+        else:
+            for subject in sorted(shown.state.revoked - self.trust.revoked):
+                await self.order(log.Revocation(subject, "it was revoked in an earlier term"))
 
-        for logged in entries:
-            self.coordinator.replay(logged.number, logged.entry)
-        # A checkpoint may be from another log than the heads so far, and no signer has two logs.
-        self._begin_signing(os.urandom(4).hex(), _now())
-        self.gate.await_peers(self.coordinator.state, entries, _now())
-        for mailbox in self._mailboxes.values():
-            mailbox.close("")  # its peer gets the entries when it connects again
+    def _start_from_peer(self, signed_entries: Sequence[bytes]) -> None:
+        continuation = self.signed_log.verify(signed_entries)
+        if not continuation.entries:
+            return
+        try:
+            self._store(continuation)
+        except OSError as error:
+            self._gate.postpone(_now())
+            raise Unreachable(f"the host cannot write its log ({error}): free some space") from None
+        self._start_from_log()
         reason = (
-            "this host has an older copy of the run: "
-            f"peers gave it entries {first_missing} to {self._num_entries}"
+            f"a peer had a newer log; the run goes on from entry {self.signed_log.position.number}"
         )
         self.events.emit("log-restored", reason=reason)
-        return self._num_entries
 
-    def _welcome(self, mailbox: Mailbox, hello: Hello) -> None:
+    def _store(self, continuation: Continuation) -> None:
+        """Blocks the event loop, so that nothing else writes meanwhile."""
+        entries = continuation.entries
+        if entries:
+            self.store.append([entry.signed for entry in entries], first=entries[0].position.number)
+        for verified in entries:
+            self.signed_log.append(verified)
+
+    def _welcome(self, hello: Hello) -> Mailbox:
         """Fills a new mailbox. This runs between two batches, so all of its content is on disk."""
-        if hello.peer in self.coordinator.revoked:  # while its hello was queued
+        is_revoked = hello.peer in self.trust.revoked  # later in the same batch
+        missed = () if is_revoked else self.signed_log.entries_after(hello.position)
+        mailbox = Mailbox(hello.peer, hello.process, missed)
+        if is_revoked:
             mailbox.close(REVOKED)
-        missed = self.signed_log.entries_after(hello.position, hello.entry_hash)
-        if missed is None:
-            mailbox.put_entries(self.coordinator.head(hello.peer, self.signed_log.chain.digest))
-        else:
-            mailbox.put_entries(*missed)
-        if hello.position > self._num_entries:
-            if hello.role is Role.TRAINER:  # it now settles its deltas by this log
-                self.gate.has_diverged = True
-            reason = (
-                f"a peer was at entry {hello.position}, "
-                f"but the run goes on from entry {self._num_entries}"
-            )
-            self.events.emit("log-lost", reason=reason)
-        mailbox.put(self.coordinator.swarm_view())
-        mailbox.put(self._signed_head)
+        mailbox.put(self.coordinator.views.complete())
         mailbox.put(self.coordinator.plan)
+        self._close_mailbox(hello.peer, "")
         self._mailboxes[hello.peer] = mailbox
+        return mailbox
 
     def _close_mailbox(self, peer: PeerId, reason: str) -> None:
         mailbox = self._mailboxes.pop(peer, None)
@@ -427,42 +448,28 @@ class Service:
 
     # ------------------------------------------------------------ readers
 
-    async def status(self, *, with_counters: bool = True) -> tuple[SwarmView, log.RunSummary]:
-        """Returns the run's state. It names only weights that are on disk, and holds no invite.
+    def status(self, *, with_counters: bool = True) -> tuple[SwarmView, Diagnostics]:
+        """Returns what a reader gets beside `signed_log`. It holds no invite.
 
         Args:
             with_counters: Include what peers report about themselves. `pull` leaves that out, so
                 that no peer can break it.
         """
-        if self.blocked_reason:
-            swarm, summary = self._status()
-        else:
-            swarm, summary = await self._submit(lambda _: [], answer=self._status)
-        if with_counters:
-            return swarm, replace(summary, evaluations=self.evaluations())
-        peers = tuple(replace(peer, counters=Counters(), addresses=()) for peer in swarm.peers)
-        return replace(swarm, peers=peers), summary
+        coordinator = self.coordinator
+        swarm = coordinator.views.complete()
+        if not with_counters:
+            peers = (replace(peer, counters=Counters(), addresses=()) for peer in swarm.peers)
+            swarm = replace(swarm, peers=tuple(peers))
+        diagnostics = Diagnostics(
+            reason=self.blocked_reason or coordinator.waits_for(_now()),
+            clipped=coordinator.clipping.fractions(),
+            num_passes=coordinator.shard_assigner.num_passes(),
+        )
+        return swarm, diagnostics
 
     async def read_entries(self, after: int, limit: int) -> list[bytes]:
         """Returns up to `limit` signed entries that follow the entry with the number `after`."""
         return list(await self.compute(self.store.read, after, limit))
-
-    def _status(self) -> tuple[SwarmView, log.RunSummary]:
-        coordinator = self.coordinator
-        contributed = [(peer, record.contributed) for peer, record in coordinator.peers.items()]
-        summary = replace(
-            self._summary_on_disk or self._summary(),
-            contributed=tuple((peer, number) for peer, number in sorted(contributed) if number),
-            reason=self.blocked_reason or coordinator.waits_for(_now()),
-            clipped=coordinator.clipped_fractions(),
-            fork=self.describe_forks(),
-            num_passes=coordinator.dealer.num_passes(),
-        )
-        return coordinator.swarm_view(), summary
-
-    def _summary(self) -> log.RunSummary:
-        fragment_states = tuple(self.coordinator.fragment_states.values())
-        return log.RunSummary(self.coordinator.num_commits, self._num_entries, fragment_states)
 
     # ------------------------------------------------------------ the organiser
 
@@ -470,9 +477,9 @@ class Service:
         """Carries out an order of the organiser.
 
         Args:
-            kind: "stop", "resume", "revoke" or "rollback".
-            argument: For these kinds: the reason, nothing, a `names.Subject`, or the number of
-                an entry.
+            kind: "stop", "resume", "revoke", "close" or "rollback".
+            argument: For these kinds: the reason, nothing, a `names.Subject`, the id of an invite,
+                or the number of an entry.
 
         Returns:
             A sentence that says what was done.
@@ -481,16 +488,16 @@ class Service:
             Refused: The order is invalid.
             Unreachable: It cannot be carried out at the moment.
         """
-        handler = OrderHandler(
-            state=self.coordinator.state,
-            submit=self._order,
-            weights_until=self.weights_until,
-            wall_clock=self.wall_clock,
-        )
+        state = self.coordinator.state
+        handler = OrderHandler(state, self.order, self._weights_until, self.wall_clock)
         return await handler.carry_out(kind, argument)
 
-    async def _order(self, order: Order) -> None:
+    async def order(self, order: Order) -> None:
+        """Gives an order to the coordinator, and returns once its entries are on disk."""
         await self._submit(partial(self.coordinator.command, order))
+
+    def _weights_until(self, number: int) -> dict[FragmentId, Digest] | None:
+        return self.host_peer.result().weights_until(number) if self.host_peer.done() else None
 
 
 def _now() -> float:

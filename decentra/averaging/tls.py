@@ -17,16 +17,15 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from decentra.errors import ConfigError, Unreachable
+from decentra.runtime.transport.hostnames import split_address
+from decentra.runtime.transport.reach import Scope, describe_limit, scope_of
 from decentra.storage.files import Folder
-from decentra.transport.hostnames import split_address
-from decentra.transport.reach import Scope, describe_limit, scope_of
 
 # This is not a real host name. Clients pin the certificate itself, so the name only has to be the
-# same on both sides. The certificate also covers the names below it, which are tickets.
+# same on both sides.
 TLS_NAME = "averaging.decentra"
 TLS_FILE = "tls.pem"
 
-_TICKET_NAMES = f"*.{TLS_NAME}"
 _CERTIFICATE_START = b"-----BEGIN CERTIFICATE-----"
 # The certificate is valid practically for ever, so that a wrong clock locks no peer out.
 _VALID_FROM = datetime(2000, 1, 1, tzinfo=UTC)
@@ -50,16 +49,11 @@ def fingerprint_of(certificate_pem: bytes) -> bytes:
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate_pem.decode())).digest()
 
 
-def takes_tickets(certificate_pem: bytes) -> bool:
-    """Returns whether a certificate covers the names of tickets; an older version's does not."""
-    return _TICKET_NAMES.encode() in ssl.PEM_cert_to_DER_cert(certificate_pem.decode())
-
-
 def create_tls() -> ServerTls:
     """Returns a new key and its self-signed certificate."""
     key = ec.generate_private_key(ec.SECP256R1())  # gRPC's TLS library does not support Ed25519
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, TLS_NAME)])
-    dns_names = x509.SubjectAlternativeName([x509.DNSName(TLS_NAME), x509.DNSName(_TICKET_NAMES)])
+    dns_names = x509.SubjectAlternativeName([x509.DNSName(TLS_NAME)])
     certificate = (
         x509.CertificateBuilder()
         .issuer_name(name)
@@ -106,12 +100,11 @@ def _create_in(folder: Folder) -> ServerTls:
     return tls
 
 
-async def fetch_certificate(address: str, ticket: str, timeout_s: float) -> bytes:
+async def fetch_certificate(address: str, timeout_s: float) -> bytes:
     """Returns a server's unverified certificate in PEM. It sends nothing but the TLS handshake.
 
     Args:
         address: The server's `host:port`.
-        ticket: The server name to send; see `ticket.new_ticket`.
         timeout_s: The deadline for connection and handshake.
 
     Raises:
@@ -127,7 +120,7 @@ async def fetch_certificate(address: str, ticket: str, timeout_s: float) -> byte
     try:
         async with asyncio.timeout(timeout_s):
             _, writer = await asyncio.open_connection(
-                host, port, ssl=context, server_hostname=ticket
+                host, port, ssl=context, server_hostname=TLS_NAME
             )
     except (OSError, UnicodeError) as error:
         reason = f"no answer within {timeout_s:g} s" if isinstance(error, TimeoutError) else error

@@ -13,7 +13,7 @@ from decentra.cli.help import INTRODUCTION, CommandGroup, RootCommandGroup
 from decentra.errors import ConfigError
 
 if TYPE_CHECKING:
-    from decentra.auth.invite import Invite
+    from decentra.protocol.auth.invite import Invite
 
 app = typer.Typer(
     name="decentra",

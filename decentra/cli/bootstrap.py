@@ -12,7 +12,7 @@ from decentra.cli.app import LogJsonOpt, VerboseOpt, app, configure_logging
 from decentra.cli.host import BOOTSTRAP_PORT
 from decentra.cli.output import print_note
 from decentra.errors import PortTaken
-from decentra.transport.relay_limits import UNLIMITED, RelayLimits
+from decentra.runtime.transport.relay_limits import UNLIMITED, RelayLimits
 
 _DEFAULTS = RelayLimits()
 MAX_LIMIT = 100_000  # in minutes or gigabytes; p2pd's integers can hold this value
@@ -41,12 +41,12 @@ def bootstrap(
         float,
         typer.Option(min=0.001, max=MAX_LIMIT, help="or after this much data in one direction"),
     ] = _DEFAULTS.connection_bytes / 1e9,
-    slots: Annotated[
+    reservations: Annotated[
         int | None,
         typer.Option(
             min=1,
             max=UNLIMITED - 1,
-            help="how many machines get a slot within 30 minutes; default: no limit",
+            help="how many machines get a reservation within 30 minutes; default: no limit",
         ),
     ] = None,
     verbose: VerboseOpt = False,
@@ -63,14 +63,14 @@ def bootstrap(
     from decentra.host.interfaces import local_address, wildcard_address
     from decentra.monitoring.logs import LogEvents
     from decentra.runtime.event_loop import run_main
-    from decentra.transport.hostnames import listen_multiaddresses
+    from decentra.runtime.transport.hostnames import listen_multiaddresses
 
     root = state_dir or platformdirs.user_state_path("decentra") / "bootstrap"
     addresses = listen or listen_multiaddresses(wildcard_address(local_address()), BOOTSTRAP_PORT)
     limits = RelayLimits(
         connection_s=round(60 * reset_minutes),
         connection_bytes=round(1e9 * reset_gb),
-        num_slots=slots or UNLIMITED,
+        num_reservations=reservations or UNLIMITED,
     )
     try:
         run_main(

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decentra.auth.invite import Invite
 from decentra.cli.app import JsonOpt, app, parse_invite_argument
 from decentra.cli.output import print_json
-from decentra.doctor.finding import Finding, Level, exit_code, to_json
 from decentra.errors import ConfigError, ExitCode
+from decentra.monitoring.doctor.finding import Finding, Level, exit_code, to_json
+from decentra.protocol.auth.invite import Invite
 from decentra.runtime import activity
 from decentra.runtime.system import shell_command
 
 if TYPE_CHECKING:
-    from decentra.doctor.own_host import OwnHost
+    from decentra.monitoring.doctor.own_host import OwnHost
 
 _COLOURS = {
     Level.OK: "green",
@@ -62,7 +62,7 @@ def doctor(
 
     The exit code is 0 if all is well, 3 if another machine does not answer, and 1 otherwise.
     """
-    from decentra.doctor.examine import examine
+    from decentra.monitoring.doctor.examine import examine
     from decentra.runtime.event_loop import run_once
 
     if trains and invite_source is not None:
@@ -90,7 +90,7 @@ def doctor(
 
 def _own_host(invite_source: str) -> OwnHost | None:
     """Returns the run's host if the user named the run's folder, and not an invite."""
-    from decentra.doctor.own_host import OwnHost
+    from decentra.monitoring.doctor.own_host import OwnHost
     from decentra.runs.run_dir import RunDir
 
     folder = os.path.expanduser(invite_source.strip())

@@ -1,4 +1,4 @@
-"""`decentra host`: serves a run, and prints how to join it."""
+"""`decentra host`: serves a run, and prints the invites."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 import typer
 
 from decentra.cli.app import JsonOpt, LogJsonOpt, RunDirArg, VerboseOpt, app, configure_logging
+from decentra.cli.invite import TrustedOpt, UsesOpt
 from decentra.cli.output import how_to_join, print_json, print_note
 from decentra.runtime import activity
 from decentra.runtime.system import shell_command
@@ -68,15 +69,25 @@ def host(
         str | None,
         typer.Option(help="IP address of this machine to listen on; default: all"),
     ] = None,
-    uses: Annotated[
-        int,
-        typer.Option(min=1, help="how many peers may use the printed invite"),
-    ] = 32,
+    invite: Annotated[
+        str | None,
+        typer.Option(metavar="NAMES", help="print an invite for each of these peers: anna,ben"),
+    ] = None,
+    uses: UsesOpt = 1,
+    trusted: TrustedOpt = False,
+    take_over: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FOLDER",
+            help="replace the run's host, and continue from this state directory of a peer; "
+            "RUN_DIR needs only run.key",
+        ),
+    ] = None,
     as_json: JsonOpt = False,
     verbose: VerboseOpt = False,
     log_json: LogJsonOpt = False,
 ) -> None:
-    """Serve a run, and print an invite for the other peers.
+    """Serve a run, and print invites for the other peers.
 
     One process runs the bootstrap node, the averaging service, a storage peer and a web page.
     """
@@ -85,11 +96,12 @@ def host(
     from decentra.host.app import HostOptions, run_host
     from decentra.host.entrance import choose_address
     from decentra.host.interfaces import wildcard_address
+    from decentra.host.invites import Guests, parse_names
     from decentra.monitoring.host_screen import HostScreen
     from decentra.monitoring.logs import LogEvents
     from decentra.runs.run_dir import RunDir
     from decentra.runtime.event_loop import run_main
-    from decentra.transport.hostnames import normalise_host
+    from decentra.runtime.transport.hostnames import normalise_host
 
     screen = HostScreen(shell_command("decentra", "pull", run_dir, "my-model"))
     if verbose or log_json:
@@ -104,10 +116,15 @@ def host(
         listen_host=normalise_host(listen or wildcard_address(choice.host)),
         bootstrap_port=bootstrap_port,
         service_port=service_port,
-        invite_uses=uses,
+        guests=Guests(parse_names(invite), uses, trusted),
         page_port=page_port,
         relay=None if via is None else str(parse_node_address(via)),
     )
+    if take_over is not None:
+        with activity.announce("copying the peer's state"):
+            from decentra.host.take_over import take_over as prepare_take_over
+
+            prepare_take_over(run, take_over)
     manifest = run.manifest()
     has_custom_loops = manifest.kind is RunKind.CUSTOM
 
@@ -133,13 +150,15 @@ def host(
 
 
 def _print_as_json(addresses: HostAddresses, manifest: Manifest) -> None:
-    from decentra.doctor.forecast import forecast_resources
+    from decentra.monitoring.doctor.forecast import forecast_resources
 
     entrance = addresses.entrance
+    invites = {name: invite.encode() for name, invite in addresses.invites.items()}
     print_json(
         {
             "ok": True,
-            "invite": None if addresses.invite is None else addresses.invite.encode(),
+            "invite": next(iter(invites.values()), None),
+            "invites": {name: invite for name, invite in invites.items() if name},
             "bootstrap": list(addresses.bootstrap),
             "services": list(entrance.services),
             "forwarded_ports": list(entrance.forwarded_ports),
@@ -161,8 +180,9 @@ def _print_network(addresses: HostAddresses, manifest: Manifest, listen_host: st
         f"averaging service {', '.join(entrance.services)}",
         f"the host's uplink: {describe_host_uplink(manifest)}",
     ]
-    if addresses.page_url:
+    if addresses.organiser_page_url:
         lines.append(f"a page with the invite, for you alone: {addresses.organiser_page_url}")
+    if addresses.page_url:
         lines += _explain_page_port(addresses.page_url, listen_host)
     print("\n" + "\n".join(lines), flush=True)
 
@@ -170,7 +190,7 @@ def _print_network(addresses: HostAddresses, manifest: Manifest, listen_host: st
 def _explain_page_port(page_url: str, listen_host: str) -> list[str]:
     """Returns a line for a page whose address may be that of a router or a tunnel, or none."""
     from decentra.host.interfaces import is_own_address
-    from decentra.transport.hostnames import LOOPBACK, join_address
+    from decentra.runtime.transport.hostnames import LOOPBACK, join_address
 
     url = urlsplit(page_url)
     if url.port is None or is_own_address(str(url.hostname)):
@@ -181,10 +201,11 @@ def _explain_page_port(page_url: str, listen_host: str) -> list[str]:
 
 
 def _reminder(addresses: HostAddresses, *, has_custom_loops: bool) -> str:
-    """Returns what stays on the screen: the invite and the address of the page."""
+    """Returns what stays on the screen: the invites and the address of the page."""
     paragraphs = []
-    if addresses.invite is not None:
-        paragraphs.append(how_to_join(addresses.invite.encode(), has_custom_loops=has_custom_loops))
+    for name, invite in addresses.invites.items():
+        command = how_to_join(invite.encode(), has_custom_loops=has_custom_loops)
+        paragraphs.append(f"for {name}:\n{command}" if name else command)
     if addresses.page_url:
         paragraphs.append(f"see the run in a browser: {addresses.page_url}")
     return "\n\n".join(paragraphs)
@@ -207,16 +228,14 @@ def _print_as_text(
             f"The run is over ({addresses.end_reason}), and the host only serves its model.\n"
             f"To continue it, run {resume_command}; peers then join with the same invite."
         )
-    elif addresses.invite is None:
+    elif not addresses.invites:
         paragraphs.append("run.key is not here: make invites where it is, with 'decentra invite'")
     else:
-        invite_command = shell_command("decentra", "invite", run_dir)
-        show_command = shell_command("decentra", "show", run_dir)
-        paragraphs.append(
-            f"Anyone who has this invite can take all its {uses} places. "
-            f"For people that you hardly know, make one each: {invite_command}\n"
-            f"Send this invite to the other peers ({show_command} prints it again):"
-        )
+        invite_command = shell_command("decentra", "invite", run_dir, "NAME")
+        advice = "An invite admits one peer."
+        if uses > 1:
+            advice = f"Anyone who has this invite can take all its {uses} places."
+        paragraphs.append(f"{advice} To invite somebody else: {invite_command}")
     paragraphs.append(_reminder(addresses, has_custom_loops=has_custom_loops))
     # One write, so that no log line comes in between.
     print("\n" + "\n\n".join(paragraphs) + "\n", flush=True)

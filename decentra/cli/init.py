@@ -135,7 +135,7 @@ def init(
     ] = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Create a run: run.toml, run.key (keep it safe), manifest.json and the initial weights."""
+    """Create a run: run.toml, run.key (back it up), manifest.json and the initial weights."""
     with activity.step(activity.LOADING_LIBRARIES):
         from decentra.config import merge_settings, parse_settings
         from decentra.runs.create import Lora, Sharing, create_run
@@ -191,7 +191,7 @@ def _read_chat_template(path: Path) -> str:
 
 
 def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
-    from decentra.doctor.forecast import forecast_resources
+    from decentra.monitoring.doctor.forecast import forecast_resources
 
     size = manifest.model.size
     return {
@@ -209,7 +209,7 @@ def _print_summary(
     run_dir: Path, manifest: Manifest, model: str | None, num_peers: int | None
 ) -> None:
     from decentra.cli.needs import describe_model, describe_needs
-    from decentra.doctor.forecast import lr_warning
+    from decentra.monitoring.doctor.forecast import lr_warning
     from decentra.runs.run_dir import RunDir
 
     print(f"run {manifest.run_id()[:12]} '{manifest.name}' in {run_dir}")
@@ -223,5 +223,8 @@ def _print_summary(
     warning = lr_warning(manifest)
     if warning:
         print_note(warning)
-    print(f"keep {RunDir(run_dir).run_key_file} safe: it is the only proof that this run is yours")
+    print(
+        f"back up {RunDir(run_dir).run_key_file} and keep it secret: with it, another machine "
+        "can take the run over if this one is lost ('decentra host --take-over')"
+    )
     print(f"next: {shell_command('decentra', 'host', run_dir)}")

@@ -1,24 +1,65 @@
-"""`decentra invite`: creates another invite to a run."""
+"""`decentra invite`: creates more invites to a run, or closes one."""
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app
-from decentra.cli.output import print_json, print_note
+from decentra.cli.output import print_answer, print_json, print_note
 from decentra.errors import ConfigError
 from decentra.runtime.system import shell_command
 
+if TYPE_CHECKING:
+    from decentra.protocol.auth.credentials import Token
+    from decentra.protocol.auth.invite import Invite
+
 ROLES = ("trainer", "storage", "observer")
+MAX_NUMBER = 1 << 20
+
+UsesOpt = Annotated[
+    int, typer.Option(min=1, max=MAX_NUMBER, help="make one invite for this many peers")
+]
+TrustedOpt = Annotated[
+    bool,
+    typer.Option(
+        "--trusted",
+        help="these peers may reduce: they see others' deltas, and can write any update",
+    ),
+]
 
 
 @app.command()
 def invite(
     run_dir: RunDirArg,
-    uses: Annotated[int, typer.Option(min=1, help="how many peers may use it")] = 1,
-    days: Annotated[float, typer.Option(min=0.0, help="how long it is valid")] = 7.0,
+    names: Annotated[
+        str | None, typer.Argument(help="an invite for each of these peers: anna,ben")
+    ] = None,
+    uses: UsesOpt = 1,
+    trusted: TrustedOpt = False,
+    max_experts: Annotated[
+        int,
+        typer.Option(min=0, max=MAX_NUMBER, help="let a peer own this many experts of its choice"),
+    ] = 0,
+    replaced: Annotated[
+        str | None,
+        typer.Option(
+            "--replace",
+            metavar="NAME",
+            help="give this peer's name, share and place to a new key, and revoke the old one",
+        ),
+    ] = None,
+    close: Annotated[
+        str | None,
+        typer.Option(metavar="ID", help="let this invite admit no more peers; none is expelled"),
+    ] = None,
+    days: Annotated[
+        float, typer.Option(min=0.0, max=MAX_NUMBER, help="how long it is valid")
+    ] = 7.0,
     role: Annotated[
         str | None,
         typer.Option(help="trainer, storage or observer; default: any"),
@@ -30,42 +71,83 @@ def invite(
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Create an invite. This needs run.key, but no network."""
-    from decentra.auth.credentials import token_of
-    from decentra.runs.run_dir import RunDir
-    from decentra.transport.reach import describe_limit
+    """Create invites, each for one peer. This needs run.key, but no network."""
+    from decentra.host.invites import Guests, parse_names
+    from decentra.protocol.messages import Role
+    from decentra.runs.run_dir import expiry_after
 
     if role is not None and role not in ROLES:
         raise ConfigError(f"--role expects trainer, storage or observer, got {role!r}")
+    if sum(choice is not None for choice in (names, replaced, close)) > 1:
+        raise ConfigError("give only one of: names, --replace, --close")
+    if close is not None:
+        print_answer(_close(run_dir, close, service), as_json=as_json)
+        return
+
+    guests = Guests(parse_names(names or replaced), uses, trusted)
+    tokens = [
+        replace(
+            token,
+            role=None if role is None else Role(role),
+            max_experts=max_experts,
+            is_replacement=replaced is not None,
+        )
+        for token in guests.tokens(expiry_after(days))
+    ]
+    invites = _sign(run_dir, tokens, bootstrap or (), service or ())
+    _print_invites(run_dir, invites, days, as_json=as_json)
+
+
+def _close(run_dir: Path, invite_id: str, services: Sequence[str] | None) -> str:
+    from decentra.host.orders import Organiser
+    from decentra.runs.run_dir import RunDir
+    from decentra.runtime.event_loop import run_once
+
+    organiser = Organiser(RunDir(run_dir), services)
+    return run_once(lambda: organiser.close_invite(invite_id.removeprefix("invite:")))
+
+
+def _sign(
+    run_dir: Path, tokens: Sequence[Token], bootstrap: Sequence[str], services: Sequence[str]
+) -> dict[Token, Invite]:
+    from decentra.runs.run_dir import RunDir
+
     run = RunDir(run_dir)
     run.manifest()  # if the directory is no run, that is the most helpful error
-
-    bootstrap_nodes = tuple(bootstrap or ())
-    services = tuple(service or ())
-    if not bootstrap_nodes or not services:
-        host_bootstrap_nodes, host_services = run.addresses()
-        bootstrap_nodes = bootstrap_nodes or tuple(host_bootstrap_nodes)
-        services = services or tuple(host_services)
-    if not bootstrap_nodes:
+    if not bootstrap or not services:
+        host_bootstrap, host_services = run.addresses()
+        bootstrap = bootstrap or host_bootstrap
+        services = services or host_services
+    if not bootstrap:
         raise ConfigError(
             "no bootstrap node is known; "
             "give the address that 'decentra bootstrap' printed as --bootstrap"
         )
+    return {
+        token: run.make_invite(token, bootstrap=bootstrap, services=services).for_others()
+        for token in tokens
+    }
 
-    created = run.make_invite(uses, days, bootstrap=bootstrap_nodes, services=services, role=role)
-    encoded = created.for_others().encode()
-    token_id = token_of(created).id
-    limit = describe_limit(services)
-    warning = (
-        f"This invite {limit}; 'decentra host' names the ways to change that." if limit else ""
-    )
+
+def _print_invites(
+    run_dir: Path, invites: dict[Token, Invite], days: float, *, as_json: bool
+) -> None:
+    from decentra.runtime.transport.reach import describe_limit
+
+    first_token, first = next(iter(invites.items()))
+    limit = describe_limit(first.services)
+    warning = ""
+    if limit:
+        warning = f"This invite {limit}; 'decentra host' names the ways to change that."
     if as_json:
-        result = {"ok": True, "invite": encoded, "token": token_id, "uses": uses, "days": days}
-        print_json({**result, "warning": warning})
+        named = {token.name: invite.encode() for token, invite in invites.items() if token.name}
+        result = {"ok": True, "invite": first.encode(), "invites": named, "token": first_token.id}
+        print_json({**result, "uses": first_token.uses, "days": days, "warning": warning})
         return
-    print(encoded)
-    peers = "1 peer" if uses == 1 else f"{uses} peers"
-    revoke_command = shell_command("decentra", "revoke", run_dir, f"invite:{token_id}")
-    print_note(f"valid for {peers} and {days:g} days; revoke it with: {revoke_command}")
+    for token, created in invites.items():
+        peers = token.name or ("1 peer" if token.uses == 1 else f"{token.uses} peers")
+        revoke_command = shell_command("decentra", "revoke", run_dir, f"invite:{token.id}")
+        print_note(f"valid for {peers} and {days:g} days; revoke it with: {revoke_command}")
+        print(created.encode(), flush=True)
     if warning:
         print_note(warning)

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from decentra.compression.codec import SPARSE_CODECS
 from decentra.config import Manifest, RunKind, bytes_per_s
-from decentra.doctor.finding import format_gib
-from decentra.doctor.forecast import (
+from decentra.deltas.compression.codec import SPARSE_CODECS
+from decentra.errors import ConfigError
+from decentra.monitoring.doctor.finding import format_gib
+from decentra.monitoring.doctor.forecast import (
     default_workload,
     describe_memory,
     expected_peers,
     forecast_resources,
     peer_memory,
 )
-from decentra.errors import ConfigError
 from decentra.monitoring.terminal import format_bytes, format_count
 
 
@@ -84,15 +84,11 @@ def describe_host_uplink(manifest: Manifest, num_peers: int | None = None) -> st
     rounds = manifest.rounds
     update_bytes = forecast["host_up_bytes_per_round"]
     text = f"it sends about {format_bytes(update_bytes)} a round to each peer"
-    if rounds.reducers != "host":
-        text = (
-            "about that of one peer if peers can connect to each other. "
-            f"If they cannot, as behind home routers, {text}"
-        )
     if rounds.min_interval_s:
         mbit_per_s = 8 * num_peers * update_bytes / rounds.min_interval_s / 1e6
         peers = "1 peer" if num_peers == 1 else f"{num_peers} peers"
         text += f": {mbit_per_s:.1f} Mbit/s for {peers} if rounds come as often as they may"
+    text += ". Peers with an open port pass updates on, so that it sends about two copies"
     download_bytes = forecast["first_download_bytes"]
     duration = _format_duration(download_bytes / bytes_per_s(rounds.up))
     return f"{text}. A new peer gets {format_bytes(download_bytes)}, {duration} at {rounds.up}"
@@ -138,8 +134,8 @@ def _describe_memory(manifest: Manifest) -> str:
 def _describe_plan(manifest: Manifest) -> str:
     """Returns how `join` would train on this machine, with rows of full length."""
     # These load libraries that `host` has no use for.
-    from decentra.doctor.plan import PlanRequest
-    from decentra.doctor.survey import plan_here
+    from decentra.monitoring.doctor.plan import PlanRequest
+    from decentra.monitoring.doctor.survey import plan_here
 
     try:
         return "; ".join(plan_here(manifest, PlanRequest()).reasons)
@@ -160,7 +156,7 @@ def _describe_traffic(manifest: Manifest, forecast: Mapping[str, float]) -> str:
     rounds = manifest.rounds
     sent = format_bytes(forecast["up_bytes_per_round"])
     received = format_bytes(forecast["down_bytes_per_round"])
-    text = f"every {rounds.inner_steps} steps a peer sends up to {sent} and receives {received}"
+    text = f"every {rounds.inner_steps} steps a peer sends about {sent} and receives {received}"
     if rounds.min_interval_s:
         text += (
             f". Rounds are at least {rounds.min_interval_s:g} s apart for an uplink of {rounds.up} "
@@ -182,10 +178,8 @@ def _describe_disk(manifest: Manifest, forecast: Mapping[str, float]) -> str:
 
 def _describe_host(manifest: Manifest, forecast: Mapping[str, float]) -> str:
     traffic = f"it receives {format_bytes(forecast['host_down_bytes_per_round'])} a round"
-    if manifest.rounds.reducers == "host":
-        traffic += " from each peer"
     return (
         f"{format_gib(forecast['host_memory_bytes'])} of memory "
         f"and up to {format_bytes(forecast['host_disk_bytes'])} of disk; "
-        f"{traffic}"
+        f"{traffic} from each peer"
     )

@@ -12,8 +12,8 @@ import typer
 from decentra.cli.app import configure_logging, parse_invite_argument
 
 if TYPE_CHECKING:
-    from decentra.auth.invite import Invite
     from decentra.config import PeerConfig
+    from decentra.protocol.auth.invite import Invite
     from decentra.runtime.event_loop import StopRequest
 
 FIRST_CONTACT_S = 300.0

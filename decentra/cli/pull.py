@@ -21,7 +21,7 @@ from decentra.cli.output import print_json
 from decentra.runtime import activity
 
 if TYPE_CHECKING:
-    from decentra.auth.invite import Invite
+    from decentra.protocol.auth.invite import Invite
 
 
 @app.command()
@@ -93,7 +93,7 @@ def fetch_model(
 ) -> None:
     """Fetch the model that a run fine-tunes, and print its folder.
 
-    `decentra.recipes.fetch_run` calls this, so that a trainer's process needs no network code.
+    `decentra.train.fetch_run` calls this, so that a trainer's process needs no network code.
     """
     configure_plain_logging()
     from decentra.runs import fetch

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decentra.auth.invite import is_invite
 from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app, parse_invite_argument
 from decentra.cli.output import print_answer
+from decentra.protocol.auth.invite import is_invite
 
 if TYPE_CHECKING:
     from decentra.protocol.names import Subject
@@ -40,7 +40,7 @@ def revoke(
 
 
 def _parse_subject(text: str) -> Subject:
-    from decentra.auth.credentials import token_of
+    from decentra.protocol.auth.credentials import token_of
     from decentra.protocol.names import Subject, SubjectKind
 
     subject = Subject.parse(text)

@@ -22,8 +22,8 @@ from decentra.cli.show_rows import show_rows
 from decentra.errors import ConfigError
 
 if TYPE_CHECKING:
-    from decentra.auth.invite import Invite
     from decentra.config import Manifest
+    from decentra.protocol.auth.invite import Invite
 
 RowsOpt = Annotated[
     list[str] | None,
@@ -76,7 +76,7 @@ async def _fetch_manifest(invite: Invite) -> tuple[Manifest, float]:
 
 def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[str, Any]:
     from decentra.cli.needs import base_model_name, describe_model, describe_needs
-    from decentra.doctor.forecast import forecast_resources
+    from decentra.monitoring.doctor.forecast import forecast_resources
 
     size = manifest.model.size
     expert_fraction = manifest.experts_per_peer / manifest.model.num_experts

@@ -29,8 +29,8 @@ def show_rows(
         trust_tokenizer: Use the run's tokenizer and chat template even if the Hub's differ.
         as_json: Print one JSON object.
     """
-    from decentra.recipes import fetch_run
-    from decentra.recipes.rows import decode_parts
+    from decentra.train import fetch_run
+    from decentra.train.rows import decode_parts
 
     run = fetch_run(invite, trust_tokenizer=trust_tokenizer)
     prepared = run.prepare_rows(data, sft)

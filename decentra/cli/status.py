@@ -15,8 +15,8 @@ from decentra.errors import Unreachable
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from decentra.auth.invite import Invite
-    from decentra.monitoring.snapshot import RunSnapshot
+    from decentra.monitoring.status import RunReport
+    from decentra.protocol.auth.invite import Invite
     from decentra.runtime.event_loop import StopRequest
 
 
@@ -52,7 +52,7 @@ def status(
         Console(markup=False).print(render_status(snapshot, with_modules=details))
 
 
-async def _fetch_snapshot(invite: Invite) -> RunSnapshot:
+async def _fetch_snapshot(invite: Invite) -> RunReport:
     from decentra.runs.status_source import open_status_source
 
     async with open_status_source(invite) as source:

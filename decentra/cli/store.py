@@ -44,7 +44,8 @@ def store(
 ) -> None:
     """Keep a second copy of all weights, without training.
 
-    A storage peer also acts as a reducer. With one, a run survives the loss of the host's disk.
+    With a trusted invite and an open port, a storage peer also reduces. A new host can take
+    the run over from its folder.
     """
     configure_logging(verbose, log_json)
     overrides = {

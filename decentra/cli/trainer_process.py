@@ -23,10 +23,10 @@ from decentra.errors import ConfigError, DecentraError, OutOfMemory, TrainingErr
 from decentra.runtime import activity, job
 
 if TYPE_CHECKING:
-    from decentra.auth.invite import Invite
     from decentra.config import Manifest, PeerConfig
     from decentra.ipc.sidecar import SidecarProcess
-    from decentra.recipes.runner import TrainingOutcome
+    from decentra.protocol.auth.invite import Invite
+    from decentra.train.runner import TrainingOutcome
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,7 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
         # Only now, so that the sidecar does not carry the libraries of the training.
         with activity.announce(activity.LOADING_LIBRARIES):
             job.connect(config.device)
-            from decentra.recipes.runner import run_recipe
+            from decentra.train.runner import run_recipe
 
         try:
             outcome = run_recipe(invite, config, sidecar=sidecar, restart_options=words)
@@ -102,7 +102,7 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
 
 def train_beside_first_rank(invite: str, options: PeerOptions) -> None:
     """Trains as one of the other ranks. It takes and raises what `train_as_first_rank` does."""
-    from decentra.recipes.runner import run_recipe
+    from decentra.train.runner import run_recipe
 
     parsed_invite = parse_invite_argument(invite)
     job.connect(options.config.device)  # rank 0 comes when it has the run's files
@@ -159,8 +159,8 @@ def _restart_on_chosen_devices(
     invite: Invite, words: list[str], config: PeerConfig, sidecar: SidecarProcess
 ) -> None:
     """A `Trainer` takes all devices that it sees. Returns only if this process can train alone."""
-    from decentra.doctor.survey import choose_ranks
     from decentra.ipc.sidecar import ABORT_TIMEOUT_S
+    from decentra.monitoring.doctor.survey import choose_ranks
 
     num_ranks, variables = choose_ranks(config.device, config.ranks)
     if num_ranks == 1 and not variables:
@@ -212,7 +212,7 @@ def _restart_with_half_the_rows(error: OutOfMemory, invite: Invite, words: list[
 
 def _save_results(invite: Invite, outcome: TrainingOutcome, options: PeerOptions) -> JoinResult:
     """Saves the model of a run that is over, and then personalises it. All ranks call it."""
-    from decentra.recipes.personalise import personalise
+    from decentra.train.personalise import personalise
 
     result = outcome.swarm.result
     if not result.get("is_over") or outcome.signal_name:

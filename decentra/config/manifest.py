@@ -244,6 +244,12 @@ class Manifest(FrozenConfig):
         num_wanted = self.placement.experts_per_peer or DEFAULT_EXPERTS_PER_PEER
         return min(num_wanted, self.model.num_experts)
 
+    @property
+    def patience_s(self) -> float:
+        """How long the run waits for a present trainer that does not advance."""
+        # The second term grows with the time that a large model's round takes on the link.
+        return max(self.stop.patience_s, 2 * self.rounds.straggler_timeout_s)
+
     def default_share_size(self, owner_index: int) -> int:
         """Returns the number of experts that a new owner gets unless it asks for another number.
 

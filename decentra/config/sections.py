@@ -116,13 +116,6 @@ class RoundSpec(FrozenConfig):
         ge=0,
         description="minimum time between two rounds; default: computed from the uplink",
     )
-    reducers: Literal["host", "peers"] | None = Field(
-        None,
-        description=(
-            "where deltas are aggregated. Peers share the traffic, but a hostile one can forge "
-            "updates; default: the host if rounds are small"
-        ),
-    )
     straggler_timeout_s: float = Field(
         60.0,
         gt=0,
@@ -134,15 +127,10 @@ class RoundSpec(FrozenConfig):
         gt=0,
         description="a peer that has been silent for this long counts as absent",
     )
-    witness_timeout_s: float = Field(
-        20.0,
-        gt=0,
-        description="a witness that has not checked an update within this time is replaced",
-    )
     rollback_timeout_s: float = Field(
         60.0,
         gt=0,
-        description="the run rolls back if no connected peer has had its weights for this long",
+        description="the run rolls back if no peer has given the host its weights for this long",
     )
     overlap: bool = Field(
         True,

@@ -1,14 +1,13 @@
 """Peer-to-peer networking: requests between peers, on top of hivemind's libp2p daemon and DHT.
 
-    exchange, responder    the client side and the server side of requests between peers
-    log_client             the requests about the log, for gossip and for readers
+    exchange               both sides of the requests between peers
+    download               blobs, from the first source that gives them
     messages, framing      their wire format
     network, node, daemon  libp2p streams, and the p2pd process that carries them
-    relay, relay_slots     the bootstrap node as a relay, and a peer's slots there
+    relay, reservations    the bootstrap node as a relay, and a peer's reservations there
     dialer                 direct connections where possible, and else relayed ones
-    relayed_strangers      the budget for connections that come through a relay
     service_pipe           the averaging service of a host without an open port
-    records, dht, guard    the addresses of the service and the peers in the DHT, and its limits
+    records, dht, guard    the addresses of the peers in the DHT, and its limits
 
 No other package imports hivemind. `hivemind_internals` lists every use of its private parts,
 including the one below.

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 from decentra.errors import ConfigError, PortTaken
 from decentra.ids import PeerId, is_peer_id
-from decentra.transport.hostnames import MAX_PORT, multiaddress, normalise_host
-from decentra.transport.reach import Scope, scope_of
+from decentra.runtime.transport.hostnames import MAX_PORT, multiaddress, normalise_host
+from decentra.runtime.transport.reach import Scope, scope_of
 
 MAX_ADDRESS_CHARS = 300
 MAX_ADDRESSES = 16  # per peer, so that a hostile one cannot make others dial many machines
@@ -113,8 +113,8 @@ def dialable(peer: PeerId, texts: Iterable[str]) -> tuple[str, ...]:
 
     Args:
         peer: The peer to dial.
-        texts: Untrusted addresses. One is skipped if it is malformed, is not TCP, has port 0 or
-            names another peer.
+        texts: Untrusted addresses. One is skipped if it is malformed, is not TCP, has port 0,
+            names another peer, or has an underscore, which libp2p refuses in a name.
 
     Returns:
         At most `MAX_ADDRESSES` distinct addresses without the peer id, IPv4 first.
@@ -125,7 +125,7 @@ def dialable(peer: PeerId, texts: Iterable[str]) -> tuple[str, ...]:
             address = parse_multiaddr(text)
         except ConfigError:
             continue
-        if address.port != 0 and address.peer in (None, peer):
+        if address.port != 0 and address.peer in (None, peer) and "_" not in address.host:
             addresses.append(address)
     addresses.sort(key=lambda address: _DIAL_ORDER.index(address.kind))
     distinct = dict.fromkeys(address.dial for address in addresses)

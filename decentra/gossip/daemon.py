@@ -1,20 +1,16 @@
 """Controls one p2pd process, libp2p's daemon. `node` restarts it and runs the DHT on it.
 
-p2pd has no limit on connections that have not finished their handshake, and dies when it runs out
-of descriptors. A `Listener` in front of it bounds them, but costs CPU time for every byte. So p2pd
-listens by itself until `Daemon.overload` finds it crowded, and its successor starts shielded by a
-listener.
+p2pd has no limit on connections, so a flood of its port degrades gossip. Only the streams that it
+hands to this process have a budget.
 """
 
 from __future__ import annotations
 
 import asyncio
-import resource
 import shutil
-import sys
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -26,36 +22,27 @@ from hivemind.p2p.p2p_daemon_bindings.control import P2PDaemonError
 from hivemind.p2p.p2p_daemon_bindings.utils import read_pbmsg_safe, write_pbmsg
 from hivemind.proto import p2pd_pb2
 from hivemind.utils.multiaddr import Multiaddr
+from hivemind.utils.multiaddr.exceptions import Error as MultiaddrError
 
-from decentra.auth.keys import load_key
-from decentra.errors import ConfigError, IntegrityError, PortTaken, Unreachable
+from decentra.errors import ConfigError, IntegrityError, Unreachable
 from decentra.gossip import hivemind_internals
 from decentra.gossip.address import Address, claim_ports, dialable, parse_multiaddr
 from decentra.gossip.guard import install_guard
 from decentra.ids import PeerId
+from decentra.protocol.auth.keys import load_key
 from decentra.protocol.messages import Route
 from decentra.runtime.system import raise_file_limit
-from decentra.transport.budget import Budget, holder_of_address
-from decentra.transport.hostnames import LOOPBACK, multiaddress
-from decentra.transport.listener import Connection, Listener, bind
-from decentra.transport.relay_limits import RelayLimits
+from decentra.runtime.transport.budget import Budget, holder_of_address
+from decentra.runtime.transport.listener import UNADMITTED_S
+from decentra.runtime.transport.relay_limits import RelayLimits
 
 STARTUP_S = 60.0
 CONTROL_S = 10.0  # for a request that p2pd answers without the network
 READ_BUFFER_BYTES = 128 << 10
 MAX_DHT_MESSAGE_BYTES = 256 << 10
 MAX_REASON_CHARS = 600  # p2pd names each address that it has tried
-
-CROWDED_FILES = 512  # connections and streams; about a hundred honest peers also reach it
-CROWDED_MEMORY_BYTES = 128 << 20  # p2pd takes 62 MB when idle, and 73 MB with a large model
-# Only a restart bounds the streams and libp2p's own DHT records inside a shielded p2pd.
-MAX_SHIELDED_MEMORY_BYTES = 512 << 20
-MAX_UNSHIELDED_FILES = 1024  # bounds a burst of connections between two calls of `overload`
-
-MAX_STRANGERS = 64  # connections to a shielded p2pd whose peer has shown no credentials
 MAX_UNADMITTED_STREAMS = 128
 MAX_UNADMITTED_STREAMS_PER_PEER = 16
-UNADMITTED_STREAM_S = 20.0
 
 RELAY_PROTOCOL = "/libp2p/circuit/relay/0.2.0/hop"
 # p2pd obeys a relay's flags only if its start is not interrupted; see `relay.start_relay`. One
@@ -67,6 +54,7 @@ exec "$@"
 """
 
 _NO_ANSWER = "p2pd does not answer"
+_ADDRESS_ERRORS = (MultiaddrError, ValueError, LookupError)
 # The binary forms of "/p2p" and "/p2p-circuit". p2pd refuses hivemind's encoding of a peer id.
 _P2P_CODE = b"\xa5\x03"
 _CIRCUIT_CODE = b"\xa2\x02"
@@ -77,13 +65,11 @@ class Stream:
     """A bidirectional byte stream to another peer.
 
     Attributes:
-        connection: The listener's connection that carries the stream, if p2pd is shielded.
         remote_host: Where an inbound stream comes from: the caller's address, or its relay's.
     """
 
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
-    connection: Connection | None = None
     remote_host: str = ""
 
     @property
@@ -105,7 +91,7 @@ class Daemon:
 
     Attributes:
         p2p: hivemind's handle of the process.
-        listen: The public listen addresses, with the ports that were chosen for port 0.
+        listen: The listen addresses, with the ports that were chosen for port 0.
         peer_id: This peer.
     """
 
@@ -115,14 +101,11 @@ class Daemon:
         self.peer_id = PeerId(p2p.peer_id.to_base58())
         self._socket_folder = socket_folder
         self._control_path: str = p2p.daemon_listen_maddr["unix"]
-        self._listener: Listener | None = None
-        self._is_relay = False
-        self._crowded_files = min(CROWDED_FILES, raise_file_limit() // 2)
         self._unadmitted_streams = Budget[Stream](
             Stream.abort,
             max_items=MAX_UNADMITTED_STREAMS,
             max_per_holder=MAX_UNADMITTED_STREAMS_PER_PEER,
-            deadline_s=UNADMITTED_STREAM_S,
+            deadline_s=UNADMITTED_S,
         )
 
     @classmethod
@@ -132,7 +115,6 @@ class Daemon:
         *,
         listen: Sequence[str] = (),
         announce: Sequence[str] = (),
-        is_shielded: bool = False,
         may_route: bool = True,
         relay_limits: RelayLimits | None = None,
     ) -> Daemon:
@@ -142,8 +124,6 @@ class Daemon:
             key_file: This peer's identity.
             listen: Multiaddresses to listen on. Without any, p2pd only dials out.
             announce: Multiaddresses that p2pd advertises instead of those it listens on.
-            is_shielded: Whether a `Listener` takes the `listen` addresses. p2pd then listens on
-                loopback, so `announce` has to name the public addresses.
             may_route: Whether others may ask it for addresses. False if they may not reach it.
             relay_limits: Makes it a relay for anyone. Use `relay.start_relay` for that.
 
@@ -153,32 +133,20 @@ class Daemon:
             Unreachable: p2pd did not start.
         """
         install_guard()
-        max_files = raise_file_limit()
+        raise_file_limit()  # p2pd inherits the limit
         load_key(key_file)  # if the file were missing, p2pd would silently make an RSA identity
         announced = [parse_multiaddr(text) for text in announce]
         if any(address.port == 0 for address in announced):
             raise ConfigError(f"announced addresses need their port, got {', '.join(announce)}")
 
-        public_listen = claim_ports(listen)
-        p2pd_listen = public_listen
-        if is_shielded:
-            p2pd_listen = claim_ports([multiaddress(LOOPBACK, 0)])
+        listen = claim_ports(listen)
         # TMPDIR may be too long for the path of a Unix socket.
         socket_folder = Path(tempfile.mkdtemp(prefix="decentra-p2p-", dir="/tmp"))
         is_router = bool(listen) and may_route
         p2p = await _start_p2pd(
-            key_file, p2pd_listen, announced, socket_folder, relay_limits, is_router=is_router
+            key_file, listen, announced, socket_folder, relay_limits, is_router=is_router
         )
-
-        daemon = cls(p2p, public_listen, socket_folder)
-        daemon._is_relay = relay_limits is not None
-        if is_shielded:
-            await daemon._shield(parse_multiaddr(p2pd_listen[0]).port)
-        elif listen and sys.platform == "linux":
-            limit = min(MAX_UNSHIELDED_FILES, max_files)
-            with suppress(OSError):
-                resource.prlimit(daemon.pid, resource.RLIMIT_NOFILE, (limit, limit))
-        return daemon
+        return cls(p2p, listen, socket_folder)
 
     async def stop_relaying(self) -> None:
         """Removes the small relay that every p2pd runs for anyone, whatever its flags say."""
@@ -190,29 +158,12 @@ class Daemon:
             await self.p2p.add_binary_stream_handler(RELAY_PROTOCOL, refuse)
             await self.p2p.remove_binary_stream_handler(RELAY_PROTOCOL)
 
-    async def _shield(self, p2pd_port: int) -> None:
-        """Listens in p2pd's place. If a port is taken, it ends p2pd and raises `PortTaken`."""
-        sockets = []
-        try:
-            with ExitStack() as stack:
-                for text in self.listen:
-                    address = parse_multiaddr(text)
-                    listening = bind(address.host, address.port, is_dual_stack=False)
-                    sockets.append(stack.enter_context(listening))
-                stack.pop_all()
-        except OSError as error:
-            await self.close()
-            raise PortTaken(f"cannot listen on {', '.join(self.listen)}: {error}") from None
-        self._listener = Listener(sockets, p2pd_port, max_strangers=MAX_STRANGERS)
-
     async def close(self) -> None:
         """Ends p2pd and removes its sockets. The process is gone when this returns."""
         try:
             await hivemind_internals.stop_p2pd(self.p2p)
         finally:
             shutil.rmtree(self._socket_folder, ignore_errors=True)
-            if self._listener is not None:
-                await self._listener.close()
 
     # ---------------------------------------------------------------- the process
 
@@ -227,24 +178,12 @@ class Daemon:
             return f"p2pd was ended by signal {-code}"
         return f"p2pd ended with status {code}"
 
-    def overload(self) -> str:
-        """Returns why p2pd has to be replaced by a shielded one, or "" if it is not overloaded."""
+    def memory_bytes(self) -> int:
+        """Returns the resident memory of the process, or 0 if it has ended."""
         try:
-            process = psutil.Process(self.pid)
-            num_files = process.num_fds()
-            memory_bytes = process.memory_info().rss
+            return int(psutil.Process(self.pid).memory_info().rss)
         except psutil.Error:
-            return ""  # it has ended, which `wait_for_exit` reports
-        is_shielded = self._listener is not None
-        needs_shield = bool(self.listen) and not is_shielded
-        if needs_shield and num_files > self._crowded_files:
-            return f"p2pd has {num_files} connections and streams"
-        # A relay also holds what its slow receivers have not read yet.
-        is_small = needs_shield and not self._is_relay
-        max_memory_bytes = CROWDED_MEMORY_BYTES if is_small else MAX_SHIELDED_MEMORY_BYTES
-        if memory_bytes > max_memory_bytes:
-            return f"p2pd takes {memory_bytes / 1e6:.0f} MB"
-        return ""
+            return 0
 
     async def addresses(self, timeout_s: float = CONTROL_S) -> tuple[str, ...]:
         """Returns the addresses at which others can reach this peer. It doubles as a health check.
@@ -257,7 +196,7 @@ class Daemon:
             return ()
         addresses = []
         for encoded in response.identify.addrs:
-            with suppress(ConfigError, ValueError, LookupError):
+            with suppress(ConfigError, *_ADDRESS_ERRORS):
                 address = parse_multiaddr(str(Multiaddr(encoded)))
                 addresses.append(replace(address, peer=self.peer_id))
         ordered = sorted(dict.fromkeys(addresses), key=lambda address: address.is_loopback)
@@ -270,9 +209,10 @@ class Daemon:
 
         Without `addresses`, p2pd asks its other peers for them.
         """
+        addresses = dialable(peer, addresses)
         connect = p2pd_pb2.ConnectRequest(
             peer=peer_id_bytes(peer),
-            addrs=_encode_addresses(dialable(peer, addresses)),
+            addrs=_encode_addresses(addresses),
             timeout=max(1, int(timeout_s)),
         )
         request = p2pd_pb2.Request(type=p2pd_pb2.Request.CONNECT, connect=connect)
@@ -302,7 +242,7 @@ class Daemon:
         routes: dict[PeerId, Route] = {}
         for info in await self._list_peers():
             peer = PeerId(PeerID(info.id).to_base58())
-            if _is_circuit(info.addrs[0]):
+            if any(map(_is_circuit, info.addrs)):
                 routes.setdefault(peer, Route.RELAYED)
             else:
                 routes[peer] = Route.DIRECT
@@ -323,11 +263,7 @@ class Daemon:
         wanted_id = peer_id_bytes(peer)
         for info in infos:
             if info.id == wanted_id and info.addrs:
-                remote = Multiaddr(info.addrs[0])
-                connection = self._connection_from(remote)
-                if connection is not None:
-                    return connection.address
-                return holder_of_address(_host_of(remote))
+                return holder_of_address(_host_of(Multiaddr(info.addrs[0])))
         raise Unreachable(f"peer {peer} is not connected")
 
     async def _list_peers(self) -> Any:
@@ -344,11 +280,7 @@ class Daemon:
         )
         request = p2pd_pb2.Request(type=p2pd_pb2.Request.STREAM_OPEN, streamOpen=stream_open)
         failure = f"peer {peer} opened no stream for {protocol}"
-        response, stream = await self._request_with_stream(request, timeout_s, failure)
-        if self._listener is not None:
-            # Streams are only opened to peers of the run, and may reuse an inbound connection.
-            connection = self._connection_from(Multiaddr(response.streamInfo.addr))
-            self._admit_connection(connection, peer)
+        _, stream = await self._request_with_stream(request, timeout_s, failure)
         return stream
 
     async def serve(self, protocol: str, handler: StreamHandler) -> None:
@@ -362,9 +294,7 @@ class Daemon:
             info: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
         ) -> None:
             peer = PeerId(info.peer_id.to_base58())
-            connection = self._connection_from(info.addr)
-            remote_host = _host_of(info.addr) if connection is None else connection.address
-            stream = Stream(reader, writer, connection, remote_host)
+            stream = Stream(reader, writer, _host_of(info.addr))
             self._unadmitted_streams.add(stream, peer)
             try:
                 await handler(peer, stream)
@@ -375,42 +305,16 @@ class Daemon:
             await self.p2p.add_binary_stream_handler(protocol, handle)
 
     def admit(self, peer: PeerId) -> None:
-        """Exempts the inbound streams of `peer` and their connections from strangers' limits.
+        """Exempts the inbound streams of `peer` from strangers' limits.
 
         Call it whenever the peer has shown valid credentials.
         """
         for stream in self._unadmitted_streams.held_by(peer):
             self._unadmitted_streams.discard(stream)
-            self._admit_connection(stream.connection, peer)
 
     def exempt(self, stream: Stream) -> None:
         """Frees one inbound stream from strangers' limits, because its handler has its own."""
         self._unadmitted_streams.discard(stream)
-
-    async def admit_by_address(self) -> None:
-        """Lets the connections that have finished their handshake share the limits by address.
-
-        A shielded relay calls it regularly. It has no credentials by which to admit anyone.
-        """
-        if self._listener is None:
-            return
-        for info in await self._list_peers():
-            connection = self._connection_from(Multiaddr(info.addrs[0]))
-            if connection is not None and not connection.is_admitted:
-                self._listener.admit(connection, connection.address)
-
-    def _admit_connection(self, connection: Connection | None, peer: PeerId) -> None:
-        if self._listener is not None and connection is not None:
-            self._listener.admit(connection, peer)
-
-    def _connection_from(self, remote: Multiaddr) -> Connection | None:
-        """Returns the listener's connection that p2pd sees coming from `remote`, if any."""
-        if self._listener is None:
-            return None
-        host, _, port = str(remote).partition("/tcp/")
-        if host != f"/ip4/{LOOPBACK}" or not port.isdecimal():
-            return None
-        return self._listener.connection_from(int(port))
 
     # ---------------------------------------------------------------- the control socket
 
@@ -494,20 +398,26 @@ def _encode_addresses(texts: Sequence[str]) -> list[bytes]:
     """Returns untrusted addresses in libp2p's binary form, except for those that it refuses."""
     encoded = []
     for text in texts:
-        with suppress(ValueError):
+        with suppress(*_ADDRESS_ERRORS):
             encoded.append(Multiaddr(text).to_bytes())
     return encoded
 
 
 def _host_of(remote: Multiaddr) -> str:
     """Returns the IP address with which a connection's address begins, or "" if it has none."""
-    first = remote.split(maxsplit=1)[0]
-    kind, _, host = str(first).removeprefix("/").partition("/")
-    return host if kind.startswith("ip") else ""
+    try:
+        first = str(remote.split(maxsplit=1)[0])
+    except _ADDRESS_ERRORS:
+        return ""
+    kind, _, host = first.removeprefix("/").partition("/")
+    return host if kind in ("ip4", "ip6") else ""
 
 
 def _is_circuit(encoded: bytes) -> bool:
-    return any(protocol.name == "p2p-circuit" for protocol in Multiaddr(encoded).protocols())
+    try:
+        return any(protocol.name == "p2p-circuit" for protocol in Multiaddr(encoded).protocols())
+    except _ADDRESS_ERRORS:  # p2pd knows more transports than hivemind does
+        return False
 
 
 def peer_id_bytes(peer: PeerId) -> bytes:

@@ -24,7 +24,7 @@ from decentra.gossip import hivemind_internals
 from decentra.gossip.daemon import Daemon
 from decentra.gossip.guard import CLOCK_SLACK_S, MAX_TTL_S, RecordValidator
 from decentra.ids import PeerId
-from decentra.transport.budget import Budget
+from decentra.runtime.transport.budget import Budget
 
 MAX_RECORDS = 2048  # with `guard.MAX_RECORD_BYTES` each, 4 MB in all
 MAX_RECORDS_PER_ADDRESS = 32  # too few to fill a key

@@ -27,13 +27,13 @@ from decentra.gossip.daemon import Daemon, Stream
 from decentra.ids import PeerId, short
 from decentra.protocol.addresses import relays_in
 from decentra.protocol.messages import Route
-from decentra.transport.reach import Scope, scope_of, widest_scope
-from decentra.transport.streams import accepts_connections
+from decentra.runtime.transport.reach import Scope, scope_of, widest_scope
+from decentra.runtime.transport.streams import accepts_connections
 
 CALL_BACK_PROTOCOL = "/decentra/call-back"
 PROBE_S = 2.5  # enough to send a lost first packet again
-LOCAL_PROBE_S = 0.5  # a private address answers quickly or not at all
-POLL_S = 0.05
+LOCAL_PROBE_S = PROBE_S / 5  # a private address answers quickly or not at all
+POLL_S = PROBE_S / 50
 MAX_RELAYS_PER_PEER = 4
 MAX_CALL_BACK_ADDRESSES = 4
 MAX_REQUEST_BYTES = 2048
@@ -55,7 +55,7 @@ class Dialer:
 
     Args:
         daemon: Returns the node's current p2pd.
-        relays: This peer's relays. The other peers of its run probably have slots there too.
+        relays: This peer's relays. The other peers of its run probably use them too.
         own_addresses: Returns this peer's addresses.
     """
 
@@ -230,8 +230,8 @@ class Dialer:
 
     def _scopes_to_probe(self, caller_host: str) -> set[Scope]:
         """Returns where a caller may have ports probed, without scanning a private network."""
-        entrances = [*self._own_addresses(), *map(str, self._relays)]
-        if widest_scope(entrances) is Scope.INTERNET:
+        endpoints = [*self._own_addresses(), *map(str, self._relays)]
+        if widest_scope(endpoints) is Scope.INTERNET:
             # Behind a tunnel or a container's proxy, strangers seem to come from a private address.
             return {Scope.INTERNET}
         return {Scope.INTERNET, _scope_of_caller(caller_host)}

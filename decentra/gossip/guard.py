@@ -18,8 +18,8 @@ from hivemind.utils.logging import use_hivemind_log_handler
 from hivemind.utils.multiaddr.codecs import domain
 from hivemind.utils.serializer import MSGPackSerializer
 
-from decentra.auth.keys import SIGNATURE_BYTES, Keypair, is_signed
 from decentra.errors import RejectedPayload
+from decentra.protocol.auth.keys import SIGNATURE_BYTES, Keypair, is_signed
 
 MAX_EXT_DEPTH = 8
 MAX_SUBKEYS = 128  # per DHT key

@@ -13,10 +13,9 @@ from decentra.gossip.daemon import Stream, StreamHandler
 from decentra.gossip.node import GossipNode
 from decentra.gossip.ports import PeerStream
 from decentra.ids import PeerId, RunId
+from decentra.protocol import timing
 
-CONNECT_S = 5.0
-MAX_IDLE_S = 60.0
-MAX_IDLE_STREAMS_PER_PEER = 4
+MAX_IDLE_STREAMS_PER_PEER = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,8 +42,8 @@ class GossipNetwork:
         idle_streams = self._idle.get(peer)
         if idle_streams:
             return idle_streams.pop().stream, False
-        await self.node.connect(peer, addresses, CONNECT_S)
-        stream = await self.node.daemon.open_stream(peer, self._protocol, CONNECT_S)
+        await self.node.connect(peer, addresses, timing.DIAL_S)
+        stream = await self.node.daemon.open_stream(peer, self._protocol, timing.DIAL_S)
         return stream, True
 
     def release(self, peer: PeerId, stream: PeerStream) -> None:
@@ -54,7 +53,7 @@ class GossipNetwork:
         if len(idle_streams) >= MAX_IDLE_STREAMS_PER_PEER or not stream.is_open:
             stream.abort()
             return
-        idle_streams.append(_IdleStream(stream, time.monotonic() + MAX_IDLE_S))
+        idle_streams.append(_IdleStream(stream, time.monotonic() + timing.NEIGHBOUR_S))
 
     async def serve(self, handler: StreamHandler) -> None:
         """Passes each inbound stream to `handler`, with the peer id that libp2p authenticated."""

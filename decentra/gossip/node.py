@@ -1,8 +1,8 @@
 """This peer's node in the p2p network: one p2pd and one DHT node, supervised.
 
-Background tasks run while the node is open. One restarts p2pd when it dies, freezes, is crowded or
-reaches no peer. One pings known peers to keep the node attached to the network. One keeps the
-node's slots at its relays.
+Background tasks run while the node is open. One restarts p2pd when it dies, freezes, grows too
+large or reaches no peer. One pings known peers to keep the node attached to the network. One renews
+the node's reservations at its relays.
 """
 
 from __future__ import annotations
@@ -11,39 +11,36 @@ import asyncio
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from hivemind.dht.routing import DHTID
 from hivemind.p2p import PeerID
 from hivemind.p2p.p2p_daemon_bindings.control import P2PDaemonError
 from hivemind.proto import dht_pb2
 
-from decentra.auth.keys import load_or_create_key
 from decentra.errors import DecentraError, Unreachable
 from decentra.gossip import hivemind_internals
 from decentra.gossip.address import parse_node_address
 from decentra.gossip.address_book import NUM_SAMPLED_PEERS, NUM_SAMPLED_WHILE_ATTACHED, AddressBook
 from decentra.gossip.daemon import Daemon, Stream, StreamHandler
-from decentra.gossip.dht import start_dht
+from decentra.gossip.dht import node_id_of, start_dht
 from decentra.gossip.dialer import CALL_BACK_PROTOCOL, Dialer
 from decentra.gossip.guard import RecordValidator
 from decentra.gossip.relay import start_relay
-from decentra.gossip.relay_slots import RelaySlots
-from decentra.gossip.relayed_strangers import RelayedStrangers
+from decentra.gossip.reservations import Reservations
 from decentra.ids import PeerId
 from decentra.protocol.addresses import is_hidden, relayed_address
+from decentra.protocol.auth.keys import load_or_create_key
 from decentra.protocol.messages import Route
 from decentra.runtime.system import EventSink, backoff
-from decentra.transport.relay_limits import RelayLimits
+from decentra.runtime.transport.relay_limits import RelayLimits
 
 MAX_CLOCK_SKEW_S = 3.0  # DHT nodes refuse a peer whose clock differs more
 MIN_WELL_CONNECTED_PEERS = 2
-CANCEL_HANDLERS_S = 5.0
-EVICT_EVERY_S = 2.0
+# p2pd takes 62 MB when idle. Only a restart bounds what strangers make it hold.
+MAX_DAEMON_MEMORY_BYTES = 512 << 20
 MAX_RENEW_S = 300.0  # p2pd's longest backoff
 
 
@@ -52,12 +49,11 @@ class Timing:
     """The intervals and deadlines of a node's supervision.
 
     Attributes:
-        ping_s: The interval and the deadline of health checks of p2pd.
+        ping_s: The interval and the deadline of health checks of p2pd. It is also the interval of
+            pings to known peers while few peers are connected.
         max_missed_pings: p2pd is restarted after this many failed checks in a row.
-        load_check_s: The interval of checks for whether p2pd is crowded.
         connect_s: The deadline for connecting to a peer.
-        sparse_refresh_s: The interval of pings to known peers while few peers are connected.
-        refresh_s: The same interval once enough peers are connected.
+        refresh_s: The interval of pings to known peers once enough peers are connected.
         routes_s: The interval of lookups that refresh the DHT's routes. Each asks many nodes.
         renew_s: A p2pd that reaches no peer for this long is replaced, once the port of one is
             open. p2pd backs off for up to 5 minutes between two dials of an address, and a new
@@ -69,9 +65,7 @@ class Timing:
 
     ping_s: float = 5.0
     max_missed_pings: int = 3
-    load_check_s: float = 0.5
     connect_s: float = 5.0
-    sparse_refresh_s: float = 5.0
     refresh_s: float = 30.0
     routes_s: float = 900.0
     renew_s: float = 30.0
@@ -116,21 +110,20 @@ class GossipNode:
         self._events = events
         self._timing = timing
         self._address_book = AddressBook(self.peer_id, initial_peers, known_peers)
-        self._slots = RelaySlots([parse_node_address(text) for text in relays], events)
+        self._reservations = Reservations([parse_node_address(text) for text in relays], events)
         self._relay_limits = relay_limits
-        self._strangers = RelayedStrangers()
         self._handlers = _StreamHandlers(events)
         if relays or relay_limits is not None:
             self._handlers.add(CALL_BACK_PROTOCOL, self._answer_call_back)
 
         self._daemon: Daemon | None = None
-        self._dialer = Dialer(lambda: self.daemon, self._slots.relays, lambda: self.addresses)
+        self._dialer = Dialer(
+            lambda: self.daemon, self._reservations.relays, lambda: self.addresses
+        )
         self._direct_addresses: tuple[str, ...] = ()
         self._dht: Any = None
         self._routes_due_at_s = 0.0
-        self._needs_renewal = False  # see `Timing.renew_s`
         self._renew_s = timing.renew_s
-        self._is_shielded = False  # stays True once a p2pd was crowded; see `daemon`
         self._supervisor: asyncio.Task[None] | None = None
 
     @classmethod
@@ -199,9 +192,9 @@ class GossipNode:
 
         Only a peer without an open port names its relays, after its direct addresses.
         """
-        if not self._slots.is_hidden:
+        if not self._reservations.is_hidden:
             return self._direct_addresses
-        relayed = [relayed_address(str(relay), self.peer_id) for relay in self._slots.relays]
+        relayed = [relayed_address(str(relay), self.peer_id) for relay in self._reservations.relays]
         return (*self._direct_addresses, *relayed)
 
     @property
@@ -236,10 +229,9 @@ class GossipNode:
             Unreachable: The peer did not answer in time.
         """
         candidates = tuple(addresses)
-        if self._slots.relays:  # any direct address would spare the relay
+        if self._reservations.relays:  # any direct address would spare the relay
             candidates += self._address_book.addresses_of(peer)
         await self._dialer.connect(peer, candidates, timeout_s)
-        self._admit_relayed(peer)
         if not is_hidden(addresses):
             self._address_book.remember(peer, addresses)
 
@@ -267,7 +259,6 @@ class GossipNode:
         """Exempts the streams of a peer that has shown valid credentials from strangers' limits."""
         if self._daemon is not None:
             self._daemon.admit(peer)
-        self._admit_relayed(peer)
 
     # ---------------------------------------------------------------- starting and stopping p2pd
 
@@ -282,8 +273,8 @@ class GossipNode:
         for protocol, handler in self._handlers.by_protocol.items():
             await daemon.serve(protocol, handler)
         self._direct_addresses = await daemon.addresses()
-        await self._slots.renew(daemon, self._dialer, self._timing.connect_s)
-        self.is_client = not self._listen or self._slots.is_hidden
+        await self._reservations.renew(daemon, self._dialer, self._timing.connect_s)
+        self.is_client = not self._listen or self._reservations.is_hidden
         try:
             async with asyncio.timeout(4 * self._timing.connect_s):
                 self._dht = await start_dht(daemon, self.validator, is_client=self.is_client)
@@ -292,23 +283,19 @@ class GossipNode:
             raise Unreachable(f"the DHT node did not start ({reason}); try again") from None
 
     async def _spawn_daemon(self) -> Daemon:
-        announce = self._announce
-        if self._is_shielded and not announce:
-            announce = self._direct_addresses  # p2pd would announce its port on loopback
         daemon = await Daemon.start(
             self._key_file,
             listen=self._listen,
-            announce=announce,
-            is_shielded=self._is_shielded,
-            may_route=not self._slots.relays,
+            announce=self._announce,
+            may_route=not self._reservations.relays,
             relay_limits=self._relay_limits,
         )
         self._listen = daemon.listen
         return daemon
 
     async def _stop_daemon(self) -> None:
-        self._slots.forget()
-        await self._handlers.cancel_running()
+        self._reservations.forget()
+        await self._handlers.cancel_running(self._timing.connect_s)
         if self._dht is not None:
             hivemind_internals.abandon_dht_node(self._dht)
             self._dht = None
@@ -324,9 +311,8 @@ class GossipNode:
             group.create_task(self._repeat(self._restart_after_failure))
             group.create_task(self._repeat(self._stay_attached))
             group.create_task(self._refresh_routes())
-            if self._slots.relays:
-                group.create_task(self._repeat(self._keep_slots))
-                group.create_task(self._repeat(self._evict_relayed_strangers))
+            if self._reservations.relays:
+                group.create_task(self._repeat(self._renew_reservations))
 
     async def _repeat(self, step: Callable[[], Awaitable[None]]) -> None:
         retry_s = self._timing.retry_s
@@ -339,22 +325,13 @@ class GossipNode:
                 await asyncio.sleep(_jittered(retry_s))
 
     async def _restart_after_failure(self) -> None:
-        was_shielded = self._is_shielded
-        failure = "p2pd is not running"
         if self._daemon is not None:
-            failure = await self._wait_for_failure(self._daemon)
-
-        if self._is_shielded and not was_shielded:
-            reason = f"{failure}; it restarts with a limit for strangers"
-            self._events.emit("p2p-crowded", reason=reason)
-        else:
-            event = "p2p-renewed" if self._needs_renewal else "p2p-died"
-            self._events.emit(event, reason=f"{failure}; it is started again")
+            event, reason = await self._wait_for_failure(self._daemon)
+            self._events.emit(event, reason=f"{reason}; it is started again")
 
         failed_at_s = time.monotonic()
         self.is_attached = False
         await self._restart_daemon()
-        self._needs_renewal = False
         self._events.emit(
             "p2p-restarted",
             reason="same identity, same addresses",
@@ -373,65 +350,46 @@ class GossipNode:
                 self._events.emit("p2p-waiting", reason=reason)
                 await asyncio.sleep(pause_s)
 
-    async def _wait_for_failure(self, daemon: Daemon) -> str:
-        """Waits until p2pd has to be restarted, and returns the reason."""
+    async def _wait_for_failure(self, daemon: Daemon) -> tuple[str, str]:
+        """Waits until p2pd has to be restarted, and returns the event to report and its reason."""
         timing = self._timing
         exited = asyncio.create_task(daemon.wait_for_exit())
-        crowded = asyncio.create_task(self._wait_for_overload(daemon))
+        attached_at_s = time.monotonic()
         num_missed_pings = 0
         try:
             while num_missed_pings < timing.max_missed_pings:
-                await asyncio.wait(
-                    {exited, crowded}, timeout=timing.ping_s, return_when=asyncio.FIRST_COMPLETED
-                )
-                if crowded.done():
-                    self._is_shielded = True
-                    return crowded.result()
+                await asyncio.wait({exited}, timeout=timing.ping_s)
                 if exited.done():
-                    return exited.result()
-                if self._needs_renewal:
-                    return "a peer's port is open, but p2pd is backing off from it"
-                if self._slots.needs_new_daemon:
-                    self._needs_renewal = True
-                    return "the relay is back, but p2pd is backing off from it"
+                    return "p2p-died", exited.result()
+                hivemind_internals.forget_cancelled_calls(daemon.p2p)
+                memory_bytes = daemon.memory_bytes()
+                if memory_bytes > MAX_DAEMON_MEMORY_BYTES:
+                    return "p2p-died", f"p2pd takes {memory_bytes / 1e6:.0f} MB"
+                if self._reservations.needs_new_daemon:
+                    return "p2p-renewed", "the relay is back, but p2pd is backing off from it"
+
+                if self.is_attached:
+                    attached_at_s = time.monotonic()
+                    self._renew_s = timing.renew_s
+                is_overdue = time.monotonic() > attached_at_s + self._renew_s
                 try:
                     self._direct_addresses = await daemon.addresses(timing.ping_s)
                     num_missed_pings = 0
+                    if is_overdue and await self._may_renewal_help():
+                        self._renew_s = min(2 * self._renew_s, MAX_RENEW_S)
+                        return "p2p-renewed", "a peer's port is open, but p2pd is backing off"
                 except Unreachable:
                     num_missed_pings += 1
-            return f"p2pd did not answer {num_missed_pings} times"
+            return "p2p-died", f"p2pd did not answer {num_missed_pings} times"
         finally:
             exited.cancel()
-            crowded.cancel()
-
-    async def _wait_for_overload(self, daemon: Daemon) -> str:
-        while True:
-            await asyncio.sleep(self._timing.load_check_s)
-            hivemind_internals.forget_cancelled_calls(daemon.p2p)
-            reason = daemon.overload()
-            if reason:
-                return reason
-            if self._relay_limits is not None:
-                with suppress(Unreachable):  # the health check notices a p2pd that has frozen
-                    await daemon.admit_by_address()
 
     # ---------------------------------------------------------------- relays
 
-    async def _keep_slots(self) -> None:
-        await asyncio.sleep(_jittered(self._slots.pause_s))
-        if self._dht is not None:  # else a restart is under way, which takes the slots itself
-            await self._slots.renew(self.daemon, self._dialer, self._timing.connect_s)
-
-    def _admit_relayed(self, peer: PeerId) -> None:
-        if self._slots.relays:  # without a slot, no stranger comes through a relay
-            self._strangers.admit(peer)
-
-    async def _evict_relayed_strangers(self) -> None:
-        await asyncio.sleep(EVICT_EVERY_S)
-        with suppress(Unreachable):  # p2pd is being restarted, which ends all connections
-            routes = await self.daemon.connections()
-            for peer in self._strangers.to_evict(routes, self._handlers.callers, time.monotonic()):
-                await self.daemon.disconnect(peer)
+    async def _renew_reservations(self) -> None:
+        await asyncio.sleep(_jittered(self._reservations.pause_s))
+        if self._dht is not None:  # else a restart is under way, which renews them itself
+            await self._reservations.renew(self.daemon, self._dialer, self._timing.connect_s)
 
     async def _answer_call_back(self, peer: PeerId, stream: Stream) -> None:
         await self._dialer.answer_call_back(peer, stream, self._timing.connect_s)
@@ -445,22 +403,14 @@ class GossipNode:
         """
         timing = self._timing
         pauses_s = backoff(timing.retry_s, timing.retry_max_s)
-        reached_at_s = time.monotonic()
         while self._daemon is not None:
             if self.is_attached:
                 pauses_s = backoff(timing.retry_s, timing.retry_max_s)
-                reached_at_s = time.monotonic()
-                self._renew_s = timing.renew_s
                 is_well_connected = len(await self.daemon.peers()) >= MIN_WELL_CONNECTED_PEERS
-                pause_s = timing.refresh_s if is_well_connected else timing.sparse_refresh_s
+                pause_s = timing.refresh_s if is_well_connected else timing.ping_s
             else:
                 pause_s = next(pauses_s)
                 self._report_detached(pause_s)
-                is_overdue = time.monotonic() > reached_at_s + self._renew_s
-                if is_overdue and await self._may_renewal_help():
-                    self._needs_renewal = True
-                    self._renew_s = min(2 * self._renew_s, MAX_RENEW_S)
-                    reached_at_s = time.monotonic()
             await asyncio.sleep(_jittered(pause_s))
             if self._daemon is not None:
                 await self._attach()
@@ -534,8 +484,7 @@ class GossipNode:
         if response.dht_time:
             self._check_clock(peer, sent_at_s, response.dht_time)
         if response.peer.node_id:  # a peer that only dials out has none, and routes for no others
-            node_id = DHTID.from_bytes(response.peer.node_id)
-            await dht.protocol.update_routing_table(node_id, remote, responded=True)
+            await dht.protocol.update_routing_table(node_id_of(peer), remote, responded=True)
         self._address_book.remember(peer, addresses)
         return True
 
@@ -568,30 +517,25 @@ class _StreamHandlers:
     def __init__(self, events: EventSink) -> None:
         self.by_protocol: dict[str, StreamHandler] = {}
         self._events = events
-        self._running: dict[asyncio.Task[None], PeerId] = {}
-
-    @property
-    def callers(self) -> set[PeerId]:
-        """The peers that have an inbound stream."""
-        return set(self._running.values())
+        self._running: set[asyncio.Task[None]] = set()
 
     def add(self, protocol: str, handler: StreamHandler) -> StreamHandler:
         """Registers `handler`, and returns the wrapper that p2pd is to call."""
         self.by_protocol[protocol] = partial(self._run, protocol, handler)
         return self.by_protocol[protocol]
 
-    async def cancel_running(self) -> None:
+    async def cancel_running(self, timeout_s: float) -> None:
         for task in self._running:
             task.cancel()
         if self._running:
-            await asyncio.wait(set(self._running), timeout=CANCEL_HANDLERS_S)
+            await asyncio.wait(set(self._running), timeout=timeout_s)
 
     async def _run(
         self, protocol: str, handler: StreamHandler, peer: PeerId, stream: Stream
     ) -> None:
         task = asyncio.current_task()
         assert task is not None
-        self._running[task] = peer
+        self._running.add(task)
         try:
             await handler(peer, stream)
         except asyncio.CancelledError:
@@ -603,7 +547,7 @@ class _StreamHandlers:
                 reason = _describe(error)
                 self._events.emit("stream-failed", protocol=protocol, peer=peer, reason=reason)
         finally:
-            del self._running[task]
+            self._running.discard(task)
             stream.writer.close()
 
 

@@ -1,8 +1,8 @@
-"""DHT records through which peers find each other, and an averaging service that has moved.
+"""DHT records through which peers find each other.
 
-Each publisher has one record of each kind per run. It is signed with the publisher's identity, so
-no other node can replace it, and it expires. A record is only a hint: the service still has to show
-the run's certificate, and a peer a signed head.
+Each publisher has one record per run. It is signed with the publisher's identity, so
+no other node can replace it, and it expires. A record is only a hint: the peer still has to show
+a signed log.
 
 A peer's record also has its position in the log. So it is encrypted with a key that follows from
 the invite, and the nodes that store it learn only the publisher's id.
@@ -20,44 +20,16 @@ from blake3 import blake3
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
-from decentra.auth.invite import Invite
-from decentra.auth.keys import peer_id_of
 from decentra.errors import RejectedPayload, Unreachable
 from decentra.gossip.guard import MAX_TTL_S, publisher_of
 from decentra.gossip.node import GossipNode
-from decentra.ids import RunId
-from decentra.protocol import serialization
+from decentra.protocol import serialization, timing
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.auth.keys import peer_id_of
 from decentra.storage.contacts import Contact
 
-DHT_TIMEOUT_S = 10.0
-KEY_PREFIX = "svc/"  # the run id follows
 MAX_CONTACT_BYTES = 1536  # leaves room in `guard.MAX_RECORD_BYTES` for the signature
 NONCE_BYTES = 12
-
-
-async def publish(node: GossipNode, run: RunId, value: bytes, ttl_s: float) -> None:
-    """Stores this node's record of a run's service, in place of its previous one.
-
-    Args:
-        node: The publisher.
-        run: The run that the record is about.
-        value: The content of the record.
-        ttl_s: How long the record lasts. It is capped at `MAX_TTL_S`.
-
-    Raises:
-        Unreachable: The DHT did not answer.
-    """
-    await _store(node, KEY_PREFIX + run, value, ttl_s)
-
-
-async def lookup(node: GossipNode, run: RunId) -> list[bytes]:
-    """Returns the records of a run's service from all publishers, sorted.
-
-    Raises:
-        Unreachable: The DHT did not answer.
-    """
-    records = await _get(node, KEY_PREFIX + run)
-    return sorted(records.values())
 
 
 async def publish_contact(
@@ -153,7 +125,7 @@ async def _get(node: GossipNode, key: str, *, is_thorough: bool = True) -> dict[
 @asynccontextmanager
 async def _dht_call() -> AsyncIterator[None]:
     try:
-        async with asyncio.timeout(DHT_TIMEOUT_S):
+        async with asyncio.timeout(timing.CALL_S):
             yield
     except Exception as error:  # hivemind raises whatever the remote handler raised
         raise Unreachable(f"the DHT gave no answer ({error!r:.200})") from None

@@ -1,8 +1,8 @@
-"""Starts a p2pd that relays, and asks relays for slots. p2pd itself carries the relayed bytes.
+"""Starts a p2pd that relays, and asks relays for reservations. p2pd carries the relayed bytes.
 
-A relay leads only to peers that have a slot, which libp2p calls a reservation. p2pd can ask for one
-by itself, but it waits an hour before it asks the same relay again, as after the relay's restart.
-So this module sends the request, a `HopMessage` of libp2p's "Circuit Relay v2".
+A relay leads only to peers that have a reservation. p2pd can ask for one by itself, but it waits an
+hour before it asks the same relay again, as after the relay's restart. So this module sends the
+request, a `HopMessage` of libp2p's "Circuit Relay v2".
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 from hivemind.p2p.p2p_daemon_bindings.utils import read_unsigned_varint
 
-from decentra.auth.keys import load_or_create_key
 from decentra.errors import Unreachable
 from decentra.gossip.daemon import CONTROL_S, RELAY_PROTOCOL, Daemon, peer_id_bytes
 from decentra.ids import PeerId
-from decentra.transport.hostnames import LOOPBACK, multiaddress
-from decentra.transport.relay_limits import RelayLimits
+from decentra.protocol.auth.keys import load_or_create_key
+from decentra.runtime.transport.hostnames import LOOPBACK, multiaddress
+from decentra.runtime.transport.relay_limits import RelayLimits
 
 MAX_REPLY_BYTES = 4096
 MAX_STARTS = 200
@@ -41,15 +41,15 @@ _STATUS_FIELD = 5
 
 _OK = 100
 _REFUSALS = {
-    200: "it has no free slot",
+    200: "it has no free reservation",
     201: "it is at its limit",
     203: "the peer does not answer it",
     204: "the peer is not connected to it",
 }
 
 
-async def take_slot(daemon: Daemon, relay: PeerId, timeout_s: float) -> None:
-    """Takes or renews a slot at a connected relay. It ends with the connection to the relay.
+async def reserve(daemon: Daemon, relay: PeerId, timeout_s: float) -> None:
+    """Makes or renews a reservation at a connected relay. It ends with that connection.
 
     Raises:
         Unreachable: The relay does not answer, or refuses.
@@ -72,11 +72,11 @@ async def start_relay(start: Callable[[], Awaitable[Daemon]], limits: RelayLimit
 
     p2pd starts two relays at the same time, and the later one replaces the other. One has the
     limits of the flags. The other has libp2p's defaults, and resets a connection after 128 KiB.
-    Only a slot shows which of them has won, so a second p2pd asks for one.
+    Only a reservation shows which of them has won, so a second p2pd asks for one.
 
     Args:
         start: Starts a p2pd with the flags of `limits`.
-        limits: What a slot has to show.
+        limits: What a reservation has to show.
 
     Raises:
         Unreachable: p2pd did not start, or never with these limits.

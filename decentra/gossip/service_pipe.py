@@ -2,8 +2,8 @@
 
     gRPC client -> port on loopback -> p2p stream, direct or relayed -> the service's `Listener`
 
-The pipe only copies bytes, so the service's pinned TLS and its tickets stay end to end. hivemind is
-imported at the first relayed address, because that takes seconds.
+The pipe only copies bytes, so the service's pinned TLS stays end to end. hivemind is imported at
+the first relayed address, because that takes seconds.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ import psutil
 from decentra.errors import ConfigError, Unreachable
 from decentra.ids import PeerId
 from decentra.protocol.addresses import split_relayed
-from decentra.transport.hostnames import LOOPBACK, join_address, multiaddress
-from decentra.transport.reach import Scope, scope_of
-from decentra.transport.streams import splice
+from decentra.runtime.transport.hostnames import LOOPBACK, join_address, multiaddress
+from decentra.runtime.transport.reach import Scope, scope_of
+from decentra.runtime.transport.streams import splice
 
 if TYPE_CHECKING:
     from decentra.gossip.daemon import Stream
@@ -43,7 +43,7 @@ async def serve_pipes(node: GossipNode, accept: Callable[[socket.socket, str], N
     """
 
     async def handle(peer: PeerId, stream: Stream) -> None:
-        # The service has budgets of its own, in which a ticket protects a caller from strangers.
+        # The service's listener has its own budget, and admits the callers that show credentials.
         node.daemon.exempt(stream)
         ours, theirs = socket.socketpair()
         accept(theirs, peer)

@@ -3,27 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import os
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from decentra.auth.credentials import Admission, pack_credentials, sign_statement, token_of
-from decentra.auth.invite import Invite
-from decentra.auth.keys import load_or_create_key
 from decentra.averaging.client import AveragingClient
 from decentra.config import PeerConfig
-from decentra.errors import DecentraError, PortTaken
+from decentra.errors import PortTaken
 from decentra.host.entrance import AddressChoice, Entrance, open_entrance
+from decentra.host.invites import Guests, host_tokens
 from decentra.host.presence import PresenceReporter
 from decentra.host.service import IDENTITY_KEY_FILE, RunningService, averaging_service
-from decentra.ids import RunId
+from decentra.protocol import log, timing
 from decentra.protocol.addresses import is_relayed, relayed_address
+from decentra.protocol.auth.credentials import (
+    Admission,
+    TrustChain,
+    pack_credentials,
+    sign_statement,
+)
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.auth.keys import load_or_create_key
 from decentra.protocol.messages import PeerView, Role
 from decentra.protocol.names import HOST_NAME
+from decentra.protocol.run_state import RunState
 from decentra.runs.peer_state import BLOBS_DIR
 from decentra.runs.run_dir import INVITE_FILE, RunDir, ServicePort, check_genesis
 from decentra.runtime import interrupts
@@ -34,35 +40,27 @@ from decentra.runtime.event_loop import (
     run_optional_task,
 )
 from decentra.runtime.system import EventSink, shell_command
+from decentra.runtime.transport.hostnames import join_address, listen_multiaddresses, multiaddress
+from decentra.runtime.transport.reach import Scope, scope_of
 from decentra.storage.files import BlobStore, Folder
-from decentra.transport.hostnames import join_address, listen_multiaddresses, multiaddress
-from decentra.transport.reach import Scope, scope_of
+from decentra.storage.replica_state import STATE_FILE
 
 if TYPE_CHECKING:
     from decentra.gossip.address import Address
-    from decentra.gossip.node import GossipNode
     from decentra.peer.agent import Agent
     from decentra.runs.access import RunAccess
-
-ADVERTISE_INTERVAL_S = 60.0
-ADVERTISEMENT_TTL_S = 300.0
-# At the start the node knows few others, so it advertises more often.
-NUM_EARLY_ADVERTISEMENTS = 6
-EARLY_ADVERTISE_INTERVAL_S = 10.0
-RESUME_POLL_S = 0.2
-MAX_P2P_START_S = 60.0
 
 
 @dataclass(frozen=True)
 class HostOptions:
-    """Where a host listens, and how many peers it invites.
+    """Where a host listens, and whom it invites.
 
     Attributes:
         address: The name or address under which others reach this machine.
         listen_host: The IP address to listen on.
         bootstrap_port: The port of the bootstrap node. 0 takes any free one.
         service_port: The port of the averaging service. 0 takes any free one.
-        invite_uses: How many peers may use the host's invite.
+        guests: Get the host's invites.
         page_port: The port of the web page. 0 takes any free one, and None prefers the usual one.
         relay: The address of a bootstrap node through which peers can reach this host.
     """
@@ -71,7 +69,7 @@ class HostOptions:
     listen_host: str
     bootstrap_port: int
     service_port: int
-    invite_uses: int
+    guests: Guests
     page_port: int | None = None
     relay: str | None = None
 
@@ -81,7 +79,7 @@ class HostAddresses:
     """How others reach a running host.
 
     Attributes:
-        invite: None if the run key is not on this machine.
+        invites: By name, which may be empty. There are none without the run key.
         bootstrap: The multiaddresses of the bootstrap node.
         entrance: The addresses of the averaging service, and what the organiser should know.
         page_url: The web page. Empty if there is none.
@@ -89,7 +87,7 @@ class HostAddresses:
         end_reason: Why the run has ended; None if peers can join it.
     """
 
-    invite: Invite | None
+    invites: dict[str, Invite]
     bootstrap: tuple[str, ...]
     entrance: Entrance
     page_url: str
@@ -121,6 +119,7 @@ async def run_host(
         ConfigError: The run is hosted already, a port is in use, or a key is missing or wrong.
         ManifestMismatch: The manifest was edited after the run began.
         IntegrityError: The log or the initial weights are damaged.
+        Superseded: A later term has begun.
     """
     manifest = run.manifest()
     show_command = shell_command("decentra", "show", run.root)
@@ -130,23 +129,17 @@ async def run_host(
     async with AsyncExitStack() as stack:
         stack.enter_context(locked_dir(run.host, already_hosted))
         running = await stack.enter_async_context(averaging_service(run, manifest, listen, events))
-        has_p2p = asyncio.Event()
-        if options.relay is not None:
-            run_in_background(stack, _keep_gate_closed(running, until=has_p2p))
         await _import_slow_modules(stop)
         agent = await open_storage_peer(
             stack, running, run, options.listen_host, options.bootstrap_port, events, options.relay
         )
-        has_p2p.set()
         addresses = await _open_to_peers(stack, running, agent, run, options, events)
         on_ready(addresses)
         presence = PresenceReporter(events, running.service.host)
         run_optional_task(stack, presence.run(lambda: _peers_of(running)), events)
 
-        network: Any = agent.ports.network  # a storage peer always has a p2p node
-        node = network.gossip.node
-        service = addresses.entrance.services[0]
-        run_optional_task(stack, _advertise_service(node, manifest.run_id(), service), events)
+        advertised = log.Advertised(addresses.entrance.services)
+        run_optional_task(stack, running.service.order(advertised), events)
         stop.on_stop(agent.leave)
         storage_task = run_in_background(stack, _serve_weights(agent, running, stop))
         tasks = (storage_task, running.service_task)
@@ -156,45 +149,33 @@ async def run_host(
     return stop.reason
 
 
-def current_invite(
+def make_invites(
     run: RunDir,
-    uses: int,
+    guests: Guests,
+    state: RunState,
     bootstrap: tuple[str, ...],
     services: tuple[str, ...],
-    revoked: Collection[str] = (),
-) -> Invite:
-    """Returns the host's invite. It reuses the previous one if it can, so restarts add no invites.
+) -> dict[str, Invite]:
+    """Returns the host's invites by name, and saves the first one in the run's folder.
 
     Args:
         run: The run's directory, with the run key.
-        uses: How many peers may use the invite.
+        guests: Whom they admit.
+        state: Knows which invites no longer work.
         bootstrap: The multiaddresses of the bootstrap node.
         services: The addresses of the averaging service.
-        revoked: The ids of revoked invites.
     """
-    previous = run.printed_invite()
-    if previous and previous.bootstrap == bootstrap and previous.services == services:
-        token = token_of(previous)
-        never_expires = token.expires_at_s == 0
-        if token.uses == uses and never_expires and token.id not in revoked:
-            return previous
-    invite = run.make_invite(uses, bootstrap=bootstrap, services=services).for_others()
-    Folder(run.host).replace(INVITE_FILE, invite.encode().encode())
-    return invite
+    invites = {
+        token.name: run.make_invite(token, bootstrap=bootstrap, services=services).for_others()
+        for token in host_tokens(guests, state)
+    }
+    first = next(iter(invites.values()))
+    Folder(run.host).replace(INVITE_FILE, first.encode().encode())
+    return invites
 
 
 def _peers_of(running: RunningService) -> Iterable[PeerView]:
-    return running.service.coordinator.state.roster.peers.values()
-
-
-async def _keep_gate_closed(running: RunningService, until: asyncio.Event) -> None:
-    """Lets a restarted service wait longer for its peers, which need its p2p node to reach it."""
-    loop = asyncio.get_running_loop()
-    with suppress(TimeoutError):
-        async with asyncio.timeout(MAX_P2P_START_S):
-            while not until.is_set():
-                running.service.gate.postpone(loop.time())
-                await asyncio.sleep(RESUME_POLL_S)
+    return running.service.coordinator.peers.values()
 
 
 async def _import_slow_modules(stop: StopRequest) -> None:
@@ -229,10 +210,10 @@ async def _open_to_peers(
         hosts = tuple(host for host in hosts if scope_of(host) is Scope.INTERNET)
     own_nodes = [f"{multiaddress(host, node.port)}/p2p/{node.peer}" for host in hosts]
     bootstrap = (*relays, *own_nodes)
-    invite = None
+    state = running.service.coordinator.state
+    invites = {}
     if run.run_key_file.exists():
-        revoked = running.service.coordinator.revoked
-        invite = current_invite(run, options.invite_uses, bootstrap, entrance.services, revoked)
+        invites = make_invites(run, options.guests, state, bootstrap, entrance.services)
 
     folder = Folder(run.host)
     pages = serve_host_page(
@@ -245,9 +226,8 @@ async def _open_to_peers(
         port=options.page_port,
     )
     page_url, organiser_page_url = await stack.enter_async_context(pages)
-    state = running.service.coordinator.state
     end_reason = state.stop_reason if state.is_over else None
-    return HostAddresses(invite, bootstrap, entrance, page_url, organiser_page_url, end_reason)
+    return HostAddresses(invites, bootstrap, entrance, page_url, organiser_page_url, end_reason)
 
 
 async def open_storage_peer(
@@ -266,7 +246,10 @@ async def open_storage_peer(
     from decentra.gossip.service_pipe import serve_pipes
     from decentra.peer.app import open_peer
 
-    await asyncio.to_thread(check_genesis, run.genesis, running.service.manifest)
+    needs_initial_weights = not (run.host / STATE_FILE).exists()
+    await asyncio.to_thread(
+        check_genesis, run.genesis, running.service.manifest, with_weights=needs_initial_weights
+    )
     access = await _admit_storage_peer(running, run, listen_host)
     stack.push_async_callback(access.client.close)
     if relay is not None:
@@ -282,27 +265,24 @@ async def open_storage_peer(
             f"the host's p2p port is in use ({listen[0]}), perhaps by another host or by "
             "'decentra bootstrap'; give this host another one with --bootstrap-port (0: any)"
         ) from None
-    agent.gossip.read_entries = running.service.read_entries
-    running.service.describe_forks = agent.gossip.fork_watch.describe
     if relay is not None:
-        network: Any = agent.ports.network
-        await serve_pipes(network.gossip.node, running.server.accept)
-    running.server.tunnel = agent.exchange.serve
-    running.service.weights_until = agent.replica.weights_until
+        network: Any = agent.ports.network  # a storage peer always has a p2p node
+        await serve_pipes(network.node, running.server.accept)
+    running.service.host_peer.set_result(agent.handler)
     return agent
 
 
 async def _admit_storage_peer(running: RunningService, run: RunDir, listen_host: str) -> RunAccess:
-    """Admits the host's own peer to its service, which needs no invite."""
+    """Gives the host's own peer its credentials. Each term admits it, so it needs no invite."""
     from decentra.runs.access import RunAccess
 
     identity = running.server.identity
-    chain = identity.chain
+    chain = TrustChain(identity.chain.run_id, identity.chain.run_public)
     manifest = running.service.manifest
     key = load_or_create_key(run.host / IDENTITY_KEY_FILE)
     process = os.urandom(8).hex()
 
-    admission = Admission(key.peer_id, Role.STORAGE)
+    admission = Admission(key.peer_id, Role.STORAGE, log.Rights(is_trusted=True))
     signed_admission = sign_statement(identity.service_key, chain.run_id, admission)
     credentials = pack_credentials(identity.signed_certificate, signed_admission)
     # A socket that listens on "::" also accepts IPv4.
@@ -310,9 +290,6 @@ async def _admit_storage_peer(running: RunningService, run: RunDir, listen_host:
     service = join_address(local_host, running.port)
     client = AveragingClient((service,), chain, key=key, credentials=credentials)
 
-    token_id = f"host-{key.peer_id}"
-    token_uses = 1
-    await running.service.join(key.peer_id, Role.STORAGE, process, HOST_NAME, token_id, token_uses)
     layout = await asyncio.to_thread(run.layout, manifest)
     invite = Invite(chain.run_id, chain.run_public)
     return RunAccess(invite, manifest, layout, key, chain, client, process)
@@ -334,10 +311,10 @@ async def _serve_weights(agent: Agent, running: RunningService, stop: StopReques
 async def _wait_for_resume(running: RunningService, stop: StopRequest) -> bool:
     """Returns True once the run is resumed, or False once the host is to stop."""
     while not stop.event.is_set():
-        if not running.service.coordinator.is_over:
+        if not running.service.coordinator.state.is_over:
             return True
         with suppress(TimeoutError):
-            await asyncio.wait_for(stop.event.wait(), RESUME_POLL_S)
+            await asyncio.wait_for(stop.event.wait(), timing.TICK_S)
     return False
 
 
@@ -349,14 +326,3 @@ def _node_address(listen_addresses: Sequence[str], public_host: str) -> Address:
     is_ipv6 = ":" in public_host
     same_family = [address for address in addresses if (address.kind == "ip6") == is_ipv6]
     return (same_family or addresses)[0]
-
-
-async def _advertise_service(node: GossipNode, run_id: RunId, service: str) -> None:
-    """Keeps the service's address in the DHT, for peers whose invite has an older one."""
-    from decentra.gossip import records
-
-    for num_published in itertools.count():
-        with suppress(DecentraError):  # the node reports its own failures
-            await records.publish(node, run_id, service.encode(), ADVERTISEMENT_TTL_S)
-        is_early = num_published < NUM_EARLY_ADVERTISEMENTS
-        await asyncio.sleep(EARLY_ADVERTISE_INTERVAL_S if is_early else ADVERTISE_INTERVAL_S)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from decentra.runtime.event_loop import StopRequest, locked_dir
 from decentra.runtime.system import EventSink
-from decentra.transport.relay_limits import RelayLimits
+from decentra.runtime.transport.relay_limits import RelayLimits
 
 
 async def run_bootstrap_node(

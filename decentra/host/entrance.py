@@ -11,8 +11,13 @@ from decentra.host.forwarding import NoPublicAddress, PortForwarding
 from decentra.host.interfaces import local_address
 from decentra.runtime.event_loop import run_optional_task
 from decentra.runtime.system import EventSink
-from decentra.transport.hostnames import MAX_PORT, join_address, normalise_host, split_address
-from decentra.transport.reach import Scope, describe_limit, format_ways_out, scope_of
+from decentra.runtime.transport.hostnames import (
+    MAX_PORT,
+    join_address,
+    normalise_host,
+    split_address,
+)
+from decentra.runtime.transport.reach import Scope, describe_limit, format_ways_out, scope_of
 
 
 @dataclass(frozen=True)

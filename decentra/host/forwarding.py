@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from decentra.errors import Refused, Unreachable
 from decentra.runtime.system import EventSink
-from decentra.transport.hostnames import MAX_PORT
+from decentra.runtime.transport.hostnames import MAX_PORT
 
 if TYPE_CHECKING:  # its library takes a moment to load, and most hosts have no router to ask
     from decentra.host.upnp import UpnpRouter

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 
-from decentra.transport.hostnames import multiaddress
+from decentra.runtime.transport.hostnames import multiaddress
 
 # Addresses that are reserved for documentation (RFC 5737, RFC 3849).
 _PROBE_TARGETS = ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1"))

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from decentra.auth.credentials import TrustChain
 from decentra.averaging.client import AveragingClient
 from decentra.gossip.service_pipe import ServicePipes
+from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.names import Subject
 from decentra.runs.run_dir import RunDir
 
@@ -40,6 +40,10 @@ class Organiser:
     async def revoke(self, subject: Subject) -> str:
         """Revokes a peer's admission, or an invite and all admissions that were made with it."""
         return await self._send("revoke", str(subject))
+
+    async def close_invite(self, invite_id: str) -> str:
+        """Lets an invite admit no more peers. Those that came with it stay."""
+        return await self._send("close", invite_id)
 
     async def stop(self, reason: str) -> str:
         """Ends the run. The peers see `reason`."""
@@ -74,7 +78,7 @@ class Organiser:
         target = history.rollback_target(before.entries, to_round, before_peer)
         await self._send("rollback", str(target))
 
-        after = await reader.fetch_history(invite, before)
+        after = await reader.fetch_history(invite)
         rollbacks = history.rollback_records(after.entries)
         if rollbacks and rollbacks[-1].entry > before.entries[-1].number:
             return rollbacks[-1]

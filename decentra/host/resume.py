@@ -13,7 +13,7 @@ from decentra.host.service import RunningService, averaging_service
 from decentra.runs.run_dir import LOG_FILE, RunDir
 from decentra.runtime.event_loop import locked_dir
 from decentra.runtime.system import shell_command
-from decentra.transport.hostnames import LOOPBACK, join_address
+from decentra.runtime.transport.hostnames import LOOPBACK, join_address
 
 ORDER_TIMEOUT_S = 20.0
 

@@ -11,15 +11,20 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 
-from decentra.auth.credentials import Certificate, TrustChain, sign_manifest, sign_statement
-from decentra.auth.keys import load_or_create_key
 from decentra.averaging.server import AveragingServer, ServiceIdentity
 from decentra.averaging.service import Service
 from decentra.averaging.tls import load_or_create_tls
 from decentra.config import Manifest
-from decentra.errors import ConfigError, ManifestMismatch
+from decentra.errors import ConfigError, ManifestMismatch, Refused
 from decentra.ids import digest_of
 from decentra.monitoring.evaluation_log import EvaluationLog
+from decentra.protocol.auth.credentials import (
+    Certificate,
+    TrustChain,
+    sign_manifest,
+    sign_statement,
+)
+from decentra.protocol.auth.keys import load_or_create_key
 from decentra.runs.run_dir import CERTIFICATE_FILE, LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
 from decentra.runtime.event_loop import run_in_background, run_optional_task
 from decentra.runtime.system import EventSink, Worker, shell_command
@@ -32,6 +37,8 @@ SERVICE_KEY_FILE = "service.key"
 MANIFEST_FILE = "manifest.json"
 SIGNED_MANIFEST_FILE = "manifest.signed"
 
+MAX_FIRST_GENERATION = 1 << 33  # above any Unix time in seconds, below those in milliseconds
+
 
 @dataclass
 class RunningService:
@@ -41,7 +48,7 @@ class RunningService:
         service: The coordinator and its log.
         server: The gRPC server in front of it.
         port: Where that listens.
-        service_task: The task that runs `service`. It ends only with an error, such as a full disk.
+        service_task: The task that runs `service`. It ends only with an error or a later term.
         evaluations: The losses that the peers have reported.
     """
 
@@ -71,6 +78,7 @@ async def averaging_service(
         ManifestMismatch: The manifest was edited after the run began.
         ConfigError: A key is missing or wrong, or the port is in use.
         IntegrityError: The log is damaged.
+        Superseded: Another host has taken the run over.
     """
     _check_manifest_unchanged(run, manifest)
     async with AsyncExitStack() as stack:
@@ -81,14 +89,25 @@ async def averaging_service(
 
         identity = service_identity(run, manifest)
         host_id = load_or_create_key(run.host / IDENTITY_KEY_FILE).peer_id
-        service = Service(manifest, store, events, worker, identity.service_key, time.time, host_id)
+        service = Service(
+            manifest=manifest,
+            trust=identity.chain,
+            certificate=identity.signed_certificate,
+            key=identity.service_key,
+            store=store,
+            events=events,
+            compute=worker,
+            wall_clock=time.time,
+            host=host_id,
+            host_peer=asyncio.get_running_loop().create_future(),
+        )
+        identity.check()
         await asyncio.to_thread(service.recover, asyncio.get_running_loop().time())
 
         evaluations = EvaluationLog(service.coordinator, Folder(run.host), events)
         await asyncio.to_thread(evaluations.load)
-        service.evaluations = evaluations.newest
 
-        server = AveragingServer(identity, service, evaluations.read)
+        server = AveragingServer(identity, service, evaluations)
         port = await server.start(listen)
         stack.push_async_callback(server.close)
         pump = run_in_background(stack, service.run())
@@ -102,11 +121,18 @@ async def averaging_service(
         )
 
 
-def service_identity(run: RunDir, manifest: Manifest) -> ServiceIdentity:
+def service_identity(
+    run: RunDir, manifest: Manifest, generation: int | None = None
+) -> ServiceIdentity:
     """Returns the service's keys and credentials.
 
     If the run key is present, the credentials are signed anew and saved. Later starts can use the
     saved ones, so the run key need not stay on the host.
+
+    Args:
+        run: The run's directory.
+        manifest: Its manifest.
+        generation: That of a take-over, see `Term`. By default the host keeps its own.
 
     Raises:
         ConfigError: The run key is the wrong one, or neither it nor saved credentials are there.
@@ -115,7 +141,11 @@ def service_identity(run: RunDir, manifest: Manifest) -> ServiceIdentity:
     folder = Folder(run.host)
     tls = load_or_create_tls(folder)
     if run.run_key_file.exists():
-        _sign_credentials(run, manifest, Certificate(service_key.public, tls.fingerprint))
+        if generation is None:
+            generation = _own_generation(run, manifest)
+        _sign_credentials(
+            run, manifest, Certificate(service_key.public, tls.fingerprint, generation)
+        )
 
     certificate = folder.read(CERTIFICATE_FILE)
     signed_manifest = folder.read(SIGNED_MANIFEST_FILE)
@@ -127,6 +157,19 @@ def service_identity(run: RunDir, manifest: Manifest) -> ServiceIdentity:
         )
     chain = TrustChain(manifest.run_id(), run_public)
     return ServiceIdentity(chain, signed_manifest, certificate, service_key, tls)
+
+
+def _own_generation(run: RunDir, manifest: Manifest) -> int:
+    """Returns the generation in the host's certificate, or that of a host which begins a run.
+
+    The latter falls with time. So a host that starts from the copy made at `init` is below the one
+    that began the run, and cannot lead its peers back to the initial weights.
+    """
+    trust = TrustChain(manifest.run_id(), run.run_key().public)
+    try:
+        return trust.check_certificate(Folder(run.host).read(CERTIFICATE_FILE) or b"").generation
+    except Refused:
+        return max(0, MAX_FIRST_GENERATION - int(time.time()))
 
 
 def _sign_credentials(run: RunDir, manifest: Manifest, certificate: Certificate) -> None:

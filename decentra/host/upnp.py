@@ -26,7 +26,7 @@ from async_upnp_client.exceptions import UpnpActionError
 from async_upnp_client.ssdp import build_ssdp_search_packet
 
 from decentra.errors import Refused, Unreachable
-from decentra.transport.reach import Scope, scope_of
+from decentra.runtime.transport.reach import Scope, scope_of
 
 SEARCH_TARGET = ("239.255.255.250", 1900)
 MAX_ANSWER_DELAY_S = 1  # devices answer a search after a random time of up to this

@@ -56,8 +56,8 @@ from typing import Any, ClassVar, get_args
 
 from pydantic import TypeAdapter
 
+from decentra.deltas.fragments.layout import Fragment, Transfer
 from decentra.errors import DecentraError, ExitCode
-from decentra.fragments.layout import Fragment, Transfer
 from decentra.ids import FragmentId
 from decentra.protocol.evaluation import TrainingStats
 from decentra.protocol.pace import Pace

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
+from decentra.deltas.fragments.layout import APPROXIMATE_MARK, LORA_SCALE, Layout
 from decentra.errors import ConfigError, ManifestMismatch
-from decentra.fragments.layout import APPROXIMATE_MARK, LORA_SCALE, Layout
 
 MAX_NAMED_TENSORS = 5  # in an error message
 # Not all values of one base model are equal: loading it as fp16 changes a few.
@@ -17,7 +17,7 @@ MIN_EQUAL_FRACTION = 0.9
 MAX_QUANTIZATION_ERROR = 0.1
 OTHER_ADAPTER = (
     "this run's LoRA adapter has another rank, alpha or layers than yours: "
-    "decentra.recipes.fetch_run(INVITE).adapted(model) puts it on your model"
+    "decentra.train.fetch_run(INVITE).adapted(model) puts it on your model"
 )
 
 

@@ -17,8 +17,8 @@ from math import ceil
 import torch
 from torch import Tensor
 
-from decentra.fragments.layout import Layout, Transfer
-from decentra.fragments.vectors import FLOAT_BYTES
+from decentra.deltas.fragments.layout import Layout, Transfer
+from decentra.deltas.fragments.vectors import FLOAT_BYTES
 from decentra.ids import FragmentId
 
 

@@ -23,7 +23,6 @@ from typing import NoReturn
 import torch
 from torch import Tensor
 
-from decentra.auth.invite import is_invite
 from decentra.errors import DecentraError, ExitCode
 from decentra.ipc.messages import (
     FilesFetched,
@@ -36,6 +35,7 @@ from decentra.ipc.messages import (
     send_to_trainer,
 )
 from decentra.ipc.shared_memory import allocate_memory, create_memory
+from decentra.protocol.auth.invite import is_invite
 
 DEFAULT_NAME = "peer"  # stands for the name of the user or the machine
 EXIT_TIMEOUT_S = 100.0  # a sidecar writes its state to disk before it exits

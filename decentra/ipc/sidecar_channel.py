@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from decentra.fragments.layout import Fragment
+from decentra.deltas.fragments.layout import Fragment
 from decentra.ipc.messages import (
     SidecarEnded,
     StopCalled,

@@ -7,8 +7,8 @@ import os
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 
+from decentra.deltas.fragments.layout import Transfer
 from decentra.errors import TrainingError
-from decentra.fragments.layout import Transfer
 from decentra.ids import FragmentId
 from decentra.ipc.messages import (
     EvaluationRequest,

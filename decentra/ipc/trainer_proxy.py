@@ -17,9 +17,9 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
+from decentra.deltas.fragments.layout import Layout
+from decentra.deltas.fragments.vectors import FLOAT_BYTES
 from decentra.errors import TrainingError
-from decentra.fragments.layout import Layout
-from decentra.fragments.vectors import FLOAT_BYTES
 from decentra.ids import FragmentId, PeerId, experts_of, module_of_fragment
 from decentra.ipc import messages
 from decentra.ipc.memory_policy import describe_holding, must_hold_steps

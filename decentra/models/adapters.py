@@ -21,20 +21,20 @@ import torch
 from torch import Tensor, nn
 
 from decentra.errors import ConfigError
-from decentra.hf.adapter_loading import check_tensors_fit
-from decentra.hf.architecture import adapter_targets
-from decentra.hf.files import save_tensors
-from decentra.hf.gate import ADAPTER_WEIGHTS, MAX_RANK
-from decentra.hf.pretrained import (
+from decentra.models.building import META, build_empty
+from decentra.models.checkpoints import ReadTensor
+from decentra.models.experts import LoRA, fused_modules, named_projections, projection_names
+from decentra.models.hf.adapter_loading import check_tensors_fit
+from decentra.models.hf.architecture import adapter_targets
+from decentra.models.hf.files import save_tensors
+from decentra.models.hf.gate import ADAPTER_WEIGHTS, MAX_RANK
+from decentra.models.hf.pretrained import (
     add_lora,
     build_skeleton,
     check_adapter_size,
     draw_lora_a,
     peft_loader_settings,
 )
-from decentra.models.building import META, build_empty
-from decentra.models.checkpoints import ReadTensor
-from decentra.models.experts import LoRA, fused_modules, named_projections, projection_names
 from decentra.models.size import why_experts_stay_fused
 
 

@@ -16,7 +16,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from decentra.hf.pretrained import build_skeleton
 from decentra.models.checkpoints import ReadTensor, write_model
 from decentra.models.experts import (
     Experts,
@@ -26,6 +25,7 @@ from decentra.models.experts import (
     named_projections,
 )
 from decentra.models.frozen import FrozenStorage
+from decentra.models.hf.pretrained import build_skeleton
 
 EXACT = FrozenStorage(bits=32)  # frozen experts without rounding
 CPU = torch.device("cpu")

@@ -30,14 +30,14 @@ from transformers.core_model_loading import (
 )
 
 from decentra.errors import IntegrityError
-from decentra.hf.files import TensorFiles, write_weights
-from decentra.hf.pretrained import (
+from decentra.models.experts import FusedTensor, fused_tensors
+from decentra.models.hf.files import TensorFiles, write_weights
+from decentra.models.hf.pretrained import (
     build_skeleton,
     check_fits_weights,
     find_saved_name,
     load_model_config,
 )
-from decentra.models.experts import FusedTensor, fused_tensors
 
 ReadTensor = Callable[[str], Tensor]
 StateDict = dict[str, Tensor]

@@ -14,7 +14,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from decentra.errors import ConfigError, DataError
-from decentra.hf.architecture import count_positions
+from decentra.models.hf.architecture import count_positions
 
 Tokens = Tensor | Sequence[int]  # token ids [N]
 

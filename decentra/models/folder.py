@@ -12,17 +12,17 @@ from typing import Any
 from torch import Tensor
 
 from decentra.errors import ConfigError
-from decentra.hf import gate
-from decentra.hf.export import with_older_rope_keys
-from decentra.hf.files import CONFIG_FILE
-from decentra.hf.pretrained import build_skeleton, check_is_causal_lm
-from decentra.hf.quantization import saved_quantization
 from decentra.models.checkpoints import (
     CheckpointReader,
     ReadTensor,
     tensor_shapes,
     write_model,
 )
+from decentra.models.hf import gate
+from decentra.models.hf.export import with_older_rope_keys
+from decentra.models.hf.files import CONFIG_FILE
+from decentra.models.hf.pretrained import build_skeleton, check_is_causal_lm
+from decentra.models.hf.quantization import saved_quantization
 
 
 def open_checkpoint(folder: Path) -> CheckpointReader:

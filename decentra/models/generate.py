@@ -10,8 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentra.hf.architecture import count_positions
 from decentra.models.evaluate import check_tokens
+from decentra.models.hf.architecture import count_positions
 from decentra.runtime import activity
 
 

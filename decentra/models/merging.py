@@ -15,12 +15,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentra.hf import gate
-from decentra.hf.adapter_loading import load_single_adapter
-from decentra.hf.files import CONFIG_FILE, TensorFiles, write_weights
-from decentra.hf.pretrained import load_model, load_model_config
-from decentra.hf.quantization import saved_quantization
 from decentra.models.checkpoints import to_saved_names
+from decentra.models.hf import gate
+from decentra.models.hf.adapter_loading import load_single_adapter
+from decentra.models.hf.files import CONFIG_FILE, TensorFiles, write_weights
+from decentra.models.hf.pretrained import load_model, load_model_config
+from decentra.models.hf.quantization import saved_quantization
 
 
 def merge_adapter(adapter: Path, base: Path, folder: Path) -> bytes:

@@ -16,9 +16,9 @@ from math import ceil, prod
 import torch
 from torch import Tensor
 
-from decentra.fragments.flatten import slot_views
-from decentra.fragments.layout import Fragment, Slot
-from decentra.fragments.vectors import FLOAT_BYTES
+from decentra.deltas.fragments.flatten import slot_views
+from decentra.deltas.fragments.layout import Fragment, Slot
+from decentra.deltas.fragments.vectors import FLOAT_BYTES
 from decentra.models.frozen import DTYPES_BY_BITS, pack_rows, packed_widths
 
 

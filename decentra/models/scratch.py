@@ -16,13 +16,13 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from decentra.deltas.outer.aggregation import is_hidden_matrix, is_router
 from decentra.errors import ConfigError
-from decentra.hf.pretrained import build_skeleton, check_is_causal_lm, config_from_bytes
 from decentra.models.building import CPU, EXACT, build_empty, write_tensor
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.frozen import FrozenStorage
+from decentra.models.hf.pretrained import build_skeleton, check_is_causal_lm, config_from_bytes
 from decentra.models.seeding import make_generator
-from decentra.outer.aggregation import is_hidden_matrix, is_router
 
 # A Qwen3-MoE of 1.45 M parameters that reads bytes.
 DEFAULT_CONFIG: Mapping[str, Any] = {

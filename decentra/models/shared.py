@@ -17,8 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from decentra.errors import ConfigError
-from decentra.fragments.layout import (
+from decentra.deltas.fragments.layout import (
     APPROXIMATE_MARK,
     LORA_SCALE,
     Fragment,
@@ -26,6 +25,7 @@ from decentra.fragments.layout import (
     Transfer,
     unwrapped_name,
 )
+from decentra.errors import ConfigError
 from decentra.ids import DENSE, STATISTICS, FragmentId, ModuleId
 from decentra.models import sharding
 from decentra.models.experts import Projection

@@ -14,10 +14,10 @@ from statistics import median
 
 from decentra.errors import RejectedPayload
 from decentra.ids import PeerId
-from decentra.protocol import log, serialization
-from decentra.protocol.coordinator import Coordinator
+from decentra.protocol import serialization
+from decentra.protocol.coordination.coordinator import Coordinator
+from decentra.protocol.coordination.membership import PeerRecord
 from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
-from decentra.protocol.roster import PeerRecord
 from decentra.runtime.system import EventSink
 from decentra.storage.files import Folder
 
@@ -102,12 +102,12 @@ class EvaluationLog:
             self._save(added)
 
     def _valid_curves(self) -> list[list[PeerEvaluation]]:
-        revoked = self._coordinator.revoked
+        revoked = self._coordinator.state.revoked
         return [curve for peer, curve in self._curves.items() if peer not in revoked]
 
     def _new_evaluation(self, trainer: PeerRecord) -> PeerEvaluation | None:
         counters = trainer.counters
-        num_rounds = log.num_rounds(self._coordinator.fragment_states.values())
+        num_rounds = self._coordinator.state.num_rounds
         reported = PeerEvaluation(
             peer=trainer.peer,
             name=trainer.name,

@@ -153,8 +153,8 @@ def _replay(entries: Iterable[log.NumberedEntry]) -> Iterator[_ReplayStep]:
     states: dict[FragmentId, log.FragmentState] = {}
     for logged in entries:
         changed = log.fragment_states_after(states, logged.number, logged.entry)
-        if isinstance(logged.entry, log.Checkpoint):
-            # A restored log may lack the entries before its checkpoint.
+        if isinstance(logged.entry, log.Snapshot):
+            # A restored log may lack the entries before its snapshot.
             changed = {state.fragment: state for state in logged.entry.fragment_states}
         states |= changed
         num_rounds = log.num_rounds(states.values())
@@ -186,9 +186,14 @@ def rollback_target(
 
 
 def _entry_before_peer(entries: Sequence[log.NumberedEntry], name_or_id: str) -> int:
-    admissions = [logged.entry for logged in entries if isinstance(logged.entry, log.Admitted)]
+    names: dict[PeerId, str] = {}
+    for logged in entries:
+        if isinstance(logged.entry, log.Snapshot):
+            names |= {member.peer: member.name for member in logged.entry.members}
+        if isinstance(logged.entry, log.Admitted):
+            names[logged.entry.peer] = logged.entry.name
     subject = Subject.parse(name_or_id)
-    peer: str | None = subject.find({admitted.peer: admitted.name for admitted in admissions})
+    peer: str | None = subject.find(names)
     if not peer and subject.kind is SubjectKind.ID:
         peer = subject.value  # a restored log may lack the admission
 

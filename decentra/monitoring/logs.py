@@ -15,8 +15,8 @@ from typing import Any
 import structlog
 from structlog.typing import EventDict, Processor
 
-from decentra.auth.invite import without_invites
 from decentra.errors import without_escapes
+from decentra.protocol.auth.invite import without_invites
 
 LOG_FILE = "log"
 MAX_LOG_BYTES = 5_000_000
@@ -44,7 +44,6 @@ _INFO_EVENTS = frozenset(
         "missed-epochs",
         "committed",
         "operation-failed",
-        "p2p-crowded",
         "p2p-died",
         "p2p-restarted",
         "peer-came",
@@ -93,6 +92,7 @@ _TRAINER_MESSAGES = {
     "caught-up": "catches up with other peers while the host is away",
     "clock-skew": "{reason}",
     "log-forked": "{reason}",
+    "log-lost": "{reason}",
     "disk-state": "{reason}",
     "memory-state": "{reason}",
     "missed-epochs": "{reason}",

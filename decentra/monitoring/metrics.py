@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from decentra.ids import short
-from decentra.monitoring.snapshot import RunSnapshot
+from decentra.monitoring.status import RunReport
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ PEER_METRICS = (
 )
 
 
-def format_metrics(status: RunSnapshot) -> str:
+def format_metrics(status: RunReport) -> str:
     """Returns the response to a scrape. Values that are not known yet have no sample."""
     run_labels = f'run="{_escape(status["name"])}"'
     peers = {}

@@ -1,7 +1,8 @@
 """Serves a read-only web page about a run, from its host.
 
 Every path begins with a secret, and without one the server answers "not found". There are two
-secrets: one to share, and one for the organiser, whose page also shows the invite.
+secrets: one to share, and one for the organiser, whose page also shows the invite, on
+the host's own machine only.
 """
 
 from __future__ import annotations
@@ -15,10 +16,12 @@ import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from functools import cache, partial
+from dataclasses import replace
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import segno
 import uvicorn
@@ -33,20 +36,22 @@ from decentra.monitoring.evaluation_log import EvaluationLog
 from decentra.monitoring.history import Curve, RunCurves, run_curves
 from decentra.monitoring.metrics import format_metrics
 from decentra.monitoring.progress_bar import format_progress
-from decentra.monitoring.snapshot import RunSnapshot, build_snapshot, describe_shares
+from decentra.monitoring.status import RunReport, build_status, describe_shares
+from decentra.protocol.coordination.views import RunStatus
+from decentra.runtime.transport.hostnames import LOOPBACK, join_address
+from decentra.runtime.transport.listener import Listener, bind
+from decentra.runtime.transport.reach import Scope, scope_of
 from decentra.storage.files import Folder
-from decentra.transport.hostnames import LOOPBACK, join_address
-from decentra.transport.listener import Listener, bind
 
 SECRETS_FILE = "page"
 PORT = 7412  # if it is in use, any free port is taken
 REFRESH_INTERVAL_S = 2.0
-MAX_TIME_FRACTION = 0.01  # snapshots for browsers take at most this part of the host's time
+MAX_TIME_FRACTION = 0.01  # status reports for browsers take at most this part of the host's time
 MAX_CURVES = 20
 MAX_POINTS_PER_CURVE = 300
 MAX_PEERS = 200
 MAX_BROWSERS = 50
-MAX_STRANGERS = 8  # connections that have shown no secret
+MAX_STRANGERS = 64  # connections that have shown no secret
 
 _STATIC_DIR = Path(__file__).parent / "static"
 _MEDIA_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}
@@ -88,7 +93,7 @@ _SECURITY_HEADERS = {
 }
 _NO_STORE = {"Cache-Control": "no-store"}
 
-GetSnapshot = Callable[[], Awaitable[RunSnapshot]]
+GetStatus = Callable[[], Awaitable[RunReport]]
 GetCurves = Callable[[], RunCurves]
 _Endpoint = Callable[[Request], Awaitable[Response]]
 
@@ -115,19 +120,20 @@ async def serve_host_page(
         port: See `serve_page`.
 
     Yields:
-        The URL to share and the organiser's URL. Both are empty if there is no page.
+        The URL to share, and the organiser's URL on loopback. Each is empty if it does not exist.
 
     Raises:
         PortTaken: The page cannot listen on the port that was asked for.
     """
 
-    async def get_snapshot() -> RunSnapshot:
-        swarm, summary = await service.status()
-        return build_snapshot(service.manifest, swarm, summary)
+    async def get_status() -> RunReport:
+        swarm, diagnostics = service.status()
+        diagnostics = replace(diagnostics, evaluations=evaluations.newest())
+        return build_status(RunStatus(service.coordinator.state, swarm, diagnostics))
 
     secret, organiser_secret = _load_or_create_secrets(folder)
     server = serve_page(
-        get_snapshot,
+        get_status,
         lambda: run_curves(evaluations.read()),
         secret,
         listen_host,
@@ -147,12 +153,16 @@ async def serve_host_page(
                 ) from None
             service.events.emit("operation-failed", what="the web page", reason=str(error))
             url = ""
-        yield url, url.replace(secret, organiser_secret)
+        organiser_url = ""
+        if url and listen_host in ("0.0.0.0", "::", LOOPBACK):
+            address = join_address(LOOPBACK, urlsplit(url).port or 0)
+            organiser_url = f"http://{address}/{organiser_secret}/"
+        yield url, organiser_url
 
 
 @asynccontextmanager
 async def serve_page(
-    get_snapshot: GetSnapshot,
+    get_status: GetStatus,
     get_curves: GetCurves,
     secret: str,
     listen_host: str,
@@ -165,7 +175,7 @@ async def serve_page(
     """Serves a page until the context ends, and yields its URL.
 
     Args:
-        get_snapshot: Returns the run's current state.
+        get_status: Returns the run's current state.
         get_curves: Returns the run's curves.
         secret: The first segment of every path.
         listen_host: The IP address to listen on.
@@ -184,10 +194,9 @@ async def serve_page(
         [public_socket],
         loopback_socket.getsockname()[1],
         max_strangers=MAX_STRANGERS,
-        has_ticket=partial(_request_has_secret, (secret, organiser_secret)),
     )
     endpoints = _PageEndpoints(
-        get_snapshot=get_snapshot,
+        get_status=get_status,
         get_curves=get_curves,
         get_invite=get_invite,
         secret=secret,
@@ -215,13 +224,13 @@ async def serve_page(
         loopback_socket.close()
 
 
-def public_status(status: RunSnapshot) -> dict[str, Any]:
-    """Returns the part of a snapshot that browsers get. It has no addresses and no peer ids."""
+def public_status(status: RunReport) -> dict[str, Any]:
+    """Returns the part of a status that browsers get. It has no addresses and no peer ids."""
     live_first = sorted(status["peers"], key=lambda peer: not peer["is_live"])
     peers = []
     for peer in live_first[:MAX_PEERS]:
         peers.append({key: value for key, value in peer.items() if key in _PUBLIC_PEER_KEYS})
-    warnings = (status["fork"], status["overfitting"], status["clipping"])
+    warnings = (status["overfitting"], status["clipping"])
     return {
         "name": status["name"],
         "headline": status["headline"],
@@ -250,11 +259,11 @@ class _ServerWithoutSignals(uvicorn.Server):
         yield
 
 
-class _SnapshotCache:
-    """Builds one snapshot for all browsers, and does so less often if it is slow."""
+class _StatusCache:
+    """Builds one status for all browsers, and does so less often if it is slow."""
 
-    def __init__(self, get_snapshot: GetSnapshot) -> None:
-        self._get_snapshot = get_snapshot
+    def __init__(self, get_status: GetStatus) -> None:
+        self._get_status = get_status
         self._lock = asyncio.Lock()
         self._json = ""
         self._expires_s = 0.0
@@ -263,7 +272,7 @@ class _SnapshotCache:
         async with self._lock:
             start_s = time.monotonic()
             if start_s > self._expires_s:
-                self._json = json.dumps(public_status(await self._get_snapshot()))
+                self._json = json.dumps(public_status(await self._get_status()))
                 end_s = time.monotonic()
                 pause_s = (end_s - start_s) / MAX_TIME_FRACTION
                 self._expires_s = max(start_s + REFRESH_INTERVAL_S / 2, end_s + pause_s)
@@ -276,20 +285,20 @@ class _PageEndpoints:
     def __init__(
         self,
         *,
-        get_snapshot: GetSnapshot,
+        get_status: GetStatus,
         get_curves: GetCurves,
         get_invite: Callable[[], str],
         secret: str,
         organiser_secret: str,
         listener: Listener,
     ) -> None:
-        self._get_snapshot = get_snapshot
+        self._get_status = get_status
         self._get_curves = get_curves
         self._get_invite = get_invite
         self._secret = secret
         self._organiser_secret = organiser_secret
         self._listener = listener
-        self._cache = _SnapshotCache(get_snapshot)
+        self._cache = _StatusCache(get_status)
         self._closed = asyncio.Event()
         self._num_streams = 0
 
@@ -347,7 +356,10 @@ class _PageEndpoints:
         """Returns the invite as text and as a QR code. Both are empty except for the organiser."""
         secret = request.path_params["secret"]
         is_organiser = _is_one_of(secret.encode(), (self._organiser_secret,))
-        invite = self._get_invite() if is_organiser else ""
+        # The page has no TLS, so the invite must not leave this machine.
+        connection = self._listener.connection_from(request.client.port if request.client else 0)
+        is_local = connection is not None and scope_of(connection.address) is Scope.MACHINE
+        invite = self._get_invite() if is_organiser and is_local else ""
         picture = ""
         if invite:
             picture = segno.make(invite, error="l").svg_data_uri(scale=3, border=2, light="white")
@@ -355,7 +367,7 @@ class _PageEndpoints:
         return Response(json.dumps(body), media_type="application/json", headers=_NO_STORE)
 
     async def _metrics(self, _request: Request) -> Response:
-        status = await self._get_snapshot()
+        status = await self._get_status()
         return Response(format_metrics(status), media_type="text/plain; version=0.0.4")
 
     async def _events(self, _request: Request) -> Response:
@@ -364,7 +376,7 @@ class _PageEndpoints:
         return StreamingResponse(self._stream(), media_type="text/event-stream", headers=_NO_STORE)
 
     async def _stream(self) -> AsyncIterator[str]:
-        """Yields snapshots as server-sent events."""
+        """Yields the status, again and again, as server-sent events."""
         self._num_streams += 1
         try:
             while not self._closed.is_set():
@@ -394,13 +406,6 @@ def _bind_preferred_port(host: str) -> socket.socket:
 
 def _is_one_of(candidate: bytes, valid_secrets: Sequence[str]) -> bool:
     return any(secrets.compare_digest(candidate, secret.encode()) for secret in valid_secrets)
-
-
-def _request_has_secret(valid_secrets: Sequence[str], first_bytes: bytes) -> bool:
-    """Returns whether the path in the first bytes of an HTTP request begins with a secret."""
-    path = first_bytes.partition(b" /")[2]
-    first_segment = path.partition(b"/")[0]
-    return _is_one_of(first_segment, valid_secrets)
 
 
 @cache

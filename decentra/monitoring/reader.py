@@ -8,11 +8,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from decentra.auth.credentials import TrustChain
-from decentra.auth.invite import Invite
-from decentra.auth.keys import Keypair
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest
+from decentra.errors import IntegrityError
 from decentra.gossip.service_pipe import ServicePipes
 from decentra.ids import PeerId, short
 from decentra.monitoring.evaluations import (
@@ -33,9 +31,13 @@ from decentra.monitoring.history import (
     tokens_per_peer,
 )
 from decentra.monitoring.plot import plot_curves
-from decentra.monitoring.snapshot import RunSnapshot, build_snapshot
+from decentra.monitoring.status import RunReport, build_status
 from decentra.monitoring.terminal import format_count
 from decentra.protocol import log
+from decentra.protocol.auth.credentials import TrustChain
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.auth.signed_log import SignedLog
 from decentra.protocol.evaluation import PeerEvaluation
 
 ENTRIES_PER_REQUEST = 2000
@@ -79,34 +81,35 @@ async def read_only_client(
 async def fetch_status(
     client: AveragingClient,
     manifest: Manifest | None = None,
-) -> tuple[Manifest, RunSnapshot]:
-    """Returns a run's manifest and snapshot. Pass the manifest back in to fetch it only once."""
+) -> tuple[Manifest, RunReport]:
+    """Returns a run's manifest and status. Pass the manifest back in to fetch it only once."""
     if manifest is None:
         manifest, _ = await client.describe()
-    swarm, run_summary = await client.status()
-    return manifest, build_snapshot(manifest, swarm, run_summary)
+    return manifest, build_status(await client.status(manifest))
 
 
-async def fetch_history(invite: Invite, earlier: History | None = None) -> History:
-    """Downloads and verifies a run's history.
-
-    Args:
-        invite: The run.
-        earlier: The result of an earlier call. Its entries are not downloaded again.
+async def fetch_history(invite: Invite) -> History:
+    """Downloads and verifies a run's history. After a take-over it begins with a later snapshot.
 
     Raises:
-        IntegrityError: The log's hash chain or the service's signature is wrong.
+        IntegrityError: An entry is not signed by the run's service.
     """
-    entries = [] if earlier is None else list(earlier.entries)
-    chain = log.HashChain()
-    if entries:
-        chain = log.HashChain(entries[-1].number, entries[-1].digest)
-
+    entries = []
     async with read_only_client(invite) as client:
         manifest, _ = await client.describe()
-        while batch := await client.log(chain.number, ENTRIES_PER_REQUEST):
+        signed_log = SignedLog(manifest, TrustChain(invite.run_id, invite.run_public))
+        number = 0
+        while batch := await client.log(number, ENTRIES_PER_REQUEST):
             for signed in batch:
-                entries.append(chain.accept(log.without_signature(signed), may_skip=True))
+                # One at a time, because a snapshot may follow a gap.
+                for verified in signed_log.extend([signed]).entries:
+                    position = verified.position
+                    entries.append(
+                        log.NumberedEntry(position.number, verified.entry, position.digest)
+                    )
+            if signed_log.position.number <= number:
+                raise IntegrityError(f"the host's log is broken after entry {number}")
+            number = signed_log.position.number
         evaluations = await client.evaluations()
     return History(manifest, entries, evaluations)
 

@@ -1,4 +1,4 @@
-"""Renders a snapshot as tables for the terminal, and formats numbers for people. No I/O."""
+"""Renders a run's status as tables for the terminal, and formats numbers for people. No I/O."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from rich.text import Text
 
 from decentra.ids import DENSE, ROUTER, experts_of, format_experts, short
 from decentra.monitoring.progress_bar import format_bar
-from decentra.monitoring.snapshot import (
-    ModuleSnapshot,
-    PeerSnapshot,
-    RunSnapshot,
+from decentra.monitoring.status import (
+    ModuleReport,
+    PeerReport,
+    RunReport,
     describe_shares,
 )
 
 
-def render_status(status: RunSnapshot, *, with_modules: bool = False) -> RenderableType:
+def render_status(status: RunReport, *, with_modules: bool = False) -> RenderableType:
     """Returns the run's state and a table of its peers, and optionally a table of its modules."""
     sections: list[RenderableType] = [_header(status), Text(), _peers_table(status)]
     learners = [peer for peer in status["peers"] if _has_learning_figures(peer)]
@@ -48,7 +48,7 @@ def format_bytes(num_bytes: float) -> str:
     return f"{num_bytes:.0f} B"
 
 
-def _header(status: RunSnapshot) -> Text:
+def _header(status: RunReport) -> Text:
     text = Text.assemble((status["name"], "bold"), f": {status['headline']}")
     if status["reason"]:
         text.append(f" ({status['reason']})", "dim")
@@ -61,6 +61,10 @@ def _header(status: RunSnapshot) -> Text:
     if status["traffic"]:
         text.append(f"\n{status['traffic']}", "dim")
 
+    trusted = [peer["name"] for peer in status["peers"] if peer["is_trusted"]]
+    if len(trusted) > 1:
+        text.append(f"\ntrusted to reduce: {', '.join(trusted)}", "dim")
+
     if status["has_fixed_shares"]:
         text.append(f"\n{describe_shares(status)}")
     elif _has_experts(status) and status["experts_without_peers"] and not status["is_over"]:
@@ -70,8 +74,6 @@ def _header(status: RunSnapshot) -> Text:
             "the run continues, and a new peer would take them",
             "yellow",
         )
-    if status["fork"]:
-        text.append(f"\n{status['fork']}", "red")
     if status["clipping"]:
         text.append(f"\n{status['clipping']}", "yellow")
     if status["overfitting"]:
@@ -79,11 +81,11 @@ def _header(status: RunSnapshot) -> Text:
     return text
 
 
-def _has_experts(status: RunSnapshot) -> bool:
+def _has_experts(status: RunReport) -> bool:
     return len(status["tokens_per_expert"]) > 1
 
 
-def _peers_table(status: RunSnapshot) -> Table:
+def _peers_table(status: RunReport) -> Table:
     text_columns = ["peer"]
     if not status["is_over"]:
         text_columns.append("state")
@@ -104,7 +106,7 @@ def _peers_table(status: RunSnapshot) -> Table:
     return table
 
 
-def _peer_cells(peer: PeerSnapshot) -> dict[str, RenderableType]:
+def _peer_cells(peer: PeerReport) -> dict[str, RenderableType]:
     is_trainer = peer["role"] == "trainer"
     is_live = peer["is_live"]
     state = peer["state"] or "connecting"
@@ -121,11 +123,11 @@ def _peer_cells(peer: PeerSnapshot) -> dict[str, RenderableType]:
     }
 
 
-def _has_learning_figures(peer: PeerSnapshot) -> bool:
+def _has_learning_figures(peer: PeerReport) -> bool:
     return peer["num_rows"] is not None or peer["held_out_round"] is not None
 
 
-def _learning_table(peers: Sequence[PeerSnapshot], unit: str) -> Table:
+def _learning_table(peers: Sequence[PeerReport], unit: str) -> Table:
     """Puts each peer's training loss beside its held-out loss. Empty columns are left out."""
     rows = [_learning_cells(peer) for peer in peers]
     columns = [column for column in rows[0] if any(row[column] for row in rows)]
@@ -146,7 +148,7 @@ def _learning_table(peers: Sequence[PeerSnapshot], unit: str) -> Table:
     return table
 
 
-def _learning_cells(peer: PeerSnapshot) -> dict[str, str]:
+def _learning_cells(peer: PeerReport) -> dict[str, str]:
     return {
         "rows": "" if peer["num_rows"] is None else format_count(peer["num_rows"]),
         "epochs": _format_known(peer["epochs"], ".2f"),
@@ -162,7 +164,7 @@ def _format_known(value: float | None, spec: str) -> str:
     return "" if value is None else format(value, spec)
 
 
-def _modules_table(status: RunSnapshot) -> Table:
+def _modules_table(status: RunReport) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim")
     table.add_column("part of the model", no_wrap=True)
     table.add_column("trained by")
@@ -179,13 +181,13 @@ def _modules_table(status: RunSnapshot) -> Table:
     return table
 
 
-def _module_order(module: ModuleSnapshot) -> tuple[bool, bool, tuple[int, ...]]:
+def _module_order(module: ModuleReport) -> tuple[bool, bool, tuple[int, ...]]:
     """Sorts the dense parameters first, then the router, then the experts by number."""
     name = module["module"]
     return name != DENSE, name != ROUTER, experts_of(name)
 
 
-def _explain_no_trainer(status: RunSnapshot, module: ModuleSnapshot) -> Text:
+def _explain_no_trainer(status: RunReport, module: ModuleReport) -> Text:
     experts = experts_of(module["module"])
     if not status["has_fixed_shares"] or not experts:
         return Text("no peer", "red")

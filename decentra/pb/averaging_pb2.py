@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1b\x64\x65\x63\x65ntra/pb/averaging.proto\x12\x0b\x64\x65\x63\x65ntra.v1\"\x07\n\x05\x45mpty\"E\n\x05\x46rame\x12\r\n\x05lines\x18\x01 \x03(\x0c\x12\x10\n\x08messages\x18\x03 \x03(\x0c\x12\r\n\x05hello\x18\x04 \x01(\x0c\x12\x0c\n\x04\x64\x61ta\x18\x05 \x01(\x0c\"h\n\x0fSignedStatement\x12\x0f\n\x07purpose\x18\x01 \x01(\t\x12\x0c\n\x04\x62ody\x18\x02 \x01(\x0c\x12\x0e\n\x06signer\x18\x03 \x01(\x0c\x12\x11\n\tsignature\x18\x04 \x01(\x0c\x12\x13\n\x0bnot_after_s\x18\x05 \x01(\x03\"t\n\rDescribeReply\x12\x18\n\x10protocol_version\x18\x01 \x01(\r\x12\x0b\n\x03run\x18\x02 \x01(\t\x12\x13\n\x0b\x63\x65rtificate\x18\x03 \x01(\x0c\x12\x10\n\x08manifest\x18\x04 \x01(\x0c\x12\x15\n\rserver_time_s\x18\x05 \x01(\x01\"\x1e\n\tJoinReply\x12\x11\n\tadmission\x18\x01 \x01(\x0c\"(\n\rStatusRequest\x12\x17\n\x0fwithout_figures\x18\x01 \x01(\x08\"*\n\nLogRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x03\x12\r\n\x05limit\x18\x02 \x01(\x03\"\x1d\n\x0bLogPosition\x12\x0e\n\x06number\x18\x01 \x01(\x03\"\x1e\n\x0c\x43ommandReply\x12\x0e\n\x06\x61nswer\x18\x01 \x01(\t\"5\n\x0b\x43redentials\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\x0c\x12\x11\n\tadmission\x18\x02 \x01(\x0c\x32\xa2\x04\n\tAveraging\x12:\n\x08\x44\x65scribe\x12\x12.decentra.v1.Empty\x1a\x1a.decentra.v1.DescribeReply\x12<\n\x04Join\x12\x1c.decentra.v1.SignedStatement\x1a\x16.decentra.v1.JoinReply\x12\x34\n\x06\x41ttend\x12\x12.decentra.v1.Frame\x1a\x12.decentra.v1.Frame(\x01\x30\x01\x12\x34\n\x06Tunnel\x12\x12.decentra.v1.Frame\x1a\x12.decentra.v1.Frame(\x01\x30\x01\x12\x38\n\x07ReadLog\x12\x17.decentra.v1.LogRequest\x1a\x12.decentra.v1.Frame0\x01\x12\x37\n\x07Restore\x12\x12.decentra.v1.Frame\x1a\x18.decentra.v1.LogPosition\x12>\n\nReadStatus\x12\x1a.decentra.v1.StatusRequest\x1a\x12.decentra.v1.Frame0\x01\x12\x38\n\x0cReadProgress\x12\x12.decentra.v1.Empty\x1a\x12.decentra.v1.Frame0\x01\x12\x42\n\x07\x43ommand\x12\x1c.decentra.v1.SignedStatement\x1a\x19.decentra.v1.CommandReplyb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1b\x64\x65\x63\x65ntra/pb/averaging.proto\x12\x0b\x64\x65\x63\x65ntra.v1\"\x07\n\x05\x45mpty\"E\n\x05\x46rame\x12\r\n\x05lines\x18\x01 \x03(\x0c\x12\x10\n\x08messages\x18\x03 \x03(\x0c\x12\r\n\x05hello\x18\x04 \x01(\x0c\x12\x0c\n\x04\x64\x61ta\x18\x05 \x01(\x0c\"h\n\x0fSignedStatement\x12\x0f\n\x07purpose\x18\x01 \x01(\t\x12\x0c\n\x04\x62ody\x18\x02 \x01(\x0c\x12\x0e\n\x06signer\x18\x03 \x01(\x0c\x12\x11\n\tsignature\x18\x04 \x01(\x0c\x12\x13\n\x0bnot_after_s\x18\x05 \x01(\x03\"t\n\rDescribeReply\x12\x18\n\x10protocol_version\x18\x01 \x01(\r\x12\x0b\n\x03run\x18\x02 \x01(\t\x12\x13\n\x0b\x63\x65rtificate\x18\x03 \x01(\x0c\x12\x10\n\x08manifest\x18\x04 \x01(\x0c\x12\x15\n\rserver_time_s\x18\x05 \x01(\x01\"\x1e\n\tJoinReply\x12\x11\n\tadmission\x18\x01 \x01(\x0c\"(\n\rStatusRequest\x12\x17\n\x0fwithout_figures\x18\x01 \x01(\x08\"*\n\nLogRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x03\x12\r\n\x05limit\x18\x02 \x01(\x03\"\x1e\n\x0c\x43ommandReply\x12\x0e\n\x06\x61nswer\x18\x01 \x01(\t\"5\n\x0b\x43redentials\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\x0c\x12\x11\n\tadmission\x18\x02 \x01(\x0c\x32\x9d\x04\n\tAveraging\x12:\n\x08\x44\x65scribe\x12\x12.decentra.v1.Empty\x1a\x1a.decentra.v1.DescribeReply\x12<\n\x04Join\x12\x1c.decentra.v1.SignedStatement\x1a\x16.decentra.v1.JoinReply\x12\x35\n\x07\x43onnect\x12\x12.decentra.v1.Frame\x1a\x12.decentra.v1.Frame(\x01\x30\x01\x12\x33\n\x07GetBlob\x12\x12.decentra.v1.Frame\x1a\x12.decentra.v1.Frame0\x01\x12\x32\n\x06Upload\x12\x12.decentra.v1.Frame\x1a\x12.decentra.v1.Empty(\x01\x12\x38\n\x07ReadLog\x12\x17.decentra.v1.LogRequest\x1a\x12.decentra.v1.Frame0\x01\x12>\n\nReadStatus\x12\x1a.decentra.v1.StatusRequest\x1a\x12.decentra.v1.Frame0\x01\x12\x38\n\x0cReadProgress\x12\x12.decentra.v1.Empty\x1a\x12.decentra.v1.Frame0\x01\x12\x42\n\x07\x43ommand\x12\x1c.decentra.v1.SignedStatement\x1a\x19.decentra.v1.CommandReplyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -45,12 +45,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STATUSREQUEST']._serialized_end=420
   _globals['_LOGREQUEST']._serialized_start=422
   _globals['_LOGREQUEST']._serialized_end=464
-  _globals['_LOGPOSITION']._serialized_start=466
-  _globals['_LOGPOSITION']._serialized_end=495
-  _globals['_COMMANDREPLY']._serialized_start=497
-  _globals['_COMMANDREPLY']._serialized_end=527
-  _globals['_CREDENTIALS']._serialized_start=529
-  _globals['_CREDENTIALS']._serialized_end=582
-  _globals['_AVERAGING']._serialized_start=585
-  _globals['_AVERAGING']._serialized_end=1131
+  _globals['_COMMANDREPLY']._serialized_start=466
+  _globals['_COMMANDREPLY']._serialized_end=496
+  _globals['_CREDENTIALS']._serialized_start=498
+  _globals['_CREDENTIALS']._serialized_end=551
+  _globals['_AVERAGING']._serialized_start=554
+  _globals['_AVERAGING']._serialized_end=1095
 # @@protoc_insertion_point(module_scope)

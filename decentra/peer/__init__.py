@@ -5,12 +5,11 @@
 | part | modules |
 |---|---|
 | the stream to the service | `session`, `view`, `heartbeat`, `departure` |
-| weights that follow the log | `replica`, `log_follower`, `fetcher`, `weight_table`, `apply`, ... |
-| ... and their way to trainer and disk | `trainer_sync`, `persistence` |
-| the log from other peers | `log_gossip`, `neighbours`, `catch_up`, `fork_watch`, `directory` |
+| transfers in both directions | `links`, `request_handler` |
+| weights that follow the log | `replica`, `backlog`, `fetcher`, `weight_table`, `apply`, ... |
+| the log from other peers | `log_gossip`, `neighbours`, `directory` |
 | this peer's deltas | `delta_sender`, `delta_schedule`, `delta_tracker`, `delta_pusher` |
-| reducing and checking for others | `aggregator`, `reducer`, `merge`, `witness`, `reports` |
-| updates and requests of other peers | `update_cache`, `subscriptions`, `request_handler` |
+| reducing, and the host's check | `aggregator`, `reducer`, `merge`, `update_checker` |
 
 The thread of the event loop owns all state. Blocking work runs in a worker thread, as a job that
 gets values and returns values, which the event loop then applies. Besides the disk and the memory

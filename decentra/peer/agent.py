@@ -9,60 +9,52 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
-from decentra.averaging.head_signatures import LogVerifier
 from decentra.config import Manifest
-from decentra.errors import DecentraError
-from decentra.fragments.layout import Layout
-from decentra.gossip.exchange import Exchange
-from decentra.gossip.log_client import LogClient
-from decentra.gossip.messages import MAX_CACHED_UPDATES
-from decentra.gossip.pacer import Pacer
+from decentra.deltas.fragments.layout import Layout
+from decentra.errors import DecentraError, IntegrityError, Unreachable
+from decentra.gossip.exchange import CheckCaller, Exchange, serve
+from decentra.gossip.ports import PeerStream
 from decentra.ids import PeerId
 from decentra.ipc.trainer_proxy import TrainerProxy
-from decentra.peer.aggregator import Aggregator
-from decentra.peer.catch_up import CatchUp
-from decentra.peer.delta_pusher import DeltaPusher
-from decentra.peer.delta_schedule import DeltaSchedule
-from decentra.peer.delta_sender import DeltaSender
-from decentra.peer.departure import Departure
 from decentra.peer.disk_watch import DiskWatch
-from decentra.peer.fetcher import PayloadSources
-from decentra.peer.heartbeat import HeartbeatSender
-from decentra.peer.log_gossip import LogGossip
-from decentra.peer.neighbours import Neighbours
+from decentra.peer.network.heartbeat import HeartbeatSender
+from decentra.peer.network.links import Links, Traffic
+from decentra.peer.network.log_gossip import LogGossip
+from decentra.peer.network.neighbours import Neighbours
+from decentra.peer.network.routes import RouteWatch
+from decentra.peer.network.session import ServiceSession
 from decentra.peer.ports import Ports
-from decentra.peer.reducer import Reducer
-from decentra.peer.replica import Replica
-from decentra.peer.reports import ReportSender
+from decentra.peer.reducing.aggregator import Aggregator
+from decentra.peer.reducing.reducer import Reducer
+from decentra.peer.reducing.update_checker import UpdateChecker
 from decentra.peer.request_handler import RequestHandler
-from decentra.peer.routes import RouteWatch
-from decentra.peer.session import ServiceSession
-from decentra.peer.shard_reporter import report_shards
+from decentra.peer.sending.delta_pusher import DeltaPusher
+from decentra.peer.sending.delta_schedule import DeltaSchedule
+from decentra.peer.sending.delta_sender import DeltaSender
+from decentra.peer.sending.departure import Departure
+from decentra.peer.sending.shard_reporter import report_shards
 from decentra.peer.share_notices import ShareNotices
-from decentra.peer.subscriptions import UpdateSubscriptions
-from decentra.peer.tasks import Signal, loop_time, run_steps
-from decentra.peer.trainer_sync import TrainerSync
-from decentra.peer.update_cache import UpdateCache
-from decentra.peer.weight_table import WeightTable
-from decentra.peer.witness import Witness
-from decentra.protocol import catching_up, log
-from decentra.protocol.heads import SignedHead
-from decentra.protocol.messages import (
-    Goodbye,
-    Hello,
-    PeerView,
-    Plan,
-    Rejected,
-    SwarmView,
-    UpdateRejected,
-)
+from decentra.peer.tasks import loop_time, run_steps
+from decentra.peer.view import RunView
+from decentra.peer.weights.replica import Replica
+from decentra.peer.weights.trainer_sync import TrainerSync
+from decentra.peer.weights.weight_table import WeightTable
+from decentra.protocol import log
+from decentra.protocol.auth.credentials import TrustChain
+from decentra.protocol.auth.signed_log import Continuation, SignedLog
+from decentra.protocol.messages import Goodbye, Hello, Rejected, SwarmView
 from decentra.protocol.shards import ShardGrant
 
-Chore = Coroutine[Any, Any, None]
+BackgroundTask = Coroutine[Any, Any, None]
+
+
+class _Left(Exception):
+    """Ends the tasks of a peer that leaves."""
 
 
 class Agent:
@@ -74,22 +66,21 @@ class Agent:
         hello: Describes this peer. Its position in the log is added for each stream.
         ports: The network, the disk and the worker.
         trainer: The training loop. None for a storage peer.
-        verifier: Checks the signatures of the service.
+        trust: Verifies the log. The agent adds the revocations that it learns of.
         credentials: Returns the credentials that this peer shows to others.
-        check_credentials: Returns the id of the invite in another peer's credentials, or raises.
-        pacer: Limits the rate of uploads.
-        revoked: The ids of revoked peers and invites. The agent adds those that it learns of.
+        max_upload_bytes_per_s: Limits all uploads together; 0 for no limit.
+        is_host: This is the storage peer beside a service.
         was_admitted: An earlier process of this peer took part in the run.
         routes: Knows by which way this peer's traffic goes.
 
     Attributes:
+        view: The log, and what the service last said.
         session: The stream to the service.
-        view: What the service last said.
-        exchange: Requests to and from other peers.
+        links: The transfers to and from other parties.
         replica: The weights, which follow the log.
         trainer_sync: The replica's side of the trainer. None for a storage peer.
         sender: Sends this peer's deltas. None for a storage peer.
-        gossip: Compares the log with those of other peers.
+        handler: Answers requests.
         leave_reason: Why this peer leaves. Empty while it stays.
     """
 
@@ -101,11 +92,10 @@ class Agent:
         ports: Ports,
         trainer: TrainerProxy | None = None,
         *,
-        verifier: LogVerifier,
+        trust: TrustChain,
         credentials: Callable[[], bytes] = bytes,
-        check_credentials: Callable[[PeerId, bytes], str] = lambda _peer, _credentials: "",
-        pacer: Pacer | None = None,
-        revoked: set[str] | None = None,
+        max_upload_bytes_per_s: float = 0.0,
+        is_host: bool = False,
         was_admitted: bool = False,
         routes: RouteWatch | None = None,
     ) -> None:
@@ -114,110 +104,67 @@ class Agent:
         self.ports = ports
         self.leave_reason = ""
         self._is_leaving = asyncio.Event()
-        self._is_in_plan = asyncio.Event()
-        self._revoked = set() if revoked is None else revoked
-        self._verifier = verifier
+        self._trust = trust
         self._disk_watch = DiskWatch(ports)
         self._share_notices = ShareNotices(manifest, hello)
 
+        self.view = RunView(hello.peer, SignedLog(manifest, trust), is_host)
         self.session = ServiceSession(
-            hello.peer,
-            ports.service,
-            ports.events,
-            make_hello=self._make_hello,
-            dispatch=self._dispatch,
-            read_entries=lambda number: self.replica.entries_after(number),
-            was_admitted=was_admitted,
+            self.view, ports.service, ports.events, was_admitted=was_admitted
         )
-        self.view = self.session.view
-        weights = WeightTable(layout, ports, is_storage_peer=trainer is None)
-        self.cache = UpdateCache(max_per_fragment=1 if layout.is_large else MAX_CACHED_UPDATES)
-        self.reducer = Reducer(manifest)
-        self.exchange = self._build_exchange(weights, credentials, check_credentials, pacer)
-        self.subscriptions = UpdateSubscriptions(
-            self.view, weights, self.cache, self.exchange, ports.events
-        )
+        self.neighbours = Neighbours(self.view, trust.revoked, random.Random(hello.process))
+        exchange = Exchange(ports.network, credentials, self.neighbours.addresses_of)
+        self.links = Links(self.view, ports.service, exchange, Traffic(max_upload_bytes_per_s))
+        self._gossip = LogGossip(self.view, hello.addresses, self.neighbours, exchange, ports)
 
+        weights = WeightTable(layout, ports, is_storage_peer=trainer is None)
         self.trainer_sync: TrainerSync | None = None
         if trainer is not None:
             self.trainer_sync = TrainerSync(trainer, manifest, weights, ports)
-        sources = PayloadSources(
-            self.cache, weights, self.subscriptions, self.exchange, self.view, ports
+        self.replica = Replica(self.session, weights, self.links, ports, self.trainer_sync)
+
+        self.reducer = Reducer(self.view)
+        self._checker = UpdateChecker(self.session, self.replica, ports)
+        self._aggregator = Aggregator(
+            view=self.view,
+            replica=self.replica,
+            reducer=self.reducer,
+            checker=self._checker,
+            links=self.links,
+            ports=ports,
         )
-        self.replica: Replica = Replica(self.session, sources, self.trainer_sync)
         self.sender = self._build_sender()
-        self._reports = ReportSender(self.session, self.replica, ports)
-        self.heartbeats: HeartbeatSender = HeartbeatSender(
+        self.heartbeats = HeartbeatSender(
             session=self.session,
             replica=self.replica,
-            exchange=self.exchange,
+            traffic=self.links.traffic,
             trainer=trainer,
             sender=self.sender,
             disk_watch=self._disk_watch,
             routes=routes,
         )
-        self.gossip: LogGossip = self._build_gossip()
-
-    def _build_gossip(self) -> LogGossip:
-        catch_up = CatchUp(
-            follower=self.replica.log,
-            standpoint=self._standpoint,
-            dispatch=self._dispatch,
-            client=LogClient(self.exchange),
-            verifier=self._verifier,
-        )
-        return LogGossip(
-            session=self.session,
-            neighbours=Neighbours(self.view, self._revoked, random.Random(self.hello.process)),
-            catch_up=catch_up,
-            read_entries=self.replica.read_entries,
-            describe_self=self._describe_self,
-            ports=self.ports,
-        )
-
-    def _build_exchange(
-        self,
-        weights: WeightTable,
-        credentials: Callable[[], bytes],
-        check_credentials: Callable[[PeerId, bytes], str],
-        pacer: Pacer | None,
-    ) -> Exchange:
-        handler = RequestHandler(
-            manifest=self.manifest,
+        self.handler = RequestHandler(
             view=self.view,
-            weights=weights,
-            cache=self.cache,
+            replica=self.replica,
             reducer=self.reducer,
-            ports=self.ports,
-            answer_about_log=lambda caller, request: self.gossip.answer(caller, request),
-        )
-        return Exchange(
-            me=self.hello.peer,
-            network=self.ports.network,
-            credentials=credentials,
-            check=check_credentials,
-            addresses=lambda peer: self.gossip.neighbours.addresses_of(peer),
-            host=lambda: self.view.swarm.host,
-            up=pacer,
-            local=handler,
+            checker=self._checker,
+            neighbours=self.neighbours,
+            traffic=self.links.traffic,
+            describe_self=partial(self.heartbeats.describe, hello),
         )
 
     def _build_sender(self) -> DeltaSender | None:
         if self.trainer_sync is None:
             return None
+        events = self.ports.events
         return DeltaSender(
             process=self.hello.process,
             session=self.session,
             replica=self.replica,
             trainer_sync=self.trainer_sync,
-            schedule=DeltaSchedule(
-                self.manifest, self.session, self.replica.log, self.trainer_sync, self.ports.events
-            ),
-            pusher=DeltaPusher(
-                self.manifest, self.session, self.trainer_sync, self.exchange, self.ports.events
-            ),
+            schedule=DeltaSchedule(self.manifest, self.session, self.trainer_sync, events),
+            pusher=DeltaPusher(self.session, self.trainer_sync, self.links, self.reducer, events),
             ports=self.ports,
-            send_heartbeat=lambda: self.heartbeats.send(),
         )
 
     @property
@@ -225,31 +172,16 @@ class Agent:
         """The name that the run gave this peer. Until that is known, the one it asked for."""
         return self.view.peer(self.hello.peer).name or self.hello.name
 
-    @property
-    def knows_revocations(self) -> bool:
-        """Whether this peer has heard the service, or has tried to and knows a log of its own."""
-        has_own_log = self.replica.log.signed_head is not None
-        return bool(self.view.peers) or (self.session.has_failed and has_own_log)
+    async def serve(self, check: CheckCaller, caller: PeerId, stream: PeerStream) -> None:
+        """Answers the requests on a stream that another peer has opened. See `exchange.serve`."""
 
-    def _standpoint(self) -> catching_up.Standpoint:
-        trackers = () if self.trainer_sync is None else self.trainer_sync.trackers.values()
-        return catching_up.Standpoint(
-            head=self.replica.log.signed_head,
-            is_connected=self.session.expects_entries,
-            has_delta_in_flight=any(tracker.delta is not None for tracker in trackers),
-        )
+        def check_once_informed(peer: PeerId, credentials: bytes) -> None:
+            check(peer, credentials)
+            has_tried = self.session.has_failed or self.view.is_host
+            if not self.view.peers and not (has_tried and self.view.state.number):
+                raise Unreachable("this peer has just started and does not know yet who is revoked")
 
-    def _describe_self(self) -> PeerView:
-        return PeerView(
-            peer=self.hello.peer,
-            name=self.name,
-            role=self.hello.role,
-            is_live=True,
-            addresses=self.hello.addresses,
-            experts=self.view.peer(self.hello.peer).experts,
-            counters=self.heartbeats.counters(),
-            position=self.replica.position,
-        )
+        await serve(self.handler, check_once_informed, caller, stream)
 
     # ------------------------------------------------------------ from start to stop
 
@@ -264,8 +196,7 @@ class Agent:
         if self.leave_reason:
             return self.leave_reason
         await self.replica.load()
-        self._enforce_revocations()
-        await self.gossip.load()
+        self._trust.revoked |= self.view.state.revoked
         return await self._take_part()
 
     async def rejoin(self) -> str:
@@ -281,19 +212,17 @@ class Agent:
     async def _take_part(self) -> str:
         try:
             async with asyncio.TaskGroup() as group:
-                chores = self._chores_for_others() + self._own_chores()
-                tasks = [group.create_task(chore) for chore in chores]
+                for task in self._background_tasks(group):
+                    group.create_task(task)
                 await self._is_leaving.wait()
                 await self.replica.verify_all()
                 await self.session.flush()
-                for task in tasks:
-                    task.cancel()
+                raise _Left
+        except* _Left:
+            pass
         except* DecentraError as failures:
             raise failures.exceptions[0] from None
         finally:
-            self.subscriptions.drop_all()
-            if self.sender is not None:
-                self.sender.pusher.cancel()
             await self.replica.close()
         return self.leave_reason
 
@@ -313,72 +242,43 @@ class Agent:
         self.session.send(Goodbye(reason, is_crash))
         self._is_leaving.set()
 
-    def _chores_for_others(self) -> list[Chore]:
-        """Returns the tasks of reducer and witness, which sleep unless the plan names this peer."""
-        aggregator = Aggregator(
-            manifest=self.manifest,
-            session=self.session,
-            replica=self.replica,
-            cache=self.cache,
-            reducer=self.reducer,
-            reports=self._reports,
-            compute=self.ports.compute,
-        )
-        witness = Witness(
-            manifest=self.manifest,
-            session=self.session,
-            replica=self.replica,
-            cache=self.cache,
-            reports=self._reports,
-            ports=self.ports,
-        )
+    def _background_tasks(self, group: asyncio.TaskGroup) -> list[BackgroundTask]:
+        """Returns the peer's tasks. Those that start transfers start them in `group`."""
         events = self.ports.events
-        reduce = self._disk_watch.watching(aggregator.step)
-        check = self._disk_watch.watching(witness.step)
-        return [
-            run_steps("reduce", reduce, aggregator.wakeup, events, self._is_in_plan),
-            run_steps("check", check, witness.wakeup, events, self._is_in_plan),
-        ]
-
-    def _own_chores(self) -> list[Chore]:
-        events = self.ports.events
-        wakeup = Signal(
-            self.session.changed, self.replica.fetcher.changed, self.subscriptions.dropped
-        )
-        chores = [
-            run_steps("follow", self._disk_watch.watching(self._follow_log), wakeup, events),
-            self.session.run(),
-            self.gossip.run(),
+        follow = self._disk_watch.watching(partial(self._follow_log, group))
+        reduce = self._disk_watch.watching(self._aggregator.step)
+        tasks = [
+            run_steps("follow", follow, self.replica.changed, events),
+            run_steps("reduce", reduce, self._aggregator.wakeup, events),
+            self.session.run(self._make_hello, self._dispatch),
+            self._gossip.run(self._follow_neighbour),
             self.heartbeats.send_regularly(self.manifest.rounds.heartbeat_s),
-            self.heartbeats.watch_machine(),
             self._disk_watch.run(),
         ]
         if self.sender is not None and self.trainer_sync is not None:
-            offer = self._disk_watch.watching(self.sender.step)
-            chores.append(run_steps("offer", offer, self.sender.wakeup, events))
-            chores.append(self._leave_when_done(self.trainer_sync.trainer, self.sender))
-        if self.trainer_sync is not None and self.manifest.dataset is not None:
             trainer = self.trainer_sync.trainer
-            chores.append(report_shards(self.manifest.dataset, trainer, self.session))
-        return chores
+            offer = self._disk_watch.watching(partial(self.sender.step, group))
+            tasks.append(run_steps("offer", offer, self.sender.wakeup, events))
+            tasks.append(self._leave_when_done(trainer, self.sender))
+            if self.manifest.dataset is not None:
+                tasks.append(report_shards(self.manifest.dataset, trainer, self.session))
+        return tasks
 
-    async def _follow_log(self) -> bool:
+    async def _follow_log(self, fetches: asyncio.TaskGroup) -> bool:
         """Makes one step of the replica, and passes on what follows from it."""
         is_listed = bool(self.view.peer(self.hello.peer).name)
         is_ready = is_listed or (self.session.has_failed and not self.session.is_open)
-        if self.sender is not None and not (is_ready and self.replica.log.fragment_states):
+        if self.sender is not None and not (is_ready and self.view.state.number):
             return False  # a trainer must know its experts first, and they come next
         had_weights = self.replica.has_weights
         if self.sender is not None:
             self.sender.schedule.pace_trainer()  # it needs its place before its first step
-        has_progressed = await self.replica.step()
-        self.subscriptions.refresh()
+        has_progressed = await self.replica.step(fetches)
         if self.sender is not None:
             self.sender.schedule.pace_trainer()
 
         swarm = self.view.swarm
-        # Others wait for this peer's position if the run is ending, or if this is the host.
-        is_awaited = swarm.is_stopping or swarm.host == self.hello.peer
+        is_awaited = swarm.is_stopping and self.view.is_host  # the end waits for its position
         if self.replica.has_weights != had_weights or (has_progressed and is_awaited):
             self.heartbeats.send()
         if not has_progressed and swarm.is_over and self.replica.is_up_to_date:
@@ -391,7 +291,6 @@ class Agent:
             replica=self.replica,
             trainer=trainer,
             sender=sender,
-            heartbeats=self.heartbeats,
             events=self.ports.events,
             lease_s=self.manifest.rounds.lease_s,
         )
@@ -400,66 +299,82 @@ class Agent:
     # ------------------------------------------------------------ messages of the service
 
     def _make_hello(self) -> Hello:
-        chain = self.replica.log.chain
         return replace(
             self.hello,
-            position=chain.number,
-            entry_hash=catching_up.hash_for_hello(chain, has_skipped=self.replica.log.has_skipped),
+            position=self.view.signed_log.position,
+            revoked=tuple(sorted(self.view.state.revoked)),
             has_weights=self.replica.has_weights,
-            missing_weights=self.replica.missing_weights(),
-            # A restored host may have lost the entry with this peer's fixed share.
+            # A new term may have lost the entry with this peer's fixed share.
             experts=self._share_notices.experts or self.hello.experts,
         )
 
     def _dispatch(self, message: Any) -> None:
         match message:
-            case log.Head():
-                self.gossip.note_jump()
-                self.replica.receive_head(message)
-            case SignedHead():
-                self._verifier.check_head(message)
-                self.replica.receive_signed_head(message)
-                self._enforce_revocations()
             case log.SignedEntries():
-                self._on_entries(message)
+                self._follow_service(message.entries)
             case SwarmView():
                 self._on_swarm_view(message)
-            case Plan():
-                self._on_plan(message)
-            case UpdateRejected():
-                self._on_update_rejected(message)
             case ShardGrant() if self.trainer_sync is not None:
                 self.trainer_sync.trainer.send_grant(message)
             case Rejected():
                 self.ports.events.emit("rejected", reason=message.reason, detail=message.detail)
 
-    def _enforce_revocations(self) -> None:
-        is_host = self.ports.log_copy is None  # its set is the service's own
-        if not is_host:
-            self._revoked.update(self.replica.log.revoked)
+    def _follow_service(self, entries: Sequence[bytes]) -> None:
+        self._follow(self.view.signed_log.verify(entries))
+        number, _ = log.link_of(log.without_signature(entries[-1]))
+        if number > self.view.state.number:
+            raise IntegrityError(f"entry {number} of the service does not continue this peer's log")
 
-    def _on_entries(self, message: log.SignedEntries) -> None:
-        for followed in self.replica.receive_entries(message.entries):
-            self._reports.follow(followed)
-            self.reducer.follow(followed, loop_time())
-            if isinstance(followed.entry, log.Rollback):
-                self.ports.events.emit("rolled-back", reason=followed.entry.reason)
+    def _follow_neighbour(self, continuation: Continuation) -> None:
+        term = self.view.state.term
+        self._follow(continuation)
+        self.session.changed.set()
+        if self.view.state.term != term:
+            self.session.reconnect()
+
+    def _follow(self, continuation: Continuation) -> None:
+        """Takes new entries of the log. It makes no difference who has sent them."""
+        state = self.view.state
+        term = state.term
+        num_commits = state.num_commits
+        self.replica.follow(continuation)
+        self._trust.revoked |= state.revoked
+        self.reducer.follow(loop_time())
+
+        entries = [verified.entry for verified in continuation.entries]
+        first = entries[0] if continuation.is_jump else None
+        if (
+            isinstance(first, log.Snapshot)
+            and first.term != term
+            and first.num_commits < num_commits
+        ):
+            reason = (
+                "the host went on without the newest rounds that this peer had; "
+                "this peer takes the run's weights, and keeps its unmerged work"
+            )
+            self.ports.events.emit("log-lost", reason=reason)
+        for entry in entries:
+            if isinstance(entry, log.Rollback):
+                self.ports.events.emit("rolled-back", reason=entry.reason)
+        if any(isinstance(entry, log.Placed) for entry in entries):
+            self._announce_shares()
+
+    def _announce_shares(self) -> None:
+        for notice in self._share_notices.update(self.view.state.shares()):
+            self.ports.events.emit("share", reason=notice)
 
     def _on_swarm_view(self, message: SwarmView) -> None:
         is_new_stream = not message.is_incremental
         if is_new_stream:
-            self.replica.log.revoked = frozenset(message.revoked)
-            self.reducer.forget_merged()
-            self.heartbeats.send()
+            self.session.is_heartbeat_due.set()
+            self._checker.resend()
             self._announce_other_name(message)
+            self._announce_shares()
         has_stopped_training = self.sender is not None and self.view.swarm.is_stopping
         if has_stopped_training and message.resumed != self.view.swarm.resumed:
             self.leave("the run has ended and was resumed; join again to train on")
-        self._revoked.update(message.revoked)
-        for peer in (*message.revoked, *message.gone):
-            self.reducer.forget_peer(PeerId(peer))
-        for notice in self._share_notices.update(message.shares):
-            self.ports.events.emit("share", reason=notice)
+        for peer in message.gone:
+            self.reducer.forget_peer(peer)
 
     def _announce_other_name(self, message: SwarmView) -> None:
         for peer in message.peers:
@@ -469,19 +384,3 @@ class Agent:
                     "a name is given once, and to one peer only"
                 )
                 self.ports.events.emit("renamed", reason=reason)
-
-    def _on_plan(self, plan: Plan) -> None:
-        reducers = {assignment.reducer for assignment in plan.assignments}
-        witnesses = {assignment.witness for assignment in plan.assignments}
-        if self.hello.peer in reducers | witnesses:
-            self._is_in_plan.set()
-        else:
-            self._is_in_plan.clear()
-        self._reports.resend()
-
-    def _on_update_rejected(self, message: UpdateRejected) -> None:
-        fragment = message.fragment
-        self.reducer.inbox(fragment).drop_stale(message.stale)
-        self._reports.forget(fragment)
-        self.replica.request_verification(fragment)
-        self.ports.events.emit("update-rejected", fragment=fragment, reason=message.reason)

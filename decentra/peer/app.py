@@ -5,35 +5,34 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from decentra.auth.invite import Invite
-from decentra.averaging.head_signatures import LogVerifier
 from decentra.config import PeerConfig, bytes_per_s
 from decentra.errors import ConfigError, ExitCode, TrainingError, Unreachable
-from decentra.gossip.pacer import Pacer
 from decentra.ids import PeerId
 from decentra.ipc.trainer_proxy import TrainerProxy
 from decentra.monitoring.logs import LogEvents
 from decentra.peer import state_dir
 from decentra.peer.agent import Agent
 from decentra.peer.metrics import collect_metrics
+from decentra.peer.network.routes import RouteWatch
 from decentra.peer.ports import Ports
-from decentra.peer.routes import RouteWatch
 from decentra.peer.run_files import keep_run_files
 from decentra.peer.tasks import report_failure
-from decentra.peer.trainer_sync import TrainerSync
+from decentra.peer.weights.trainer_sync import TrainerSync
+from decentra.protocol import timing
+from decentra.protocol.addresses import is_hidden
+from decentra.protocol.auth.invite import Invite
 from decentra.protocol.bounds import valid_addresses
-from decentra.protocol.messages import NO_PEER, Hello, Role
+from decentra.protocol.messages import Hello, Role, Route
 from decentra.runs.access import (
-    PeerNetwork,
     RunAccess,
     default_peer_name,
     gossip_network,
     open_access,
-    track_service_address,
 )
 from decentra.runs.admissions import register_state_dir
 from decentra.runs.peer_state import BLOBS_DIR, FILES_DIR, claim_state_dir, save_share_size
@@ -46,9 +45,9 @@ from decentra.storage.files import BlobStore, Folder
 if TYPE_CHECKING:
     from decentra.gossip.network import GossipNetwork
 
-METRICS_EVERY_S = 1.0
-SWEEP_EVERY_S = 300.0
-PREDECESSOR_EXIT_S = 30.0  # when a job restarts, the sidecar of its dead rank may still be leaving
+SWEEP_EVERY_S = timing.EXPIRY_S / 2
+# When a job restarts, the sidecar of its dead rank may still be leaving.
+PREDECESSOR_EXIT_S = 3 * timing.CALL_S
 FOLDER_IN_USE = (
     "a peer of this name takes part from this machine already; "
     "give this one another --name or --dir"
@@ -113,7 +112,7 @@ async def run_peer(
         if agent.trainer_sync is not None:
             await _stop_trainer(agent, agent.trainer_sync.trainer, result)
         is_large = state_dir.has_large_weights(access.manifest)
-        if is_large and not saves_model and _host_serves_result(agent):
+        if is_large and not saves_model and agent.view.swarm.is_over:  # the host has them
             state_dir.delete_weights(root)
     events.emit("leaving", reason=reason)
     return result
@@ -137,8 +136,7 @@ async def open_peer(
         root: This peer's folder.
         events: Receives what the user should know.
         trainer: The training loop. None for a storage peer.
-        host_blobs: The files of the host, if this is its storage peer. That keeps no copy of the
-            log, and shares the service's list of revocations.
+        host_blobs: The files of the host, if this is its storage peer.
 
     Raises:
         ConfigError: This is a storage peer, and p2p does not run on this machine.
@@ -147,52 +145,35 @@ async def open_peer(
     gossip = await _open_gossip(stack, access, config, root, events)
     worker = Worker(is_large=access.layout.is_large)
     stack.callback(worker.close)
-    log_copy = None
-    if not is_host:
-        log_copy = stack.enter_context(closing(state_dir.open_log_copy(root, events)))
-    network = PeerNetwork(gossip, access.client, lambda: agent.view.swarm.host, events)
-    routes = RouteWatch(network)
+    routes = RouteWatch(partial(_connections, gossip))
     ports = Ports(
         service=access.client,
-        network=network,
+        network=gossip,
         blobs=host_blobs or BlobStore(root / BLOBS_DIR, also=(root / FILES_DIR,)),
         disk=Folder(root),
-        log_copy=log_copy,
         compute=worker,
         events=events,
     )
-
-    def check_credentials(peer: PeerId, credentials: bytes) -> str:
-        admission = access.trust.check_caller(credentials, peer)
-        if not is_host and not agent.knows_revocations:
-            raise Unreachable("this peer has just started and does not know yet who is revoked")
-        if gossip is not None:
-            gossip.node.admit(peer)
-        return admission.token
-
-    agent: Agent = Agent(
+    agent = Agent(
         access.manifest,
         access.layout,
         _hello_for(access, config, gossip),
         ports,
         trainer,
-        verifier=LogVerifier.from_credentials(access.trust, access.client.credentials),
+        trust=access.trust,
         credentials=lambda: access.client.credentials,
-        check_credentials=check_credentials,
-        pacer=None if config.up is None else Pacer(bytes_per_s(config.up)),
-        revoked=access.trust.revoked,
+        max_upload_bytes_per_s=0.0 if config.up is None else bytes_per_s(config.up),
+        is_host=is_host,
         was_admitted=access.is_returning,
         routes=routes,
     )
     run_optional_task(stack, routes.run(), events)
     run_optional_task(stack, _sweep_blobs(agent), events)
     if gossip is not None:
-        await gossip.serve(agent.exchange.serve)
+        await gossip.serve(partial(agent.serve, partial(_admit_caller, access, gossip)))
         stack.callback(gossip.close)
-        tracking = track_service_address(access, gossip.node, lambda: agent.view.swarm.host, events)
-        run_optional_task(stack, tracking, events)
         _use_directory(stack, agent, gossip, access.invite)
-    if gossip is not None and not is_host:
+    if not is_host:
         run_optional_task(stack, keep_run_files(agent, root), events)
     if agent.trainer_sync is not None:
         run_optional_task(stack, _send_metrics(agent, agent.trainer_sync.trainer), events)
@@ -203,10 +184,21 @@ async def open_peer(
     return agent
 
 
+def _admit_caller(
+    access: RunAccess, gossip: GossipNetwork, peer: PeerId, credentials: bytes
+) -> None:
+    access.trust.check_caller(credentials, peer)
+    gossip.node.admit(peer)
+
+
+async def _connections(gossip: GossipNetwork | None) -> dict[PeerId, Route]:
+    return {} if gossip is None else await gossip.node.daemon.connections()
+
+
 def _use_directory(
     stack: AsyncExitStack, agent: Agent, gossip: GossipNetwork, invite: Invite
 ) -> None:
-    from decentra.peer import directory  # it needs hivemind
+    from decentra.peer.network import directory  # it needs hivemind
 
     events = agent.ports.events
     run_optional_task(stack, directory.publish_own_record(agent, gossip.node, invite), events)
@@ -216,7 +208,7 @@ def _use_directory(
 async def _open_gossip(
     stack: AsyncExitStack, access: RunAccess, config: PeerConfig, root: Path, events: EventSink
 ) -> GossipNetwork | None:
-    """Starts p2p, or returns None if the host is to relay all traffic."""
+    """Starts p2p, or returns None if this peer is to talk to the host alone."""
     if config.through_host:
         return None
     try:
@@ -228,9 +220,7 @@ async def _open_gossip(
             raise ConfigError(
                 f"a storage peer serves others over p2p, which does not run here ({error})"
             ) from None
-        reason = (
-            f"p2p does not run on this machine ({error}); the host relays all traffic of this peer"
-        )
+        reason = f"p2p does not run on this machine ({error}); this peer talks to the host alone"
         events.emit("through-host", reason=reason)
         return None
     if access.invite.relays:
@@ -241,6 +231,7 @@ async def _open_gossip(
 
 def _hello_for(access: RunAccess, config: PeerConfig, gossip: GossipNetwork | None) -> Hello:
     addresses = () if gossip is None else valid_addresses(gossip.node.addresses)
+    is_listening = bool(addresses and config.listen) and not is_hidden(addresses)
     return Hello(
         peer=access.key.peer_id,
         process=access.process,
@@ -249,7 +240,7 @@ def _hello_for(access: RunAccess, config: PeerConfig, gossip: GossipNetwork | No
         addresses=addresses,
         experts=config.experts,
         num_experts=config.num_experts,
-        may_reduce=bool(addresses) and bool(config.listen) and config.up is None,
+        has_open_port=is_listening and config.up is None,
     )
 
 
@@ -270,7 +261,7 @@ async def _sweep_blobs(agent: Agent) -> None:
 async def _send_metrics(agent: Agent, trainer: TrainerProxy) -> None:
     """Feeds `Swarm.metrics` while the host answers."""
     while True:
-        await asyncio.sleep(METRICS_EVERY_S)
+        await asyncio.sleep(timing.RETRY_S)
         if agent.session.is_open:
             trainer.send_metrics(collect_metrics(agent))
 
@@ -334,11 +325,3 @@ async def _stop_trainer(agent: Agent, trainer: TrainerProxy, result: dict[str, A
         stores = agent.replica.weights
         last_weights = {fragment: store.values_N for fragment, store in stores.items()}
     await trainer.stop(last_weights, result)
-
-
-def _host_serves_result(agent: Agent) -> bool:
-    """Returns whether the run is over and another peer, the host, has its final weights."""
-    view = agent.view
-    if not view.swarm.is_over or view.swarm.host in (NO_PEER, view.me):
-        return False
-    return view.host_has(agent.replica.log.fragment_states.values())

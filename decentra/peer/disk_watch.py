@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from decentra.errors import is_disk_full
-from decentra.gossip.exchange import RETRY_S
 from decentra.peer.ports import Ports
 from decentra.peer.tasks import Signal, loop_time
+from decentra.protocol import timing
 from decentra.storage.files import Folder
 
 # A small file may fit where an update does not, so the steps must have stopped failing too.
-QUIET_S = 5.0
+QUIET_S = timing.SAVE_S
 PROBE_FILE = "disk-probe"
 PROBE_BYTES = 64 << 10
 
@@ -42,7 +42,7 @@ class DiskWatch:
                 if not is_disk_full(error):
                     raise
             self._on_full()
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(timing.RETRY_S)
             return True
 
         return watched_step

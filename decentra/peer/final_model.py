@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from decentra.auth.invite import Invite
 from decentra.config import Manifest
 from decentra.errors import IntegrityError, Refused, Unreachable
 from decentra.monitoring.logs import LogEvents
 from decentra.peer import state_dir
+from decentra.protocol.auth.invite import Invite
 from decentra.runs import export
 from decentra.runtime.event_loop import locked_dir
 

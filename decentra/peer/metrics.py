@@ -16,14 +16,14 @@ def collect_metrics(agent: Agent) -> dict[str, float]:
     """
     view = agent.view
     trainers = [peer for peer in view.peers.values() if peer.is_live and peer.role is Role.TRAINER]
-    fragment_states = agent.replica.log.fragment_states.values()
+    fragment_states = view.state.fragment_states.values()
     metrics: dict[str, float] = {
         # Trainers that are still fetching the weights do not count.
         "peers": sum(peer.position > 0 or peer.peer == view.me for peer in trainers),
         "rounds": log.num_rounds(fragment_states),
         "run_tokens": log.num_tokens(fragment_states),
-        "sent_bytes": agent.exchange.sent_bytes,
-        "received_bytes": agent.exchange.received_bytes,
+        "sent_bytes": agent.links.traffic.sent_bytes,
+        "received_bytes": agent.links.traffic.received_bytes,
     }
     losses = [peer.counters.loss for peer in trainers if peer.counters.loss is not None]
     if losses:

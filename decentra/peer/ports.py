@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
-from decentra.gossip.ports import LogCopy, Network
-from decentra.peer.session import AveragingService
+from decentra.gossip.ports import Network
+from decentra.ids import Buffer
+from decentra.protocol.messages import Hello, PeerMessage
+from decentra.protocol.requests import GetBlob, PutDeltas, PutLog, PutUpdates, TakeChunk
 from decentra.runtime.system import EventSink
 from decentra.storage.files import BlobStore, Folder
 
@@ -20,24 +22,55 @@ class Compute(Protocol):
     def __call__(self, job: Callable[..., T], /, *args: Any) -> Awaitable[T]: ...
 
 
+class ServiceStream(Protocol):
+    """One open stream to the averaging service."""
+
+    async def send(self, *messages: PeerMessage) -> None:
+        """Sends the messages in one frame."""
+        ...
+
+    def messages(self) -> AsyncIterator[Any]:
+        """Yields `log.SignedEntries` and the service's messages.
+
+        Raises:
+            Unreachable: The stream broke.
+            Refused: The service does not accept this peer.
+        """
+        ...
+
+    async def close(self) -> None:
+        """Ends the stream."""
+        ...
+
+
+class AveragingService(Protocol):
+    """The calls that a peer makes to the host. `averaging.client` documents them."""
+
+    async def connect(self, hello: Hello, addresses: Sequence[str], /) -> ServiceStream: ...
+
+    async def get_blob(self, request: GetBlob, take: TakeChunk, /) -> None: ...
+
+    async def upload(
+        self, request: PutDeltas | PutUpdates | PutLog, chunks: AsyncIterable[Buffer], /
+    ) -> None: ...
+
+
 @dataclass(frozen=True)
 class Ports:
     """The outside of a peer.
 
     Attributes:
         service: The connection to the averaging service.
-        network: Opens streams to other peers.
-        blobs: Holds snapshots and updates, named by their digests.
+        network: Opens streams to other peers. None if p2p does not run here.
+        blobs: Holds checkpoints and updates, named by their digests.
         disk: Holds the small files of the peer's state.
-        log_copy: The peer's copy of the log. None at the host, which has the log itself.
         compute: The worker thread.
         events: Receives what the user should know.
     """
 
     service: AveragingService
-    network: Network
+    network: Network | None
     blobs: BlobStore
     disk: Folder
-    log_copy: LogCopy | None
     compute: Compute
     events: EventSink

@@ -1,99 +1,165 @@
-"""This peer's answers to the requests of other peers. `gossip.exchange` has the framing."""
+"""This peer's answers to requests. They are the same over libp2p and, at the host, over gRPC."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from functools import partial
+from weakref import WeakValueDictionary
 
-from decentra.compression.packet import max_packet_bytes
-from decentra.config import Manifest
-from decentra.errors import Refused
-from decentra.gossip.messages import DeltaHeader, FetchRequest, LogRequest, Subscribe, UpdatePacket
-from decentra.ids import STATISTICS, Buffer, FragmentId, PeerId, is_trained, module_of_fragment
-from decentra.outer.step import EXACT_CODEC
-from decentra.peer.ports import Ports
-from decentra.peer.reducer import Reducer
+from decentra.deltas.compression.packet import max_packet_bytes
+from decentra.deltas.outer.step import EXACT_CODEC, FINE_CODEC
+from decentra.errors import Refused, RejectedPayload, Unreachable
+from decentra.ids import STATISTICS, Digest, FragmentId, PeerId, short
+from decentra.peer.network.links import Traffic
+from decentra.peer.network.neighbours import Neighbours
+from decentra.peer.reducing.reducer import Reducer
+from decentra.peer.reducing.update_checker import UpdateChecker
 from decentra.peer.tasks import loop_time
-from decentra.peer.update_cache import UpdateCache
 from decentra.peer.view import RunView
-from decentra.peer.weight_table import WeightTable
-from decentra.protocol.messages import Role
+from decentra.peer.weights.replica import Replica
+from decentra.protocol import serialization, timing, validation
+from decentra.protocol.messages import PeerView
+from decentra.protocol.requests import (
+    GetBlob,
+    GetLog,
+    GetSwarm,
+    PeerRequest,
+    PutDeltas,
+    PutUpdates,
+    ReadPacket,
+    SendChunk,
+    SwarmReport,
+)
+
+MAX_TRANSFERS = 8  # blobs that are in memory and being sent; further requests queue
 
 
+@dataclass
 class RequestHandler:
-    """Implements `LocalPeer`, which the exchange calls for each request.
+    """Implements `LocalPeer`. Each caller has one download and one upload at a time.
 
-    Args:
-        manifest: The run's rules.
-        view: Says who may send what.
-        weights: Are served to peers that lack them.
-        cache: Holds the updates for subscribers, and gets those from subscriptions.
+    Attributes:
+        view: Has the log, and says who may send what.
+        replica: Has the blobs.
         reducer: Gets the deltas.
-        ports: The disk, the worker and the events.
-        answer_about_log: Answers the requests of gossip.
+        checker: Gets the updates, if this peer is the host.
+        neighbours: Learns of callers that have a later log.
+        traffic: Counts and limits the transfers.
+        describe_self: Returns this peer as `status` is to show it.
     """
 
-    def __init__(
-        self,
-        *,
-        manifest: Manifest,
-        view: RunView,
-        weights: WeightTable,
-        cache: UpdateCache,
-        reducer: Reducer,
-        ports: Ports,
-        answer_about_log: Callable[[PeerId, LogRequest], Awaitable[Sequence[bytes]]],
+    view: RunView
+    replica: Replica
+    reducer: Reducer
+    checker: UpdateChecker
+    neighbours: Neighbours
+    traffic: Traffic
+    describe_self: Callable[[], PeerView]
+    _transfers: asyncio.Semaphore = field(default_factory=partial(asyncio.Semaphore, MAX_TRANSFERS))
+    _turns: WeakValueDictionary[tuple[PeerId, str], asyncio.Lock] = field(
+        default_factory=WeakValueDictionary
+    )
+
+    async def answer(
+        self, caller: PeerId, request: PeerRequest, read: ReadPacket, send: SendChunk
     ) -> None:
-        self._answer_about_log = answer_about_log
-        self._manifest = manifest
-        self._view = view
-        self._weights = weights
-        self._cache = cache
-        self._reducer = reducer
-        self._ports = ports
-        self._max_bytes: dict[FragmentId, int] = {}
+        """Answers a request of an admitted party, or raises a `DecentraError`."""
+        if isinstance(request, GetBlob):
+            await self._wait_for_blob(request)
+        async with self._turns.setdefault((caller, request.TAG), asyncio.Lock()):
+            match request:
+                case GetBlob():
+                    await self._send_blob(request, send)
+                case GetLog():
+                    await self._send_log(caller, request, send)
+                case GetSwarm():
+                    swarm = replace(self.view.swarm, peers=tuple(self.view.peers.values()))
+                    await send(serialization.to_bytes(SwarmReport(self.describe_self(), swarm)))
+                case PutDeltas():
+                    await self._take_deltas(caller, request, read)
+                case PutUpdates():
+                    await self._take_updates(caller, request, read)
 
-    def max_bytes(self, fragment: FragmentId) -> int:
-        """Returns the size of a fragment's largest packet, or 0 if this peer lacks the fragment."""
-        if fragment not in self._weights:
-            return 0
-        if fragment not in self._max_bytes:
-            densest = EXACT_CODEC if fragment.startswith(STATISTICS) else "int8"
-            codecs = (self._manifest.codec_name, self._manifest.codec.updates or densest, densest)
-            layout = self._weights.layout[fragment]
-            self._max_bytes[fragment] = max(max_packet_bytes(layout, codec) for codec in codecs)
-        return self._max_bytes[fragment]
+    def weights_until(self, number: int) -> dict[FragmentId, Digest] | None:
+        """See `HostPeer`."""
+        return self.replica.weights_until(number)
 
-    def check_sender(self, sender: PeerId, fragment: FragmentId) -> None:
-        """Raises `Refused` unless the sender may send deltas of the fragment."""
-        peer = self._view.peer(sender)
-        if peer.role is not Role.TRAINER or not peer.is_live:
-            raise Refused("only trainers that are present in the run send deltas")
-        # If experts can move, a delta may be older than the move, so its owner is not checked.
-        if not self._manifest.placement.has_fixed_shares or fragment not in self._weights:
-            return
-        if not is_trained(module_of_fragment(fragment), peer.experts):
-            raise Refused(f"only the owners of {fragment} send deltas of it")
+    # ------------------------------------------------------------ downloads
 
-    def accept_delta(self, sender: PeerId, header: DeltaHeader, packet: bytes, /) -> None:
-        """Keeps a delta for the next merge. Raises `Refused` if this peer lacks its fragment."""
-        if header.fragment not in self._weights:
-            raise Refused(f"this peer does not have {header.fragment}")
-        self._reducer.receive(sender, header, packet, loop_time())
+    async def _wait_for_blob(self, request: GetBlob) -> None:
+        """Holds a request for as long as this peer is about to get the blob itself."""
+        try:
+            async with asyncio.timeout(timing.EXPIRY_S):
+                while request.entry and self.view.is_current and self.replica.expects(request):
+                    await self.replica.changed.next().wait()
+        except TimeoutError:
+            raise Refused(f"{short(self.view.me)} does not have it yet") from None
 
-    async def wait_for_updates(
-        self, subscription: Subscribe, after: int
-    ) -> tuple[int, Sequence[UpdatePacket]]:
-        """Waits for the next updates for a subscriber, see `UpdateCache.wait_for_new`."""
-        return await self._cache.wait_for_new(subscription, after)
+    async def _send_blob(self, request: GetBlob, send: SendChunk) -> None:
+        async with self._transfers:
+            blob = await self.replica.read(request)
+            if blob is None:
+                raise Refused(f"{short(self.view.me)} does not have it")
+            try:
+                async with asyncio.timeout(timing.transfer_s(len(blob))):
+                    async for chunk in self.traffic.chunks([memoryview(blob)[request.offset :]]):
+                        await send(chunk)
+            except TimeoutError:
+                raise Unreachable("others wait for their turn; ask again for the rest") from None
 
-    def store_updates(self, updates: Sequence[UpdatePacket]) -> None:
-        """Keeps updates that arrived on a subscription."""
-        self._cache.add(updates)
+    async def _send_log(self, caller: PeerId, request: GetLog, send: SendChunk) -> None:
+        signed_log = self.view.signed_log
+        if request.position > signed_log.position:
+            self.neighbours.add_lead(caller, request.position)
+            raise Refused(f"{short(self.view.me)} has an earlier log")
+        for signed in signed_log.entries_after(request.position):
+            await send(signed)
 
-    async def read_file(self, request: FetchRequest) -> Buffer | None:
-        """Returns the requested weights or file, or None if this peer does not have them."""
-        return await self._weights.read(request.fragment, request.digest)
+    # ------------------------------------------------------------ uploads
 
-    async def answer_about_log(self, caller: PeerId, request: LogRequest) -> Sequence[bytes]:
-        """Returns the bodies of the reply, see `LogGossip.answer`."""
-        return await self._answer_about_log(caller, request)
+    async def _take_deltas(self, sender: PeerId, request: PutDeltas, read: ReadPacket) -> None:
+        """Uses each delta as soon as it has arrived, and refuses only after it has read all."""
+        state = self.view.state
+        refusal = ""
+        for header in request.deltas:
+            packet = await self._read_packet(header.fragment, header.num_bytes, read)
+            if not state.is_trusted(self.view.me):
+                refusal = "this peer is no reducer"
+            elif not self.view.peer(sender).is_live:
+                refusal = "only trainers that are present in the run send deltas"
+            elif not validation.may_train(state, sender, header.fragment):
+                refusal = f"only the trainers of {header.fragment} send deltas of it"
+            elif not self.reducer.receive(sender, header, packet, loop_time()):
+                refusal = f"by this peer's log, the delta of {header.fragment} does not count"
+        if refusal:
+            raise Refused(refusal)
+
+    async def _take_updates(self, sender: PeerId, request: PutUpdates, read: ReadPacket) -> None:
+        if not self.view.is_host or not self.view.state.is_trusted(sender):
+            raise Refused("only trusted peers send updates, and only to the host")
+        if len({report.fragment for report in request.updates}) < len(request.updates):
+            raise RejectedPayload("malformed", "expected each fragment once", peer=sender)
+        updates = []
+        for report in request.updates:
+            packet = await self._read_packet(report.fragment, report.num_bytes, read)
+            updates.append((replace(report, reducer=sender), packet))
+        try:
+            await self.checker.accept(updates)
+        except OSError as error:
+            raise Refused(f"the host cannot store the updates ({error})") from None
+
+    async def _read_packet(self, fragment: FragmentId, num_bytes: int, read: ReadPacket) -> bytes:
+        if fragment not in self.view.state.fragment_states:
+            raise RejectedPayload("malformed", f"this peer knows no fragment {fragment}")
+        manifest = self.view.state.manifest
+        finest = EXACT_CODEC if fragment.startswith(STATISTICS) else FINE_CODEC
+        codecs = {manifest.codec_name, manifest.codec.updates or finest, finest}
+        layout = self.replica.weights.layout[fragment]
+        max_bytes = max(max_packet_bytes(layout, codec) for codec in codecs)
+        if num_bytes > max_bytes:
+            raise RejectedPayload("size", f"expected at most {max_bytes} bytes, got {num_bytes}")
+        packet = await read(num_bytes)
+        self.traffic.received_bytes += num_bytes
+        return packet

@@ -1,4 +1,4 @@
-"""Keeps the small files of a run at a peer, so that others can pull the model without the host.
+"""Keeps the small files of a run at a peer, for `pull` without the host and for a take-over.
 
 The trainer's cache has them only as the gate rewrote them, which no longer fits their digests.
 """
@@ -10,25 +10,23 @@ from pathlib import Path
 
 from decentra.config import Manifest
 from decentra.errors import DecentraError
-from decentra.gossip.messages import FetchRequest
-from decentra.hf.companions import PART_BYTES, small_files_to_fetch
-from decentra.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.ids import Digest
+from decentra.models.hf.companions import PART_BYTES, small_files_to_fetch
+from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.peer.agent import Agent
 from decentra.peer.tasks import describe_error
+from decentra.protocol import timing
+from decentra.protocol.requests import GetBlob
 from decentra.runs.peer_state import FILES_DIR
 from decentra.runtime.system import backoff
 from decentra.storage.files import Folder, blob_path
-
-FIRST_PAUSE_S = 1.0
-MAX_PAUSE_S = 600.0
 
 
 async def keep_run_files(agent: Agent, root: Path) -> None:
     """Fetches the files that the peer's folder `root` lacks, once the peer has its weights."""
     while not agent.replica.has_weights:  # noqa: ASYNC110 - loading them from disk sets no signal
-        await asyncio.sleep(FIRST_PAUSE_S)
-    for pause_s in backoff(FIRST_PAUSE_S, MAX_PAUSE_S):
+        await asyncio.sleep(timing.RETRY_S)
+    for pause_s in backoff(timing.RETRY_S, timing.EXPIRY_S):
         try:
             await _fetch_missing(agent, Folder(root / FILES_DIR))
             return
@@ -40,9 +38,7 @@ async def keep_run_files(agent: Agent, root: Path) -> None:
 async def _fetch_missing(agent: Agent, folder: Folder) -> None:
     for digest in _digests_for_pull(agent.manifest):
         if not blob_path(folder.root, digest).exists():
-            data = await agent.exchange.fetch(
-                FetchRequest(digest), PART_BYTES, agent.view.sources()
-            )
+            data = await agent.links.download(GetBlob(digest), PART_BYTES)
             await agent.ports.compute(folder.replace, digest, data)
 
 

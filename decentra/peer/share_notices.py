@@ -28,7 +28,7 @@ class ShareNotices:
         """Takes the newest shares.
 
         Args:
-            shares: The shares of all owners, or none if nothing has changed.
+            shares: The shares of all owners.
 
         Returns:
             Sentences about what is new for this peer.

@@ -5,22 +5,18 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from decentra.auth.invite import Invite
 from decentra.config import Manifest
-from decentra.errors import ConfigError, IntegrityError
+from decentra.errors import ConfigError
+from decentra.protocol.auth.invite import Invite
 from decentra.runs.peer_state import (
     BLOBS_DIR,
     FILES_DIR,
     LAYOUT_FILE,
-    LOG_COPY_FILE,
     RUN_KEY_FILE,
     SHARE_FILE,
 )
-from decentra.runtime.system import EventSink
 from decentra.storage.contacts import CONTACTS_FILE
 from decentra.storage.files import Folder
-from decentra.storage.fork_evidence import FORK_FILES
-from decentra.storage.log_store import LogStore
 from decentra.storage.replica_state import STATE_FILE
 
 RUN_FILE = "run"
@@ -55,30 +51,17 @@ def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
         return
     delete_weights(root)
     shutil.rmtree(root / FILES_DIR, ignore_errors=True)
-    names = (LAYOUT_FILE, LOG_COPY_FILE, SHARE_FILE, CONTACTS_FILE)
-    for name in (*names, *FORK_FILES.values()):
+    for name in (LAYOUT_FILE, SHARE_FILE, CONTACTS_FILE):
         folder.delete(name)
     folder.replace(RUN_FILE, invite.run_id.encode())
 
 
 def has_large_weights(manifest: Manifest) -> bool:
-    """Returns whether a finished run's snapshots and updates take too much space to stay."""
+    """Returns whether a finished run's checkpoints and updates take too much space to stay."""
     return manifest.model.size.logged_bytes > MAX_LEFT_WEIGHTS_BYTES
 
 
 def delete_weights(root: Path) -> None:
-    """Deletes a peer's snapshots and updates, and the state that names them."""
+    """Deletes a peer's checkpoints and updates, and the state that names them."""
     shutil.rmtree(root / BLOBS_DIR, ignore_errors=True)
     Folder(root).delete(STATE_FILE)
-
-
-def open_log_copy(root: Path, events: EventSink) -> LogStore:
-    """Opens a peer's copy of the log. It is never synced, so it starts anew if it is damaged."""
-    path = root / LOG_COPY_FILE
-    try:
-        return LogStore(path, is_copy=True)
-    except IntegrityError:
-        reason = "this peer's copy of the log is damaged and begins anew"
-        events.emit("damaged-file", file=path.name, reason=reason)
-        path.unlink()
-        return LogStore(path, is_copy=True)

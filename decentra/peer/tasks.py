@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
 
 from decentra.errors import DecentraError
-from decentra.gossip.exchange import RETRY_S
+from decentra.protocol import timing
 from decentra.runtime.system import EventSink
 
 # Failures of other peers, the network or the disk. They may pass, so the work is tried again.
 TRANSIENT_ERRORS = (DecentraError, OSError, TimeoutError)
-MAX_REASON_CHARS = 300  # an error is cut to this length before it is sent to the service
 
 
 class Signal:
@@ -69,7 +69,6 @@ async def run_steps(
     step: Callable[[], Awaitable[bool]],
     wakeup: Signal,
     events: EventSink,
-    is_enabled: asyncio.Event | None = None,
 ) -> None:
     """Calls `step` whenever there may be work for it, until the task is cancelled.
 
@@ -80,20 +79,27 @@ async def run_steps(
         step: Does what can be done now, and returns whether it should be called again at once.
         wakeup: Announces the changes that can give it more work.
         events: Receives the failures.
-        is_enabled: No step is made while this is not set.
     """
     while True:
-        if is_enabled is not None:
-            await is_enabled.wait()
         changed = wakeup.next()
         try:
             has_progressed = await step()
         except TRANSIENT_ERRORS as error:
             report_failure(events, name, error)
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(timing.RETRY_S)
             continue
         if not has_progressed:
             await changed.wait()
+
+
+async def uncancellable(job: Coroutine[Any, Any, None]) -> None:
+    """Runs a job to its end. A cancellation waits for that, so no error of the job is lost."""
+    task = asyncio.create_task(job)
+    try:
+        await asyncio.shield(task)
+    except asyncio.CancelledError:
+        await task
+        raise
 
 
 def report_failure(events: EventSink, what: str, error: BaseException | str) -> None:

@@ -1,60 +1,76 @@
-"""The averaging service's newest view of the run and its peers. No I/O."""
+"""The run as one peer sees it: its log, and the service's newest view of the peers. No I/O."""
 
 from __future__ import annotations
 
-import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from decentra.ids import FragmentId, PeerId, is_trained, module_of_fragment
-from decentra.protocol import log
+from decentra.peer.tasks import loop_time
+from decentra.protocol.auth.signed_log import SignedLog
 from decentra.protocol.messages import PeerView, Plan, Role, SwarmView
+from decentra.protocol.placement import rendezvous
+from decentra.protocol.run_state import RunState
+from decentra.protocol.sources import Backoff
 
-MAX_TRAINER_SOURCES = 8  # peers that are asked for a file after the storage peers
-MAX_HOLDERS = 8
-MAX_UNKNOWN_HOLDERS = 3
+MAX_OTHER_SOURCES = 8
 
 
 @dataclass
 class RunView:
-    """The run as one peer sees it.
+    """What a peer knows of its run.
 
     Attributes:
         me: This peer's id.
-        plan: The reducers and witnesses, and whose turn it is to send deltas.
-        swarm: The state of the run, without the peers.
+        signed_log: Its copy of the log.
+        is_host: It is the storage peer beside a service, even before that has begun its term.
+        plan: The reducers, and whose turn it is to send deltas.
+        swarm: The service's newest view, without the peers.
         peers: The peers that the service knows. Empty until it has answered.
-        is_current: The stream to the service is open. Otherwise the fields above may be outdated.
-        holders: The neighbours that had the same log as this peer lately, the latest first.
-        unknown_holders: The same for those that the service has never named to this peer. One
-            party can make any number of such identities, so they push out no `holders`.
+        is_current: The stream to the service is open. Otherwise its view may be outdated.
+        backoff: The peers that have failed this one.
+        holders: The neighbours that lately had all of this peer's log, the latest first.
+        later_addresses: The service's addresses in a later log that this peer may not follow.
     """
 
     me: PeerId
+    signed_log: SignedLog
+    is_host: bool = False
     plan: Plan = field(default_factory=Plan)
     swarm: SwarmView = field(default_factory=SwarmView)
     peers: dict[PeerId, PeerView] = field(default_factory=dict)
     is_current: bool = False
+    backoff: Backoff = field(default_factory=Backoff)
     holders: list[PeerId] = field(default_factory=list)
-    unknown_holders: list[PeerId] = field(default_factory=list)
+    later_addresses: tuple[str, ...] = ()
+    _reducers: dict[FragmentId, PeerId] = field(default_factory=dict)
+
+    @property
+    def state(self) -> RunState:
+        """The state after the newest entry that this peer has received."""
+        return self.signed_log.state
+
+    @property
+    def host(self) -> PeerId:
+        return self.state.host
 
     def update(self, message: Plan | SwarmView) -> None:
         """Takes in a message of the service."""
         if isinstance(message, Plan):
             self.plan = message
+            self._reducers = dict(message.reducers)
             return
+        for peer in message.peers:
+            before = self.peer(peer.peer)
+            if peer.is_live and (not before.is_live or before.process != peer.process):
+                self.backoff.forget(peer.peer)
         if not message.is_incremental:
             self.peers = {}
         self.peers |= {peer.peer: peer for peer in message.peers}
         for peer_id in message.gone:
             self.peers.pop(peer_id, None)
-        self.swarm = replace(
-            message,
-            peers=(),
-            gone=(),
-            revoked=message.revoked or self.swarm.revoked,
-            shares=message.shares or self.swarm.shares,
-        )
+        self.swarm = replace(message, peers=(), gone=())
 
     def peer(self, peer_id: PeerId) -> PeerView:
         """Returns a peer. An unknown one is an absent observer without a name."""
@@ -76,59 +92,44 @@ class RunView:
                 trainers.append(peer.peer)
         return trainers
 
+    def reducer_of(self, fragment: FragmentId) -> PeerId:
+        """Returns the peer that gets a fragment's deltas."""
+        return self._reducers.get(fragment, self.host)
+
     def fragments_to_reduce(self) -> list[FragmentId]:
-        """Returns the fragments for which the plan names this peer as reducer."""
-        assignments = self.plan.assignments
-        return [assignment.fragment for assignment in assignments if assignment.reducer == self.me]
+        """Returns the fragments whose reducer this peer is."""
+        fragments = self.state.fragment_states
+        return [fragment for fragment in fragments if self.reducer_of(fragment) == self.me]
 
-    def fragments_to_witness(self) -> list[FragmentId]:
-        """Returns the fragments for which the plan names this peer as witness."""
-        assignments = self.plan.assignments
-        return [assignment.fragment for assignment in assignments if assignment.witness == self.me]
+    # ------------------------------------------------------------ sources of blobs
 
-    def storage_peers(self) -> list[PeerId]:
-        """Returns the present storage peers."""
+    def avoided_peers(self) -> set[PeerId]:
+        """Returns the peers that have failed this one lately."""
+        return self.backoff.avoided(loop_time())
+
+    def reachable_peers(self) -> list[PeerId]:
+        """Returns the present peers with an open port, which serve blobs in the host's place."""
+        if not self.is_current or self.is_host:
+            return []
         present = [peer for peer in self.peers.values() if peer.is_live]
-        return [peer.peer for peer in present if peer.role is Role.STORAGE]
+        return [peer.peer for peer in present if peer.has_open_port and peer.peer != self.host]
 
-    def add_holder(self, peer: PeerId, *, is_known: bool) -> None:
-        """Notes that a neighbour has the same log as this peer."""
-        self.drop_holder(peer)
-        if is_known:
-            self.holders = [peer, *self.holders][:MAX_HOLDERS]
-        else:
-            self.unknown_holders = [peer, *self.unknown_holders][:MAX_UNKNOWN_HOLDERS]
+    def other_sources(self) -> list[PeerId]:
+        """Returns whom to ask if the host is away, or is this peer. They may need a relay."""
+        if self.is_current and not self.is_host:
+            return []
+        present = [peer for peer in self.peers.values() if peer.is_live and peer.position]
+        named = sorted((peer.peer for peer in present), key=partial(rendezvous, self.me))
+        avoided = self.avoided_peers()
+        # A neighbour that has answered since the service went away is worth another try.
+        holders = [peer for peer in self.holders if not self.is_current or peer not in avoided]
+        others = [peer for peer in named if peer != self.me and peer not in avoided]
+        return list(dict.fromkeys(holders + others[:MAX_OTHER_SOURCES]))
 
-    def drop_holder(self, peer: PeerId) -> None:
-        """Notes that a neighbour has failed."""
-        self.holders = [holder for holder in self.holders if holder != peer]
-        self.unknown_holders = [holder for holder in self.unknown_holders if holder != peer]
-
-    def sources(self) -> list[PeerId]:
-        """Returns the peers to ask for a file. Without the service, the holders come first."""
-        if self.is_current:
-            return self._named_sources()
-        return list(dict.fromkeys(self.holders + self.unknown_holders + self._named_sources()))
-
-    def _named_sources(self) -> list[PeerId]:
-        """Returns the storage peers that the service has named, then a few other peers."""
-        storage_peers = []
-        others = []
-        for peer in self.peers.values():
-            # The host goes on serving when the run is over.
-            is_serving = peer.is_live or (self.swarm.is_over and peer.peer == self.swarm.host)
-            if not is_serving or peer.peer == self.me:
-                continue
-            if peer.role is Role.STORAGE:
-                storage_peers.append(peer.peer)
-            elif peer.position:
-                others.append(peer.peer)
-        # Each peer starts at another place in the list, which spreads the load.
-        start = zlib.crc32(self.me.encode()) % max(1, len(others))
-        rotated = others[start:] + others[:start]
-        return storage_peers + rotated[:MAX_TRAINER_SOURCES]
-
-    def host_has(self, fragment_states: Iterable[log.FragmentState]) -> bool:
-        """Returns whether the host has applied these states, or the run has no host."""
-        host = self.peer(self.swarm.host)
-        return not host.peer or all(host.position >= state.entry for state in fragment_states)
+    def note_visit(self, peer: PeerId, *, has_log: bool) -> None:
+        """Notes whether a neighbour has answered with this peer's log, or a later one."""
+        others = [holder for holder in self.holders if holder != peer]
+        holders = [peer, *others] if has_log else others
+        # One party can make any number of observers, so they push out no member.
+        holders.sort(key=lambda holder: holder not in self.state.members)
+        self.holders = holders[:MAX_OTHER_SOURCES]

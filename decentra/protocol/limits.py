@@ -1,10 +1,10 @@
 """How long the next update of a fragment may be, and how many tokens a delta may claim.
 
 No I/O, no clock, no randomness. `outer.clipping` compares trainers with each other. These limits
-compare with the past, so they also hold for a peer that is alone in a round, and for a reducer.
+compare with the past, so they also hold for a peer that is alone in a round.
 
 The service writes the limit on the next update into the log. The reducer shortens its update to
-it, the witness refuses a longer one, and trainers keep what was cut off for their next deltas. So
+it, the host refuses a longer one, and trainers keep what was cut off for their next deltas. So
 a limit delays honest training and loses none of it.
 """
 
@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from statistics import median_low
 
 from decentra.config import Manifest
-from decentra.fragments.magnitude import MAX_RMS, Magnitude
+from decentra.deltas.fragments.magnitude import MAX_RMS, Magnitude
 from decentra.protocol.log import FragmentState
 
 HEADROOM = 4.0  # a limit is this multiple of the moving mean of the updates

@@ -3,6 +3,8 @@
 Weights are a fold of the log: those after entry n are those after entry n - 1 plus the updates that
 entry n names. An encoded entry is its number, the hash of the entry before it, its tag, and its
 fields as canonical JSON, separated by spaces. So the newest hash commits to the whole log.
+
+A `Snapshot` stands for all entries before it. Each term begins with one.
 """
 
 from __future__ import annotations
@@ -13,20 +15,20 @@ from enum import Enum
 from itertools import zip_longest
 from typing import ClassVar, get_args
 
+from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.errors import IntegrityError
-from decentra.fragments.magnitude import Magnitude
 from decentra.ids import (
     DENSE,
     STATISTICS,
     Digest,
     FragmentId,
     PeerId,
-    RunId,
     digest_of,
     module_of_fragment,
 )
 from decentra.protocol import serialization
 from decentra.protocol.bounds import (
+    Addresses,
     Count,
     Epochs,
     Expert,
@@ -35,24 +37,24 @@ from decentra.protocol.bounds import (
     Many,
     PerExpert,
     PerFragment,
-    Rate,
+    Signed,
     Text,
     Total,
 )
-from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import (
+    GENESIS_HASH,
     NEVER_RESUMED,
+    NO_DIGEST,
     NO_PEER,
     ResumePoint,
     Role,
-    Share,
     Stamp,
+    Term,
 )
 from decentra.protocol.shards import DealtShard
 
-GENESIS_HASH = Digest("0" * 64)  # stands for the entry before the first one
 MAX_ENTRY_BYTES = 8 << 20
-MAX_NUMBER_DIGITS = 18  # an entry's number then fits into 63 bits
+MAX_NUMBER_DIGITS = 15  # an entry's number is then a `Count`
 SIGNATURE_BYTES = 64
 MAX_HEADER_BYTES = SIGNATURE_BYTES + 120  # the signature, number, previous hash and tag
 
@@ -61,25 +63,54 @@ MAX_HEADER_BYTES = SIGNATURE_BYTES + 120  # the signature, number, previous hash
 
 
 @dataclass(frozen=True, slots=True)
-class Started:
-    """The first entry. It names the run and the digests of its initial weights."""
+class Rights:
+    """What a peer's invite allows.
 
-    TAG: ClassVar[str] = "started"
+    Attributes:
+        invite: The id of the invite; empty if the peer came without one.
+        is_personal: The invite admits no other peer.
+        is_trusted: The peer may reduce.
+        max_experts: It may own this many experts, of its own choice; 0 for the usual share.
+    """
 
-    run: RunId
-    weights: PerFragment[tuple[FragmentId, Digest]]
+    invite: Label = ""
+    is_personal: bool = False
+    is_trusted: bool = False
+    max_experts: Count = 0
+
+
+NO_RIGHTS = Rights()
 
 
 @dataclass(frozen=True, slots=True)
 class Admitted:
-    """A peer has joined the run. `token` is the id of its invite, if it came with one."""
+    """A peer has joined the run. It gets the experts and the place of the one it `replaces`."""
 
     TAG: ClassVar[str] = "admitted"
 
     peer: PeerId
     role: Role
     name: Label
-    token: Label = ""
+    rights: Rights = NO_RIGHTS
+    replaces: PeerId = NO_PEER
+
+
+@dataclass(frozen=True, slots=True)
+class InviteClosed:
+    """An invite admits no more peers. Those that came with it stay."""
+
+    TAG: ClassVar[str] = "invite-closed"
+
+    invite: Label
+
+
+@dataclass(frozen=True, slots=True)
+class Advertised:
+    """The averaging service has these addresses. Peers that have lost it learn them by gossip."""
+
+    TAG: ClassVar[str] = "advertised"
+
+    addresses: Addresses
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +179,8 @@ class Update:
         step_fraction: Below 1 if the update was shortened. It has this fraction of each delta, and
             the trainers send the rest later.
         limit: The limit on the fragment's next update, see `limits`.
+        residual: The digest of what the codec left out, if anything. The reducer keeps that blob,
+            and the next update includes it.
     """
 
     fragment: FragmentId
@@ -160,6 +193,7 @@ class Update:
     reducer: PeerId = NO_PEER
     step_fraction: Fraction = 1.0
     limit: Magnitude | None = None
+    residual: Digest = NO_DIGEST
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +217,7 @@ class Advanced:
 
 @dataclass(frozen=True, slots=True)
 class Rollback:
-    """Fragments go back to earlier weights. Deltas that were encoded before this are void.
+    """Fragments go back to earlier weights. Deltas that were offered before this are void.
 
     Attributes:
         weights: The digests of the weights to go back to.
@@ -246,6 +280,8 @@ class FragmentState:
         round: In a run without a dense module, the round of its newest update. See `num_rounds`.
         num_credited_tokens: In such a run, the sum of `Update.num_credited_tokens`.
         limit: The limit that its newest update set. Read it with `limits.limit_of`.
+        reducer: The reducer of its newest update.
+        residual: The residual of that update.
     """
 
     fragment: FragmentId
@@ -259,6 +295,8 @@ class FragmentState:
     round: Count = 0
     num_credited_tokens: Total = 0
     limit: Magnitude | None = None
+    reducer: PeerId = NO_PEER
+    residual: Digest = NO_DIGEST
 
     @property
     def num_tokens(self) -> int:
@@ -266,34 +304,82 @@ class FragmentState:
 
 
 @dataclass(frozen=True, slots=True)
-class Checkpoint:
-    """The state that all earlier entries lead to, so that a restart reads only the later ones.
-
-    What belongs to a single peer is in a table beside the log, see `roster`.
+class Member:
+    """An admitted peer, as it follows from the log.
 
     Attributes:
-        run: The run's id.
+        peer: Its id.
+        role: Its role.
+        name: Its name, which no other member's resembles.
+        rights: What its invite allows.
+        experts: The experts that it trains.
+        contributed: The number of commits up to its newest delta; 0 if it has none in the log.
+        epochs: Its place after that delta, see `CommittedDelta`.
+    """
+
+    peer: PeerId
+    role: Role
+    name: Label
+    rights: Rights = NO_RIGHTS
+    experts: PerExpert[Expert] = ()
+    contributed: Count = 0
+    epochs: Epochs | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class MergedDelta:
+    """A peer's newest delta of a fragment in the log. See `Stamp` and `Update`.
+
+    Attributes:
+        num_since_stop: How many of its deltas of the fragment were merged since `Stopping`.
+    """
+
+    process: Label
+    serial: Count
+    step_fraction: Fraction = 1.0
+    epochs: Epochs | None = None
+    num_since_stop: Count = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The whole state of a run. Except for the first, each has what the entries before it lead to.
+
+    Attributes:
+        term: The term of this entry and the following ones.
+        certificate: The run key's signed statement that names the term's service key.
+        host: The storage peer beside that service.
         fragment_states: The states of all fragments.
+        members: The admitted peers, oldest first.
+        merged_deltas: Each peer's newest deltas, with the indices of their fragments.
         num_commits: The number of commits so far.
         invite_uses: How many peers came with each invite.
+        closed_invites: See `InviteClosed`.
         revoked: The ids of revoked peers and invites.
+        addresses: See `Advertised`.
         stop_reason: Why the run is ending; None if it is not.
-        shares: The fixed shares, oldest first.
+        is_over: See `Ended`.
         resumed: See `Resumed`.
         epochs: See `Advanced`.
         num_dealt_shards: See `shards.ShardTable`.
         unfinished_shards: See `shards.ShardTable`.
     """
 
-    TAG: ClassVar[str] = "checkpoint"
+    TAG: ClassVar[str] = "snapshot"
 
-    run: RunId
+    term: Term
+    certificate: Signed
+    host: PeerId
     fragment_states: PerFragment[FragmentState]
-    num_commits: Count
+    members: Many[Member] = ()
+    merged_deltas: Many[tuple[PeerId, MergedDelta, PerFragment[Count]]] = ()
+    num_commits: Count = 0
     invite_uses: Many[tuple[Label, Count]] = ()
+    closed_invites: Many[Label] = ()
     revoked: Many[Label] = ()
+    addresses: Addresses = ()
     stop_reason: Text | None = None
-    shares: Many[Share] = ()
+    is_over: bool = False
     resumed: ResumePoint = NEVER_RESUMED
     epochs: Epochs = 0.0
     num_dealt_shards: Count = 0
@@ -301,8 +387,10 @@ class Checkpoint:
 
 
 Entry = (
-    Started
+    Snapshot
+    | Advertised
     | Admitted
+    | InviteClosed
     | Placed
     | Dealt
     | Revocation
@@ -312,7 +400,6 @@ Entry = (
     | Stopping
     | Ended
     | Resumed
-    | Checkpoint
 )
 _ENTRY_CLASSES = serialization.classes_by_tag(*get_args(Entry))
 
@@ -348,7 +435,7 @@ class HashChain:
 
         Args:
             encoded: What `append` returned. The caller has verified its signature.
-            may_skip: Also accept a later checkpoint, which stands for the entries before it.
+            may_skip: Also accept a later snapshot, which stands for the entries before it.
 
         Raises:
             IntegrityError: It is not the next entry.
@@ -356,8 +443,8 @@ class HashChain:
         """
         number, previous_hash, entry = parse_entry(encoded)
         is_next = number == self.number + 1 and previous_hash == self.digest
-        is_later_checkpoint = isinstance(entry, Checkpoint) and number > self.number
-        if not is_next and not (may_skip and is_later_checkpoint):
+        is_later_snapshot = isinstance(entry, Snapshot) and number > self.number
+        if not is_next and not (may_skip and is_later_snapshot):
             raise IntegrityError(
                 f"the log is broken: expected entry {self.number + 1} after {self.digest[:12]}, "
                 f"got entry {number} after {previous_hash[:12]}. "
@@ -375,18 +462,34 @@ def parse_entry(encoded: bytes) -> tuple[int, str, Entry]:
         IntegrityError: The bytes do not begin with a number.
         RejectedPayload: The entry's tag or fields are malformed.
     """
-    number, previous_hash, packed = _split(encoded)
+    number, previous_hash = link_of(encoded)
+    _, _, packed = _split(encoded)
+    entry = serialization.unpack(packed, _ENTRY_CLASSES, max_bytes=MAX_ENTRY_BYTES, extra="forbid")
+    return number, previous_hash, entry
+
+
+def link_of(encoded: bytes) -> tuple[int, str]:
+    """Returns the number of an encoded entry and the hash before it, without parsing its fields.
+
+    Raises:
+        IntegrityError: The bytes do not begin with a number.
+    """
+    number, previous_hash, _ = _split(encoded[:MAX_HEADER_BYTES])
     if not number.isdigit() or len(number) > MAX_NUMBER_DIGITS:
         raise IntegrityError(f"expected an entry of the log, got {encoded[:100]!r}")
-    entry = serialization.unpack(packed, _ENTRY_CLASSES, max_bytes=MAX_ENTRY_BYTES)
-    return int(number), previous_hash[:80].decode(errors="replace"), entry
+    return int(number), previous_hash.decode(errors="replace")
 
 
-def is_start_or_checkpoint(signed: bytes) -> bool:
-    """Returns whether a log can be read from this signed entry on, without the earlier ones."""
+def is_snapshot(signed: bytes) -> bool:
+    """Returns whether a signed entry is a snapshot. It verifies nothing."""
     _number, _previous_hash, packed = _split(without_signature(signed[:MAX_HEADER_BYTES]))
     tag, _, _fields = packed.partition(b" ")
-    return tag in (Started.TAG.encode(), Checkpoint.TAG.encode())
+    return tag == Snapshot.TAG.encode()
+
+
+def signed_after(signed_entries: Iterable[bytes], after: int) -> list[bytes]:
+    """Returns the signed entries whose numbers exceed `after`. It verifies nothing."""
+    return [signed for signed in signed_entries if link_of(without_signature(signed))[0] > after]
 
 
 def without_signature(signed: bytes) -> bytes:
@@ -409,16 +512,12 @@ def fragment_states_after(
     """Returns the new states of the fragments that an entry moves.
 
     Args:
-        fragment_states: The states before the entry. Fragments that are not in it are ignored,
-            except by `Started`.
+        fragment_states: The states before the entry. Fragments that are not in it are ignored.
         number: The number of the entry.
         entry: The entry.
     """
     moved = {}
     match entry:
-        case Started():
-            for fragment, weights in entry.weights:
-                moved[fragment] = FragmentState(fragment, weights, number)
         case Commit():
             run_round = None
             if not has_dense_module(fragment_states):
@@ -458,6 +557,8 @@ def _updated(
         round=own_round,
         num_credited_tokens=before.num_credited_tokens + update.num_credited_tokens,
         limit=update.limit,
+        reducer=update.reducer,
+        residual=update.residual,
     )
 
 
@@ -470,6 +571,8 @@ def _rolled_back(
         entry=number,
         num_rollbacks=before.num_rollbacks + 1,
         num_resets=before.num_resets if keeps_progress else before.num_resets + 1,
+        reducer=NO_PEER,
+        residual=NO_DIGEST,
     )
 
 
@@ -520,17 +623,6 @@ def _dense_states(fragment_states: Iterable[FragmentState]) -> list[FragmentStat
 # ---------------------------------------------------------------- what became of a delta
 
 
-@dataclass(frozen=True, slots=True)
-class MergedDelta:
-    """A peer's delta of one fragment that is in the log. See `Stamp` and `Update`."""
-
-    fragment: FragmentId
-    process: Label
-    serial: Count
-    step_fraction: Fraction = 1.0
-    epochs: Epochs | None = None
-
-
 def updates_in(entry: Entry) -> list[tuple[Update, list[CommittedDelta]]]:
     """Returns the updates in an entry, each with its deltas. Only a commit has any."""
     if not isinstance(entry, Commit):
@@ -542,14 +634,12 @@ def updates_in(entry: Entry) -> list[tuple[Update, list[CommittedDelta]]]:
     return updates
 
 
-def merged_deltas_in(entry: Entry) -> Iterator[tuple[PeerId, MergedDelta]]:
+def merged_deltas_in(entry: Entry) -> Iterator[tuple[PeerId, FragmentId, MergedDelta]]:
     """Yields the deltas in an entry with their senders, once for each fragment."""
     for update, senders in updates_in(entry):
         for sender in senders:
-            delta = MergedDelta(
-                update.fragment, sender.process, sender.serial, update.step_fraction, sender.epochs
-            )
-            yield sender.peer, delta
+            delta = MergedDelta(sender.process, sender.serial, update.step_fraction, sender.epochs)
+            yield sender.peer, update.fragment, delta
 
 
 class Fate(Enum):
@@ -557,12 +647,10 @@ class Fate(Enum):
 
     OPEN = "open"  # it can still be merged
     MERGED = "merged"
-    VOID = "void"  # it can never be merged, so its trainer encodes that progress again
+    VOID = "void"  # it cannot be merged with this stamp
 
 
-def fate(
-    delta: Stamp, fragment_state: FragmentState, newest: MergedDelta | CommittedDelta | None
-) -> Fate:
+def fate(delta: Stamp, fragment_state: FragmentState, newest: MergedDelta | None) -> Fate:
     """Returns what has become of a delta.
 
     The fate follows from the state after an entry alone. So peers that read every entry, and those
@@ -573,9 +661,8 @@ def fate(
         fragment_state: The state of its fragment.
         newest: The newest delta of the same peer and fragment in the log.
     """
-    if newest is not None and newest.serial >= delta.serial:
-        is_same = newest.process == delta.process and newest.serial == delta.serial
-        return Fate.MERGED if is_same else Fate.VOID
+    if newest is not None and newest.process == delta.process and newest.serial >= delta.serial:
+        return Fate.MERGED if newest.serial == delta.serial else Fate.VOID
     return Fate.OPEN if delta.num_rollbacks == fragment_state.num_rollbacks else Fate.VOID
 
 
@@ -583,55 +670,7 @@ def fate(
 
 
 @dataclass(frozen=True, slots=True)
-class Head:
-    """The newest state of the log, for a peer that has missed too many entries.
-
-    Attributes:
-        number: The number of the newest entry.
-        digest: Its hash.
-        fragment_states: The states of all fragments.
-        merged_deltas: For each fragment, the receiver's newest delta in the log.
-    """
-
-    TAG: ClassVar[str] = "head"
-
-    number: Count
-    digest: Digest
-    fragment_states: PerFragment[FragmentState]
-    merged_deltas: PerFragment[MergedDelta] = ()
-
-
-@dataclass(frozen=True, slots=True)
 class SignedEntries:
     """Consecutive encoded entries, each preceded by the service's signature."""
 
     entries: tuple[bytes, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class RunSummary:
-    """The progress of a run, for `status` and `pull`.
-
-    Attributes:
-        num_commits: The number of commits.
-        position: The number of the newest entry.
-        fragment_states: The states of all fragments.
-        contributed: For each peer, the number of the newest commit with a delta of it.
-        evaluations: The newest evaluation of each trainer.
-        reason: What the run is doing or waits for, for people.
-        clipped: The peers with clipped deltas, and the fraction of their recent deltas that were.
-        fork: A warning if the host's storage peer has evidence of two logs, see `forks`.
-        num_passes: How often the run's data set has been read; None if it has none.
-    """
-
-    TAG: ClassVar[str] = "run-summary"
-
-    num_commits: Count
-    position: Count
-    fragment_states: PerFragment[FragmentState]
-    contributed: Many[tuple[PeerId, Count]] = ()
-    evaluations: Many[PeerEvaluation] = ()
-    reason: Text = ""
-    clipped: Many[tuple[PeerId, Fraction]] = ()
-    fork: Text = ""
-    num_passes: Rate | None = None

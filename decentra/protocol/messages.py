@@ -13,9 +13,10 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import ClassVar
 
-from decentra.fragments.magnitude import Magnitude
+from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol.bounds import (
+    MAX_COUNT,
     Addresses,
     Count,
     Epochs,
@@ -32,16 +33,17 @@ from decentra.protocol.bounds import (
     Text,
     Total,
 )
-from decentra.protocol.evaluation import TrainingStats
+from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
 from decentra.protocol.shards import ShardReport
 
 NO_PEER = PeerId("")
 NO_DIGEST = Digest("")
+GENESIS_HASH = Digest("0" * 64)  # stands for the entry before the first one
 NO_CHANGE = Magnitude()
 
 
 class Role(StrEnum):
-    """A trainer trains, a storage peer stores, reduces and serves, and an observer only reads."""
+    """A trainer trains, a storage peer stores and serves, and an observer only reads."""
 
     TRAINER = "trainer"
     STORAGE = "storage"
@@ -55,11 +57,53 @@ class Role(StrEnum):
 
 
 class Route(StrEnum):
-    """The path of a peer's deltas and updates between it and their reducers."""
+    """The way between a peer and the other peers that reduce its deltas."""
 
     DIRECT = "direct"
     RELAYED = "relayed"
-    THROUGH_HOST = "through host"
+    THROUGH_HOST = "through host"  # the host reduces them
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Term:
+    """One period in which one process of a host writes the log. Peers follow the highest.
+
+    Attributes:
+        generation: The number in the service's certificate. It grows with each take-over.
+        service_key: The service's public key in hex, which breaks ties.
+        start: Grows with each start of that service.
+        id: A random label, so that two hosts from the same backup never have the same term.
+    """
+
+    generation: Count = 0
+    service_key: Label = ""
+    start: Count = 0
+    id: Label = ""
+
+    @property
+    def host(self) -> tuple[int, str]:
+        """The part that the run key certifies. It is equal for all terms of one host."""
+        return self.generation, self.service_key
+
+
+NO_TERM = Term()
+
+
+def next_number(previous: int, wall_s: float) -> int:
+    """Returns the next `Term.generation` or `Term.start`.
+
+    It follows the Unix time, so it also exceeds the numbers that an old backup does not know.
+    """
+    return min(max(previous + 1, int(1000 * wall_s)), MAX_COUNT)
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class LogPosition:
+    """The newest entry of a log: its term, its number and its hash. The later one is greater."""
+
+    term: Term = NO_TERM
+    number: Count = 0
+    digest: Digest = field(default=GENESIS_HASH, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,32 +112,17 @@ class Stamp:
 
     Attributes:
         process: The id of the trainer's process, which differs each time the peer starts.
-        serial: Grows with each delta that the trainer encodes, also across restarts.
-        num_rollbacks: `log.FragmentState.num_rollbacks` when the delta was encoded.
-        service_process: `Plan.service_process` at the newest offer of the delta.
+        serial: Grows with each delta that this process encodes.
+        num_rollbacks: `log.FragmentState.num_rollbacks` of the trainer's committed weights.
+        term_id: The `Term.id` of the log at the newest offer of the delta.
         epochs: The trainer's place in its rows after the delta; None if it counts no epochs.
     """
 
     process: Label
     serial: Count
     num_rollbacks: Count = 0
-    service_process: Label = ""
+    term_id: Label = ""
     epochs: Epochs | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class MissingWeights:
-    """A peer does not have a fragment's newest weights.
-
-    Attributes:
-        fragment: The fragment.
-        entry: The number of the entry whose weights the peer has instead; 0 if it has none.
-        weights: The digest of those weights.
-    """
-
-    fragment: FragmentId
-    entry: Count = 0
-    weights: Digest = NO_DIGEST
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,12 +151,11 @@ class Hello:
         role: The role that it was admitted with.
         name: The name that it asks for, in case it has to be admitted again.
         addresses: Where other peers can reach it.
-        position: The number of the newest entry that it has received; 0 if there is none.
-        entry_hash: The hash of that entry.
+        position: The newest entry that it has received.
+        revoked: The ids that its log has revoked.
         experts: The experts that it insists on.
         num_experts: The number of experts that it wants.
-        may_reduce: False if others cannot connect to it, or its owner limits its upload.
-        missing_weights: The fragments whose newest weights it does not have.
+        has_open_port: Others can connect to it, and its owner does not limit its upload.
         has_weights: It has some weights of the run.
     """
 
@@ -138,12 +166,11 @@ class Hello:
     role: Role
     name: Label
     addresses: Addresses = ()
-    position: Count = 0
-    entry_hash: Label = ""
+    position: LogPosition = field(default_factory=LogPosition)
+    revoked: Many[Label] = ()
     experts: PerExpert[Expert] | None = None
     num_experts: Count | None = None
-    may_reduce: bool = True
-    missing_weights: PerFragment[MissingWeights] = ()
+    has_open_port: bool = False
     has_weights: bool = False
 
 
@@ -166,73 +193,35 @@ class IncludedDelta:
 
 @dataclass(frozen=True, slots=True)
 class UpdateReport:
-    """A reducer has made an update of a fragment, and has it on its disk.
+    """Describes an update. Its reducer sends this to the host, and the host to the service.
 
     Attributes:
         fragment: The fragment.
-        start: The digest of the weights before the update.
+        start: `log.FragmentState.entry` before the update.
+        reducer: The peer that made it.
         update: The digest of the update's packet.
         num_bytes: The size of that packet.
-        weights: The digest of the weights after the update.
         included: The deltas that went into it.
         tokens: Their tokens: one count for each expert of the fragment, or one in all.
-        error: If it is not empty, the peer could not do its work, and says why.
-        took_s: The time that it took to make the update and sync it to disk.
-        magnitude: The length of the update.
         step_fraction: See `log.Update`.
+        residual: See `log.Update`.
+        magnitude: The length of the update. The host measures it.
+        weights: The digest of the weights after the update. The host computes it.
     """
 
     TAG: ClassVar[str] = "update-report"
 
     fragment: FragmentId
-    start: Digest = NO_DIGEST
-    update: Digest = NO_DIGEST
-    num_bytes: Count = 0
-    weights: Digest = NO_DIGEST
-    included: Many[IncludedDelta] = ()
-    tokens: PerExpert[Count] = ()
-    error: Text = ""
-    took_s: Seconds = 0.0
-    magnitude: Magnitude = NO_CHANGE
-    step_fraction: Fraction = 1.0
-
-
-@dataclass(frozen=True, slots=True)
-class WitnessReport:
-    """A witness has an update on its disk, and has computed the weights after it.
-
-    The fields are those of `UpdateReport`. With empty `weights`, the witness refuses the update
-    because it is damaged or over the limit.
-    """
-
-    TAG: ClassVar[str] = "witness-report"
-
-    fragment: FragmentId
-    start: Digest
-    update: Digest
-    weights: Digest
-    num_bytes: Count = 0
-    magnitude: Magnitude = NO_CHANGE
-
-
-@dataclass(frozen=True, slots=True)
-class Dispute:
-    """The fragment's update in this entry names a delta of the sender, but was not made of it."""
-
-    TAG: ClassVar[str] = "dispute"
-
-    fragment: FragmentId
-    entry: Count
-
-
-@dataclass(frozen=True, slots=True)
-class ReducerComplaint:
-    """The sender's deltas do not get into the log through this reducer."""
-
-    TAG: ClassVar[str] = "reducer-complaint"
-
+    start: Count
     reducer: PeerId
-    reason: Text
+    update: Digest
+    num_bytes: Count
+    included: Many[IncludedDelta]
+    tokens: PerExpert[Count]
+    step_fraction: Fraction = 1.0
+    residual: Digest = NO_DIGEST
+    magnitude: Magnitude = NO_CHANGE
+    weights: Digest = NO_DIGEST
 
 
 @dataclass(frozen=True, slots=True)
@@ -282,9 +271,10 @@ class Heartbeat:
         position: The number of the newest entry whose weights it has; 0 if it has none yet.
         counters: Its work so far.
         is_done: It has made all its steps, and the log has their progress.
-        missing_weights: The fragments whose newest weights it does not have.
-        is_slow: It would be a poor reducer: its machine sleeps now and then or is too busy, or the
-            host cannot call it.
+        failed_peers: The peers that have failed it lately, and itself if its disk is full.
+            They do not reduce.
+        stuck_weights: The fragments whose newest weights no source has given it, each with the
+            digest of those that it has instead. Only the host's matter.
         is_leaving: It stops without waiting for the others, as after Ctrl-C. It may start again.
     """
 
@@ -293,8 +283,8 @@ class Heartbeat:
     position: Count
     counters: Counters
     is_done: bool = False
-    missing_weights: PerFragment[MissingWeights] = ()
-    is_slow: bool = False
+    failed_peers: Many[PeerId] = ()
+    stuck_weights: PerFragment[tuple[FragmentId, Digest]] = ()
     is_leaving: bool = False
 
 
@@ -314,51 +304,24 @@ class Goodbye:
     is_crash: bool = False
 
 
-PeerMessage = (
-    Hello
-    | UpdateReport
-    | WitnessReport
-    | Dispute
-    | ReducerComplaint
-    | Heartbeat
-    | ShardReport
-    | Goodbye
-)
+PeerMessage = Hello | UpdateReport | Heartbeat | ShardReport | Goodbye
 
 
 # ---------------------------------------------------------------- service -> peer
 
 
 @dataclass(frozen=True, slots=True)
-class Assignment:
-    """The two peers that work on a fragment's updates.
-
-    Attributes:
-        fragment: The fragment.
-        reducer: Turns the fragment's deltas into updates.
-        witness: Stores each update too, and checks the weights after it. `NO_PEER` if no other
-            peer has the fragment.
-    """
-
-    fragment: FragmentId
-    reducer: PeerId
-    witness: PeerId = NO_PEER
-
-
-@dataclass(frozen=True, slots=True)
 class Plan:
-    """The current reducers, witnesses and turns.
+    """The current reducers and turns.
 
     Attributes:
-        service_process: The id of the service's process, which differs with each start.
-        assignments: The assignments of the fragments that are being trained.
+        reducers: The fragments that peers reduce, each with its reducer. All others are the host's.
         current_trainers: The trainers that offer deltas now, if they take turns; else empty.
     """
 
     TAG: ClassVar[str] = "plan"
 
-    service_process: Label = ""
-    assignments: PerFragment[Assignment] = ()
+    reducers: PerFragment[tuple[FragmentId, PeerId]] = ()
     current_trainers: Many[PeerId] = ()
 
 
@@ -379,7 +342,8 @@ class PeerView:
     experts: PerExpert[Expert] = ()
     counters: Counters = field(default_factory=Counters)
     position: Count = 0
-    may_reduce: bool = True
+    has_open_port: bool = False
+    is_trusted: bool = False
     is_done: bool = False
 
 
@@ -424,10 +388,7 @@ class SwarmView:
         is_stopping: The run is ending or over.
         is_over: The run has ended.
         reason: Why the run ends.
-        revoked: The ids of all revoked peers and invites. A change that adds none may omit them.
         host: The storage peer beside the service, which every peer can reach.
-        shares: All fixed shares, oldest first, also those of absent owners. A change that alters
-            none omits them.
         resumed: The limits of the manifest's `stop` count from here.
         clock: The run's progress.
     """
@@ -440,28 +401,9 @@ class SwarmView:
     is_stopping: bool = False
     is_over: bool = False
     reason: Text = ""
-    revoked: Many[Label] = ()
     host: PeerId = NO_PEER
-    shares: Many[Share] = ()
     resumed: ResumePoint = NEVER_RESUMED
     clock: ClockView = field(default_factory=ClockView)
-
-
-@dataclass(frozen=True, slots=True)
-class UpdateRejected:
-    """An update did not count. The receiver verifies its weights, and reduces or checks again.
-
-    Attributes:
-        fragment: The update's fragment.
-        reason: For people.
-        stale: The deltas that the next update has to leave out.
-    """
-
-    TAG: ClassVar[str] = "update-rejected"
-
-    fragment: FragmentId
-    reason: Text
-    stale: Many[IncludedDelta] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -480,3 +422,22 @@ class Rejected:
 
 
 # ---------------------------------------------------------------- service -> reader
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnostics:
+    """What the service knows of a run beyond its log and its peers, for people.
+
+    Attributes:
+        reason: What the run is doing or waits for.
+        evaluations: The newest evaluation of each trainer.
+        clipped: The peers with clipped deltas, and the fraction of their recent deltas that were.
+        num_passes: How often the run's data set has been read; None if it has none.
+    """
+
+    TAG: ClassVar[str] = "diagnostics"
+
+    reason: Text = ""
+    evaluations: Many[PeerEvaluation] = ()
+    clipped: Many[tuple[PeerId, Fraction]] = ()
+    num_passes: Rate | None = None

@@ -134,8 +134,7 @@ class Subject:
             The peer; None if it is none of them.
 
         Raises:
-            ConfigError: This is an invite, or several peers fit. A host that was restored from an
-                older copy can have given a name twice.
+            ConfigError: This is an invite, or the ends of several ids fit.
         """
         if self.kind is SubjectKind.INVITE:
             raise ConfigError(f"expected a peer's name or id, got the id of an invite: {self}")

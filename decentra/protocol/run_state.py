@@ -1,66 +1,55 @@
 """The state that follows from a run's log. No I/O, no clock, no randomness.
 
-Only `RunState.apply` changes what the log decides. It runs when an entry is written and again when
-the entry is read, so a service that restarts arrives at the same state.
+The service, every peer and every reader apply the same entries to a `RunState`, and so all know
+the same. A `log.Snapshot` is this state as an entry.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass, field, replace
 
 from decentra.config import Manifest
 from decentra.errors import IntegrityError
-from decentra.ids import FragmentId, PeerId, short
+from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log, names
 from decentra.protocol.bounds import MAX_EPOCHS
-from decentra.protocol.messages import NEVER_RESUMED, ResumePoint, Share
-from decentra.protocol.roster import Roster, name_key
+from decentra.protocol.messages import NEVER_RESUMED, NO_PEER, NO_TERM, ResumePoint, Share, Term
 from decentra.protocol.shards import ShardTable
 
-ENTRIES_PER_CHECKPOINT = 1000
+FragmentStates = dict[FragmentId, log.FragmentState]
 
 
 @dataclass
 class RunState:
-    """The fold of the log.
+    """The fold of the log. `log.Snapshot` describes the other attributes.
 
     Attributes:
         manifest: The run's rules.
-        roster: The peers. `Membership` adds their presence to the same records.
-        number: The number of the newest entry.
-        fragment_states: The newest weights of each fragment.
-        num_commits: The number of `log.Commit` entries.
-        invite_uses: How many peers came with each invite.
-        revoked: The ids of revoked peers and invites. The set is only ever changed in place, so
-            others may keep a reference to it.
-        shares: The fixed shares, oldest first. A share outlasts its owner's presence, row and
-            admission.
-        stop_reason: Why the run ends; None until it does.
-        is_over: The run has ended, and has not been resumed since.
-        resumed: See `log.Resumed`.
-        epochs: See `log.Advanced`.
-        num_last_deltas: The deltas of each trainer and fragment since `log.Stopping`. A service
-            that restarts counts only those after the newest checkpoint.
+        number: The number of the newest entry; 0 before the first snapshot.
+        merged_deltas: For each peer and fragment, the newest delta in the log.
         shards: Who reads which shards of the run's data set.
-        checkpoint_at: The number of the entry after which the next checkpoint is due.
     """
 
     manifest: Manifest
-    roster: Roster = field(default_factory=Roster)
     number: int = 0
-    fragment_states: dict[FragmentId, log.FragmentState] = field(default_factory=dict)
+    term: Term = NO_TERM
+    certificate: bytes = b""
+    host: PeerId = NO_PEER
+    fragment_states: FragmentStates = field(default_factory=dict)
+    members: dict[PeerId, log.Member] = field(default_factory=dict)
+    merged_deltas: dict[PeerId, dict[FragmentId, log.MergedDelta]] = field(default_factory=dict)
     num_commits: int = 0
     invite_uses: Counter[str] = field(default_factory=Counter)
+    closed_invites: set[str] = field(default_factory=set)
     revoked: set[str] = field(default_factory=set)
-    shares: dict[PeerId, Share] = field(default_factory=dict)
+    addresses: tuple[str, ...] = ()
     stop_reason: str | None = None
     is_over: bool = False
     resumed: ResumePoint = NEVER_RESUMED
     epochs: float = 0.0
-    num_last_deltas: Counter[tuple[PeerId, FragmentId]] = field(default_factory=Counter)
     shards: ShardTable = field(default_factory=ShardTable)
-    checkpoint_at: int = field(default_factory=lambda: ENTRIES_PER_CHECKPOINT)
+    _by_name: dict[str, PeerId] = field(default_factory=dict)  # by `names.skeleton`
 
     @property
     def num_rounds(self) -> int:
@@ -96,51 +85,73 @@ class RunState:
         """Whether the run is ending or over."""
         return self.stop_reason is not None
 
-    def share_of(self, peer: PeerId) -> tuple[int, ...]:
-        """Returns the experts that a peer owns; none if it has no fixed share."""
-        return self.shares[peer].experts if peer in self.shares else ()
+    def is_trusted(self, peer: PeerId) -> bool:
+        """Returns whether a peer may reduce."""
+        member = self.members.get(peer)
+        return member is not None and member.rights.is_trusted and peer not in self.revoked
+
+    def newest_delta(self, peer: PeerId, fragment: FragmentId) -> log.MergedDelta | None:
+        """Returns a peer's newest delta of a fragment in the log."""
+        return self.merged_deltas.get(peer, {}).get(fragment)
+
+    def member_named(self, name: str) -> log.Member | None:
+        """Returns the member that has this name, or one that looks like it."""
+        return self.members.get(self._by_name.get(names.skeleton(name), NO_PEER))
+
+    def shares(self) -> list[Share]:
+        """Returns the fixed shares. A share outlasts its owner's presence and admission."""
+        if not self.manifest.placement.has_fixed_shares:
+            return []
+        owners = [member for member in self.members.values() if member.experts]
+        return [Share(owner.peer, owner.name, owner.experts) for owner in owners]
 
     # ------------------------------------------------------------ entries
 
     def check(self, entry: log.Entry) -> None:
-        """Checks that an entry which another process wrote belongs to this run.
+        """Checks that `apply` can take an entry which another process wrote.
 
         Raises:
-            IntegrityError: It names another run, or a fragment that this run does not have.
+            IntegrityError: It names a fragment or a sender that does not exist.
         """
-        if isinstance(entry, log.Started | log.Checkpoint):
-            run = self.manifest.run_id()
-            if entry.run != run:
-                raise IntegrityError(
-                    f"the log is of run {entry.run[:12]}, this manifest is run {run[:12]}; "
-                    "use the run's own directory"
-                )
+        fragments = self.manifest.genesis.keys()
+        is_valid = True
+        if isinstance(entry, log.Snapshot):
+            listed = [state.fragment for state in entry.fragment_states]
+            indices = [index for _, _, group in entry.merged_deltas for index in group]
+            is_valid = listed == sorted(fragments) and max(indices, default=0) < len(listed)
         if isinstance(entry, log.Commit):
-            for update in entry.updates:
-                if update.fragment not in self.fragment_states:
-                    raise IntegrityError(
-                        f"the log names a fragment that is not in this run: {update.fragment[:60]}"
-                    )
+            indices = [index for update in entry.updates for index in update.senders]
+            are_known = all(update.fragment in fragments for update in entry.updates)
+            is_valid = are_known and max(indices, default=0) < len(entry.senders)
+        if not is_valid:
+            raise IntegrityError(
+                f"an entry of the log ({entry.TAG}) names a fragment or a delta that this run "
+                "does not have"
+            )
 
-    def apply(self, entry: log.Entry) -> dict[FragmentId, log.FragmentState]:
-        """Applies the next entry, and returns the new states of the fragments that it moved."""
-        self.number += 1
+    def apply(self, number: int, entry: log.Entry) -> FragmentStates:
+        """Applies an entry with its number, and returns the states of the fragments that it moved.
+
+        A snapshot replaces the whole state, and is not said to move any.
+        """
+        self.number = number
         match entry:
+            case log.Snapshot():
+                self._load(entry)
+            case log.Advertised():
+                self.addresses = entry.addresses
             case log.Admitted():
-                self.roster.add(entry)
-                self.invite_uses[entry.token] += 1
-            case log.Placed():
-                self.roster.place(entry)
-                if self.manifest.placement.has_fixed_shares:
-                    self._set_share(entry.peer, entry.experts)
+                self._admit(entry)
+            case log.InviteClosed():
+                self.closed_invites.add(entry.invite)
+            case log.Placed() if entry.peer in self.members:
+                self.members[entry.peer] = replace(self.members[entry.peer], experts=entry.experts)
             case log.Dealt() if self.manifest.dataset is not None:
                 self.shards.apply(self.manifest.dataset, entry.shards)
             case log.Revocation():
                 self.revoked.add(entry.subject)
             case log.Commit():
-                self.num_commits += 1
-                self.roster.record_commit(entry, self.num_commits)
-                self._count_last_deltas(entry)
+                self._commit(entry)
             case log.Advanced():
                 self.epochs = entry.epochs
             case log.Stopping():
@@ -150,99 +161,102 @@ class RunState:
                 self.is_over = True
             case log.Resumed():
                 self._resume(entry)
-            case log.Checkpoint():
-                self._load(entry)
-        moved = log.fragment_states_after(self.fragment_states, self.number, entry)
+        moved = log.fragment_states_after(self.fragment_states, number, entry)
         self.fragment_states.update(moved)
         return moved
 
-    def _count_last_deltas(self, commit: log.Commit) -> None:
-        if not self.is_stopping:
-            return
-        for peer, delta in log.merged_deltas_in(commit):
-            self.num_last_deltas[peer, delta.fragment] += 1
+    def _admit(self, entry: log.Admitted) -> None:
+        member = log.Member(entry.peer, entry.role, entry.name, entry.rights)
+        former = self.members.pop(entry.replaces, None)
+        if former is not None:
+            self.merged_deltas.pop(former.peer, None)
+            member = replace(former, peer=entry.peer, rights=entry.rights)
+        self.members[member.peer] = member
+        self._by_name[names.skeleton(member.name)] = member.peer
+        self.invite_uses[entry.rights.invite] += 1
+
+    def _commit(self, entry: log.Commit) -> None:
+        self.num_commits += 1
+        for sender in entry.senders:
+            member = self.members.get(sender.peer)
+            if member is None:
+                continue
+            epochs = sender.epochs
+            if epochs is not None:  # one fragment's delta may be overtaken by later ones
+                epochs = max(epochs, member.epochs or 0.0)
+            self.members[sender.peer] = replace(member, contributed=self.num_commits, epochs=epochs)
+        for peer, fragment, delta in log.merged_deltas_in(entry):
+            if self.is_stopping:
+                before = self.newest_delta(peer, fragment)
+                num_before = 0 if before is None else before.num_since_stop
+                delta = replace(delta, num_since_stop=num_before + 1)
+            self.merged_deltas.setdefault(peer, {})[fragment] = delta
 
     def _resume(self, entry: log.Resumed) -> None:
         self.stop_reason = None
         self.is_over = False
         self.resumed = entry.point
-        self.num_last_deltas.clear()
+        for deltas in self.merged_deltas.values():
+            for fragment, delta in deltas.items():
+                deltas[fragment] = replace(delta, num_since_stop=0)
 
-    def _set_share(self, peer: PeerId, experts: tuple[int, ...]) -> None:
-        if peer in self.shares:
-            self.shares[peer] = replace(self.shares[peer], experts=experts)
-            return
-        record = self.roster.peers.get(peer)
-        name = short(peer) if record is None else record.name
-        self.shares[peer] = Share(peer, name, experts)
+    # ------------------------------------------------------------ snapshots
 
-    # ------------------------------------------------------------ checkpoints
+    def snapshot(self) -> log.Snapshot:
+        """Returns the entry that stands for all entries so far, or the first one of a new run."""
+        fragments = sorted(self.manifest.genesis)
+        fragment_states = []
+        for fragment in fragments:
+            initial = log.FragmentState(fragment, self.manifest.genesis[fragment], entry=1)
+            fragment_states.append(self.fragment_states.get(fragment, initial))
 
-    @property
-    def is_checkpoint_due(self) -> bool:
-        return self.number >= self.checkpoint_at and not self.is_over
+        # A trainer encodes its fragments together, so most of its deltas are equal.
+        index_of = {fragment: index for index, fragment in enumerate(fragments)}
+        groups: dict[tuple[PeerId, log.MergedDelta], list[int]] = defaultdict(list)
+        for peer, deltas in sorted(self.merged_deltas.items()):
+            for fragment, delta in sorted(deltas.items()):
+                groups[peer, delta].append(index_of[fragment])
 
-    def checkpoint(self) -> log.Checkpoint:
-        """Returns the entry that stands for all entries so far."""
-        return log.Checkpoint(
-            run=self.manifest.run_id(),
-            fragment_states=tuple(state for _, state in sorted(self.fragment_states.items())),
+        return log.Snapshot(
+            term=self.term,
+            certificate=self.certificate,
+            host=self.host,
+            fragment_states=tuple(fragment_states),
+            members=tuple(self.members.values()),
+            merged_deltas=tuple((*key, tuple(indices)) for key, indices in groups.items()),
             num_commits=self.num_commits,
             invite_uses=tuple(sorted(self.invite_uses.items())),
+            closed_invites=tuple(sorted(self.closed_invites)),
             revoked=tuple(sorted(self.revoked)),
+            addresses=self.addresses,
             stop_reason=self.stop_reason,
-            shares=tuple(self.shares.values()),
+            is_over=self.is_over,
             resumed=self.resumed,
             epochs=self.epochs,
             num_dealt_shards=self.shards.num_dealt,
             unfinished_shards=tuple(self.shards.unfinished.values()),
         )
 
-    def checkpoint_soon(self) -> None:
-        """Brings the next checkpoint forward.
-
-        It waits for as many entries as it has items, so it adds at most one item to each entry.
-        """
-        tables = (
-            self.fragment_states,
-            self.invite_uses,
-            self.revoked,
-            self.shares,
-            self.shards.unfinished,
-        )
-        num_items = sum(len(table) for table in tables)
-        self.checkpoint_at = min(self.checkpoint_at, self.number + num_items)
-
-    def _load(self, checkpoint: log.Checkpoint) -> None:
-        self.fragment_states = {state.fragment: state for state in checkpoint.fragment_states}
-        self.num_commits = checkpoint.num_commits
-        self.invite_uses = Counter(dict(checkpoint.invite_uses))
-        self.revoked.update(checkpoint.revoked)
-        self.shares = {share.peer: share for share in checkpoint.shares}
-        self.stop_reason = checkpoint.stop_reason
-        # No checkpoint is written while a run is over, so a restored host has missed a resume.
-        self.is_over = False
-        self.resumed = checkpoint.resumed
-        self.epochs = checkpoint.epochs
-        unfinished = {shard.number: shard for shard in checkpoint.unfinished_shards}
-        self.shards = ShardTable(checkpoint.num_dealt_shards, unfinished)
-        self.checkpoint_at = self.number + ENTRIES_PER_CHECKPOINT
-
-    # ------------------------------------------------------------ names
-
-    def names_in_memory(self) -> dict[PeerId, str]:
-        """Returns the names of the owners of shares and of the peers in memory."""
-        of_owners = {peer: share.name for peer, share in self.shares.items()}
-        return of_owners | self.roster.names_in_memory()
-
-    def names_like(self, name: str) -> dict[PeerId, str]:
-        """Returns the peers, present or not, whose names look like this one."""
-        alike = {}
-        row = self.roster.load_row(name_key(name))
-        if row is not None:
-            alike[row.peer] = row.name
-        skeleton = names.skeleton(name)
-        for peer, other_name in self.names_in_memory().items():
-            if names.skeleton(other_name) == skeleton:
-                alike[peer] = other_name
-        return alike
+    def _load(self, snapshot: log.Snapshot) -> None:
+        self.term = snapshot.term
+        self.certificate = snapshot.certificate
+        self.host = snapshot.host
+        self.fragment_states = {state.fragment: state for state in snapshot.fragment_states}
+        self.members = {member.peer: member for member in snapshot.members}
+        self._by_name = {names.skeleton(member.name): member.peer for member in snapshot.members}
+        self.merged_deltas = {}
+        for peer, delta, indices in snapshot.merged_deltas:
+            deltas = self.merged_deltas.setdefault(peer, {})
+            for index in indices:
+                deltas[snapshot.fragment_states[index].fragment] = delta
+        self.num_commits = snapshot.num_commits
+        self.invite_uses = Counter(dict(snapshot.invite_uses))
+        self.closed_invites = set(snapshot.closed_invites)
+        self.revoked = set(snapshot.revoked)
+        self.addresses = snapshot.addresses
+        self.stop_reason = snapshot.stop_reason
+        self.is_over = snapshot.is_over
+        self.resumed = snapshot.resumed
+        self.epochs = snapshot.epochs
+        unfinished = {shard.number: shard for shard in snapshot.unfinished_shards}
+        self.shards = ShardTable(snapshot.num_dealt_shards, unfinished)

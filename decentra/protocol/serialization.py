@@ -1,10 +1,14 @@
-"""Converts messages and log entries to canonical JSON, and strictly back. No I/O."""
+"""Converts messages and log entries to canonical JSON, and back. No I/O.
+
+Unknown fields are ignored in messages, so that a long run survives an update of some of its peers.
+They are refused in whatever is stored, since all parties have to read that in the same way.
+"""
 
 from __future__ import annotations
 
 import json
 from functools import cache
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Literal, Protocol, TypeVar
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 
@@ -15,16 +19,17 @@ T = TypeVar("T")
 MAX_TAG_BYTES = 40
 DEFAULT_MAX_BYTES = 1 << 20
 
-_STRICT = ConfigDict(
-    strict=True, extra="forbid", allow_inf_nan=False, ser_json_bytes="hex", val_json_bytes="hex"
-)
+Extra = Literal["forbid", "ignore"]
 
 
 @cache
-def _adapter(cls: Any) -> TypeAdapter[Any]:
+def _adapter(cls: Any, extra: Extra = "forbid") -> TypeAdapter[Any]:
+    config = ConfigDict(
+        strict=True, extra=extra, allow_inf_nan=False, ser_json_bytes="hex", val_json_bytes="hex"
+    )
     # pydantic takes no configuration for a dataclass, but the dataclass inherits that of its
     # container. So every value is wrapped in a tuple of one.
-    return TypeAdapter(tuple[cls], config=_STRICT)
+    return TypeAdapter(tuple[cls], config=config)
 
 
 def schema_of(cls: Any) -> dict[str, Any]:
@@ -39,13 +44,16 @@ def to_bytes(value: Any) -> bytes:
     return wrapped[1:-1]
 
 
-def from_bytes(cls: type[T], data: bytes, *, max_bytes: int = DEFAULT_MAX_BYTES) -> T:
+def from_bytes(
+    cls: type[T], data: bytes, *, max_bytes: int = DEFAULT_MAX_BYTES, extra: Extra = "forbid"
+) -> T:
     """Parses what `to_bytes` returned. Unprintable characters in strings become spaces.
 
     Args:
         cls: The expected dataclass.
         data: Bytes from anyone.
         max_bytes: The longest JSON that is parsed.
+        extra: What happens to unknown fields.
 
     Raises:
         RejectedPayload: The bytes are too long, or are not exactly a value of this class.
@@ -59,7 +67,7 @@ def from_bytes(cls: type[T], data: bytes, *, max_bytes: int = DEFAULT_MAX_BYTES)
     try:
         if may_be_unprintable:
             data = json.dumps(_printable(json.loads(data))).encode()
-        value: T = _adapter(hashable_cls).validate_json(b"[" + data + b"]")[0]
+        value: T = _adapter(hashable_cls, extra).validate_json(b"[" + data + b"]")[0]
     except ValidationError as error:
         raise RejectedPayload("malformed", _describe(cls, error)) from None
     except (ValueError, RecursionError) as error:
@@ -109,7 +117,11 @@ def pack(message: Any) -> bytes:
 
 
 def unpack(
-    data: bytes, classes: dict[str, type[Any]], *, max_bytes: int = DEFAULT_MAX_BYTES
+    data: bytes,
+    classes: dict[str, type[Any]],
+    *,
+    max_bytes: int = DEFAULT_MAX_BYTES,
+    extra: Extra = "ignore",
 ) -> Any:
     """Parses what `pack` returned.
 
@@ -117,6 +129,7 @@ def unpack(
         data: Bytes from anyone.
         classes: The messages that may arrive, from `classes_by_tag`.
         max_bytes: The longest JSON that is parsed.
+        extra: What happens to unknown fields.
 
     Raises:
         RejectedPayload: The bytes are none of these messages.
@@ -126,4 +139,4 @@ def unpack(
     cls = classes.get(tag.decode(errors="replace"))
     if cls is None:
         raise RejectedPayload("malformed", f"expected one of {', '.join(classes)}, got {tag!r}")
-    return from_bytes(cls, body, max_bytes=max_bytes)
+    return from_bytes(cls, body, max_bytes=max_bytes, extra=extra)

@@ -1,4 +1,4 @@
-"""The rules that a reducer's report has to pass before its witness matters. Pure functions.
+"""The rules by which an update counts. Pure functions, which reducers and the service share.
 
 `tests/unit/protocol/test_every_history.py` switches off each rule that keeps training from being
 lost or counted twice, and finds a history that breaks without it.
@@ -6,16 +6,17 @@ lost or counted twice, and finds a history that breaks without it.
 
 from __future__ import annotations
 
-from decentra.ids import FragmentId, experts_of, is_trained, module_of_fragment
+from collections.abc import Mapping
+
+from decentra.ids import FragmentId, PeerId, experts_of, is_trained, module_of_fragment
 from decentra.protocol import limits, log
-from decentra.protocol.messages import IncludedDelta, Role, UpdateReport
+from decentra.protocol.messages import PeerView, Role, Stamp, UpdateReport
 from decentra.protocol.run_state import RunState
 
 # Sums of these stay far inside 63 bits.
 MAX_DELTA_TOKENS = 1 << 40
 MAX_UPDATE_BYTES = 1 << 40
 
-SERIALS_PER_ENTRY = 1 << 20  # far more deltas than a trainer encodes between two entries
 MAX_LAST_DELTAS = 2  # after a stop: the delta in flight, and one with the remaining steps
 
 
@@ -24,9 +25,21 @@ def num_parts(fragment: FragmentId) -> int:
     return len(experts_of(module_of_fragment(fragment))) or 1
 
 
+def update_counts(state: RunState, peers: Mapping[PeerId, PeerView], report: UpdateReport) -> bool:
+    """Returns whether an update is still for the newest weights, and all its deltas count.
+
+    A reducer whose update no longer counts sees that in its own copy of the state, so the service
+    never has to tell it.
+    """
+    if not starts_from_newest_weights(state, report) or not state.is_trusted(report.reducer):
+        return False
+    senders = report.included
+    return all(delta_counts(state, peers, report.fragment, d.peer, d.stamp) for d in senders)
+
+
 def starts_from_newest_weights(state: RunState, report: UpdateReport) -> bool:
     """Returns whether no other update or rollback has moved the fragment since."""
-    return report.start == state.fragment_states[report.fragment].weights
+    return report.start == state.fragment_states[report.fragment].entry
 
 
 def find_defect(state: RunState, report: UpdateReport) -> str | None:
@@ -42,9 +55,6 @@ def find_defect(state: RunState, report: UpdateReport) -> str | None:
     if len(report.tokens) != num_expected or not are_in_range:
         return f"expected the tokens of {num_expected} parts, got {len(report.tokens)}"
 
-    if not 0 <= report.step_fraction <= 1:
-        return f"expected a fraction of the step from 0 to 1, got {report.step_fraction}"
-
     limit = limits.limit_of(state.manifest, state.fragment_states[report.fragment])
     excess = report.magnitude.ratio_to(limit)
     if excess > 1:
@@ -56,62 +66,65 @@ def find_defect(state: RunState, report: UpdateReport) -> str | None:
 
 
 def delta_counts(
-    state: RunState, service_process: str, fragment: FragmentId, delta: IncludedDelta
+    state: RunState,
+    peers: Mapping[PeerId, PeerView],
+    fragment: FragmentId,
+    sender: PeerId,
+    stamp: Stamp,
 ) -> bool:
     """Returns whether a delta may be merged.
 
     Args:
         state: The state of the run.
-        service_process: This process of the service, see `Plan`.
+        peers: The peers that the service knows.
         fragment: The fragment that the delta changes.
-        delta: The delta, as the reducer reports it.
+        sender: Its trainer.
+        stamp: Identifies it.
     """
+    newest = state.newest_delta(sender, fragment)
     return (
-        may_train(state, fragment, delta)
-        and has_plausible_serial(state, delta)
-        and is_from_newest_process(state, delta)
-        and is_for_this_service(service_process, delta)
-        and is_open(state, fragment, delta)
-        and state.num_last_deltas[delta.peer, fragment] < MAX_LAST_DELTAS
+        may_train(state, sender, fragment)
+        and is_from_newest_process(peers.get(sender), stamp)
+        and is_for_this_term(state, stamp)
+        and is_open(state, fragment, stamp, newest)
+        and has_deltas_left(newest)
     )
 
 
-def may_train(state: RunState, fragment: FragmentId, delta: IncludedDelta) -> bool:
-    """Returns whether the sender is an admitted trainer that may change the fragment."""
-    sender = state.roster.peers.get(delta.peer)
-    if sender is None or sender.role is not Role.TRAINER or delta.peer in state.revoked:
+def has_deltas_left(newest: log.MergedDelta | None) -> bool:
+    """Returns whether a trainer may send a delta after this one. Only a stop limits them."""
+    return newest is None or newest.num_since_stop < MAX_LAST_DELTAS
+
+
+def may_train(state: RunState, sender: PeerId, fragment: FragmentId) -> bool:
+    """Returns whether a peer is an admitted trainer that may change the fragment."""
+    member = state.members.get(sender)
+    if member is None or member.role is not Role.TRAINER or sender in state.revoked:
         return False
     if not state.manifest.placement.has_fixed_shares:
-        return True
+        return True  # experts can move, and a delta may be older than the move
     # `pull --without` relies on a peer's data being in no other experts than its own.
-    return is_trained(module_of_fragment(fragment), state.share_of(delta.peer))
+    return is_trained(module_of_fragment(fragment), member.experts)
 
 
-def has_plausible_serial(state: RunState, delta: IncludedDelta) -> bool:
-    """Returns whether the sender can have reached this serial.
-
-    A hostile reducer could name the largest serial for a trainer, which would have no next one.
-    """
-    return delta.stamp.serial <= state.number * SERIALS_PER_ENTRY
-
-
-def is_from_newest_process(state: RunState, delta: IncludedDelta) -> bool:
+def is_from_newest_process(sender: PeerView | None, stamp: Stamp) -> bool:
     """Returns whether the sender has not restarted since it encoded the delta.
 
-    Its new process does not know that delta, and may use the same serials again.
+    The log knows only a peer's newest delta, so it cannot tell whether that one was merged.
     """
-    return delta.stamp.process == state.roster.peers[delta.peer].newest_process
+    return sender is not None and stamp.process == sender.process
 
 
-def is_for_this_service(service_process: str, delta: IncludedDelta) -> bool:
-    """Returns whether the delta was offered since the service last started.
+def is_for_this_term(state: RunState, stamp: Stamp) -> bool:
+    """Returns whether the delta was offered in the current term.
 
-    A host that was restored from an older copy may have lost the entry that made the delta void.
+    A new term may have lost the entry that made the delta void.
     """
-    return delta.stamp.service_process == service_process
+    return stamp.term_id == state.term.id
 
 
-def is_open(state: RunState, fragment: FragmentId, delta: IncludedDelta) -> bool:
+def is_open(
+    state: RunState, fragment: FragmentId, stamp: Stamp, newest: log.MergedDelta | None
+) -> bool:
     """Returns whether the log has neither merged the delta nor made it void."""
-    newest = state.roster.newest_delta(delta.peer, fragment)
-    return log.fate(delta.stamp, state.fragment_states[fragment], newest) is log.Fate.OPEN
+    return log.fate(stamp, state.fragment_states[fragment], newest) is log.Fate.OPEN

@@ -6,24 +6,19 @@ import asyncio
 import getpass
 import json
 import os
-import random
 import socket
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-from decentra.auth.credentials import TrustChain
-from decentra.auth.invite import Invite
-from decentra.auth.keys import Keypair, load_or_create_key
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest, PeerConfig, manifest_from_bytes
 from decentra.config.peer import MAX_NAME_CHARS
-from decentra.doctor.forecast import FLOAT_BYTES
-from decentra.doctor.machine import check_resources
+from decentra.deltas.fragments.layout import Layout, unpack_layout
 from decentra.errors import (
     ConfigError,
     DecentraError,
@@ -32,39 +27,33 @@ from decentra.errors import (
     RunOver,
     Unreachable,
 )
-from decentra.fragments.layout import Layout, unpack_layout
-from decentra.gossip.exchange import Exchange
-from decentra.gossip.messages import FetchRequest
+from decentra.gossip.download import Downloader
 from decentra.gossip.service_pipe import ServicePipes
 from decentra.ids import PeerId, RunId, digest_of
+from decentra.monitoring.doctor.forecast import FLOAT_BYTES
+from decentra.monitoring.doctor.machine import check_resources
+from decentra.protocol import timing
 from decentra.protocol.addresses import is_hidden
-from decentra.protocol.messages import Role, Route
+from decentra.protocol.auth.credentials import TrustChain
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.auth.keys import Keypair, load_or_create_key
+from decentra.protocol.messages import Role
+from decentra.protocol.requests import GetBlob
 from decentra.runs.peer_state import CREDENTIALS_FILE, KEY_FILE, LAYOUT_FILE, MANIFEST_FILE
 from decentra.runtime.system import EventSink, backoff
 from decentra.storage.contacts import read_contacts
 from decentra.storage.files import Folder
-from decentra.transport.hostnames import split_address
 
 if TYPE_CHECKING:  # hivemind is not installed on every platform
     from decentra.gossip.network import GossipNetwork
-    from decentra.gossip.node import GossipNode
 
 KNOWN_PEERS_FILE = "known-peers.json"  # in a peer's state directory
 
 MAX_LAYOUT_BYTES = 64 << 20
-MIN_RETRY_PAUSE_S = 1.0
-MAX_RETRY_PAUSE_S = 5.0
-# The pauses between two lookups of the service's address, see `track_service_address`.
-MIN_LOOKUP_PAUSE_S = 5.0
-MAX_LOOKUP_PAUSE_S = 600.0
-LOOKUP_PAUSE_PER_NODE_S = 15.0
-MAX_SERVICE_ADDRESSES = 8
-# A dial of a port that a router drops takes seconds, which not every request should wait for.
-REDIAL_HOST_S = 300.0
+HOST = PeerId("the host")  # as a source of blobs, whatever its id is
 GENERIC_USER_NAMES = frozenset(
     {"root", "user", "admin", "ubuntu", "debian", "ec2-user", "pi", "jovyan", "runner", "docker"}
 )
-HOST = PeerId("the host")  # stands for the host's storage peer, when reached through the tunnel
 
 T = TypeVar("T")
 
@@ -92,7 +81,7 @@ async def retry(request: Callable[[], Awaitable[T]], retry_for_s: float, events:
         DuplicateProcess: The host still takes an earlier process of this peer for a running one.
     """
     deadline = time.monotonic() + retry_for_s
-    pauses_s = backoff(MIN_RETRY_PAUSE_S, MAX_RETRY_PAUSE_S)
+    pauses_s = backoff(timing.RETRY_S, timing.DIAL_S)
     while True:
         try:
             return await request()
@@ -178,9 +167,7 @@ async def open_access(
         try:
             if manifest is None:
                 manifest, _ = await client.describe()
-            await client.join(
-                Role(config.role), process, config.peer_name, is_returning=is_returning
-            )
+            await client.join(Role(config.role), process, config.peer_name)
         except (Revoked, RunOver, DuplicateProcess):
             raise
         except DecentraError as error:
@@ -223,112 +210,18 @@ async def _fetch_layout(manifest: Manifest, client: AveragingClient, folder: Fol
     """Returns the layout from the peer's folder, or else from the host."""
     data = folder.read(LAYOUT_FILE) or b""
     if digest_of(data) != manifest.layout_digest:
-        data = await host_exchange(client).fetch(
-            FetchRequest(manifest.layout_digest), MAX_LAYOUT_BYTES
-        )
+        request = GetBlob(manifest.layout_digest)
+        data = await host_downloader(client).download(request, MAX_LAYOUT_BYTES, [HOST])
         folder.replace(LAYOUT_FILE, data)
     return unpack_layout(data, manifest)
 
 
+def host_downloader(client: AveragingClient) -> Downloader:
+    """Returns a downloader whose only source is `HOST`, for a party that has no log yet."""
+    return Downloader(lambda _source, request, take: client.get_blob(request, take))
+
+
 # ---------------------------------------------------------------- streams to other peers
-
-
-class PeerNetwork:
-    """Opens streams over p2p, and falls back to a tunnel for the host.
-
-    The tunnel goes through the port of the averaging service, which is open anyway.
-
-    Args:
-        gossip: The p2p network, or None if this peer has no node.
-        client: Opens the tunnel.
-        host: Returns the id of the host's storage peer.
-        events: Is told when p2p fails and the tunnel works.
-
-    Attributes:
-        has_used_tunnel: The newest stream to the host is a tunnel.
-    """
-
-    def __init__(
-        self,
-        gossip: GossipNetwork | None,
-        client: AveragingClient,
-        host: Callable[[], PeerId],
-        events: EventSink | None = None,
-    ) -> None:
-        self.gossip = gossip
-        self.has_used_tunnel = False
-        self._events = events
-        self._redial_host_at_s = 0.0
-        self._client = client
-        self._host = host
-
-    async def open(self, peer: PeerId, addresses: Sequence[str]) -> tuple[Any, bool]:
-        """Returns a stream to `peer`, and whether it is new rather than reused.
-
-        Raises:
-            Unreachable: No stream could be opened.
-        """
-        if peer == self._host():
-            return await self._open_to_host(peer, addresses)
-        if self.gossip is None:
-            raise Unreachable("this peer reaches the host only")
-        return await self.gossip.open(peer, addresses)
-
-    async def _open_to_host(self, host: PeerId, addresses: Sequence[str]) -> tuple[Any, bool]:
-        if self.gossip is not None and await self._may_dial(host):
-            try:
-                opened = await self.gossip.open(host, addresses)
-            except Unreachable:
-                self._redial_host_at_s = time.monotonic() + REDIAL_HOST_S
-            else:
-                self.has_used_tunnel = False
-                return opened
-
-        tunnel = await self._client.open_tunnel()
-        if not self.has_used_tunnel and self.gossip is not None and self._events is not None:
-            reason = "p2p does not reach the host, so this peer uses the host's service port"
-            self._events.emit("through-host", reason=reason)
-        self.has_used_tunnel = True
-        return tunnel, True
-
-    async def _may_dial(self, host: PeerId) -> bool:
-        if time.monotonic() >= self._redial_host_at_s:
-            return True
-        try:
-            # The node keeps dialling its bootstrap nodes, so it may be connected by now.
-            return host in await self.connections()
-        except Unreachable:
-            return False
-
-    async def connections(self) -> dict[PeerId, Route]:
-        """Returns the peers that are connected over p2p now, each with the kind of connection.
-
-        Raises:
-            Unreachable: p2pd does not answer.
-        """
-        if self.gossip is None:
-            return {}
-        return await self.gossip.node.daemon.connections()
-
-    def release(self, peer: PeerId, stream: Any) -> None:
-        """Keeps a p2p stream for reuse, and closes a tunnel."""
-        is_p2p = hasattr(stream, "is_open")
-        if self.gossip is not None and is_p2p:
-            self.gossip.release(peer, stream)
-        else:
-            stream.abort()
-
-
-def host_exchange(client: AveragingClient) -> Exchange:
-    """Returns an exchange that only fetches from the host, through the tunnel."""
-    return Exchange(
-        me=PeerId("reader"),
-        network=PeerNetwork(None, client, lambda: HOST),
-        credentials=lambda: client.credentials,
-        check=lambda _peer, _credentials: "",
-        addresses=lambda _peer: (),
-        host=lambda: HOST,
-    )
 
 
 @asynccontextmanager
@@ -377,6 +270,8 @@ def _read_known_peers(folder: Folder) -> list[str]:
         addresses = json.loads(folder.read(KNOWN_PEERS_FILE) or b"[]")
     except ValueError:
         return []
+    if not isinstance(addresses, list):
+        return []
     return [address for address in addresses if isinstance(address, str)]
 
 
@@ -386,62 +281,4 @@ def _contact_addresses(folder: Folder) -> list[str]:
     for contact in read_contacts(folder):
         if not is_hidden(contact.addresses):
             addresses += reversed(contact.addresses)  # the address book keeps the last ones
-    return addresses
-
-
-async def track_service_address(
-    access: RunAccess, node: GossipNode, host: Callable[[], PeerId], events: EventSink
-) -> None:
-    """Keeps the client's addresses of the averaging service current, until it is cancelled.
-
-    The service may have moved since the invite was made, so its address is looked up in the DHT.
-    Any peer can publish one there. That is safe, because a client only talks to a service whose
-    certificate the run key signed.
-
-    A lookup costs about 2.5 kB for each node that it asks, so the pause grows with the nodes. It
-    starts short again if the `host`'s node is connected although its service does not answer.
-    """
-    client = access.client
-    last_lookup_s = time.monotonic()
-    short_pause_s = 0.0
-    while True:
-        await asyncio.sleep(MIN_LOOKUP_PAUSE_S)
-        connected: frozenset[PeerId] = frozenset()
-        with suppress(Unreachable):  # p2pd is being restarted
-            connected = await node.daemon.peers()
-        if client.is_attached:
-            last_lookup_s = time.monotonic()
-        has_host_moved = not client.is_attached and host() in connected
-        if not has_host_moved:
-            short_pause_s = 0.0
-        pause_s = short_pause_s if has_host_moved else LOOKUP_PAUSE_PER_NODE_S * len(connected)
-        pause_s = min(pause_s, MAX_LOOKUP_PAUSE_S)
-        if client.is_attached or time.monotonic() < last_lookup_s + pause_s:
-            continue
-        last_lookup_s = time.monotonic()
-        short_pause_s = 2 * pause_s + MIN_LOOKUP_PAUSE_S
-        published = await _published_addresses(node, access.trust.run_id)
-        # The sample is random, so that no publisher can fill the list for good.
-        sample = random.sample(published, min(MAX_SERVICE_ADDRESSES, len(published)))
-        candidates = [*client.addresses[:1], *access.invite.services, *sample]
-        addresses = tuple(dict.fromkeys(candidates))[:MAX_SERVICE_ADDRESSES]
-        if set(addresses) != set(client.addresses):
-            client.addresses = addresses
-            events.emit("service-addresses", addresses=list(addresses))
-
-
-async def _published_addresses(node: GossipNode, run: RunId) -> list[str]:
-    """Returns the well-formed addresses of the run's service that are in the DHT."""
-    from decentra.gossip import records
-
-    try:
-        bodies = await records.lookup(node, run)
-    except DecentraError:  # the node reports its own failures
-        return []
-    addresses = []
-    for body in bodies:
-        address = body.decode(errors="replace")
-        with suppress(ConfigError):
-            split_address(address)
-            addresses.append(address)
     return addresses

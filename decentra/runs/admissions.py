@@ -12,21 +12,18 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from decentra.auth.credentials import TrustChain, token_of
-from decentra.auth.invite import Invite
-from decentra.auth.keys import KEY_BYTES, Keypair, load_key
 from decentra.averaging.client import AveragingClient
-from decentra.averaging.head_signatures import LogVerifier
 from decentra.config import Manifest, manifest_from_bytes
 from decentra.errors import DecentraError, ManifestMismatch
 from decentra.ids import RunId, digest_of
-from decentra.protocol.forks import Fork
+from decentra.protocol.auth.credentials import TrustChain, token_of
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.auth.keys import KEY_BYTES, Keypair, load_key
 from decentra.protocol.messages import PeerView, Role
 from decentra.runs.cache import run_state_dir
 from decentra.runs.peer_state import CREDENTIALS_FILE, KEY_FILE, MANIFEST_FILE
 from decentra.storage.contacts import Contact, read_contacts, write_contacts
 from decentra.storage.files import Folder
-from decentra.storage.fork_evidence import read_forks
 
 # In the run's folder of this user. No peer's name begins with a dot.
 OBSERVER_DIR = ".observer"
@@ -43,14 +40,12 @@ class LocalAdmission:
         key: Its identity.
         credentials: Its verified credentials.
         manifest: The run's verified manifest.
-        verifier: Checks the signatures of the service that admitted it.
     """
 
     root: Path
     key: Keypair
     credentials: bytes
     manifest: Manifest
-    verifier: LogVerifier
 
 
 def register_state_dir(run: RunId, root: Path) -> None:
@@ -79,15 +74,6 @@ def find_admissions(invite: Invite) -> list[LocalAdmission]:
         return admissions
     observer = _read_observer(invite)
     return [] if observer is None else [observer]
-
-
-def local_forks(admissions: Iterable[LocalAdmission]) -> list[Fork]:
-    """Returns the evidence that this user's peers have kept, which a host could keep quiet."""
-    forks: list[Fork] = []
-    for admission in admissions:
-        with suppress(OSError):
-            forks += read_forks(Folder(admission.root), admission.verifier.check_fork).values()
-    return forks
 
 
 async def remember_as_observer(
@@ -126,7 +112,7 @@ def _has_observer_of(invite: Invite) -> bool:
     if observer is None:
         return False
     admission = TrustChain(invite.run_id, invite.run_public).check_credentials(observer.credentials)
-    return not invite.token or admission.token == token_of(invite).id
+    return not invite.token or admission.rights.invite == token_of(invite).id
 
 
 def _read_observer(invite: Invite) -> LocalAdmission | None:
@@ -145,5 +131,4 @@ def _verified(invite: Invite, root: Path, key: Keypair, credentials: bytes) -> L
     manifest = manifest_from_bytes((root / MANIFEST_FILE).read_bytes())
     if manifest.run_id() != invite.run_id:
         raise ManifestMismatch(invite.run_id, manifest.run_id(), what=f"the manifest in {root}")
-    verifier = LogVerifier.from_credentials(trust, credentials)
-    return LocalAdmission(root, key, credentials, manifest, verifier)
+    return LocalAdmission(root, key, credentials, manifest)

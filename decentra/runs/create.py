@@ -23,17 +23,17 @@ from typing import Any, Literal
 from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settings, parse_config
 from decentra.config.sft import SFT_MAX_LENGTH
 from decentra.errors import ConfigError
-from decentra.hf import pretrained
-from decentra.hf.architecture import limit_length
-from decentra.hf.card import UNKNOWN_LICENCE, read_licence
-from decentra.hf.checkpoint_format import describe_format
-from decentra.hf.export import list_saved_tensors
-from decentra.hf.files import CONFIG_FILE, read_json
-from decentra.hf.gate import CHECKPOINT_FORMAT_FILE, EXPORTED_TENSORS_FILE
 from decentra.ids import DENSE
 from decentra.models.adapters import build_adapted_skeleton, make_lora_config
 from decentra.models.building import read_tensor
 from decentra.models.checkpoints import CheckpointReader
+from decentra.models.hf import pretrained
+from decentra.models.hf.architecture import limit_length
+from decentra.models.hf.card import UNKNOWN_LICENCE, read_licence
+from decentra.models.hf.checkpoint_format import describe_format
+from decentra.models.hf.export import list_saved_tensors
+from decentra.models.hf.files import CONFIG_FILE, read_json
+from decentra.models.hf.gate import CHECKPOINT_FORMAT_FILE, EXPORTED_TENSORS_FILE
 from decentra.models.scratch import build_model
 from decentra.models.shared import shared_tensors
 from decentra.models.size import measure_model_size, why_experts_stay_fused

@@ -11,13 +11,13 @@ from pathlib import Path
 from torch import Tensor, nn
 
 from decentra.config import Manifest, ModelSize, RunKind, Settings, merge_settings, parse_config
+from decentra.deltas.fragments.flatten import flatten
+from decentra.deltas.fragments.layout import module_of_custom_parameter
 from decentra.errors import ConfigError
-from decentra.fragments.flatten import flatten
-from decentra.fragments.layout import module_of_custom_parameter
-from decentra.hf.export import list_saved_tensors
-from decentra.hf.gate import EXPORTED_TENSORS_FILE
-from decentra.hf.pretrained import count_parameters
 from decentra.ids import DENSE, STATISTICS, ModuleId
+from decentra.models.hf.export import list_saved_tensors
+from decentra.models.hf.gate import EXPORTED_TENSORS_FILE
+from decentra.models.hf.pretrained import count_parameters
 from decentra.models.shared import frozen_samples, shared_tensors
 from decentra.runs import defaults
 from decentra.runs.genesis import InitialWeights, new_run, write_run

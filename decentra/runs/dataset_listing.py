@@ -30,8 +30,8 @@ from decentra.data.public import hub_folder_url
 from decentra.data.remote_file import RemoteFile, open_url
 from decentra.data.splits import count_held_out_rows, find_evaluation_files
 from decentra.errors import ConfigError, DataError
-from decentra.hf.hub import LISTING_TIMEOUT_S
-from decentra.hf.hub_errors import map_hub_errors
+from decentra.models.hf.hub import LISTING_TIMEOUT_S
+from decentra.models.hf.hub_errors import map_hub_errors
 from decentra.runtime import activity
 
 # Short shards keep the end of a pass short, and long ones save messages and downloads.

@@ -93,12 +93,11 @@ PACED_ADAPTER: Settings = {
 def adapter(num_parameters: int, uplink: str) -> Settings:
     """Returns the outer loop for an adapter of this size, which all peers train.
 
-    Where the uplink has the time, deltas are dense and the host reduces them.
+    Where the uplink has the time, deltas are dense.
     """
     # A longer step learns a little faster and forgets three times as much (27 December 2026).
     common = {"outer": {"rule": "average", "lr": 1}, "rounds": {"inner_steps": 5}}
     for codec, bits in DENSE_CODEC_BITS.items():
         if num_parameters * bits / 8 <= MAX_UPLOAD_S * bytes_per_s(uplink):
-            dense = {"codec": {"name": codec}, "rounds": {"reducers": "host"}}
-            return merge_settings(common, dense)
+            return merge_settings(common, {"codec": {"name": codec}})
     return merge_settings(common, {"codec": {"name": "topk128", "updates": "topk256"}})

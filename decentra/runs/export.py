@@ -10,17 +10,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from decentra.auth.invite import Invite
 from decentra.config import Manifest
-from decentra.doctor.forecast import FLOAT_BYTES
-from decentra.doctor.machine import check_resources
 from decentra.errors import ConfigError
-from decentra.hf.export import FROZEN_WEIGHTS_FILE, copy_model
-from decentra.hf.pretrained import load_model_config
-from decentra.hf.tokenizer import check_chat_template_files
+from decentra.models.hf.export import FROZEN_WEIGHTS_FILE, copy_model
+from decentra.models.hf.pretrained import load_model_config
+from decentra.models.hf.tokenizer import check_chat_template_files
+from decentra.monitoring.doctor.forecast import FLOAT_BYTES
+from decentra.monitoring.doctor.machine import check_resources
 from decentra.protocol import log
-from decentra.protocol.forks import describe_forks
-from decentra.runs.admissions import find_admissions, local_forks
+from decentra.protocol.auth.invite import Invite
 from decentra.runs.fetch import cache_model
 from decentra.runs.fetch_weights import (
     FetchedWeights,
@@ -84,7 +82,6 @@ async def pull(
     async with open_source(source, asks_peers=asks_peers) as reader:
         manifest = reader.manifest
         _check_options(manifest, options)
-        await _warn_of_fork(reader, source)
 
         weights_bytes = manifest.model.size.logged_bytes
         disk_bytes = weights_bytes + manifest.file_bytes
@@ -118,8 +115,9 @@ async def _export(
         details["without"] = asdict(await reset_experts(reader, weights, options.without))
 
     trained = await _fetch_companions(reader, weights, folder)
-    swarm, _ = await reader.status()
-    training = training_record(swarm.peers, await reader.evaluations(), details["num_rounds"])
+    status = await reader.status()
+    evaluations = await reader.evaluations()
+    training = training_record(status.swarm.peers, evaluations, details["num_rounds"])
     trained = replace(trained, training=training)
     # The folder is written in this thread, because that is where Ctrl-C arrives.
     if options.is_merged:
@@ -135,14 +133,6 @@ async def _export(
         "num_bytes": FLOAT_BYTES * weights.layout.num_elements,
         **details,
     }
-
-
-async def _warn_of_fork(reader: RunReader, source: Invite | Path) -> None:
-    _, summary = await reader.status()
-    own_forks = local_forks(find_admissions(source)) if isinstance(source, Invite) else []
-    warning = describe_forks(own_forks) or summary.fork
-    if warning:
-        reader.events.emit("log-forked", reason=warning)
 
 
 def _has_base_model(manifest: Manifest) -> bool:
@@ -170,8 +160,8 @@ async def _wait_for_last_rounds(reader: RunReader) -> None:
     deadline = time.monotonic() + LAST_ROUNDS_TIMEOUT_S
     has_notified = False
     while time.monotonic() < deadline:
-        swarm, _ = await reader.status()
-        if not swarm.is_stopping or swarm.is_over:
+        status = await reader.status()
+        if not status.swarm.is_stopping or status.swarm.is_over:
             return
         if not has_notified:
             reader.events.emit("waiting", reason="the run is ending; waiting for its last rounds")

@@ -15,16 +15,17 @@ from pathlib import Path
 
 from filelock import FileLock, Timeout
 
-from decentra.auth.invite import Invite
-from decentra.doctor.forecast import FLOAT_BYTES
-from decentra.doctor.machine import check_resources
+from decentra.config import Manifest
 from decentra.errors import ConfigError, DecentraError, RunOver, TrainingError
-from decentra.hf import gate
-from decentra.hf.files import INDEX_FILE
 from decentra.ipc.messages import FilesFetched, send_to_trainer
+from decentra.models.hf import gate
+from decentra.models.hf.files import INDEX_FILE
+from decentra.monitoring.doctor.forecast import FLOAT_BYTES
+from decentra.monitoring.doctor.machine import check_resources
 from decentra.monitoring.logs import LogEvents
 from decentra.monitoring.reader import read_only_client
-from decentra.protocol.ending import describe_over
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.coordination.ending import describe_over
 from decentra.runs.access import retry
 from decentra.runs.cache import MODEL_MANIFEST, cached_manifest, missing_files, model_folder
 from decentra.runs.reader import RunReader, open_reader
@@ -99,21 +100,23 @@ def _is_trainer_waiting(socket_fd: int) -> bool:
 
 async def _fetch_training_files(invite: Invite, retry_for_s: float) -> None:
     await fetch_model(invite, retry_for_s)
-    await _check_not_over(invite)
     manifest = cached_manifest(invite.run_id)
-    if manifest is not None and manifest.is_from_scratch:
+    if manifest is None:
+        return  # the trainer reports it
+    await _check_not_over(invite, manifest)
+    if manifest.is_from_scratch:
         # The frozen weights of such a run are a few buffers at most.
         await fetch_model(invite, retry_for_s, with_weights=True)
 
 
-async def _check_not_over(invite: Invite) -> None:
+async def _check_not_over(invite: Invite, manifest: Manifest) -> None:
     try:
         async with asyncio.timeout(STATUS_TIMEOUT_S), read_only_client(invite) as client:
-            swarm, _ = await client.status(with_counters=False)
+            status = await client.status(manifest, with_counters=False)
     except (DecentraError, TimeoutError):
         return  # the peer's admission meets the same obstacle, and reports it
-    if swarm.is_over:
-        raise RunOver(describe_over(swarm.reason))
+    if status.swarm.is_over:
+        raise RunOver(describe_over(status.swarm.reason))
 
 
 async def _fill_cache(invite: Invite, *, with_weights: bool) -> Path:

@@ -12,15 +12,15 @@ from functools import partial
 
 from torch import Tensor
 
-from decentra.compression.packet import max_packet_bytes
-from decentra.doctor.forecast import FLOAT_BYTES
-from decentra.errors import Unreachable
-from decentra.fragments.layout import Fragment, Layout, unpack_layout
-from decentra.gossip.messages import FetchRequest
+from decentra.deltas.compression.packet import max_packet_bytes
+from decentra.deltas.fragments.layout import Fragment, Layout, unpack_layout
+from decentra.errors import Refused, Unreachable
 from decentra.ids import FragmentId, experts_of
+from decentra.monitoring.doctor.forecast import FLOAT_BYTES
 from decentra.protocol import log
 from decentra.protocol.log import FragmentState
 from decentra.protocol.removal import Removal, plan_removal
+from decentra.protocol.requests import GetBlob
 from decentra.runs.reader import RunReader
 from decentra.runs.weight_average import NUM_ENTRIES, mean_of_last, updates_before
 from decentra.storage.fragment_store import decode_weights
@@ -57,10 +57,13 @@ async def fetch_weights(reader: RunReader) -> FetchedWeights:
 
 async def _fetch_fragment(reader: RunReader, fragment: Fragment) -> tuple[bytes, FragmentState]:
     # Each attempt asks for the digest again, because a running swarm moves on meanwhile.
-    _, counts = await reader.status()
-    state = next(state for state in counts.fragment_states if state.fragment == fragment.id)
-    request = FetchRequest(state.weights, fragment.id)
-    blob = await reader.fetch(request, FLOAT_BYTES * fragment.num_elements)
+    status = await reader.status()
+    state = status.state.fragment_states[fragment.id]
+    request = GetBlob(state.weights, fragment.id, entry=state.entry)
+    try:
+        blob = await reader.fetch(request, FLOAT_BYTES * fragment.num_elements)
+    except Refused as error:  # the source is a moment behind the log, or has moved on
+        raise Unreachable(str(error)) from None
     return blob, state
 
 
@@ -79,9 +82,9 @@ async def average_last_rounds(reader: RunReader, weights: FetchedWeights) -> int
     for fragment in weights.layout.fragments:
         max_bytes = max_packet_bytes(fragment, "fp32")
         packets = []
-        with suppress(Unreachable):
+        with suppress(Unreachable, Refused):
             for digest in updates_before(weights.states[fragment.id], entries):
-                packets.append(await reader.fetch(FetchRequest(digest), max_bytes))
+                packets.append(await reader.fetch(GetBlob(digest), max_bytes))
         mean_of_last(weights.vectors[fragment.id], packets, fragment)
         num_averaged = max(num_averaged, len(packets) + 1)
     return num_averaged

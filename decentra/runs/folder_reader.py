@@ -10,38 +10,36 @@ import tempfile
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
-from decentra.auth.credentials import TrustChain, certificate_in
-from decentra.auth.invite import Invite
-from decentra.auth.keys import Keypair
-from decentra.averaging.frames import verify_entry
+from decentra.deltas.fragments.layout import Layout, unpack_layout
+from decentra.deltas.fragments.vectors import as_bytes
 from decentra.errors import ConfigError, DecentraError, IntegrityError, Unreachable
-from decentra.fragments.layout import Layout, unpack_layout
-from decentra.fragments.vectors import as_bytes
-from decentra.gossip.messages import FetchRequest
-from decentra.hf import gate
-from decentra.hf.companions import small_files_to_fetch
-from decentra.ids import Digest, FragmentId, PeerId, short
+from decentra.ids import Digest, FragmentId
+from decentra.models.hf import gate
+from decentra.models.hf.companions import small_files_to_fetch
 from decentra.monitoring.evaluation_log import read_evaluations
 from decentra.monitoring.logs import LogEvents
 from decentra.protocol import log
+from decentra.protocol.auth.credentials import TrustChain
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.auth.signed_log import MAX_MISSED_ENTRIES, SignedLog
+from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import PeerView, Role, Share, SwarmView
-from decentra.protocol.run_state import RunState
+from decentra.protocol.requests import GetBlob
 from decentra.runs import peer_state
 from decentra.runs.admissions import find_admissions, remember_as_observer
 from decentra.runs.cache import model_folder
 from decentra.runs.reader import RunReader, open_reader
-from decentra.runs.run_dir import CERTIFICATE_FILE, LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
+from decentra.runs.run_dir import LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
 from decentra.storage.files import BlobStore, Folder, blob_path
 from decentra.storage.fragment_store import FragmentFiles, FragmentStore
 from decentra.storage.log_store import LogStore
 from decentra.storage.replica_state import ReplicaState, read_replica_state
-from decentra.storage.stored_weights import StoredLog, catch_up
+from decentra.storage.stored_weights import newest_on_disk
 
-NUM_RECENT_ENTRIES = 1000  # are searched for the trainers of a run
 USE_THE_HOST = "Pull with the invite while the host runs, or from the organiser's folder of the run"
 
 
@@ -51,14 +49,14 @@ class _StoredRun:
 
     Attributes:
         root: The folder with the state file.
-        log: Its log.
-        blobs: Its snapshots, updates and other files. Only a temporary folder is written.
+        signed_log: Its log. The state has the newest weights that the folder has.
+        blobs: Its checkpoints, updates and other files. Only a temporary folder is written.
         layout: The run's layout.
         files: The files that lead to each fragment's newest weights.
     """
 
     root: Path
-    log: StoredLog
+    signed_log: SignedLog
     blobs: BlobStore
     layout: Layout
     files: Mapping[FragmentId, FragmentFiles]
@@ -70,21 +68,23 @@ class FolderReader(RunReader):
 
     Attributes:
         stored: The log and the weights.
-        swarm: The peers, as far as the log tells.
-        summary: The newest weights that the folder has.
     """
 
     stored: _StoredRun
-    swarm: SwarmView
-    summary: log.RunSummary
 
-    async def status(self) -> tuple[SwarmView, log.RunSummary]:
-        return self.swarm, self.summary
+    async def status(self) -> RunStatus:
+        state = self.stored.signed_log.state
+        trainers = [
+            PeerView(member.peer, member.name, Role.TRAINER, is_live=False)
+            for member in state.members.values()
+            if member.contributed
+        ]
+        return RunStatus(state, SwarmView(peers=tuple(trainers)))
 
     async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
-        return self.stored.log.signed_entries(after, after + limit)
+        return log.signed_after(self.stored.signed_log.entries_after(None), after)[:limit]
 
-    async def fetch(self, request: FetchRequest, max_bytes: int) -> bytes:
+    async def fetch(self, request: GetBlob, max_bytes: int) -> bytes:
         stored = self.stored
         blob = stored.blobs.read(request.digest)
         if blob is not None:
@@ -95,7 +95,8 @@ class FolderReader(RunReader):
 
     async def evaluations(self) -> Sequence[PeerEvaluation]:
         evaluations = read_evaluations(Folder(self.stored.root))
-        return [item for item in evaluations if item.peer not in self.swarm.revoked]
+        revoked = self.stored.signed_log.state.revoked
+        return [item for item in evaluations if item.peer not in revoked]
 
     def _recompute(self, fragment: FragmentId, digest: Digest) -> bytes:
         stored = self.stored
@@ -182,8 +183,8 @@ async def _open_host_or_peers(stack: AsyncExitStack, invite: Invite) -> RunReade
         except (Unreachable, ImportError) as error:
             raise Unreachable(f"{host_error}; {error}") from None
     with suppress(DecentraError):  # what peers report must not break `pull`
-        swarm, _ = await reader.client.status()
-        await remember_as_observer(invite, reader.manifest, reader.client, key, swarm.peers)
+        status = await reader.client.status(reader.manifest)
+        await remember_as_observer(invite, reader.manifest, reader.client, key, status.swarm.peers)
     return reader
 
 
@@ -202,29 +203,18 @@ def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
     manifest = run.manifest()
     folder = Folder(run.host)
     trust = TrustChain(manifest.run_id(), folder.read(RUN_PUBLIC_KEY_FILE) or b"")
-    certificate = folder.read(CERTIFICATE_FILE) or b""
     events = LogEvents(run=trust.run_id[:8])
     events.emit("reading-folder", reason=f"no host answers, so the weights come from {run.root}")
     replica = _replica_state(folder, "Start 'decentra host' once, so that it fetches them")
 
-    with _scratch_log(run.host / LOG_FILE, trust, certificate) as (stored_log, scratch):
-        state = RunState(manifest)
-        for logged in stored_log.since_checkpoint():
-            state.check(logged.entry)
-            state.number = logged.number - 1
-            state.apply(logged.entry)
+    signed_log = SignedLog(manifest, trust)
+    with _scratch_folder() as scratch:
+        _read_host_log(run.host / LOG_FILE, scratch, signed_log)
         blob_folders = (run.host / peer_state.BLOBS_DIR, run.genesis)
-        newest = tuple(state.fragment_states.values())
-        files, states = _weights_on_disk(replica, newest, stored_log, blob_folders, events)
+        files = _weights_on_disk(replica, signed_log, blob_folders, events)
         blobs = BlobStore(scratch, also=blob_folders)
-        stored = _StoredRun(run.host, stored_log, blobs, run.layout(manifest), files)
-        swarm = SwarmView(
-            peers=_known_trainers(stored_log, state.number, state.roster.names_in_memory()),
-            revoked=tuple(state.revoked),
-            shares=tuple(state.shares.values()),
-        )
-        summary = log.RunSummary(state.num_commits, state.number, states)
-        yield FolderReader(manifest, events, trust, stored, swarm, summary)
+        stored = _StoredRun(run.host, signed_log, blobs, run.layout(manifest), files)
+        yield FolderReader(manifest, events, trust, stored)
 
 
 @contextmanager
@@ -234,22 +224,19 @@ def open_peer_folder(root: Path) -> Iterator[PeerFolderReader]:
     replica = _replica_state(folder, USE_THE_HOST)
     manifest = RunDir(root).manifest()
     trust = TrustChain(manifest.run_id(), folder.read(peer_state.RUN_KEY_FILE) or b"")
-    certificate = certificate_in(folder.read(peer_state.CREDENTIALS_FILE) or b"")
     events = LogEvents(run=trust.run_id[:8])
     layout_file = folder.read(peer_state.LAYOUT_FILE) or b""
     layout = unpack_layout(layout_file, manifest)
 
-    log_file = root / peer_state.LOG_COPY_FILE
-    with _scratch_log(log_file, trust, certificate) as (stored_log, scratch):
+    signed_log = SignedLog(manifest, trust)
+    signed_log.extend(replica.entries)
+    with _scratch_folder() as scratch:
         blob_folders = (root / peer_state.BLOBS_DIR,)
-        newest = replica.fragment_states
-        files, states = _weights_on_disk(replica, newest, stored_log, blob_folders, events)
+        files = _weights_on_disk(replica, signed_log, blob_folders, events)
         blobs = BlobStore(scratch, also=blob_folders)
         blobs.put(manifest.layout_digest, layout_file)
-        stored = _StoredRun(root, stored_log, blobs, layout, files)
-        swarm = SwarmView(peers=_known_trainers(stored_log, replica.number, {}))
-        summary = log.RunSummary(0, replica.number, states)
-        yield PeerFolderReader(manifest, events, trust, stored, swarm, summary)
+        stored = _StoredRun(root, signed_log, blobs, layout, files)
+        yield PeerFolderReader(manifest, events, trust, stored)
 
 
 def _replica_state(folder: Folder, advice: str) -> ReplicaState:
@@ -260,66 +247,57 @@ def _replica_state(folder: Folder, advice: str) -> ReplicaState:
 
 
 @contextmanager
-def _scratch_log(
-    path: Path, trust: TrustChain, certificate: bytes
-) -> Iterator[tuple[StoredLog, Path]]:
-    """Opens a copy of a log, since SQLite would lock the file. Also yields its temporary folder."""
-    service_public = trust.check_certificate(certificate).service_public
-    verify = partial(verify_entry, service_public, trust.run_id)
+def _scratch_folder() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="decentra-") as temporary:
-        scratch = Path(temporary)
-        for file in (path, path.with_name(f"{path.name}-wal")):
-            if file.is_file():
-                shutil.copyfile(file, scratch / file.name)
-        try:
-            store = LogStore(scratch / path.name, is_copy=True)
-        except IntegrityError:
-            raise IntegrityError(
-                f"log {path} is damaged, or is being written; "
-                "try again, or restore the file from your backup"
-            ) from None
-        with closing(store):
-            yield StoredLog(store, verify), scratch
+        yield Path(temporary)
+
+
+def _read_host_log(path: Path, scratch: Path, signed_log: SignedLog) -> None:
+    """Extends `signed_log` from a copy of the file, which SQLite would lock."""
+    for file in (path, path.with_name(f"{path.name}-wal")):
+        if file.is_file():
+            shutil.copyfile(file, scratch / file.name)
+    try:
+        with closing(LogStore(scratch / path.name)) as store:
+            first, tail = store.newest()
+            earlier = store.read(max(0, first - 1 - MAX_MISSED_ENTRIES), MAX_MISSED_ENTRIES)
+    except IntegrityError:
+        raise IntegrityError(
+            f"log {path} is damaged, or is being written; "
+            "try again, or restore the file from your backup"
+        ) from None
+    if signed_log.extend(tail).entries:
+        signed_log.keep_earlier(earlier)
 
 
 def _weights_on_disk(
-    replica: ReplicaState,
-    newest: Sequence[log.FragmentState],
-    stored_log: StoredLog,
-    blob_folders: Sequence[Path],
-    events: LogEvents,
-) -> tuple[dict[FragmentId, FragmentFiles], tuple[log.FragmentState, ...]]:
-    """Returns the files and the states of the newest weights, and says if the log has newer."""
+    replica: ReplicaState, signed_log: SignedLog, blob_folders: Sequence[Path], events: LogEvents
+) -> dict[FragmentId, FragmentFiles]:
+    """Returns the files of the newest weights, and sets the log's state back to these weights."""
 
     def has_blob(digest: Digest) -> bool:
         return any(blob_path(folder, digest).is_file() for folder in blob_folders)
 
-    files = {listed.fragment: listed for listed in replica.files}
-    states = []
-    for state in newest:
-        if state.fragment not in files:
-            raise IntegrityError(f"{blob_folders[0].parent} has no weights of {state.fragment}")
-        caught_up, reached = catch_up(files[state.fragment], state, stored_log, has_blob)
-        files[state.fragment] = caught_up
-        states.append(reached)
-    stored_log.check(states)
+    entries = {}
+    for signed in signed_log.entries_after(None):
+        number, _, entry = log.parse_entry(log.without_signature(signed))
+        entries[number] = entry
+    state = signed_log.state
+    newest = dict(state.fragment_states)
+    num_rounds = state.num_rounds
+    files = {listed.fragment: listed for listed in replica.files if listed.checkpoints}
+    for fragment in state.manifest.genesis:
+        if fragment not in files or fragment not in newest:
+            raise IntegrityError(f"{blob_folders[0].parent} has no weights of {fragment}")
+        files[fragment], reached = newest_on_disk(
+            files[fragment], newest[fragment], entries, has_blob
+        )
+        state.fragment_states[fragment] = reached
 
-    if {state.weights for state in states} != {state.weights for state in newest}:
+    if state.fragment_states != newest:
         reason = (
-            f"this folder lacks the newest updates: it has round {log.num_rounds(states)}, "
-            f"and the run has reached round {log.num_rounds(newest)}"
+            f"this folder lacks the newest updates: it has round {state.num_rounds}, "
+            f"and the run has reached round {num_rounds}"
         )
         events.emit("reading-folder", reason=reason)
-    return files, tuple(states)
-
-
-def _known_trainers(
-    stored_log: StoredLog, last: int, names: Mapping[PeerId, str]
-) -> tuple[PeerView, ...]:
-    """Returns the peers with a delta in the last entries. One without a name gets its short id."""
-    trainers = {}
-    for _, entry in stored_log.entries(max(0, last - NUM_RECENT_ENTRIES), last):
-        for peer, _ in log.merged_deltas_in(entry):
-            name = names.get(peer, short(peer))
-            trainers[peer] = PeerView(peer, name, Role.TRAINER, is_live=False)
-    return tuple(trainers.values())
+    return files

@@ -15,17 +15,17 @@ from rich.console import Console
 from rich.progress import track
 from torch import Tensor
 
-from decentra.auth.keys import Keypair, save_key
 from decentra.config import Manifest, ModelSize, parse_config
-from decentra.doctor.forecast import with_log_sizes, with_round_defaults
+from decentra.deltas.fragments.flatten import rows_of_slot, slot_views
+from decentra.deltas.fragments.layout import Fragment, Layout, pack_layout, unpack_layout
+from decentra.deltas.fragments.vectors import as_bytes
 from decentra.errors import ConfigError
-from decentra.fragments.flatten import rows_of_slot, slot_views
-from decentra.fragments.layout import Fragment, Layout, pack_layout, unpack_layout
-from decentra.fragments.vectors import as_bytes
-from decentra.hf import gate
-from decentra.hf.companions import PART_BYTES, split_into_blobs
-from decentra.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.ids import EXPERTS, Buffer, Digest, ModuleId, digest_of, experts_of
+from decentra.models.hf import gate
+from decentra.models.hf.companions import PART_BYTES, split_into_blobs
+from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
+from decentra.monitoring.doctor.forecast import with_log_sizes, with_round_defaults
+from decentra.protocol.auth.keys import Keypair, save_key
 from decentra.runs.rules import to_toml
 from decentra.runs.run_dir import MANIFEST_FILE, RunDir
 from decentra.runtime import activity

@@ -13,21 +13,26 @@ from pathlib import Path
 from typing import Any
 
 from decentra.errors import ConfigError
-from decentra.hf import gate, pretrained
-from decentra.hf.architecture import check_has_plain_head
-from decentra.hf.files import CONFIG_FILE, INDEX_FILE, TensorFiles, read_json
-from decentra.hf.gate import ADAPTER_CONFIG, GENERATION_CONFIG, TEMPLATE_FILE, TOKENIZER_CONFIG
-from decentra.hf.hub import download_card, resolve_model
-from decentra.hf.new_tokenizer import check_vocabulary, make_byte_tokenizer, open_tokenizer
-from decentra.hf.quantization import check_can_finetune
-from decentra.hf.tokenizer import (
+from decentra.models.experts import count_experts
+from decentra.models.hf import gate, pretrained
+from decentra.models.hf.architecture import check_has_plain_head
+from decentra.models.hf.files import CONFIG_FILE, INDEX_FILE, TensorFiles, read_json
+from decentra.models.hf.gate import (
+    ADAPTER_CONFIG,
+    GENERATION_CONFIG,
+    TEMPLATE_FILE,
+    TOKENIZER_CONFIG,
+)
+from decentra.models.hf.hub import download_card, resolve_model
+from decentra.models.hf.new_tokenizer import check_vocabulary, make_byte_tokenizer, open_tokenizer
+from decentra.models.hf.quantization import check_can_finetune
+from decentra.models.hf.tokenizer import (
     PLAIN_TEMPLATE,
     check_chat_template,
     load_tokenizer,
     tokenizer_files,
 )
-from decentra.hf.untrained_tokens import is_untrained
-from decentra.models.experts import count_experts
+from decentra.models.hf.untrained_tokens import is_untrained
 from decentra.models.scratch import check_keys, has_router_losses, make_config
 
 # These keys of a config.json describe a checkpoint, and a run from scratch has none.

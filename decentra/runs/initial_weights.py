@@ -11,10 +11,11 @@ from typing import Any
 
 import torch
 
-from decentra.hf.pretrained import build_skeleton, draw_lora_a, read_first_rows
+from decentra.deltas.outer.aggregation import is_router
 from decentra.ids import DENSE, ROUTER, ModuleId
 from decentra.models.building import META, build_empty
 from decentra.models.checkpoints import ReadTensor, tensor_shapes
+from decentra.models.hf.pretrained import build_skeleton, draw_lora_a, read_first_rows
 from decentra.models.shared import (
     NUM_SAMPLED_ROWS,
     frozen_matrices,
@@ -23,7 +24,6 @@ from decentra.models.shared import (
     shared_tensors,
 )
 from decentra.models.size import assign_modules
-from decentra.outer.aggregation import is_router
 from decentra.runs.genesis import InitialWeights, read_fragment
 
 

@@ -17,18 +17,18 @@ from rich.progress import track
 from safetensors import safe_open
 
 from decentra.config import Manifest
-from decentra.doctor.finding import format_gib
-from decentra.doctor.forecast import Workload, forecast_resources, peer_memory
-from decentra.doctor.inference_plan import plan_inference
-from decentra.doctor.plan import DevicePlan, PlanRequest, Precision
-from decentra.doctor.survey import plan_here, plan_job, read_machine
+from decentra.deltas.fragments.layout import LARGE_MODEL_ELEMENTS
 from decentra.errors import ConfigError, IntegrityError
-from decentra.fragments.layout import LARGE_MODEL_ELEMENTS
-from decentra.hf.adapter_loading import load_single_adapter
-from decentra.hf.export import FROZEN_WEIGHTS_FILE
-from decentra.hf.files import TensorFiles
-from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS
-from decentra.hf.pretrained import (
+from decentra.models.adapters import add_adapters, load_adapter
+from decentra.models.building import CPU, build_empty, load_tensors, replace_experts
+from decentra.models.checkpoints import CheckpointReader
+from decentra.models.experts import named_projections
+from decentra.models.frozen import FrozenStorage
+from decentra.models.hf.adapter_loading import load_single_adapter
+from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
+from decentra.models.hf.files import TensorFiles
+from decentra.models.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from decentra.models.hf.pretrained import (
     adapter_view,
     add_lora,
     build_skeleton,
@@ -41,13 +41,13 @@ from decentra.hf.pretrained import (
     load_model_config,
     precision_arguments,
 )
-from decentra.models.adapters import add_adapters, load_adapter
-from decentra.models.building import CPU, build_empty, load_tensors, replace_experts
-from decentra.models.checkpoints import CheckpointReader
-from decentra.models.experts import named_projections
-from decentra.models.frozen import FrozenStorage
 from decentra.models.scratch import draw_weights
 from decentra.models.size import measure_model_size, why_experts_stay_fused
+from decentra.monitoring.doctor.finding import format_gib
+from decentra.monitoring.doctor.forecast import Workload, forecast_resources, peer_memory
+from decentra.monitoring.doctor.inference_plan import plan_inference
+from decentra.monitoring.doctor.plan import DevicePlan, PlanRequest, Precision
+from decentra.monitoring.doctor.survey import plan_here, plan_job, read_machine
 from decentra.monitoring.terminal import format_bytes
 from decentra.runs.size_check import max_adapter_parameters
 from decentra.runtime import activity, devices, job

@@ -16,7 +16,6 @@ MANIFEST_FILE = "manifest.json"
 LAYOUT_FILE = "layout"
 CREDENTIALS_FILE = "credentials"
 RUN_KEY_FILE = "run-public-key"
-LOG_COPY_FILE = "log.db"
 BLOBS_DIR = "blobs"
 FILES_DIR = "files"  # the small files of the run by their digests, for others that pull
 SHARE_FILE = "share"  # the number of experts that the peer owns

@@ -13,49 +13,52 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from decentra.auth.credentials import lend_credentials
-from decentra.auth.invite import Invite
 from decentra.config import PeerConfig
-from decentra.errors import DecentraError, IntegrityError, Unreachable
+from decentra.errors import DecentraError, Unreachable
 from decentra.gossip.exchange import Exchange
-from decentra.gossip.log_client import LogClient
-from decentra.gossip.messages import StateReport
 from decentra.gossip.network import GossipNetwork
 from decentra.gossip.records import lookup_contacts
 from decentra.ids import PeerId, short
 from decentra.monitoring.logs import LogEvents
-from decentra.protocol import catching_up, log, names
-from decentra.protocol.forks import Fork, describe_forks
-from decentra.protocol.heads import SignedHead
-from decentra.protocol.messages import PeerView, SwarmView
+from decentra.protocol import names, serialization, timing
+from decentra.protocol.auth.credentials import TrustChain, lend_credentials
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.auth.signed_log import SignedLog
+from decentra.protocol.coordination.views import RunStatus
+from decentra.protocol.messages import SwarmView
+from decentra.protocol.requests import GetLog, GetSwarm, SwarmReport
 from decentra.runs.access import gossip_network
-from decentra.runs.admissions import LocalAdmission, local_forks
+from decentra.runs.admissions import LocalAdmission
 from decentra.storage.contacts import MAX_CONTACTS, Contact, read_contacts, write_contacts
 from decentra.storage.files import Folder
 
-FIRST_ANSWER_S = 30.0
+FIRST_ANSWER_S = 3 * timing.CALL_S
 # How long the other peers have after the first answer, which may show an old log. A peer behind a
 # router answers late: its own addresses are probed for 2.5 s before its relay is tried.
-OTHER_ANSWERS_S = 8.0
+OTHER_ANSWERS_S = timing.DIAL_S + timing.RECONNECT_S
 
 
 @dataclass(frozen=True)
 class SurveyResult:
-    """The run as the peer with the newest signed head knows it.
+    """The run as the peer with the newest log knows it.
 
     Attributes:
         name: The name of that peer.
-        head: Its verified head.
-        swarm: The peers. Those that have answered are present, with their own counters.
-        summary: The verified state at the head.
-        sources: The peers that have answered, those at the head first.
+        status: The verified state. Peers that have answered are present, with their own counters.
+        entries: The signed entries from its newest snapshot on.
+        sources: The peers that have answered, those with the newest weights first.
     """
 
     name: str
-    head: SignedHead
-    swarm: SwarmView
-    summary: log.RunSummary
+    status: RunStatus
+    entries: tuple[bytes, ...]
     sources: tuple[PeerId, ...]
+
+
+@dataclass(frozen=True)
+class _Answer:
+    signed_log: SignedLog
+    report: SwarmReport
 
 
 class PeerSurvey:
@@ -76,11 +79,7 @@ class PeerSurvey:
         self._addresses: dict[PeerId, tuple[str, ...]] = {}
         self._add_contacts(_contacts_of(admissions))
         self.exchange = Exchange(
-            me=network.node.peer_id,
-            network=network,
-            credentials=self._credentials,
-            check=lambda _peer, _credentials: "",
-            addresses=lambda peer: self._addresses.get(peer, ()),
+            network, self._credentials, lambda peer: self._addresses.get(peer, ())
         )
 
     async def ask(self) -> SurveyResult:
@@ -93,9 +92,9 @@ class PeerSurvey:
         await self._look_up_contacts()
         for admission in self._admissions:
             self.admission = admission
-            reports = await self._collect_reports(reasons)
-            if reports:
-                return self._combine(reports)
+            answers = await self._collect_answers(reasons)
+            if answers:
+                return _combine(answers)
         refusals = [reason for reason in reasons if "revoked" in reason]
         detail = (refusals or reasons or ["no address of one is known"])[0]
         raise Unreachable(f"no peer answers either ({detail})")
@@ -117,72 +116,62 @@ class PeerSurvey:
                 addresses = contact.addresses + (known or ())
                 self._addresses[contact.peer] = tuple(dict.fromkeys(addresses))
 
-    async def _collect_reports(self, reasons: list[str]) -> dict[PeerId, StateReport]:
-        """Returns the verified reports by peer, and adds the reason of each failure."""
-        reports: dict[PeerId, StateReport] = {}
+    async def _collect_answers(self, reasons: list[str]) -> dict[PeerId, _Answer]:
+        """Returns the answers by peer, and adds the reason of each failure."""
+        answers: dict[PeerId, _Answer] = {}
         loop = asyncio.get_running_loop()
 
         async def ask_one(peer: PeerId, deadline: asyncio.Timeout) -> None:
             try:
-                report = await LogClient(self.exchange).read_state(peer)
-                self.admission.verifier.check_state(report.state, report.head)
+                answer = await self._ask_peer(peer)
             except DecentraError as error:
                 reasons.append(f"{short(peer)}: {error}")
                 return
-            if not reports and not deadline.expired():
+            if not answers and not deadline.expired():
                 deadline.reschedule(loop.time() + OTHER_ANSWERS_S)
-            reports[peer] = report
+            answers[peer] = answer
 
         with suppress(TimeoutError):
             async with asyncio.timeout(FIRST_ANSWER_S) as deadline, asyncio.TaskGroup() as group:
                 for peer in self._addresses:
                     group.create_task(ask_one(peer, deadline))
-        return reports
+        return answers
 
-    def _combine(self, reports: dict[PeerId, StateReport]) -> SurveyResult:
-        head = catching_up.newest(report.head for report in reports.values())
-        state = next(report.state for report in reports.values() if report.head == head)
-        # A revoked peer can still show an old head, and is believed in nothing else.
-        admitted = {peer: report for peer, report in reports.items() if peer not in state.revoked}
-        if not admitted:
-            raise Unreachable("only revoked peers answer")
-
-        def rank(peer: PeerId) -> tuple[bool, int, bool]:
-            report = admitted[peer]
-            return report.head.digest != head.digest, -report.me.position, not report.swarm.peers
-
-        sources = tuple(sorted(admitted, key=rank))
-        chosen = admitted[sources[0]]
-        peers = _peer_views(chosen.swarm.peers, admitted)
-        swarm = SwarmView(
-            peers=tuple(peers.values()),
-            revoked=state.revoked,
-            host=chosen.swarm.host,
-            shares=chosen.swarm.shares,
-        )
-        fork = describe_forks(self._proven_forks(admitted.values()))
-        summary = log.RunSummary(0, head.number, state.fragment_states, fork=fork)
-        return SurveyResult(peers[sources[0]].name, head, swarm, summary, sources)
-
-    def _proven_forks(self, reports: Iterable[StateReport]) -> list[Fork]:
-        forks = local_forks(self._admissions)
-        for report in reports:
-            for fork in report.forks:
-                with suppress(IntegrityError):  # false evidence proves nothing
-                    self.admission.verifier.check_fork(fork)
-                    forks.append(fork)
-        return forks
+    async def _ask_peer(self, peer: PeerId) -> _Answer:
+        trust = TrustChain(self._invite.run_id, self._invite.run_public)
+        signed_log = SignedLog(self.admission.manifest, trust)
+        signed_log.extend(await self.exchange.ask(peer, GetLog(signed_log.position)))
+        if not signed_log.tail:
+            raise Unreachable("it has no log yet")
+        chunks = await self.exchange.ask(peer, GetSwarm())
+        report = serialization.from_bytes(SwarmReport, b"".join(chunks), extra="ignore")
+        return _Answer(signed_log, report)
 
 
-def _peer_views(
-    named: Iterable[PeerView], reports: dict[PeerId, StateReport]
-) -> dict[PeerId, PeerView]:
-    """Returns the peers that the service has named, and those that have answered."""
+def _combine(answers: dict[PeerId, _Answer]) -> SurveyResult:
+    logs = [answer.signed_log for answer in answers.values()]
+    newest = max(logs, key=lambda signed_log: signed_log.position)
+    # A revoked peer can still show an old log, and is believed in nothing else.
+    revoked = set[str]().union(*(signed_log.state.revoked for signed_log in logs))
+    admitted = {peer: answer for peer, answer in answers.items() if peer not in revoked}
+    if not admitted:
+        raise Unreachable("only revoked peers answer")
+
+    def rank(peer: PeerId) -> tuple[bool, int, bool]:
+        answer = admitted[peer]
+        is_behind = answer.signed_log.position < newest.position
+        return is_behind, -answer.report.me.position, not answer.report.swarm.peers
+
+    sources = tuple(sorted(admitted, key=rank))
+    named = admitted[sources[0]].report.swarm.peers
     peers = {peer.peer: replace(peer, is_live=False) for peer in named}
-    for peer, report in reports.items():
-        name = peers[peer].name if peer in peers else names.clean(report.me.name)
-        peers[peer] = replace(report.me, peer=peer, name=name, is_live=True)
-    return peers
+    for peer, answer in admitted.items():
+        member = newest.state.members.get(peer)
+        name = names.clean(answer.report.me.name) if member is None else member.name
+        peers[peer] = replace(answer.report.me, peer=peer, name=name, is_live=True)
+    swarm = SwarmView(peers=tuple(peers.values()), host=newest.state.host)
+    status = RunStatus(newest.state, swarm)
+    return SurveyResult(peers[sources[0]].name, status, newest.tail, sources)
 
 
 def _contacts_of(admissions: Iterable[LocalAdmission]) -> list[Contact]:

@@ -13,25 +13,31 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from decentra.auth.credentials import TrustChain
-from decentra.auth.invite import Invite
-from decentra.auth.keys import Keypair
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest
 from decentra.errors import DecentraError, IntegrityError
-from decentra.gossip.exchange import Exchange
-from decentra.gossip.messages import FetchRequest
+from decentra.gossip.download import Downloader
 from decentra.gossip.service_pipe import ServicePipes
-from decentra.hf import gate
-from decentra.hf.companions import PART_BYTES, check_part, files_to_fetch, small_files_to_fetch
 from decentra.ids import Digest
+from decentra.models.hf import gate
+from decentra.models.hf.companions import (
+    PART_BYTES,
+    check_part,
+    files_to_fetch,
+    small_files_to_fetch,
+)
 from decentra.monitoring.logs import LogEvents
-from decentra.protocol import log
+from decentra.protocol import timing
+from decentra.protocol.auth.credentials import TrustChain
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation
-from decentra.protocol.messages import Role, Share, SwarmView
-from decentra.runs.access import host_exchange, retry
+from decentra.protocol.messages import Role, Share
+from decentra.protocol.requests import GetBlob
+from decentra.runs.access import HOST, host_downloader, retry
 
-RETRY_S = 120.0  # for one request to the host
+RETRY_S = 2 * timing.HOST_START_S  # for one request to the host
 
 T = TypeVar("T")
 
@@ -54,15 +60,15 @@ class RunReader(ABC):
     trust: TrustChain
 
     @abstractmethod
-    async def status(self) -> tuple[SwarmView, log.RunSummary]:
-        """Returns the peers, without their counters, and the newest weights of the source."""
+    async def status(self) -> RunStatus:
+        """Returns the run with the newest weights of the source. Peers have no counters."""
 
     @abstractmethod
     async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
-        """Returns those of the `limit` entries after number `after` that the source has."""
+        """Returns the first `limit` entries that the source has after number `after`."""
 
     @abstractmethod
-    async def fetch(self, request: FetchRequest, max_bytes: int) -> bytes:
+    async def fetch(self, request: GetBlob, max_bytes: int) -> bytes:
         """Returns the weights or the file with the requested digest, in one attempt."""
 
     @abstractmethod
@@ -75,12 +81,12 @@ class RunReader(ABC):
 
     async def shares(self) -> Sequence[Share]:
         """Returns the fixed shares of all owners of experts."""
-        swarm, _ = await self.status()
-        return swarm.shares
+        status = await self.status()
+        return status.state.shares()
 
     async def blob(self, digest: Digest, max_bytes: int = PART_BYTES) -> bytes:
         """Returns a blob that the manifest names."""
-        return await self.retry(lambda: self.fetch(FetchRequest(digest), max_bytes))
+        return await self.retry(lambda: self.fetch(GetBlob(digest), max_bytes))
 
     async def small_file(self, name: str) -> bytes:
         """Returns a file that holds no weights, after it has passed the gate."""
@@ -123,14 +129,14 @@ class HostReader(RunReader):
 
     Attributes:
         client: Calls the averaging service.
-        host: Fetches blobs from the host's storage peer.
+        downloader: Fetches blobs with it.
     """
 
     client: AveragingClient
-    host: Exchange
+    downloader: Downloader
 
-    async def status(self) -> tuple[SwarmView, log.RunSummary]:
-        return await self.client.status(with_counters=False)
+    async def status(self) -> RunStatus:
+        return await self.client.status(self.manifest, with_counters=False)
 
     async def evaluations(self) -> Sequence[PeerEvaluation]:
         try:
@@ -144,8 +150,8 @@ class HostReader(RunReader):
     async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
         return await self.client.log(after, limit)
 
-    async def fetch(self, request: FetchRequest, max_bytes: int) -> bytes:
-        return await self.host.fetch(request, max_bytes)
+    async def fetch(self, request: GetBlob, max_bytes: int) -> bytes:
+        return await self.downloader.download(request, max_bytes, [HOST])
 
     async def retry(self, request: Callable[[], Awaitable[T]]) -> T:
         return await retry(request, RETRY_S, self.events)
@@ -168,6 +174,6 @@ async def open_reader(invite: Invite, key: Keypair | None = None) -> AsyncIterat
     try:
         manifest, _ = await client.describe()
         await client.join(Role.OBSERVER, os.urandom(8).hex(), "pull")
-        yield HostReader(manifest, events, trust, client, host_exchange(client))
+        yield HostReader(manifest, events, trust, client, host_downloader(client))
     finally:
         await client.close()

@@ -9,17 +9,21 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from decentra.auth.invite import PREFIX, Invite, is_invite, parse_invite
-from decentra.auth.keys import Keypair, load_key
 from decentra.config import Manifest, manifest_from_bytes
-from decentra.errors import ConfigError, IntegrityError, InviteError, Refused
-from decentra.fragments.layout import Layout, unpack_layout
+from decentra.deltas.fragments.layout import Layout, unpack_layout
+from decentra.errors import ConfigError, IntegrityError, InviteError
 from decentra.ids import Digest, digest_of
 from decentra.protocol.addresses import is_relayed
+from decentra.protocol.auth.invite import PREFIX, Invite, is_invite, parse_invite
+from decentra.protocol.auth.keys import Keypair, load_key
 from decentra.runtime.system import shell_command
+from decentra.runtime.transport.hostnames import LOOPBACK, join_address, split_address
 from decentra.storage.files import Folder
-from decentra.transport.hostnames import LOOPBACK, join_address, split_address
+
+if TYPE_CHECKING:
+    from decentra.protocol.auth.credentials import Token
 
 DAY_S = 86_400
 MANIFEST_FILE = "manifest.json"
@@ -134,56 +138,37 @@ class RunDir:
             services = [address for address in self.public_services() if not is_relayed(address)]
             return ServicePort(split_address(services[0])[1] if services else 0)
 
-    def printed_invite(self) -> Invite | None:
-        """Returns the invite that the host printed last, or None if it is missing or invalid."""
-        from decentra.auth.credentials import TrustChain
-
-        invite = self._saved_invite()
-        if invite is None:
-            return None
-        try:
-            TrustChain(invite.run_id, invite.run_public).check_token(invite.token, time.time())
-        except Refused:
-            return None
-        return invite
-
     def invite(self) -> Invite:
-        """Returns an invite for the owner of this folder: the printed one, or else one for a day.
+        """Returns an invite for the owner of this folder: one peer, for a day.
+
+        Without the run key it is the one that the host printed first.
 
         Raises:
             ConfigError: No host has run in this folder.
         """
+        from decentra.protocol.auth.credentials import Token
+
         bootstrap, services = self.addresses()
-        printed = self.printed_invite()
-        if printed is not None:
-            return replace(printed, bootstrap=bootstrap, services=services)
-        return self.make_invite(uses=1, days=1.0, bootstrap=bootstrap, services=services)
+        saved = self._saved_invite()
+        if saved is not None and not self.run_key_file.exists():
+            return replace(saved, bootstrap=bootstrap, services=services)
+        token = Token(uses=1, expires_at_s=expiry_after(days=1.0))
+        return self.make_invite(token, bootstrap=bootstrap, services=services)
 
     def make_invite(
-        self,
-        uses: int,
-        days: float | None = None,
-        *,
-        bootstrap: Sequence[str],
-        services: Sequence[str],
-        role: str | None = None,
+        self, token: Token, *, bootstrap: Sequence[str], services: Sequence[str]
     ) -> Invite:
-        """Signs a new invite with the run key.
+        """Signs an invite with the run key.
 
         Args:
-            uses: The number of peers that can join with it.
-            days: The time until it expires; default: never.
+            token: Whom it admits, and what they may do.
             bootstrap: The multiaddresses of bootstrap nodes.
             services: The addresses of the averaging service: `host:port`, or relayed ones.
-            role: The role that it admits peers to; default: any.
         """
-        from decentra.auth.credentials import Token, sign_token
-        from decentra.protocol.messages import Role
+        from decentra.protocol.auth.credentials import sign_token
 
         run_id = self.manifest().run_id()
         key = self.run_key()
-        expires_at_s = 0 if days is None else int(time.time() + days * DAY_S)
-        token = Token(uses, expires_at_s, None if role is None else Role(role))
         signed_token = sign_token(key, run_id, token)
         return Invite(run_id, key.public, tuple(bootstrap), tuple(services), signed_token)
 
@@ -194,19 +179,25 @@ class RunDir:
             return None
 
 
+def expiry_after(days: float) -> int:
+    """Returns `Token.expires_at_s` for an invite that is made now."""
+    return int(time.time() + days * DAY_S)
+
+
 def _loopback_multiaddress(address: str) -> str:
     return _MULTIADDRESS_HOST.sub(f"/ip4/{LOOPBACK}", address)
 
 
-def check_genesis(folder: Path, manifest: Manifest) -> None:
-    """Verifies the initial weights and the model's small files against the manifest.
+def check_genesis(folder: Path, manifest: Manifest, *, with_weights: bool = True) -> None:
+    """Verifies the model's small files, and perhaps its initial weights, against the manifest.
 
     Raises:
         IntegrityError: One of them is missing from `folder`, or damaged.
     """
     descriptions: dict[Digest, str] = {}
-    for fragment, digest in manifest.genesis.items():
-        descriptions[digest] = f"initial weights of {fragment}"
+    if with_weights:
+        for fragment, digest in manifest.genesis.items():
+            descriptions[digest] = f"initial weights of {fragment}"
     descriptions[manifest.layout_digest] = "the layout of what peers share"
     for name, parts in manifest.small_files.items():
         descriptions |= dict.fromkeys(parts, f"the model's {name}")

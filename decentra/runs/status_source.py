@@ -7,22 +7,22 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from decentra.auth.invite import Invite
-from decentra.auth.keys import Keypair
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest
 from decentra.errors import Unreachable
 from decentra.monitoring.reader import read_only_client
-from decentra.monitoring.snapshot import RunSnapshot, build_snapshot
-from decentra.protocol.forks import describe_forks
-from decentra.runs.admissions import find_admissions, local_forks, remember_as_observer
+from decentra.monitoring.status import RunReport, build_status
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.messages import Diagnostics
+from decentra.runs.admissions import find_admissions, remember_as_observer
 
 if TYPE_CHECKING:  # hivemind loads slowly, and is not installed on every platform
     from decentra.runs.peer_survey import PeerSurvey
 
 
 class StatusSource:
-    """Fetches snapshots of one run. Create it with `open_status_source`."""
+    """Fetches the status of one run. Create it with `open_status_source`."""
 
     def __init__(
         self, invite: Invite, client: AveragingClient, key: Keypair, stack: AsyncExitStack
@@ -34,7 +34,7 @@ class StatusSource:
         self._manifest: Manifest | None = None
         self._survey: PeerSurvey | None = None
 
-    async def fetch(self) -> RunSnapshot:
+    async def fetch(self) -> RunReport:
         """Returns the run's present state.
 
         Raises:
@@ -50,25 +50,24 @@ class StatusSource:
             except (Unreachable, ImportError) as error:
                 raise Unreachable(f"{host_error}; {error}") from None
 
-    async def _ask_host(self) -> RunSnapshot:
+    async def _ask_host(self) -> RunReport:
         if self._manifest is None:
             self._manifest, _ = await self._client.describe()
         manifest = self._manifest
-        swarm, summary = await self._client.status()
-        await remember_as_observer(self._invite, manifest, self._client, self._key, swarm.peers)
-        own_warning = describe_forks(local_forks(find_admissions(self._invite)))
-        return build_snapshot(manifest, swarm, replace(summary, fork=own_warning or summary.fork))
+        status = await self._client.status(manifest)
+        peers = status.swarm.peers
+        await remember_as_observer(self._invite, manifest, self._client, self._key, peers)
+        return build_status(status)
 
-    async def _ask_peers(self) -> RunSnapshot:
+    async def _ask_peers(self) -> RunReport:
         from decentra.runs.peer_survey import open_survey
 
         if self._survey is None:
             opening = open_survey(self._invite, find_admissions(self._invite))
             self._survey = await self._stack.enter_async_context(opening)
         result = await self._survey.ask()
-        manifest = self._survey.admission.manifest
-        summary = replace(result.summary, reason="rounds wait for the host")
-        return build_snapshot(manifest, result.swarm, summary, view_of=result.name)
+        status = replace(result.status, diagnostics=Diagnostics("rounds wait for the host"))
+        return build_status(status, view_of=result.name)
 
 
 @asynccontextmanager

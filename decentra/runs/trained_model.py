@@ -13,23 +13,23 @@ from torch import Tensor
 
 from decentra.config import ADAPTER, Manifest, RunKind
 from decentra.errors import IntegrityError
-from decentra.hf import gate
-from decentra.hf.adapter_loading import check_tensors_fit
-from decentra.hf.card import ModelCard, TrainingRecord, write_card
-from decentra.hf.checkpoint_format import read_format
-from decentra.hf.export import write_listed_tensors, write_small_files
-from decentra.hf.files import CONFIG_FILE
-from decentra.hf.gate import CHECKPOINT_FORMAT_FILE, EXPORTED_TENSORS_FILE
-from decentra.hf.hub import download_weights
-from decentra.hf.pretrained import (
+from decentra.models.adapters import build_adapted_skeleton, make_lora_merging_reader, write_adapter
+from decentra.models.checkpoints import CheckpointReader, tensor_shapes, write_model
+from decentra.models.hf import gate
+from decentra.models.hf.adapter_loading import check_tensors_fit
+from decentra.models.hf.card import ModelCard, TrainingRecord, write_card
+from decentra.models.hf.checkpoint_format import read_format
+from decentra.models.hf.export import write_listed_tensors, write_small_files
+from decentra.models.hf.files import CONFIG_FILE
+from decentra.models.hf.gate import CHECKPOINT_FORMAT_FILE, EXPORTED_TENSORS_FILE
+from decentra.models.hf.hub import download_weights
+from decentra.models.hf.pretrained import (
     build_skeleton,
     check_adapter_limits,
     config_from_bytes,
     load_model_config,
 )
-from decentra.hf.quantization import check_can_finetune
-from decentra.models.adapters import build_adapted_skeleton, make_lora_merging_reader, write_adapter
-from decentra.models.checkpoints import CheckpointReader, tensor_shapes, write_model
+from decentra.models.hf.quantization import check_can_finetune
 from decentra.models.merging import merge_adapter
 from decentra.runs.initial_weights import adapter_weights
 from decentra.runs.size_check import check_size, max_adapter_parameters, max_weights_bytes

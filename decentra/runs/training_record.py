@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from decentra.hf.card import PeerResult, TrainingRecord
+from decentra.models.hf.card import PeerResult, TrainingRecord
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import PeerView, Role
 

@@ -11,9 +11,9 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from decentra.compression.packet import decode_packet
-from decentra.fragments.flatten import rows_of_slot, slot_views
-from decentra.fragments.layout import Fragment, Layout
+from decentra.deltas.compression.packet import decode_packet
+from decentra.deltas.fragments.flatten import rows_of_slot, slot_views
+from decentra.deltas.fragments.layout import Fragment, Layout
 from decentra.ids import Digest, FragmentId
 from decentra.protocol import log
 

@@ -1,6 +1,6 @@
 """One fragment's committed weights in memory, and the files on disk that lead to them.
 
-The disk has two snapshots and every update since the older one. All peers add complete updates,
+The disk has two checkpoints and every update since the older one. All peers add complete updates,
 zeros included, element by element in fp32, so they all get the same bits.
 
 A `FragmentStore` is an immutable value: a method that changes the weights returns a new store.
@@ -19,23 +19,23 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from decentra.compression.packet import decode_packet
+from decentra.deltas.compression.packet import decode_packet
+from decentra.deltas.fragments.layout import Fragment
+from decentra.deltas.fragments.vectors import FLOAT_BYTES, as_bytes, is_finite, read_floats
 from decentra.errors import IntegrityError, RejectedPayload
-from decentra.fragments.layout import Fragment
-from decentra.fragments.vectors import FLOAT_BYTES, as_bytes, is_finite, read_floats
 from decentra.ids import Buffer, Digest, FragmentId, digest_of
 from decentra.protocol.messages import NO_DIGEST
 from decentra.storage.files import BlobStore
 from decentra.storage.mapped import mapped_zeros
 
-MAX_UPDATES_PER_SNAPSHOT = 64
-# A snapshot is also due when the updates are as large as the weights, and at least this large.
-MIN_BYTES_PER_SNAPSHOT = 1 << 20
-# A storage peer keeps this many more snapshots for rollbacks, spaced about geometrically.
-NUM_OLDER_SNAPSHOTS = 4
+MAX_UPDATES_PER_CHECKPOINT = 64
+# A checkpoint is also due when the updates are as large as the weights, and at least this large.
+MIN_BYTES_PER_CHECKPOINT = 1 << 20
+# A storage peer keeps this many more checkpoints for rollbacks, spaced about geometrically.
+NUM_OLDER_CHECKPOINTS = 4
 
 # The number of a log entry, and the digest of the fragment's weights after it.
-Snapshot = tuple[int, Digest]
+Checkpoint = tuple[int, Digest]
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,28 +53,28 @@ class FragmentFiles:
 
     Attributes:
         fragment: The fragment's id.
-        snapshots: At most two snapshots, the older one first.
-        steps: The updates since the older snapshot.
-        older: Earlier snapshots, without the updates between them.
+        checkpoints: At most two checkpoints, the older one first.
+        steps: The updates since the older checkpoint.
+        older: Earlier checkpoints, without the updates between them.
     """
 
     fragment: FragmentId
-    snapshots: tuple[Snapshot, ...] = ()
+    checkpoints: tuple[Checkpoint, ...] = ()
     steps: tuple[AppliedUpdate, ...] = ()
-    older: tuple[Snapshot, ...] = ()
+    older: tuple[Checkpoint, ...] = ()
 
     @property
     def digests(self) -> list[Digest]:
         """The names of all the files."""
-        snapshots = [digest for _, digest in self.older + self.snapshots]
-        return snapshots + [step.update for step in self.steps]
+        checkpoints = [digest for _, digest in self.older + self.checkpoints]
+        return checkpoints + [step.update for step in self.steps]
 
     @property
     def newest_weights(self) -> Digest:
         """The digest of the weights that the files lead to."""
         if self.steps:
             return self.steps[-1].weights
-        _, digest = self.snapshots[-1]
+        _, digest = self.checkpoints[-1]
         return digest
 
     @property
@@ -82,18 +82,18 @@ class FragmentFiles:
         """The number of the log entry that gave `newest_weights`."""
         if self.steps:
             return self.steps[-1].entry
-        entry, _ = self.snapshots[-1]
+        entry, _ = self.checkpoints[-1]
         return entry
 
-    def updates_since_snapshot(self) -> list[Digest]:
-        """Returns the updates that came after the newest snapshot."""
-        snapshot_entry, _ = self.snapshots[-1]
-        return [step.update for step in self.steps if step.entry > snapshot_entry]
+    def updates_since_checkpoint(self) -> list[Digest]:
+        """Returns the updates that came after the newest checkpoint."""
+        checkpoint_entry, _ = self.checkpoints[-1]
+        return [step.update for step in self.steps if step.entry > checkpoint_entry]
 
     def weights_until(self, number: int) -> Digest | None:
         """Returns the newest weights on disk that are not newer than entry `number`."""
         after_steps = tuple((step.entry, step.weights) for step in self.steps)
-        known = self.older + self.snapshots + after_steps
+        known = self.older + self.checkpoints + after_steps
         candidates = [(entry, digest) for entry, digest in known if entry <= number]
         if not candidates:
             return None
@@ -121,7 +121,7 @@ class StoreOptions:
     """How a store uses memory and disk.
 
     Attributes:
-        is_storage_peer: The store keeps older snapshots for rollbacks, and syncs every update.
+        is_storage_peer: The store keeps older checkpoints for rollbacks, and syncs every update.
         saves_memory: The weights that `check` computes are dropped, and `apply` computes them
             again.
         folder: The values are mapped from a file in this folder. None keeps them in memory.
@@ -138,14 +138,14 @@ class FragmentStore:
 
     Attributes:
         fragment: The fragment's layout.
-        blobs: The folder of snapshots and updates.
+        blobs: The folder of checkpoints and updates.
         options: How the store uses memory and disk.
         files: The files that lead to the weights. They are pinned in `blobs`.
         values_N: The weights, fp32.
         digest: The digest of the weights according to the log. Empty if they are damaged.
         entry: The number of the log entry that gave these weights.
         checked: The newest result of `check`, which `apply` reuses.
-        num_update_bytes: The size of the updates since the newest snapshot.
+        num_update_bytes: The size of the updates since the newest checkpoint.
     """
 
     fragment: Fragment
@@ -167,21 +167,21 @@ class FragmentStore:
 
     @property
     def is_empty(self) -> bool:
-        return not self.files.snapshots
+        return not self.files.checkpoints
 
     @property
-    def needs_snapshot(self) -> bool:
-        """Whether the updates since the newest snapshot have become too many or too large."""
-        max_bytes = max(MIN_BYTES_PER_SNAPSHOT, FLOAT_BYTES * self.fragment.num_elements)
+    def needs_checkpoint(self) -> bool:
+        """Whether the updates since the newest checkpoint have become too many or too large."""
+        max_bytes = max(MIN_BYTES_PER_CHECKPOINT, FLOAT_BYTES * self.fragment.num_elements)
         if self.num_update_bytes >= max_bytes:
             return True
-        return len(self.files.updates_since_snapshot()) >= MAX_UPDATES_PER_SNAPSHOT
+        return len(self.files.updates_since_checkpoint()) >= MAX_UPDATES_PER_CHECKPOINT
 
     def load(self, files: FragmentFiles) -> FragmentStore | None:
         """Returns the newest weights that an earlier process left, or None if none are readable."""
         self.blobs.pin(*files.digests)
-        for snapshot in reversed(files.snapshots):
-            replayed = self._replay(snapshot, files.steps)
+        for checkpoint in reversed(files.checkpoints):
+            replayed = self._replay(checkpoint, files.steps)
             if replayed is not None:
                 return replace(replayed, files=files, values_N=self._place(replayed.values_N))
         self.blobs.pin(instead_of=files.digests)
@@ -199,7 +199,7 @@ class FragmentStore:
             OSError: The disk is full. This store is still valid then.
             RejectedPayload: The weights have another digest. This store is still valid then.
         """
-        files = self._write_snapshot((entry, digest), values_N, is_continuous=False)
+        files = self._write_checkpoint((entry, digest), values_N, is_continuous=False)
         if self.is_empty:
             values_N = self._place(values_N)
         else:
@@ -278,13 +278,13 @@ class FragmentStore:
             )
         return replace(self, values_N=self._place(values_N), checked=None)
 
-    def take_snapshot(self) -> FragmentStore:
-        """Writes a snapshot of weights that were just verified, and deletes the oldest files.
+    def take_checkpoint(self) -> FragmentStore:
+        """Writes a checkpoint of weights that were just verified, and deletes the oldest files.
 
         Raises:
             OSError: The disk is full. This store is still valid then.
         """
-        files = self._write_snapshot((self.entry, self.digest), self.values_N, is_continuous=True)
+        files = self._write_checkpoint((self.entry, self.digest), self.values_N, is_continuous=True)
         return replace(self, files=files, num_update_bytes=0)
 
     def move_to(self, folder: Path | None) -> FragmentStore:
@@ -293,6 +293,10 @@ class FragmentStore:
             return self
         moved = replace(self, options=replace(self.options, folder=folder))
         return replace(moved, values_N=moved._place(self.values_N.clone()))
+
+    def can_compute(self, digest: Digest) -> bool:
+        """Returns whether `read` may know these weights. Does not block."""
+        return digest == self.digest or any(step.weights == digest for step in self.files.steps)
 
     def read(self, digest: Digest) -> bytes | None:
         """Returns the current or recent weights with this digest as fp32 bytes, or None."""
@@ -314,12 +318,12 @@ class FragmentStore:
     def _recompute(self, digest: Digest) -> Tensor | None:
         """Returns the weights with this digest from the files, if those lead there."""
         entry_of_weights = {step.weights: step.entry for step in self.files.steps}
-        entry_of_weights |= {weights: entry for entry, weights in self.files.snapshots}
+        entry_of_weights |= {weights: entry for entry, weights in self.files.checkpoints}
         last_entry = entry_of_weights.get(digest)
         if last_entry is None:
             return None
         steps = [step for step in self.files.steps if step.entry <= last_entry]
-        for entry, weights in reversed(self.files.snapshots):
+        for entry, weights in reversed(self.files.checkpoints):
             if entry > last_entry:
                 continue
             replayed = self._replay((entry, weights), steps)
@@ -327,9 +331,11 @@ class FragmentStore:
                 return replayed.values_N
         return None
 
-    def _replay(self, snapshot: Snapshot, steps: Sequence[AppliedUpdate]) -> FragmentStore | None:
-        """Applies the steps to a snapshot up to the first missing file. None means damage."""
-        entry, digest = snapshot
+    def _replay(
+        self, checkpoint: Checkpoint, steps: Sequence[AppliedUpdate]
+    ) -> FragmentStore | None:
+        """Applies the steps to a checkpoint up to the first missing file. None means damage."""
+        entry, digest = checkpoint
         blob = self.blobs.read(digest)
         if blob is None:
             return None
@@ -351,48 +357,48 @@ class FragmentStore:
             self, values_N=values_N, digest=digest, entry=entry, num_update_bytes=num_bytes
         )
 
-    def _write_snapshot(
-        self, snapshot: Snapshot, values_N: Tensor, *, is_continuous: bool
+    def _write_checkpoint(
+        self, checkpoint: Checkpoint, values_N: Tensor, *, is_continuous: bool
     ) -> FragmentFiles:
-        """Syncs a snapshot, then unpins the files that it replaces and returns those that remain.
+        """Syncs a checkpoint, then unpins the files that it replaces and returns those that remain.
 
-        If it `is_continuous`, the stored updates lead to it, so the previous snapshot stays.
+        If it `is_continuous`, the stored updates lead to it, so the previous checkpoint stays.
         """
-        entry, digest = snapshot
+        entry, digest = checkpoint
         self.blobs.put(digest, as_bytes(values_N))
         self.blobs.sync(digest)
 
         before = self.files
-        snapshots: tuple[Snapshot, ...] = (snapshot,)
+        checkpoints: tuple[Checkpoint, ...] = (checkpoint,)
         steps: tuple[AppliedUpdate, ...] = ()
         if is_continuous:
-            previous_entry, _ = before.snapshots[-1]
-            snapshots = (before.snapshots[-1], snapshot)
+            previous_entry, _ = before.checkpoints[-1]
+            checkpoints = (before.checkpoints[-1], checkpoint)
             steps = tuple(step for step in before.steps if step.entry > previous_entry)
-        older: tuple[Snapshot, ...] = ()
+        older: tuple[Checkpoint, ...] = ()
         if self.options.is_storage_peer:
-            retired = [old for old in before.older + before.snapshots if old not in snapshots]
-            older = thin_snapshots(retired, entry, NUM_OLDER_SNAPSHOTS)
+            retired = [old for old in before.older + before.checkpoints if old not in checkpoints]
+            older = thin_checkpoints(retired, entry, NUM_OLDER_CHECKPOINTS)
 
-        files = FragmentFiles(self.fragment.id, snapshots, steps, older)
+        files = FragmentFiles(self.fragment.id, checkpoints, steps, older)
         self.blobs.pin(*files.digests, instead_of=before.digests)
         return files
 
 
-def thin_snapshots(
-    snapshots: Sequence[Snapshot], newest_entry: int, max_snapshots: int
-) -> tuple[Snapshot, ...]:
-    """Returns the oldest snapshot, and others whose ages fall by about equal factors.
+def thin_checkpoints(
+    checkpoints: Sequence[Checkpoint], newest_entry: int, max_checkpoints: int
+) -> tuple[Checkpoint, ...]:
+    """Returns the oldest checkpoint, and others whose ages fall by about equal factors.
 
     Args:
-        snapshots: The candidates, oldest first.
+        checkpoints: The candidates, oldest first.
         newest_entry: The number of the log entry from which ages are counted.
-        max_snapshots: How many to keep.
+        max_checkpoints: How many to keep.
     """
-    kept = list(snapshots)
-    while len(kept) > max_snapshots:
+    kept = list(checkpoints)
+    while len(kept) > max_checkpoints:
         ages = [newest_entry - entry for entry, _ in kept]
-        # Drop the snapshot whose two neighbours are closest in age.
+        # Drop the checkpoint whose two neighbours are closest in age.
         closeness = {}
         for index in range(1, len(kept) - 1):
             closeness[index] = ages[index + 1] / max(1, ages[index - 1])
@@ -401,7 +407,7 @@ def thin_snapshots(
 
 
 def decode_weights(fragment: Fragment, blob: Buffer) -> Tensor:
-    """Returns the weights in a snapshot, fp32 [N].
+    """Returns the weights in a checkpoint, fp32 [N].
 
     Args:
         fragment: The fragment's layout.

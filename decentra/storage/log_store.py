@@ -1,4 +1,4 @@
-"""Stores a run's log, and one row of state per peer, in a SQLite file that one process locks.
+"""Stores the host's log in a SQLite file that one process locks.
 
 Entries are compressed with zlib. They are mostly hexadecimal text, and shrink to less than half.
 """
@@ -9,28 +9,25 @@ import errno
 import sqlite3
 import threading
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any
 
 from decentra.errors import ConfigError, IntegrityError, VersionMismatch
-from decentra.protocol.log import is_start_or_checkpoint
+from decentra.protocol.log import is_snapshot
 from decentra.runtime.system import sync_dir
 
 # A larger file is only checked as it is read, so that a host starts within seconds.
 MAX_CHECKED_BYTES = 32 << 20
-MAX_COPIED_ENTRIES = 100_000  # in a peer's copy
 
 _APPLICATION_ID = 0x44454354  # "DECT"
-_FORMAT = 11
-# A row of `line` is a log entry. `is_start_or_checkpoint` marks those that a service can start at.
+_FORMAT = 12
+# A row of `line` is a log entry. `is_beginning` marks the snapshots.
 _SCHEMA = (
     "CREATE TABLE IF NOT EXISTS line("
     "number INTEGER PRIMARY KEY, body BLOB NOT NULL, is_beginning INTEGER NOT NULL) STRICT",
     "CREATE INDEX IF NOT EXISTS beginnings ON line(number) WHERE is_beginning",
-    "CREATE TABLE IF NOT EXISTS peer(peer TEXT PRIMARY KEY, body BLOB NOT NULL) STRICT",
 )
 
 
@@ -39,8 +36,6 @@ class LogStore:
 
     Args:
         path: The SQLite file. It is created if it is missing.
-        is_copy: Whether this is a peer's copy of the host's log. A copy drops its oldest entries
-            and is not synced to disk, so it may not survive a power cut.
 
     Raises:
         ConfigError: The file is not accessible, is in use, or belongs to another program.
@@ -49,9 +44,8 @@ class LogStore:
         OSError: The disk is full. Any method may raise this.
     """
 
-    def __init__(self, path: Path, *, is_copy: bool = False) -> None:
+    def __init__(self, path: Path) -> None:
         self._path = path
-        self._is_copy = is_copy
         self._lock = threading.RLock()
         with self._translated_errors():
             self._db = sqlite3.connect(
@@ -67,18 +61,11 @@ class LogStore:
             raise
         sync_dir(path.parent)
 
-    def append(
-        self,
-        lines: Sequence[bytes],
-        rows: Mapping[str, bytes] = MappingProxyType({}),
-        *,
-        first: int | None = None,
-    ) -> None:
-        """Stores entries and rows atomically. Except in a copy, they are durable on return.
+    def append(self, lines: Sequence[bytes], *, first: int | None = None) -> None:
+        """Stores entries atomically. They are durable on return.
 
         Args:
             lines: Consecutive signed entries.
-            rows: The new state of some peers, by peer id.
             first: The number of the first entry. By default it follows the newest stored one.
                 Stored entries from this number on are deleted.
         """
@@ -89,24 +76,15 @@ class LogStore:
             if first <= newest:
                 self._db.execute("DELETE FROM line WHERE number >= ?", (first,))
             entry_rows = [
-                (number, zlib.compress(entry), is_start_or_checkpoint(entry))
+                (number, zlib.compress(entry), is_snapshot(entry))
                 for number, entry in enumerate(lines, start=first)
             ]
             self._db.executemany(
                 "INSERT INTO line(number, body, is_beginning) VALUES (?, ?, ?)", entry_rows
             )
-            self._db.executemany(
-                "INSERT OR REPLACE INTO peer(peer, body) VALUES (?, ?)", rows.items()
-            )
-            if self._is_copy:
-                oldest_kept = first - MAX_COPIED_ENTRIES
-                self._db.execute("DELETE FROM line WHERE number < ?", (oldest_kept,))
 
     def newest(self) -> tuple[int, list[bytes]]:
-        """Returns the number of the newest checkpoint, and all entries from that one on.
-
-        Without a checkpoint it returns 1 and the whole log.
-        """
+        """Returns the number of the newest snapshot, and all entries from that one on."""
         with self._lock, self._translated_errors():
             first = self._scalar("SELECT coalesce(max(number), 1) FROM line WHERE is_beginning")
             last = self._newest_number()
@@ -116,20 +94,13 @@ class LogStore:
         return first, entries
 
     def read(self, after: int, limit: int) -> list[bytes]:
-        """Returns at most `limit` entries, starting with number `after + 1`. It stops at a gap."""
-        query = "SELECT number, body FROM line WHERE number > ? ORDER BY number LIMIT ?"
-        entries: list[bytes] = []
-        with self._lock, self._translated_errors():
-            for number, body in self._db.execute(query, (after, limit)):
-                if number == after + 1 + len(entries):
-                    entries.append(zlib.decompress(body))
-        return entries
+        """Returns the first `limit` entries whose numbers exceed `after`.
 
-    def peer_row(self, peer: str) -> bytes | None:
-        """Returns the state that was last stored for a peer, or None."""
+        They may have gaps: a host that has taken a snapshot from a peer lacks entries before it.
+        """
+        query = "SELECT body FROM line WHERE number > ? ORDER BY number LIMIT ?"
         with self._lock, self._translated_errors():
-            row = self._db.execute("SELECT body FROM peer WHERE peer = ?", (peer,)).fetchone()
-        return None if row is None else bytes(row[0])
+            return [zlib.decompress(body) for (body,) in self._db.execute(query, (after, limit))]
 
     def close(self) -> None:
         """Closes the file and releases its lock."""
@@ -143,11 +114,10 @@ class LogStore:
         return int(self._scalar("SELECT coalesce(max(number), 0) FROM line"))
 
     def _configure(self) -> None:
-        synchronous = "OFF" if self._is_copy else "FULL"
         # In this order, SQLite holds its lock until `close` and needs no shared-memory file.
         self._db.execute("PRAGMA locking_mode = EXCLUSIVE")
         self._db.execute("PRAGMA journal_mode = WAL")
-        self._db.execute(f"PRAGMA synchronous = {synchronous}")
+        self._db.execute("PRAGMA synchronous = FULL")
         self._db.execute("PRAGMA fullfsync = ON")
 
     def _create_tables(self) -> None:

@@ -6,12 +6,11 @@ from dataclasses import dataclass
 
 from decentra.ids import Digest, FragmentId
 from decentra.protocol import log, serialization
-from decentra.protocol.heads import SignedHead
 from decentra.storage.files import Folder
 from decentra.storage.fragment_store import FragmentFiles
 
 STATE_FILE = "state"
-MAX_STATE_BYTES = 1 << 26
+MAX_STATE_BYTES = 1 << 27
 
 
 @dataclass(frozen=True)
@@ -25,18 +24,21 @@ class PendingChange:
         own_delta: This peer's newest delta of the fragment in the log at that point.
         update: The update that leads there. If it is None, the complete weights are fetched.
         is_stored: The update is on this peer's disk, and after a power cut perhaps nowhere else.
-        includes_own_delta: The log says that the update contains a delta of this peer.
     """
 
     fragment_state: log.FragmentState
     own_delta: log.MergedDelta | None
     update: Digest | None = None
     is_stored: bool = False
-    includes_own_delta: bool = False
 
     @property
     def fragment(self) -> FragmentId:
         return self.fragment_state.fragment
+
+    @property
+    def digest(self) -> Digest:
+        """The digest of the blob that this change needs."""
+        return self.update or self.fragment_state.weights
 
 
 @dataclass(frozen=True)
@@ -44,30 +46,14 @@ class ReplicaState:
     """The content of the state file, from which the next process continues.
 
     Attributes:
-        number: The number of the newest log entry that was received.
-        digest: Its hash.
-        fragment_states: The state of each fragment after it.
+        entries: The newest snapshot of the log and the entries after it, as they were signed.
         files: The files of each fragment.
-        own_deltas: This peer's newest merged delta of each fragment.
         pending: The changes that were received but not applied.
-        revoked: The ids of the peers and invites that the log has revoked.
-        signed_head: The newest signed head.
-        has_skipped: `own_deltas` may be outdated.
     """
 
-    number: int
-    digest: Digest
-    fragment_states: tuple[log.FragmentState, ...]
+    entries: tuple[bytes, ...]
     files: tuple[FragmentFiles, ...]
-    own_deltas: tuple[log.MergedDelta, ...] = ()
     pending: tuple[PendingChange, ...] = ()
-    revoked: tuple[str, ...] = ()
-    signed_head: SignedHead | None = None
-    has_skipped: bool = False
-
-    @property
-    def head(self) -> log.Head:
-        return log.Head(self.number, self.digest, self.fragment_states, self.own_deltas)
 
 
 def read_replica_state(folder: Folder) -> ReplicaState | None:

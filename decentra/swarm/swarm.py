@@ -164,7 +164,7 @@ class Swarm:
         Raises:
             ConfigError: The model cannot be shared, or a setting is wrong.
         """
-        from decentra.hf.export import collect_model_files
+        from decentra.models.hf.export import collect_model_files
         from decentra.runs.custom import create_custom_run
 
         if any(map(is_sharded, model.parameters())):

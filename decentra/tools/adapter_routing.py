@@ -33,15 +33,15 @@ from decentra.data.questions import GENERAL_QUESTIONS
 from decentra.data.report import RowReport
 from decentra.data.rows import read_rows
 from decentra.errors import ConfigError, IntegrityError
-from decentra.hf import gate
-from decentra.hf.adapter_loading import add_isolated_adapter
-from decentra.hf.card import read_licence
-from decentra.hf.files import README_FILE, hash_file, read_json, save_tensors
-from decentra.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS
-from decentra.hf.hub import download_adapter, resolve_model
-from decentra.hf.pretrained import load_model
-from decentra.hf.tokenizer import load_tokenizer
 from decentra.models.folder import atomic_folder, check_target
+from decentra.models.hf import gate
+from decentra.models.hf.adapter_loading import add_isolated_adapter
+from decentra.models.hf.card import read_licence
+from decentra.models.hf.files import README_FILE, hash_file, read_json, save_tensors
+from decentra.models.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from decentra.models.hf.hub import download_adapter, resolve_model
+from decentra.models.hf.pretrained import load_model
+from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.runtime import activity
 from decentra.tools.question_matching import QuestionEncoder, QuestionScorer
 from decentra.tools.sources import Report

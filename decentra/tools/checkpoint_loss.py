@@ -8,8 +8,8 @@ from statistics import fmean
 from typing import Any
 
 from decentra.errors import ConfigError
-from decentra.hf.tokenizer import load_tokenizer
 from decentra.models.evaluate import evaluate, window_length
+from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.runs.loading import load_for_inference
 from decentra.tools import adapter_routing
 from decentra.tools.inference import check_model_folder

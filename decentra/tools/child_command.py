@@ -17,7 +17,7 @@ from decentra.runtime.event_loop import die_with_parent
 SHUTDOWN_TIMEOUT_S = 10.0
 NUM_TAIL_LINES = 8
 # These keys of the host's output hold the invite or lead to it.
-SECRET_KEYS = ("invite", "organiser_page")
+SECRET_KEYS = ("invite", "invites", "organiser_page")
 HOST_OPTIONS = "--address 127.0.0.1 --listen 127.0.0.1 --bootstrap-port 0 --service-port 0 --json"
 PEER_OPTIONS = "--listen /ip4/127.0.0.1/tcp/0 --json"
 

@@ -7,9 +7,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from decentra.errors import ConfigError
-from decentra.hf.pretrained import build_skeleton, count_parameters
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.folder import check_target, open_checkpoint
+from decentra.models.hf.pretrained import build_skeleton, count_parameters
 from decentra.models.slicing import slice_config
 from decentra.tools.sources import (
     Report,

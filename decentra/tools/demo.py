@@ -14,13 +14,13 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from decentra.auth.invite import Invite, parse_invite
 from decentra.averaging.client import AveragingClient
 from decentra.config import parse_settings
 from decentra.data.domains import embedded_domain_names, write_domain
 from decentra.errors import DecentraError, Unreachable
 from decentra.monitoring import reader
-from decentra.monitoring.snapshot import RunSnapshot
+from decentra.monitoring.status import RunReport
+from decentra.protocol.auth.invite import Invite, parse_invite
 from decentra.runs.create import create_run
 from decentra.runs.export import pull
 from decentra.runs.run_dir import RunDir
@@ -98,7 +98,7 @@ class _CrashScenario:
         self._restart_round = 0.0
         self._commit_at_restart = 0
 
-    async def advance(self, status: RunSnapshot) -> None:
+    async def advance(self, status: RunReport) -> None:
         """Moves on to the next phase if it is due."""
         name = self.victim.name
         num_rounds = status["num_rounds"]
@@ -117,7 +117,7 @@ class _CrashScenario:
         elif self.phase is CrashPhase.RESTARTED and last_contribution > self._commit_at_restart:
             self._enter(CrashPhase.REJOINED, f"{name} is back: its work is in the model again")
 
-    def _have_all_joined(self, status: RunSnapshot) -> bool:
+    def _have_all_joined(self, status: RunReport) -> bool:
         """A peer that joined after the kill would be given the victim's experts."""
         trainers = [peer for peer in status["peers"] if peer["role"] == "trainer"]
         return sum(trainer["is_live"] for trainer in trainers) == self._num_peers
@@ -155,6 +155,7 @@ class Demo:
         self._first_round_s: float | None = None
         self._peers: list[ChildCommand] = []
         host_arguments = ["host", root / "run", *HOST_OPTIONS.split()]
+        host_arguments += ["--trusted", "--uses", str(len(self._peer_names))]
         self._host = ChildCommand("host", host_arguments, root / "logs")
 
     async def run(
@@ -255,7 +256,7 @@ class Demo:
         run: RunDir,
         client: AveragingClient,
         crash: _CrashScenario,
-    ) -> RunSnapshot:
+    ) -> RunReport:
         """Follows the run, ends it when it has enough rounds, and returns its final status."""
         manifest = None
         last_error = ""
@@ -286,7 +287,7 @@ class Demo:
             f"the demo did not end within {DEADLINE_S:g} s; its logs are in {self._root / 'logs'}"
         )
 
-    def _show(self, status: RunSnapshot, crash: _CrashScenario) -> None:
+    def _show(self, status: RunReport, crash: _CrashScenario) -> None:
         progress = DemoProgress(
             status=status,
             num_rounds=self._num_rounds,
@@ -296,13 +297,13 @@ class Demo:
         )
         self._display.update(progress)
 
-    def _has_enough_rounds(self, status: RunSnapshot) -> bool:
+    def _has_enough_rounds(self, status: RunReport) -> bool:
         min_expert_rounds = max(1, round(MIN_EXPERT_FRACTION * self._num_rounds))
         if status["min_expert_rounds"] < min_expert_rounds:
             return False
         return status["num_rounds"] >= self._num_rounds
 
-    def _check_processes(self, status: RunSnapshot, crash: _CrashScenario) -> None:
+    def _check_processes(self, status: RunReport, crash: _CrashScenario) -> None:
         """Raises `Unreachable` if a process has ended that should be running."""
         expected_running = [self._host]
         if not status["is_stopping"]:
@@ -320,7 +321,7 @@ class Demo:
     async def _evaluate(
         self,
         invite: Invite,
-        status: RunSnapshot,
+        status: RunReport,
         crash: _CrashScenario,
     ) -> DemoResult:
         with activity.step("getting the model"):

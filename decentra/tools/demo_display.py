@@ -16,7 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from decentra.ids import format_experts
-from decentra.monitoring.snapshot import PeerSnapshot, RunSnapshot
+from decentra.monitoring.status import PeerReport, RunReport
 from decentra.runtime import activity
 
 REFRESHES_PER_S = 2
@@ -52,7 +52,7 @@ class DemoProgress:
         phase: What has happened to that peer.
     """
 
-    status: RunSnapshot
+    status: RunReport
     num_rounds: int
     domain_of: Mapping[str, str]
     victim: str
@@ -176,7 +176,7 @@ def _peers_table(progress: DemoProgress) -> Table:
     return table
 
 
-def _describe_state(peer: PeerSnapshot, phase: CrashPhase) -> str:
+def _describe_state(peer: PeerReport, phase: CrashPhase) -> str:
     if phase in (CrashPhase.KILLED, CrashPhase.RESTARTED):
         return str(phase.value)
     if not peer["is_live"]:

@@ -17,13 +17,13 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from decentra.errors import ConfigError
-from decentra.hf.architecture import count_positions
-from decentra.hf.pretrained import build_skeleton
-from decentra.hf.tokenizer import load_tokenizer
 from decentra.models.building import EXACT
 from decentra.models.evaluate import check_tokens
 from decentra.models.experts import Experts, count_experts
 from decentra.models.folder import open_checkpoint
+from decentra.models.hf.architecture import count_positions
+from decentra.models.hf.pretrained import build_skeleton
+from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.runs.loading import load_base
 from decentra.tools.sources import Report
 from decentra.tools.texts import tokenize

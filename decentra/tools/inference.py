@@ -13,8 +13,8 @@ import transformers
 from torch import Tensor
 
 from decentra.errors import ConfigError
-from decentra.hf.tokenizer import check_chat_template, load_tokenizer
 from decentra.models.generate import generate
+from decentra.models.hf.tokenizer import check_chat_template, load_tokenizer
 from decentra.runs.loading import load_for_inference
 from decentra.tools import adapter_routing
 

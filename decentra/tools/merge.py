@@ -9,11 +9,11 @@ from pathlib import Path
 from torch import Tensor
 
 from decentra.errors import ConfigError
-from decentra.hf.tokenizer import load_tokenizer
 from decentra.models.building import build_empty, load_tensors
 from decentra.models.checkpoints import StateDict
 from decentra.models.evaluate import compute_mean_loss, window_length
 from decentra.models.folder import check_target
+from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.tools.merge_methods import MergeConfig, make_merged_reader
 from decentra.tools.soup import select_greedy_soup
 from decentra.tools.sources import (

@@ -18,9 +18,9 @@ import torch
 
 from decentra.config import parse_settings
 from decentra.data.domains import write_domain
-from decentra.doctor.finding import Finding, Level
-from decentra.doctor.plan import PlanRequest
-from decentra.doctor.survey import check_accelerators, plan_here
+from decentra.monitoring.doctor.finding import Finding, Level
+from decentra.monitoring.doctor.plan import PlanRequest
+from decentra.monitoring.doctor.survey import check_accelerators, plan_here
 from decentra.runs.create import create_run
 from decentra.runs.run_dir import RunDir
 from decentra.runtime import activity
@@ -80,7 +80,8 @@ def _describe_software() -> Finding:
 
 async def _run_swarm(root: Path, device: str) -> list[Finding]:
     start_s = time.monotonic()
-    host = ChildCommand("host", ["host", root / "run", *HOST_OPTIONS.split()], root)
+    host_arguments = ["host", root / "run", "--uses", "2", *HOST_OPTIONS.split()]
+    host = ChildCommand("host", host_arguments, root)
     tested = _make_peer(root, "tested", device)
     reference = _make_peer(root, "reference", "cpu")
     try:

@@ -11,9 +11,9 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from decentra.hf.pretrained import build_skeleton
 from decentra.models.checkpoints import StateDict, tensor_shapes
 from decentra.models.evaluate import compute_mean_loss
+from decentra.models.hf.pretrained import build_skeleton
 from decentra.models.scratch import build_model, make_config
 from decentra.tools.soup import select_greedy_soup
 from decentra.tools.upcycle import UpcycledReader, plan_upcycling

@@ -8,22 +8,24 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import is_dataclass
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
+from hypothesis import HealthCheck, Phase
 from hypothesis import strategies as st
 
-from decentra.auth import credentials
 from decentra.gossip import messages as peer_messages
-from decentra.protocol import forks, heads, log, messages, serialization, shards
+from decentra.protocol import log, messages, requests, serialization, shards
+from decentra.protocol.auth import credentials
+from decentra.protocol.bounds import MAX_ADDRESS_CHARS, MAX_ADDRESSES
 from decentra.storage import contacts
 
+T = TypeVar("T")
 Schema = dict[str, Any]
 
 MESSAGE_MODULES = (
     messages,
     log,
-    heads,
-    forks,
+    requests,
     shards,
     contacts,
     peer_messages,
@@ -31,7 +33,6 @@ MESSAGE_MODULES = (
 )
 # These are never parsed from JSON. They stay in one process, or have a format of their own.
 NOT_MESSAGES = {
-    peer_messages.UpdatePacket,
     log.NumberedEntry,
     log.SignedEntries,
     log.HashChain,
@@ -55,8 +56,19 @@ INTEGERS = [10**400, 1 << 63, 1 << 40, 1, 0, -1, -(10**400)]
 FLOATS = [1.7e308, 5e-324, 0.0, -1.7e308]
 PATHS = ["..", "../../x", "/tmp/x", "../" + "a" * 61, "a" * 63 + "/"]
 TEXTS = ["", "\x1b[2J\x7f\u202e", "[/bold] {0} %s <b>", *PATHS, '"\\\n', "\U0001f40d" * 5000]
+_RELAY = "12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5"
+ADDRESSES = (
+    *("", ":", "[::1", "[fe80::1%x]:1", "a..b:1", "127.0.0.1:99999", "unix:/etc/passwd", "../..:1"),
+    *("/", "/unix/etc/passwd", "/ip4/1.2.3/tcp/1", "/ip4/::1/tcp/1", "/ip6/fe80::1%x/tcp/1"),
+    *("/dns/a..b/tcp/1", "/dns/_/tcp/1", "/dns/xn--/tcp/1", "/ip4/127.0.0.1/tcp/99999"),
+    "/p2p-circuit/p2p/",
+    f"/dns/../tcp/1/p2p/{_RELAY}/p2p-circuit/p2p/{_RELAY}",
+    f"/ip4/127.0.0.1/tcp/0/p2p/x/p2p-circuit/p2p/{_RELAY}",
+)
 ABSURD = [*INTEGERS, *FLOATS, math.nan, math.inf, *TEXTS, None, [], {}, [[[]]] * 5000]
 LONG_LIST_CHARS = 12_000  # the length of a long list's JSON
+# Settings for tests whose examples go to real servers, and therefore cannot be shrunk.
+EXPENSIVE = {"suppress_health_check": list(HealthCheck), "phases": [Phase.generate]}
 
 
 def parts_of(schema: Schema) -> Iterator[Schema]:
@@ -83,6 +95,20 @@ def extreme(cls: type, known: Sequence[str] = ()) -> st.SearchStrategy[Any]:
     """
     schema = serialization.schema_of(cls)
     return _valid(schema["prefixItems"][0], schema["$defs"], known)
+
+
+def pack(cls: Any, fields: Any) -> bytes:
+    """Like `serialization.pack`, for a JSON value that need not be valid."""
+    return f"{cls.TAG} {json.dumps(fields)}".encode()
+
+
+def extreme_instance(cls: type[T], known: Sequence[str] = ()) -> st.SearchStrategy[T]:
+    """Like `extreme`, but parsed."""
+
+    def parse(fields: Any) -> T:
+        return serialization.from_bytes(cls, json.dumps(fields).encode(), max_bytes=1 << 26)
+
+    return extreme(cls, known).map(parse)
 
 
 @st.composite
@@ -112,11 +138,15 @@ def _valid(schema: Schema, definitions: Schema, known: Sequence[str]) -> st.Sear
         case "object":
             fields = schema.get("properties", {})
             return st.fixed_dictionaries({name: inner(part) for name, part in fields.items()})
+        case "array" if schema["items"].get("maxLength") == MAX_ADDRESS_CHARS:
+            return st.sampled_from([list(ADDRESSES), [], ["~" * MAX_ADDRESS_CHARS] * MAX_ADDRESSES])
         case "array":
             items = inner(schema["items"])
             short_lists = st.lists(items, min_size=schema.get("minItems", 0), max_size=2)
             max_items = schema.get("maxItems", LONG_LIST_CHARS)
-            return short_lists | items.map(partial(_long_list, max_items=max_items))
+            long_lists = items.map(partial(_long_list, max_items=max_items))
+            # Hypothesis prefers the first choice, and an empty list would test none of the items.
+            return items.map(lambda item: [item]) | short_lists | long_lists
         case "string":
             return st.sampled_from(_texts(schema, known))
         case "integer" | "number":

@@ -15,10 +15,10 @@ from huggingface_hub.errors import StrictDataclassError
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 from decentra.errors import ConfigError, IntegrityError
-from decentra.hf import gate
-from decentra.hf.config_keys import filter_config
-from decentra.hf.pretrained import config_from_bytes, load_model, load_model_config
-from decentra.hf.tokenizer import load_tokenizer
+from decentra.models.hf import gate
+from decentra.models.hf.config_keys import filter_config
+from decentra.models.hf.pretrained import config_from_bytes, load_model, load_model_config
+from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.models.scratch import make_config
 from tests.unit.pretrained import pretrained
 

@@ -1,4 +1,7 @@
-"""No message, however extreme, breaks `status`, `pull` or the next start of the service."""
+"""No message, however extreme, breaks `status`, `pull` or the next start of the service.
+
+`test_extreme_peers.py` has the messages that go to peers.
+"""
 
 from __future__ import annotations
 
@@ -8,43 +11,54 @@ import json
 import math
 import time
 import urllib.request
-from collections.abc import Iterator
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from rich.console import Console
 
-from decentra.auth import credentials
-from decentra.auth.keys import Keypair
 from decentra.averaging import frames, rpc
+from decentra.averaging.client import GrpcSession
+from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.errors import DecentraError, Refused
-from decentra.gossip import messages as peer_messages
 from decentra.monitoring import page, reader
 from decentra.monitoring.metrics import format_metrics
 from decentra.monitoring.terminal import render_status
 from decentra.pb import averaging_pb2 as pb
-from decentra.protocol import log, serialization
-from decentra.protocol.bounds import MAX_LOSS
+from decentra.protocol import serialization
+from decentra.protocol.auth import credentials
+from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.bounds import MAX_COUNT, MAX_EPOCHS, MAX_LOSS
 from decentra.protocol.messages import (
     Counters,
     Goodbye,
     Heartbeat,
     Hello,
+    IncludedDelta,
+    LogPosition,
     Role,
+    Stamp,
     UpdateReport,
-    WitnessReport,
 )
-from decentra.runs.access import HOST
-from decentra.runs.export import pull
+from decentra.protocol.validation import MAX_DELTA_TOKENS, MAX_UPDATE_BYTES
+from decentra.runtime.transport.protobuf import dump
 from decentra.storage.files import Folder
-from decentra.transport.protobuf import dump
-from tests.adversarial.extremes import INTEGERS, MESSAGES, TEXTS, corrupted, extreme, parts_of
+from tests.adversarial.extremes import (
+    EXPENSIVE,
+    INTEGERS,
+    MESSAGES,
+    TEXTS,
+    corrupted,
+    extreme,
+    extreme_instance,
+    pack,
+    parts_of,
+)
 from tests.adversarial.hosting import Guest, Hosted, hosted, new_run, run_scenario, until
 
 DENSE = "dense/0"
@@ -59,11 +73,6 @@ REQUIRED_BOUNDS = {
     "object": [{"properties"}],
 }
 MAX_STREAM_BYTES = 1 << 15  # the service throttles a peer that sends longer messages
-# One example starts a service twice, so a failing example is not shrunk.
-EXPENSIVE = {
-    "suppress_health_check": list(HealthCheck),
-    "phases": [Phase.generate],
-}
 
 
 # ---------------------------------------------------------------- the schemas
@@ -117,11 +126,6 @@ def test_a_huge_signer_is_refused_at_once() -> None:
 # ---------------------------------------------------------------- to the service
 
 
-def pack(cls: Any, fields: Any) -> bytes:
-    """Like `serialization.pack`, for a JSON value that need not be valid."""
-    return f"{cls.TAG} {json.dumps(fields)}".encode()
-
-
 def test_this_file_packs_messages_as_the_service_expects_them() -> None:
     """Otherwise the tests below would only show that unknown tags are refused."""
     packed = pack(Goodbye, {"reason": "bye"})
@@ -135,7 +139,8 @@ class Script:
     Attributes:
         name: The name that it asks for.
         hello: Its hello, which the service accepts.
-        report: The JSON of an `UpdateReport`.
+        other_hellos: The JSON of further ones, which it may refuse.
+        report: The host reports this update of its delta.
         messages: Packed messages for its stream. They end with a goodbye.
         requests: The names and the requests of gRPC methods.
         statements: The names of gRPC methods, and the class and the JSON of a statement to sign.
@@ -143,7 +148,8 @@ class Script:
 
     name: str
     hello: Hello
-    report: dict[str, Any]
+    other_hellos: list[Any]
+    report: UpdateReport
     messages: list[bytes]
     requests: list[tuple[str, bytes]]
     statements: list[tuple[str, Any, Any]]
@@ -152,17 +158,15 @@ class Script:
 @st.composite
 def hellos(draw: st.DrawFn, key: Keypair) -> Hello:
     """Draws an extreme hello, except for the fields that would keep the peer out or idle."""
-    fields = draw(extreme(Hello, KNOWN_TEXTS))
     return replace(
-        serialization.from_bytes(Hello, json.dumps(fields).encode(), max_bytes=1 << 24),
+        draw(extreme_instance(Hello, KNOWN_TEXTS)),
         peer=key.peer_id,
         role=Role.TRAINER,
         process="p",
         experts=None,
-        position=0,
+        position=LogPosition(),
+        revoked=(),
         has_weights=True,
-        may_reduce=True,
-        missing_weights=(),
     )
 
 
@@ -178,11 +182,11 @@ def scripts(draw: st.DrawFn, key: Keypair) -> Script:
     numbers = st.sampled_from([(1 << 63) - 1, 100_000, 1, 0, -(1 << 63)])
     requests = [
         ("ReadLog", dump(pb.LogRequest(after=draw(numbers), limit=draw(numbers)))),
-        ("Restore", dump(pb.Frame(lines=draw(st.lists(st.binary(), max_size=2))))),
+        ("GetBlob", draw(st.binary())),
         (draw(st.sampled_from(["Describe", "ReadStatus", "ReadProgress"])), draw(st.binary())),
     ]
     order = {
-        "kind": draw(st.sampled_from(["revoke", "rollback", "stop", ""])),
+        "kind": draw(st.sampled_from(["revoke", "rollback", "close", "resume", "stop", ""])),
         "argument": draw(st.sampled_from([*TEXTS, *map(str, INTEGERS)])),
     }
     statements = [
@@ -190,35 +194,34 @@ def scripts(draw: st.DrawFn, key: Keypair) -> Script:
         ("Command", credentials.Command, order),
     ]
     name = draw(st.sampled_from(TEXTS))[:64]
-    return Script(name, hello, draw(extreme(UpdateReport)), messages, requests, statements)
+    other = draw(extreme(Hello, KNOWN_TEXTS)) | {"peer": key.peer_id, "role": "trainer"}
+    other_hellos = [other, draw(corrupted(other))]
+    report = draw(extreme_instance(UpdateReport))
+    return Script(name, hello, other_hellos, report, messages, requests, statements)
 
 
 async def send_packed(guest: Guest, message: bytes) -> None:
     await guest.session._write(dump(pb.Frame(messages=[message])))
 
 
-async def commit_extreme_update(host: Hosted, guests: list[Guest], drawn: dict[str, Any]) -> None:
-    """Lets the reducer and the witness agree on the largest figures that the log accepts."""
-    coordinator = host.running.service.coordinator
-    assignment = coordinator.scheduler.assignment_of(DENSE)
-    check = {
-        "fragment": DENSE,
-        "start": coordinator.fragment_states[DENSE].weights,
-        "update": drawn["update"],
-        "weights": drawn["weights"] or "f" * 64,
-        "num_bytes": 1 << 40,
-        "magnitude": {"rms": 5e-324, "peak": 0.0},
-    }
-    stamp = {"process": "p", "serial": 1, "service_process": coordinator.plan.service_process}
-    included = [{"peer": assignment.reducer, "stamp": stamp, "num_tokens": 1 << 40}]
-    report = drawn | check | {"included": included, "tokens": [1 << 40], "error": ""}
-    messages = {
-        assignment.reducer: pack(UpdateReport, report),
-        assignment.witness: pack(WitnessReport, check),
-    }
-    for guest in guests:
-        await send_packed(guest, messages[guest.key.peer_id])
-    await until(lambda: coordinator.num_commits)
+async def commit_extreme_update(host: Hosted, sender: Guest, drawn: UpdateReport) -> None:
+    """Reports, as the host's peer does, the largest figures that the log accepts."""
+    state = host.state
+    service = host.running.service
+    await service.connect(Hello(state.host, "p", Role.STORAGE, "host"))
+    stamp = Stamp("p", MAX_COUNT, term_id=state.term.id, epochs=MAX_EPOCHS)
+    report = replace(
+        drawn,
+        fragment=DENSE,
+        start=state.fragment_states[DENSE].entry,
+        reducer=state.host,
+        num_bytes=MAX_UPDATE_BYTES,
+        included=(IncludedDelta(sender.key.peer_id, stamp, MAX_DELTA_TOKENS),),
+        tokens=(MAX_DELTA_TOKENS,),
+        magnitude=Magnitude(rms=5e-324, peak=0.0),
+    )
+    service.deliver(state.host, report)
+    await host.until(lambda: state.num_commits)
 
 
 async def send_on_stream(host: Hosted, guest: Guest, script: Script) -> None:
@@ -227,18 +230,27 @@ async def send_on_stream(host: Hosted, guest: Guest, script: Script) -> None:
         if len(message) < MAX_STREAM_BYTES:
             await send_packed(guest, message)
     membership = host.running.service.coordinator.membership
-    await until(lambda: not membership.has_stream(guest.key.peer_id))
+    await host.until(lambda: not membership.has_stream(guest.key.peer_id))
 
 
 async def send_calls(host: Hosted, guest: Guest, script: Script) -> None:
     _, channel = await guest.client.describe()
+    expires_at_s = time.time() + 60
+    for fields in script.other_hellos:
+        body = json.dumps(fields).encode()
+        signed = credentials.sign_bytes(
+            guest.key, Hello.TAG, channel.run, body, not_after_s=expires_at_s
+        )
+        call = rpc.multicallable(channel.channel, "Connect")(metadata=guest.client._metadata)
+        with suppress(DecentraError):
+            await GrpcSession(channel, call).send_hello(signed)
+        call.cancel()
+
     requests = list(script.requests)
     for method, cls, fields in script.statements:
         key = host.run.run_key() if cls is credentials.Command else guest.key
         body = json.dumps(fields).encode()
-        signed = credentials.sign_bytes(
-            key, cls.TAG, channel.run, body, not_after_s=time.time() + 60
-        )
+        signed = credentials.sign_bytes(key, cls.TAG, channel.run, body, not_after_s=expires_at_s)
         requests.append((method, signed))
     for method, request in requests:
         call = channel.read if rpc.METHOD_KINDS[method] == "unary_stream" else channel.call
@@ -286,10 +298,9 @@ async def check_readers(host: Hosted) -> None:
         history, reader.summarise_history(history, host.run.root / "losses.csv")
     )
 
-    swarm, summary = await observer.client.status(with_counters=False)
-    assert summary.evaluations == ()
-    assert all(peer.counters == Counters() for peer in swarm.peers)
-    log.num_tokens(summary.fragment_states)
+    status = await observer.client.status(history.manifest, with_counters=False)
+    assert status.diagnostics.evaluations == ()
+    assert all(peer.counters == Counters() for peer in status.swarm.peers)
 
 
 async def check_page(host: Hosted) -> None:
@@ -321,7 +332,7 @@ def test_status_pull_and_a_restart_work_after_extreme_messages(both: tuple[Scrip
                 guest = await host.admit(host.invite(), script.name, key=key)
                 await host.greet(guest, script.hello)
                 guests.append(guest)
-            await commit_extreme_update(host, guests, both[0].report)
+            await commit_extreme_update(host, guests[0], both[0].report)
             for guest, script in zip(guests, both, strict=True):
                 await send_on_stream(host, guest, script)
             await check_readers(host)
@@ -345,7 +356,7 @@ def test_headline_losses_are_medians_of_trainers_that_are_not_revoked(tmp_path: 
                 counters = Counters(loss=loss, held_out_loss=loss, initial_held_out_loss=loss)
                 await guest.session.send(Heartbeat(1, counters))
             peers = host.running.service.coordinator.peers
-            await until(lambda: all(peer.counters.loss for peer in peers.values()))
+            await until(lambda: sum(bool(peer.counters.loss) for peer in peers.values()) == 4)
 
             client = host.client(token=host.invite().token)
             _, status = await reader.fetch_status(client)
@@ -355,52 +366,3 @@ def test_headline_losses_are_medians_of_trainers_that_are_not_revoked(tmp_path: 
             assert (status["loss"], status["held_out_loss"]) == (2.5, 2.5)
 
     run_scenario(scenario())
-
-
-# ---------------------------------------------------------------- to another peer
-
-
-@pytest.fixture
-def runner() -> Iterator[asyncio.Runner]:
-    """Hypothesis calls a test many times, so the event loop has to outlive each call."""
-    with asyncio.Runner() as runner:
-        yield runner
-
-
-@pytest.fixture
-def host(runner: asyncio.Runner, tmp_path: Path) -> Iterator[Hosted]:
-    stack = AsyncExitStack()
-    yield runner.run(stack.enter_async_context(hosted(new_run(tmp_path), with_storage_peer=True)))
-    runner.run(stack.aclose())
-
-
-async def request_from_host(guest: Guest, header: bytes, *, has_answer: bool) -> None:
-    to_host = guest.to_host
-    stream = await to_host.open_stream(HOST)
-    with suppress(DecentraError, OSError, asyncio.IncompleteReadError):
-        stream.writer.write(len(header).to_bytes(4, "big") + header + bytes(4096))
-        await stream.writer.drain()
-        if has_answer:
-            await to_host._receive_reply(stream, 30.0)
-    stream.abort()
-
-
-@pytest.mark.hypothesis
-def test_pull_works_after_extreme_requests_to_the_hosts_storage_peer(
-    runner: asyncio.Runner, host: Hosted, tmp_path: Path
-) -> None:
-    guest = runner.run(host.admit(host.invite(), "mallory", key=KEYS[0]))
-    runner.run(host.greet(guest, Hello(guest.key.peer_id, "p", Role.TRAINER, "mallory")))
-
-    @given(st.data())
-    @settings(max_examples=6, **EXPENSIVE)
-    def send_all_kinds(data: st.DataObject) -> None:
-        for cls in peer_messages.MESSAGES_BY_TAG.values():
-            valid = data.draw(extreme(cls, KNOWN_TEXTS))
-            has_answer = cls is not peer_messages.Subscribe
-            for fields in (valid, data.draw(corrupted(valid))):
-                runner.run(request_from_host(guest, pack(cls, fields), has_answer=has_answer))
-
-    send_all_kinds()
-    assert runner.run(pull(host.invite(), tmp_path / "model"))["ok"]
-    runner.run(check_readers(host))

@@ -6,8 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from decentra.auth.invite import PREFIX, Invite
 from decentra.monitoring.logs import redacted
+from decentra.protocol.auth.invite import PREFIX, Invite
+from decentra.protocol.messages import Role
 from tests.adversarial.hosting import hosted, new_run, run_scenario
 
 INVITE = Invite("ab" * 32, bytes(32), (), ("127.0.0.1:1",), b"a secret token")
@@ -18,8 +19,8 @@ def test_an_invite_in_the_reason_of_a_stop_reaches_no_observer(tmp_path: Path) -
         async with hosted(new_run(tmp_path)) as host:
             await host.order("stop", f"go to {INVITE.encode()}")
 
-            observer = host.client(token=host.invite(role="observer").token)
-            readable = repr([await observer.status(), await observer.log()])
+            observer = host.client(token=host.invite(role=Role.OBSERVER).token)
+            readable = repr([await observer.status(host.run.manifest()), await observer.log()])
             assert "go to" in readable
             assert PREFIX not in readable
 

@@ -19,17 +19,17 @@ from typing import Any
 import pytest
 from huggingface_hub import constants
 
-from decentra.auth.invite import Invite
 from decentra.errors import ConfigError, IntegrityError
-from decentra.hf import gate
-from decentra.hf.pretrained import load_model
-from decentra.hf.tokenizer import PLAIN_TEMPLATE
-from decentra.recipes import Run, create_run
-from decentra.recipes.runner import ask_about_tokenizer
+from decentra.models.hf import gate
+from decentra.models.hf.pretrained import load_model
+from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
+from decentra.protocol.auth.invite import Invite
 from decentra.runs.cache import MODEL_MANIFEST, model_folder
 from decentra.runs.export import export_merged
 from decentra.runs.fetch import fetch_model
 from decentra.runs.trained_model import TrainedModel
+from decentra.train import Run, create_run
+from decentra.train.runner import ask_about_tokenizer
 from tests.unit.pretrained import TEMPLATE, pretrained
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(ignoring|no chat template)")

@@ -13,13 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest, parse_config
-from decentra.fragments.layout import Fragment, Slot, build_layout
-from decentra.fragments.magnitude import Magnitude
+from decentra.deltas.compression.packet import decode_packet, encode_packet
+from decentra.deltas.fragments.layout import Fragment, Slot, build_layout
+from decentra.deltas.fragments.magnitude import Magnitude
+from decentra.deltas.outer.clipping import MAX_INFLUENCE, Clipper, WeightedDelta, magnitude_of
+from decentra.deltas.outer.step import make_update
 from decentra.ids import FragmentId, PeerId, expert_module
-from decentra.outer.clipping import MAX_INFLUENCE, Clipper, WeightedDelta, magnitude_of
-from decentra.outer.step import is_plausible, make_update
 from tests.attacks import ATTACKS, Attack
 
 FRAGMENT = build_layout([("up.weight", (64, 128)), ("norm.weight", (16,))])[FragmentId("dense/0")]
@@ -106,11 +106,6 @@ def test_a_delta_that_comes_alone_is_compared_with_the_absent_trainers(num_token
     assert update_N.norm() < 1.05 * MAX_INFLUENCE * (COMMON_N + noise(0)).norm()
 
 
-def test_a_small_peer_does_not_dispute_a_long_sum() -> None:
-    manifest = parse_config(Manifest, {"name": "m", "stop": {"epochs": 3}}, "test")
-    assert is_plausible(FRAGMENT, manifest, noise(0) + 10 * noise(1), noise(0))
-
-
 def test_a_delta_of_zeros_counts_nothing() -> None:
     deltas = honest_deltas() | {MALLORY: as_delta(0 * COMMON_N)}
     expected_N = update_of(Clipper(FRAGMENT), honest_deltas())
@@ -154,17 +149,3 @@ def test_an_update_is_shortened_to_its_limit(codec: str) -> None:
     assert 0.9 < measured.ratio_to(limit) <= 1
     assert measured == update.magnitude
     assert update.step_fraction < 1e-9
-
-
-@pytest.mark.parametrize("rule", ["average", "orthogonal"])
-def test_trainers_distinguish_an_honest_update_from_a_forged_one(rule: str) -> None:
-    manifest = parse_config(Manifest, {"name": "m", "outer": {"rule": rule}}, "test")
-    deltas = honest_deltas()
-    update_N = decode_packet(make_update(FRAGMENT, manifest, deltas).packet, FRAGMENT).dense()
-    own_N = deltas[HONEST[0]].delta.dense()
-    assert is_plausible(FRAGMENT, manifest, update_N, own_N)
-
-    shrunk_gains_N = update_N.clone()
-    shrunk_gains_N[:16] = -10.0
-    for forged_N in (-update_N, 0 * update_N, 5 * update_N, shrunk_gains_N):
-        assert not is_plausible(FRAGMENT, manifest, forged_N, own_N)

@@ -9,17 +9,17 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from decentra.auth.credentials import token_of
-from decentra.auth.keys import Keypair
-from decentra.config import PeerConfig
+from decentra.config import Manifest, PeerConfig
 from decentra.errors import Refused, Revoked
 from decentra.ids import short
-from decentra.monitoring.snapshot import build_snapshot
-from decentra.protocol.log import RunSummary
-from decentra.protocol.messages import Hello, PeerView, Role, SwarmView
+from decentra.monitoring.status import build_status
+from decentra.protocol.auth.credentials import token_of
+from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.coordination.views import RunStatus
+from decentra.protocol.messages import Diagnostics, Hello, PeerView, Role, SwarmView
 from decentra.protocol.names import Subject, SubjectKind, candidates, skeleton
+from decentra.protocol.run_state import RunState
 from tests.adversarial.hosting import hosted, new_run, run_scenario
-from tests.unit.protocol.coordinating import manifest
 
 PEER = Keypair.from_seed(bytes(32)).peer_id
 
@@ -52,7 +52,7 @@ def test_every_name_that_is_given_is_a_file_name_and_never_an_id(wanted: str) ->
         PeerConfig(name=name)  # raises for a name that is no valid file name
 
 
-def test_a_name_is_given_once_also_after_a_checkpoint_and_a_restart(tmp_path: Path) -> None:
+def test_a_name_is_given_once_also_after_a_restart(tmp_path: Path) -> None:
     async def scenario() -> None:
         run = new_run(tmp_path)
         async with hosted(run) as host:
@@ -62,9 +62,7 @@ def test_a_name_is_given_once_also_after_a_checkpoint_and_a_restart(tmp_path: Pa
             await host.greet(second, Hello(second.key.peer_id, "p", Role.TRAINER, "anna"))
             assert [host.name_of(first), host.name_of(second)] == ["anna", "anna-2"]
             assert host.name_of(await host.admit(invite, "H0st")) == "H0st-2"
-            await host.forget_peers()
         async with hosted(run) as host:
-            assert not host.running.service.coordinator.peers
             assert host.name_of(await host.admit(invite, "\u0410nna")) == "\u0410nna-3"
             assert host.name_of(await host.admit(invite, "ben", key=first.key)) == "anna"
             assert second.key.peer_id in await host.order("revoke", "anna-2")
@@ -76,7 +74,6 @@ def test_a_name_is_given_once_also_after_a_checkpoint_and_a_restart(tmp_path: Pa
 def test_no_name_shields_an_invite_or_a_peer_from_an_order(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with hosted(new_run(tmp_path)) as host:
-            revoked = host.running.service.coordinator.revoked
             invite = host.invite()
             token = token_of(invite).id
             guest = await host.admit(invite, "target")
@@ -86,9 +83,9 @@ def test_no_name_shields_an_invite_or_a_peer_from_an_order(tmp_path: Path) -> No
 
             assert f"invite:{token}" in await host.order("revoke", f"id:{short(target)}")
             await host.order("revoke", target)
-            assert revoked == {target}
+            assert host.state.revoked == {target}
             await host.order("revoke", token)
-            assert revoked == {target, token}
+            assert host.state.revoked == {target, token}
             with pytest.raises(Revoked):
                 await host.admit(invite, "later")
             for subject in ("name:nobody", f"name:{token}", "id:nobody", "invite:target", ""):
@@ -104,6 +101,7 @@ def test_names_that_contain_the_ids_of_others_are_not_expanded_in_the_status() -
     for peer, next_peer in pairwise([*peers, PEER]):
         name = " ".join([short(next_peer)] * 7)
         views.append(PeerView(peer, name, Role.TRAINER, is_live=True))
-    summary = RunSummary(0, 1, (), reason=f"waits for {short(peers[0])}")
-    status = build_snapshot(manifest(), SwarmView(tuple(views)), summary)
+    diagnostics = Diagnostics(reason=f"waits for {short(peers[0])}")
+    state = RunState(Manifest(name="run"))
+    status = build_status(RunStatus(state, SwarmView(tuple(views)), diagnostics))
     assert status["waits_for"] == f"waits for {views[0].name}"

@@ -13,28 +13,28 @@ import pytest
 import torch
 from huggingface_hub import constants
 
-from decentra.auth.invite import parse_invite
 from decentra.config import ADAPTER, Manifest, manifest_from_bytes
+from decentra.deltas.fragments.layout import pack_layout, unpack_layout
 from decentra.errors import ConfigError, IntegrityError
-from decentra.fragments.layout import pack_layout, unpack_layout
-from decentra.hf import gate
-from decentra.hf.companions import PART_BYTES, check_part
-from decentra.hf.export import write_listed_tensors, write_small_files
-from decentra.hf.pretrained import (
+from decentra.ids import DENSE, Digest, ModuleId, digest_of, experts_of
+from decentra.models.hf import gate
+from decentra.models.hf.companions import PART_BYTES, check_part
+from decentra.models.hf.export import write_listed_tensors, write_small_files
+from decentra.models.hf.pretrained import (
     check_adapter_limits,
     config_from_bytes,
     load_adapter_config,
     load_model,
     load_model_config,
 )
-from decentra.hf.tokenizer import load_tokenizer
-from decentra.ids import DENSE, Digest, ModuleId, digest_of, experts_of
-from decentra.recipes import Run, create_run
+from decentra.models.hf.tokenizer import load_tokenizer
+from decentra.protocol.auth.invite import parse_invite
 from decentra.runs.export import pull
 from decentra.runs.fetch import fetch_model
 from decentra.runs.loading import load_for_inference
 from decentra.runs.run_dir import RunDir
 from decentra.runs.trained_model import TrainedModel, write_result
+from decentra.train import Run, create_run
 from tests.e2e.in_process import decentra
 from tests.e2e.processes import LocalCluster
 from tests.unit.mixtures import save_mixture
@@ -222,7 +222,7 @@ def test_a_model_of_another_size_than_announced_is_refused(
 def test_a_configuration_is_built_under_limits(
     values: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("decentra.hf.pretrained.BUILD_CPU_S", 2)
+    monkeypatch.setattr("decentra.models.hf.pretrained.BUILD_CPU_S", 2)
     with pytest.raises(IntegrityError, match=r"MiB of memory|larger masks"):
         config_from_bytes(json.dumps(values).encode())
 
@@ -240,7 +240,7 @@ def test_a_configuration_is_built_under_limits(
 def test_a_chat_template_is_tried_under_limits(
     template: str, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("decentra.hf.tokenizer.TEMPLATE_CPU_S", 1)
+    monkeypatch.setattr("decentra.models.hf.tokenizer.TEMPLATE_CPU_S", 1)
     (run.folder / "chat_template.jinja").write_text(template)
     chat = [{"role": "user", "content": "a secret"}, {"role": "assistant", "content": "Yes."}]
     path = run.folder.with_name("chats.jsonl")

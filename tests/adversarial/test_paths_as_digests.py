@@ -10,8 +10,9 @@ import pytest
 
 from decentra.config import Manifest, manifest_from_bytes
 from decentra.errors import ConfigError, RejectedPayload
-from decentra.ids import Digest, FragmentId, RunId, digest_of
+from decentra.ids import Digest, FragmentId, digest_of
 from decentra.protocol import log, serialization
+from decentra.protocol.messages import NO_PEER, NO_TERM
 from decentra.runs.folder_reader import open_peer_folder
 from decentra.storage.fragment_store import FragmentFiles
 from decentra.storage.replica_state import STATE_FILE, ReplicaState
@@ -20,13 +21,14 @@ from tests.adversarial.extremes import MESSAGES, PATHS, parts_of
 DENSE = FragmentId("dense/0")
 DIGEST = digest_of(b"weights")
 # The fields of messages that hold a digest.
-DIGEST_FIELDS = ("digest", "run", "start", "update", "weights")
+DIGEST_FIELDS = ("digest", "residual", "update", "weights")
 
 
 @pytest.mark.parametrize("path", PATHS)
 def test_a_log_entry_with_a_path_is_refused(path: Digest) -> None:
     entries = [
-        log.Started(RunId(path), ()),
+        log.Snapshot(NO_TERM, b"", NO_PEER, (log.FragmentState(DENSE, path),)),
+        log.Commit((), (log.Update(DENSE, DIGEST, 1, DIGEST, (), residual=path),)),
         log.Commit((), (log.Update(DENSE, path, 1, DIGEST, ()),)),
         log.Commit((), (log.Update(DENSE, DIGEST, 1, path, ()),)),
         log.Rollback(((DENSE, path),), ""),
@@ -63,8 +65,8 @@ def test_a_manifest_with_a_path_is_refused(fields: dict[str, object]) -> None:
 
 
 def test_a_foreign_folder_whose_state_names_a_path_is_refused(tmp_path: Path) -> None:
-    files = FragmentFiles(DENSE, snapshots=((1, Digest("../notes.txt")),))
-    state = ReplicaState(1, DIGEST, (log.FragmentState(DENSE, DIGEST),), (files,))
+    files = FragmentFiles(DENSE, checkpoints=((1, Digest("../notes.txt")),))
+    state = ReplicaState((), (files,))
     (tmp_path / STATE_FILE).write_bytes(serialization.to_bytes(state))
-    with pytest.raises(RejectedPayload, match="snapshots"), open_peer_folder(tmp_path):
+    with pytest.raises(RejectedPayload, match="checkpoints"), open_peer_folder(tmp_path):
         pass

@@ -1,35 +1,31 @@
-"""Strangers that come through a relay, or flood the relay, keep no invited caller out."""
+"""A stranger with one peer id that comes through a relay keeps no invited caller out."""
 
 from __future__ import annotations
 
 import asyncio
-import socket
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
-import pytest
-
-from decentra.doctor.finding import Level
-from decentra.doctor.network import check_service
+from decentra.averaging.server import MAX_STRANGERS
 from decentra.errors import Unreachable
-from decentra.gossip import daemon, service_pipe
-from decentra.gossip.address import parse_multiaddr
+from decentra.gossip import service_pipe
 from decentra.gossip.daemon import Stream
 from decentra.gossip.dialer import _addresses_within
 from decentra.gossip.node import GossipNode
-from decentra.gossip.relayed_strangers import GRACE_S, IDLE_S, MAX_IDLE_STRANGERS, RelayedStrangers
 from decentra.host.orders import Organiser
 from decentra.ids import PeerId
+from decentra.monitoring.doctor.finding import Level
+from decentra.monitoring.doctor.network import check_service
 from decentra.protocol.addresses import relayed_address
 from decentra.protocol.messages import Route
 from decentra.runs.reader import open_reader
-from decentra.transport.reach import Scope
-from decentra.transport.relay_limits import RelayLimits
+from decentra.runtime.transport.reach import Scope
+from decentra.runtime.transport.relay_limits import RelayLimits
 from tests.adversarial.hosting import hosted
 from tests.e2e.processes import LocalCluster
-from tests.integration.gossip.local_nodes import EventWaiter, eventually, local_nodes
-from tests.integration.gossip.test_gossip_relay import TIMEOUT_S, echoes, start_user
+from tests.integration.gossip.local_nodes import eventually, local_nodes
+from tests.integration.gossip.test_gossip_relay import TIMEOUT_S
 
 NUM_PIPES = 200  # more than the budgets for strangers' streams and connections
 
@@ -65,7 +61,7 @@ def test_readers_and_orders_get_through_a_relay_that_a_stranger_uses_too(tmp_pat
                 streams = await open_pipes(stranger, host_id, stack)
                 assert len(streams) == NUM_PIPES
                 await eventually(
-                    lambda: sum(stream.is_open for stream in streams) <= 8,
+                    lambda: sum(stream.is_open for stream in streams) <= MAX_STRANGERS // 2,
                     TIMEOUT_S,
                     "one peer id keeps half of the places for strangers",
                 )
@@ -77,44 +73,6 @@ def test_readers_and_orders_get_through_a_relay_that_a_stranger_uses_too(tmp_pat
             assert host.running.service.coordinator.state.stop_reason == "through the relay"
 
     asyncio.run(scenario())
-
-
-@pytest.mark.trial
-def test_a_flooded_relay_shields_itself_and_still_carries_large_transfers(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with AsyncExitStack() as stack:
-            nodes = await stack.enter_async_context(local_nodes(tmp_path))
-            events = EventWaiter()
-            relay = await nodes.start("relay", relay_limits=RelayLimits(), events=events)
-            address = parse_multiaddr(relay.addresses[0])
-            for _ in range(daemon.CROWDED_FILES):
-                stack.enter_context(socket.create_connection((address.host, address.port)))
-            await events.wait_for("p2p-crowded")
-            await events.wait_for("p2p-restarted", timeout_s=120)
-
-            anna = await start_user(nodes, "anna", relay, listen=())
-            ben = await start_user(nodes, "ben", relay, listen=())
-            assert await echoes(anna, ben)
-
-    asyncio.run(scenario())
-
-
-def test_idle_strangers_lose_their_relayed_connections_and_peers_keep_theirs() -> None:
-    admitted = PeerId("admitted")
-    busy = PeerId("busy")
-    newcomer = PeerId("newcomer")
-    flood = [PeerId(f"stranger {number}") for number in range(MAX_IDLE_STRANGERS + 10)]
-    routes = dict.fromkeys([admitted, busy, *flood], Route.RELAYED)
-    routes[PeerId("direct")] = Route.DIRECT
-    strangers = RelayedStrangers()
-    strangers.admit(admitted)
-
-    assert strangers.to_evict(routes, [busy], now_s=0.0) == []
-    routes[newcomer] = Route.RELAYED
-    evicted = strangers.to_evict(routes, [busy], now_s=GRACE_S + 1)
-    assert len(evicted) == 11
-    assert newcomer not in evicted
-    assert set(strangers.to_evict(routes, [busy], now_s=IDLE_S + 1)) == set(flood)
 
 
 def test_a_caller_on_the_internet_gets_no_call_back_into_a_private_network() -> None:

@@ -1,4 +1,4 @@
-"""Strangers get a budget at every port, and invited callers get through from the same address.
+"""Strangers get a budget, and invited callers get through a flood from another address.
 
 `tests/bench/strangers.py` does the same to a host's process with 5,000 connections at each port.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 import time
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -19,40 +20,51 @@ import pytest
 from hivemind.dht.routing import DHTID  # after decentra.gossip, which imports hivemind quickly
 from hivemind.p2p import PeerID
 from hivemind.proto import dht_pb2
+from hivemind.utils.multiaddr import Multiaddr
 from hivemind.utils.serializer import MSGPackSerializer
 
 from decentra.averaging import rpc
 from decentra.averaging.access_control import MAX_UNADMITTED_CALLS
 from decentra.averaging.client import GrpcSession
-from decentra.averaging.ticket import TicketChecker, new_ticket
-from decentra.errors import Refused
-from decentra.gossip import daemon, dht, guard, records
-from decentra.gossip.address import parse_multiaddr
+from decentra.averaging.server import MAX_STRANGERS
+from decentra.errors import Refused, Unreachable
+from decentra.gossip import daemon, dht, guard, node, records
 from decentra.gossip.daemon import Stream
 from decentra.gossip.node import GossipNode
 from decentra.ids import PeerId
+from decentra.monitoring import page
 from decentra.monitoring.history import RunCurves
 from decentra.monitoring.page import serve_page
+from decentra.protocol import timing
+from decentra.protocol.addresses import relayed_address
 from decentra.protocol.messages import Counters, Heartbeat
-from decentra.transport import listener
-from decentra.transport.budget import Budget, holder_of_address
+from decentra.runtime.transport import listener
+from decentra.runtime.transport.budget import Budget, holder_of_address
 from tests.integration.averaging.local_service import (
     ALICE,
     BOB,
     MALLORY,
     RUN_KEY,
     LocalService,
-    attend_and_await_plan,
+    connect_and_await_plan,
     hello,
     local_service,
     run,
     until,
 )
-from tests.integration.gossip.local_nodes import RUN, EventWaiter, local_nodes
+from tests.integration.gossip.local_nodes import (
+    INVITE,
+    EventWaiter,
+    local_nodes,
+    positions_in_dht,
+    publish,
+)
 from tests.stranger import HABITS, Counts, flood, hold_once
 
-NUM_CONNECTIONS = 700  # more than all budgets of one port together
+NUM_CONNECTIONS = 700  # far more than the budget of a port
 PROTOCOL = "/test/echo"
+
+needs_second_address = pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2")
 
 
 def port_of(address: str) -> int:
@@ -104,6 +116,7 @@ async def assert_heartbeat_arrives(host: LocalService, session: GrpcSession) -> 
     await until(lambda: host.record_of(ALICE).counters.num_steps == 7)
 
 
+@needs_second_address
 @pytest.mark.parametrize(
     ("habits", "num_connections"),
     [
@@ -117,15 +130,15 @@ def test_peers_and_commands_get_through_a_flood(
     async def scenario() -> None:
         async with local_service() as host:
             alice = await host.trainer()
-            session = await attend_and_await_plan(alice, hello())
+            session = await connect_and_await_plan(alice, hello())
             port = port_of(host.address)
             async with flood("service", port, num_connections, habits) as counts:
                 await until(lambda: counts.num_opened > 2 * num_connections)
-                assert num_accepted(port) <= listener.MAX_SILENT
+                assert num_accepted(port) <= MAX_STRANGERS
                 await assert_heartbeat_arrives(host, session)
                 await session.close()
 
-                new_session = await attend_and_await_plan(alice, hello())
+                new_session = await connect_and_await_plan(alice, hello())
                 await new_session.close()
                 await host.trainer(BOB)
                 assert "enough" in await host.client(token=b"").command(RUN_KEY, "stop", "enough")
@@ -133,15 +146,15 @@ def test_peers_and_commands_get_through_a_flood(
     run(scenario())
 
 
+@needs_second_address
 def test_only_admitted_connections_outlast_the_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listener, "SILENT_S", 1.0)
     monkeypatch.setattr(listener, "UNADMITTED_S", 1.0)
 
     async def scenario() -> None:
         async with local_service() as host:
-            session = await attend_and_await_plan(await host.trainer(), hello())
+            session = await connect_and_await_plan(await host.trainer(), hello())
             port = port_of(host.address)
-            async with asyncio.timeout(rpc.CALL_S):
+            async with asyncio.timeout(timing.CALL_S):
                 strangers = [hold_once("service", port, habit, Counts()) for habit in HABITS]
                 await asyncio.gather(*strangers)
             await assert_heartbeat_arrives(host, session)
@@ -150,9 +163,10 @@ def test_only_admitted_connections_outlast_the_deadlines(monkeypatch: pytest.Mon
     run(scenario())
 
 
+@needs_second_address
 def test_many_calls_without_credentials_end_the_connection() -> None:
     async def scenario() -> None:
-        async with local_service() as host, asyncio.timeout(rpc.CALL_S):
+        async with local_service() as host, asyncio.timeout(timing.CALL_S):
             await hold_once("service", port_of(host.address), "unfinished", Counts())
 
     assert MAX_UNADMITTED_CALLS < rpc.MAX_STREAMS_PER_CONNECTION
@@ -173,15 +187,7 @@ def test_a_large_request_is_only_read_with_credentials() -> None:
     run(scenario())
 
 
-def test_a_ticket_needs_the_invite_and_is_valid_once() -> None:
-    checker = TicketChecker(RUN_KEY.public)
-    ticket = new_ticket(RUN_KEY.public).encode()
-    assert not checker.has_ticket(new_ticket(MALLORY.public).encode())
-    assert checker.has_ticket(b"\x16\x03" + ticket + b"\x00")
-    assert not checker.has_ticket(b"\x16\x03" + ticket + b"\x00")
-
-
-def test_a_stranger_does_not_learn_the_key_of_tickets() -> None:
+def test_a_stranger_does_not_learn_the_key_that_encrypts_dht_records() -> None:
     async def scenario() -> None:
         async with local_service() as host:
             client = host.client(token=b"")
@@ -197,6 +203,7 @@ def test_a_stranger_does_not_learn_the_key_of_tickets() -> None:
 # ---------------------------------------------------------------- the page
 
 
+@needs_second_address
 def test_the_page_loads_during_a_flood() -> None:
     async def empty_status() -> dict[str, Any]:
         return {}
@@ -206,7 +213,7 @@ def test_the_page_loads_during_a_flood() -> None:
             port = urlsplit(url).port or 0
             async with flood("page", port, NUM_CONNECTIONS) as counts:
                 await until(lambda: counts.num_opened > 2 * NUM_CONNECTIONS)
-                assert num_accepted(port) <= listener.MAX_SILENT
+                assert num_accepted(port) <= page.MAX_STRANGERS
                 with socket.create_connection(("127.0.0.1", port)) as browser:
                     browser.sendall(b"GET /secret/ HTTP/1.1\r\nHost: x\r\n\r\n")
                     assert b"200 OK" in await asyncio.to_thread(browser.recv, 100)
@@ -217,17 +224,17 @@ def test_the_page_loads_during_a_flood() -> None:
 # ---------------------------------------------------------------- p2p
 
 
-async def serve_echo(node: GossipNode) -> None:
+async def serve_echo(target: GossipNode) -> None:
     """Serves `PROTOCOL`, and admits a peer whose first line is "credentials"."""
 
     async def echo(peer: PeerId, stream: Stream) -> None:
         if await stream.reader.readline() == b"credentials\n":
-            node.admit(peer)
+            target.admit(peer)
         while data := await stream.reader.read(1 << 16):
             stream.writer.write(data)
             await stream.writer.drain()
 
-    await node.serve(PROTOCOL, echo)
+    await target.serve(PROTOCOL, echo)
 
 
 async def assert_echoes(stream: Stream, num_bytes: int) -> None:
@@ -235,28 +242,49 @@ async def assert_echoes(stream: Stream, num_bytes: int) -> None:
     assert await stream.reader.readexactly(num_bytes) == bytes(num_bytes)
 
 
-def test_a_crowded_p2pd_gets_a_listener_and_serves_peers_through_it(tmp_path: Path) -> None:
+def test_a_p2pd_that_grows_too_large_is_restarted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def scenario() -> None:
         async with local_nodes(tmp_path) as nodes:
             events = EventWaiter()
             target = await nodes.start("target", events=events)
-            await serve_echo(target)
-            addresses = target.addresses
-            port = parse_multiaddr(addresses[0]).port
-            async with flood("p2p", port, NUM_CONNECTIONS, ["silent"]):
-                await events.wait_for("p2p-crowded")
-                await events.wait_for("p2p-restarted")
-                assert target.addresses == addresses
-                peer = await nodes.start("peer", initial_peers=addresses)
-                stream = await peer.daemon.open_stream(target.peer_id, PROTOCOL, timeout_s=10)
-                stream.writer.write(b"credentials\n")
-                await assert_echoes(stream, 100 * listener.MAX_UNADMITTED_BYTES)
-                stream.abort()
-                await records.publish(peer, RUN, b"here", ttl_s=60)
-                assert len(target.dht.protocol.storage) == 1
-                assert psutil.Process(target.daemon.pid).num_fds() < daemon.MAX_STRANGERS
+            pid = target.daemon.pid
+            with monkeypatch.context() as patch:
+                patch.setattr(node, "MAX_DAEMON_MEMORY_BYTES", 1 << 20)
+                assert "p2pd takes" in (await events.wait_for("p2p-died"))["reason"]
+            await events.wait_for("p2p-restarted")
+            assert target.daemon.pid != pid
 
     run(scenario())
+
+
+def test_an_odd_address_only_makes_its_peer_unreachable(tmp_path: Path) -> None:
+    hosts = ("fe80::1%x", "::1", "1.2.3", "a..b", "_", "xn--", "a" * 64, "\0", "\ud800", "../..")
+    addresses = [f"/{kind}/{host}/tcp/1" for kind in ("ip4", "ip6", "dns") for host in hosts]
+    addresses += ["", "/", "/unix/etc/passwd", "/ip4/127.0.0.1/tcp/99999", "/ip4/127.0.0.1/udp/1"]
+
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            caller = await nodes.start("caller")
+            peer = nodes.peer_id("absent")
+            relay = nodes.peer_id("relay")
+
+            async def assert_unreachable(address: str) -> None:
+                for text in (address, relayed_address(f"{address}/p2p/{relay}", peer)):
+                    with pytest.raises(Unreachable) as failure:
+                        await caller.connect(peer, [text], timeout_s=1)
+                    assert str(failure.value).isascii()
+
+            await asyncio.gather(*map(assert_unreachable, addresses))
+
+    run(scenario())
+
+
+def test_a_connection_over_an_unknown_transport_has_no_host_and_no_relay() -> None:
+    for encoded in (b"", b"\xff\xff\x03"):
+        assert not daemon._is_circuit(encoded)
+        assert daemon._host_of(Multiaddr(encoded)) == ""
 
 
 def test_streams_without_credentials_make_room_for_others(tmp_path: Path) -> None:
@@ -276,7 +304,7 @@ def test_streams_without_credentials_make_room_for_others(tmp_path: Path) -> Non
             await assert_echoes(admitted, 1)
             max_streams = daemon.MAX_UNADMITTED_STREAMS_PER_PEER
             idle = [await open_stream() for _ in range(3 * max_streams)]
-            async with asyncio.timeout(daemon.UNADMITTED_STREAM_S / 2):
+            async with asyncio.timeout(listener.UNADMITTED_S / 2):
                 await until(lambda: sum(stream.is_open for stream in idle) == max_streams)
             await assert_echoes(admitted, 1)
 
@@ -301,9 +329,9 @@ def test_a_stranger_cannot_fill_the_dht_or_evict_a_record(tmp_path: Path) -> Non
             stranger = await nodes.start("stranger", initial_peers=target.addresses)
             target_id = PeerID.from_base58(target.peer_id)
             protocol = target.dht.protocol
-            record_key = DHTID.generate(records.KEY_PREFIX + RUN)
+            record_key = DHTID.generate(records.contacts_key(INVITE))
             value = MSGPackSerializer.dumps(b"junk")
-            await records.publish(stranger, RUN, b"honest", ttl_s=60)
+            await publish(stranger, position=7)
 
             async def store(key: DHTID, subkey: bytes | None) -> bool:
                 are_stored = await stranger.dht.protocol.call_store(
@@ -319,7 +347,7 @@ def test_a_stranger_cannot_fill_the_dht_or_evict_a_record(tmp_path: Path) -> Non
             for _ in range(2 * dht.MAX_RECORDS_PER_ADDRESS):
                 await store(DHTID.generate(), b"subkey")
             assert len(protocol.storage) == dht.MAX_RECORDS_PER_ADDRESS - 1
-            assert b"honest" in await records.lookup(target, RUN)
+            assert await positions_in_dht(target) == [7]
 
             await assert_routes_and_lookups_are_limited(stranger, target)
 

@@ -16,8 +16,8 @@ from tokenizers import Tokenizer, decoders
 from decentra.averaging.error_mapping import ERROR_KEY, REASON_KEY, error_of
 from decentra.cli.expert_colours import colour_by_expert
 from decentra.cli.output import print_table
-from decentra.hf.pretrained import load_model
 from decentra.ids import PeerId
+from decentra.models.hf.pretrained import load_model
 from decentra.monitoring.history import to_csv
 from decentra.monitoring.logs import TrainerLogRenderer, redacted
 from decentra.protocol.evaluation import PeerEvaluation

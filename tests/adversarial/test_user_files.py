@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from decentra.auth.invite import Invite
 from decentra.config import PeerConfig
 from decentra.errors import ConfigError
 from decentra.ids import RunId
+from decentra.protocol.auth.invite import Invite
 from decentra.runs.peer_state import claim_state_dir, state_dir
 from decentra.storage.output_folder import LIST_FILE, SCRATCH_PREFIX, OutputFolder
 from tests.e2e.in_process import decentra

@@ -24,13 +24,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from decentra.auth.keys import load_or_create_key
 from decentra.averaging.frames import pack_frames
 from decentra.averaging.mailbox import Mailbox
 from decentra.averaging.service import Service
 from decentra.errors import Refused
-from decentra.ids import Digest, PeerId, digest_of, experts_of, module_of_fragment
-from decentra.protocol.admission import Applicant
+from decentra.host.service import service_identity
+from decentra.ids import PeerId, digest_of
+from decentra.protocol import log
+from decentra.protocol.auth.signed_log import sign_entries
+from decentra.protocol.coordination.admission import Applicant
+from decentra.protocol.coordination.coordinator import Coordinator
+from decentra.protocol.coordination.effects import Effect, Write
 from decentra.protocol.messages import (
     Counters,
     Heartbeat,
@@ -38,10 +42,11 @@ from decentra.protocol.messages import (
     IncludedDelta,
     Role,
     Stamp,
+    Term,
     UpdateReport,
-    WitnessReport,
 )
-from decentra.runs.run_dir import RunDir
+from decentra.protocol.validation import num_parts
+from decentra.runs.run_dir import LOG_FILE, RunDir
 from decentra.storage.log_store import LogStore
 from tests.bench.measure import (
     anonymous_bytes,
@@ -62,9 +67,9 @@ SETTINGS = (
     "model.config.num_hidden_layers=1",
 )
 TRAINERS = (PeerId("anna"), PeerId("ben"))
-STORAGE_PEER = PeerId("storage")
+HOST = PeerId("storage")
 PROCESS = "p"
-INVITE_ID = "0" * 16
+RIGHTS = log.Rights(invite="0" * 16)
 DELTA_TOKENS = 4096
 UPDATE_BYTES = 10_000
 ROUNDS_PER_WRITE = 2000
@@ -89,10 +94,23 @@ async def run_inline(job: Callable[..., Any], *args: Any) -> Any:
 
 
 def open_service(run: RunDir) -> Service:
+    """Returns the service of a run's host, without a server and a storage peer."""
     run.host.mkdir(exist_ok=True)
-    store = LogStore(run.host / "log.db")
-    key = load_or_create_key(run.host / "service.key")
-    return Service(run.manifest(), store, DiscardedEvents(), run_inline, key, time.time)
+    identity = service_identity(run, run.manifest())
+    service = Service(
+        manifest=run.manifest(),
+        trust=identity.chain,
+        certificate=identity.signed_certificate,
+        key=identity.service_key,
+        store=LogStore(run.host / LOG_FILE),
+        events=DiscardedEvents(),
+        compute=run_inline,
+        wall_clock=time.time,
+        host=HOST,
+        host_peer=asyncio.get_running_loop().create_future(),
+    )
+    service.recover(asyncio.get_running_loop().time())
+    return service
 
 
 def measure_startup(run: RunDir) -> Startup:
@@ -101,9 +119,9 @@ def measure_startup(run: RunDir) -> Startup:
     env = os.environ | {"PYTHONUNBUFFERED": "1"}
     log_path = run.root / "host.log"
     listening = EventLog(log_path, "service-listening")
-    with log_path.open("w") as log:
+    with log_path.open("w") as log_file:
         start_s = time.monotonic()
-        host = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=log, env=env)
+        host = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=log_file, env=env)
     try:
         while not listening.read():
             if host.poll() is not None or time.monotonic() - start_s > START_DEADLINE_S:
@@ -115,42 +133,57 @@ def measure_startup(run: RunDir) -> Startup:
         host.wait()
 
 
-def write_history(run: RunDir, num_rounds: int) -> None:
-    """Writes rounds of two trainers into a run's log, as its service would."""
+async def write_history(run: RunDir, num_rounds: int) -> None:
+    """Writes rounds of two trainers into a run's log, as its service would, but in large writes."""
     service = open_service(run)
-    service.recover(0.0)
     coordinator = service.coordinator
-    effects: list[Any] = []
-    for peer in (*TRAINERS, STORAGE_PEER):
-        role = Role.TRAINER if peer in TRAINERS else Role.STORAGE
-        effects += coordinator.admit(Applicant(peer, role, PROCESS, peer, INVITE_ID, 9), 0.0)
-        hello = Hello(peer, PROCESS, role, peer, position=1, has_weights=True)
-        effects += coordinator.handle(peer, hello, 0.0)
-    effects += coordinator.commit(0.0)
+    signed_log = service.signed_log
+    unwritten: list[bytes] = []
+
+    def sign(effects: Sequence[Effect]) -> None:
+        entries = [effect.entry for effect in effects if isinstance(effect, Write)]
+        signed = sign_entries(service.key, service.trust.run_id, signed_log.position, entries)
+        signed_log.extend(signed)
+        unwritten.extend(signed)
+
+    certified = service.trust.check_certificate(service.certificate).host
+    term = Term(*certified, start=signed_log.state.term.start + 1, id="ages")
+    sign(coordinator.begin_term(term, service.certificate, HOST, 0.0))
+    coordinator.handle(HOST, Hello(HOST, PROCESS, Role.STORAGE, HOST, has_weights=True), 0.0)
+    for peer in TRAINERS:
+        sign(coordinator.admit(Applicant(peer, Role.TRAINER, PROCESS, peer, RIGHTS), 0.0))
+        hello = Hello(peer, PROCESS, Role.TRAINER, peer, has_weights=True)
+        sign(coordinator.handle(peer, hello, 0.0))
 
     for round_number in range(1, num_rounds + 1):
-        report_updates(service, round_number)
-        effects += coordinator.commit(0.0)
+        report_updates(coordinator, round_number)
+        sign(coordinator.commit(0.0))
+        if signed_log.is_snapshot_due:
+            sign(coordinator.take_snapshot(0.0))
         if round_number % ROUNDS_PER_WRITE == 0 or round_number == num_rounds:
-            service.signed_log.write(service.signed_log.sign(effects))
-            effects = []
+            service.store.append(unwritten)
+            unwritten.clear()
     service.store.close()
+    assert signed_log.state.num_rounds == num_rounds, "the service has refused some updates"
 
 
-def report_updates(service: Service, round_number: int) -> None:
-    """Plays the reducer and the witness of every fragment for one round."""
-    coordinator = service.coordinator
-    stamp = Stamp(PROCESS, round_number, service_process=service.process)
+def report_updates(coordinator: Coordinator, round_number: int) -> None:
+    """Plays the host's peer, which reduces every fragment, for one round."""
+    stamp = Stamp(PROCESS, round_number, term_id=coordinator.state.term.id)
     included = tuple(IncludedDelta(peer, stamp, DELTA_TOKENS) for peer in TRAINERS)
-    for task in coordinator.plan.assignments:
-        start = coordinator.fragment_states[task.fragment].weights
-        digest = Digest(digest_of(f"{round_number} {task.fragment}".encode()))
-        num_counters = max(1, len(experts_of(module_of_fragment(task.fragment))))
-        tokens = (len(TRAINERS) * DELTA_TOKENS,) * num_counters
-        report = UpdateReport(task.fragment, start, digest, UPDATE_BYTES, digest, included, tokens)
-        confirmation = WitnessReport(task.fragment, start, digest, digest, UPDATE_BYTES)
-        coordinator.handle(task.reducer, report, 0.0)
-        coordinator.handle(task.witness, confirmation, 0.0)
+    for fragment, state in coordinator.state.fragment_states.items():
+        digest = digest_of(f"{round_number} {fragment}".encode())
+        report = UpdateReport(
+            fragment=fragment,
+            start=state.entry,
+            reducer=HOST,
+            update=digest,
+            num_bytes=UPDATE_BYTES,
+            included=included,
+            tokens=(len(TRAINERS) * DELTA_TOKENS,) * num_parts(fragment),
+            weights=digest,
+        )
+        coordinator.handle(HOST, report, 0.0)
 
 
 async def join_wave(service: Service, first_index: int) -> list[Mailbox]:
@@ -161,10 +194,10 @@ async def join_wave(service: Service, first_index: int) -> list[Mailbox]:
         process = f"{index:016x}"
         name = f"peer {index}"
         addresses = (f"/ip4/10.0.0.1/tcp/{index}",)
-        hello = Hello(peer, process, Role.TRAINER, name, addresses, has_weights=True, position=1)
+        hello = Hello(peer, process, Role.TRAINER, name, addresses, has_weights=True)
         try:
-            await service.join(peer, Role.TRAINER, process, name, INVITE_ID, 1 << 30)
-            mailboxes.append(await service.attend(hello))
+            await service.join(Applicant(peer, Role.TRAINER, process, name, RIGHTS))
+            mailboxes.append(await service.connect(hello))
         except Refused:
             continue
     return mailboxes
@@ -188,7 +221,6 @@ async def drain(mailboxes: Sequence[Mailbox]) -> int:
 async def measure_churn(run: RunDir, num_peers: int) -> dict[str, Any]:
     """Lets peers join in waves. Once the run is full, the oldest ones leave to make room."""
     service = open_service(run)
-    service.recover(asyncio.get_running_loop().time())
     service_task = asyncio.create_task(service.run())
     present: list[Mailbox] = []
     received_bytes = 0
@@ -202,9 +234,11 @@ async def measure_churn(run: RunDir, num_peers: int) -> dict[str, Any]:
             service.detach(mailbox)
         del present[:num_leaving]
         for mailbox in present:
-            heartbeat = Heartbeat(service.coordinator.number, Counters(first_index, first_index))
+            heartbeat = Heartbeat(
+                service.coordinator.state.number, Counters(first_index, first_index)
+            )
             service.deliver(mailbox.peer, heartbeat)
-        await service.status()  # returns once the service has handled all of the above
+        await service.order(log.Advertised(()))  # changes nothing, and waits for all of the above
 
         wave_bytes = await drain(present)
         if len(present) + len(newcomers) == NUM_PRESENT:
@@ -242,7 +276,7 @@ def main() -> None:
 
         old_run = create_warm_run(Path(root) / "old")
         report_progress(f"writing a log of {num_rounds} rounds ...")
-        write_history(old_run, num_rounds)
+        asyncio.run(write_history(old_run, num_rounds))
         old_startup = measure_startup(old_run)
 
         report_progress(f"{num_peers} peers join and leave ...")

@@ -24,11 +24,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentra.compression.codec import CODECS
-from decentra.compression.codec.support import CHUNK_ELEMENTS, encode_support
-from decentra.compression.codec.topk import TopK, top_k_columns
-from decentra.compression.packet import decode_packet, encode_packet
-from decentra.fragments.layout import Fragment, Layout
+from decentra.deltas.compression.codec import CODECS
+from decentra.deltas.compression.codec.support import CHUNK_ELEMENTS, encode_support
+from decentra.deltas.compression.codec.topk import TopK, top_k_columns
+from decentra.deltas.compression.packet import decode_packet, encode_packet
+from decentra.deltas.fragments.layout import Fragment, Layout
 from decentra.ids import FragmentId
 from tests.bench.deltas import TINY, bench_manifest, real_deltas
 from tests.bench.lab import layout_for

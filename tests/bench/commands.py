@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.command_line import CLI, loopback_options
+from tests.e2e.command_line import CLI, MANY_USES, loopback_options
 
 
 @contextmanager
@@ -41,9 +41,9 @@ def run_decentra(*args: str | Path, timeout_s: float | None = None) -> dict[str,
 
 @contextmanager
 def hosted_run(folder: Path, *init_options: str | Path) -> Iterator[str]:
-    """Creates a run, serves it on loopback, and yields its invite."""
+    """Creates a run, serves it on loopback, and yields an invite for many peers."""
     run_decentra("init", folder, *init_options)
-    command = [*CLI, "host", str(folder), *loopback_options(), "--json"]
+    command = [*CLI, "host", str(folder), *loopback_options(), *MANY_USES, "--json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as host:
         try:
             assert host.stdout is not None

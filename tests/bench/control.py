@@ -4,7 +4,7 @@
 
 Figures:
     p50_ms, p95_ms   The time between two rounds. It covers the deltas, the outer step, the
-                     witness's check, the log on disk, and applying the updates.
+                     host's check, the log on disk, and applying the updates.
     cpu_s_per_round  The CPU time of all processes, including the host and the p2p daemons. With
                      fewer cores than processes, it sets a lower bound on the time of a round.
 

@@ -9,9 +9,9 @@ import platformdirs
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest
-from decentra.fragments.flatten import flatten
+from decentra.deltas.compression.packet import decode_packet, encode_packet
+from decentra.deltas.fragments.flatten import flatten
 from decentra.ids import FragmentId, digest_of
 from tests.bench.lab import (
     domain_windows,

@@ -37,10 +37,10 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from transformers.utils import logging
 
-from decentra.hf.hub import download_weights
-from decentra.hf.pretrained import build_skeleton
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.frozen import FrozenStorage
+from decentra.models.hf.hub import download_weights
+from decentra.models.hf.pretrained import build_skeleton
 from decentra.runs.defaults import LORA_RANK
 from decentra.runs.loading import load_base
 from tests.bench import experts_learning, experts_needs

@@ -21,12 +21,12 @@ import torch
 from torch import Tensor, nn
 from transformers import AutoTokenizer
 
-from decentra.hf.hub import resolve_model
-from decentra.hf.pretrained import build_skeleton
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import build_empty, load_tensors
 from decentra.models.checkpoints import CheckpointReader
 from decentra.models.experts import Experts
+from decentra.models.hf.hub import resolve_model
+from decentra.models.hf.pretrained import build_skeleton
 from tests.bench.measure import report_progress
 from tests.bench.translations import read_messages
 

@@ -11,10 +11,10 @@ from typing import Any
 from transformers import AutoConfig
 
 from decentra.config import ADAPTER, Manifest
-from decentra.doctor.forecast import Workload, forecast_resources, peer_memory
-from decentra.hf.pretrained import build_skeleton
 from decentra.models.adapters import build_adapted_skeleton, make_lora_config
+from decentra.models.hf.pretrained import build_skeleton
 from decentra.models.size import measure_model_size
+from decentra.monitoring.doctor.forecast import Workload, forecast_resources, peer_memory
 from decentra.runs import defaults
 from decentra.runs.genesis import add_layout
 from decentra.runs.initial_weights import adapter_weights

@@ -15,8 +15,8 @@ from typing import Any
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from decentra.recipes.trainer import MIN_EPOCH_STEPS
 from decentra.runs.defaults import EPOCHS
+from decentra.train.trainer import MIN_EPOCH_STEPS
 from tests.bench.commands import (
     hosted_run,
     join_together,

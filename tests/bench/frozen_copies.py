@@ -19,11 +19,11 @@ import torch
 from torch import Tensor
 
 from decentra.config import Manifest
-from decentra.fragments.flatten import flatten, slot_views
-from decentra.fragments.layout import Fragment
+from decentra.deltas.fragments.flatten import flatten, slot_views
+from decentra.deltas.fragments.layout import Fragment
+from decentra.deltas.outer.clipping import WeightedDelta
 from decentra.ids import FragmentId, is_trained
 from decentra.models.frozen import FrozenStorage
-from decentra.outer.clipping import WeightedDelta
 from tests.bench.lab import (
     DOMAINS,
     Peer,

@@ -8,7 +8,6 @@ Parts, and their main figures:
     restart  survives_relay_restart  Rounds go on after the relay was killed, and no delta is lost.
     spread   pull_without_host       The host is off. Seven peers get the entries that only the
                                      eighth has, in `num_intervals`, and `pull` gives the weights.
-    fork     fork_noticed            Two copies of a host write different logs, and that is shown.
     hidden   pull_through_relay      A peer catches up and pulls without the host, while no peer has
                                      an open port.
     crowd    num_peers               The trainers that end a run with churn and a killed host.
@@ -45,10 +44,6 @@ def _measure_spread(folder: Path, *, is_quick: bool) -> dict[str, Any]:
     return {"pull_without_host": spread.pull_without_host, "num_intervals": spread.num_intervals}
 
 
-def _measure_fork(folder: Path, **_: bool) -> dict[str, Any]:
-    return {"fork_noticed": homes_gossip.fork_noticed(folder)}
-
-
 def _measure_hidden(folder: Path, **_: bool) -> dict[str, Any]:
     return {"pull_through_relay": homes_gossip.pull_between_hidden_peers(folder)}
 
@@ -57,7 +52,6 @@ PARTS: dict[str, Callable[..., dict[str, Any]]] = {
     "nat": _measure_nat,
     "restart": _measure_restart,
     "spread": _measure_spread,
-    "fork": _measure_fork,
     "hidden": _measure_hidden,
     "crowd": homes_crowd.measure,
 }

@@ -1,7 +1,7 @@
 """Measures many real trainers behind routers, for `tests.bench.homes`. It needs root.
 
 The host and two thirds of the trainers have no open port, and every second router draws random
-ports. A round trip between two machines takes 20 to 160 ms.
+ports. A round trip between two machines takes 20 to 160 ms. All trainers are trusted.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def _hosted(
     with DistantHomesLab(uplinks) as lab, CrowdSwarm(lab, folder) as swarm:
         for machine, other in itertools.combinations(uplinks, 2):
             lab.wan.shape(machine, other, delay_s=delays_s[machine] + delays_s[other])
-        yield lab, swarm, swarm.start()
+        yield lab, swarm, swarm.start("--trusted")
 
 
 def _join(swarm: CrowdSwarm, invite: str, names: Sequence[str]) -> None:

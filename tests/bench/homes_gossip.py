@@ -2,7 +2,7 @@
 
 python -m tests.bench.homes_gossip [--peers 8]
 
-`pull_between_hidden_peers` needs network namespaces. The other functions use loopback.
+`pull_between_hidden_peers` needs network namespaces. `measure_spread` uses loopback.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import shutil
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -20,20 +19,16 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from decentra.peer.neighbours import INTERVAL_S
-from decentra.protocol.forks import ForkKind
-from decentra.runs.run_dir import RunDir
+from decentra.protocol import timing
 from decentra.storage.contacts import read_contacts
 from decentra.storage.files import Folder
-from decentra.storage.fork_evidence import FORK_FILES
 from decentra.storage.replica_state import read_replica_state
-from tests.e2e.processes import Command, LocalCluster, final_weights, read_log
+from tests.e2e.processes import Command, LocalCluster, final_weights, parse_entries, read_log
 from tests.netlab.homes import HomesLab, Uplink
 from tests.netlab.homes_swarm import RELAY, RelayedSwarm
 from tests.netlab.lab_swarm import ORGANISER
 
 DEADLINE_S = 300.0
-STATUS_POLL_S = 1.0
 
 
 @dataclass(frozen=True)
@@ -73,9 +68,10 @@ def _as_other_user(root: Path) -> AbstractContextManager[object]:
 def _saved_weights(root: Path, name: str) -> tuple[int, dict[str, str]]:
     """Returns the entry and the weights in a peer's state file."""
     state = read_replica_state(Folder(root / name))
-    if state is None:
+    if state is None or not state.entries:
         return 0, {}
-    return state.number, {files.fragment: files.newest_weights for files in state.files}
+    number = parse_entries(state.entries)[-1].number
+    return number, {files.fragment: files.newest_weights for files in state.files}
 
 
 def _wait_until_acquainted(cluster: LocalCluster, peers: Sequence[Command]) -> None:
@@ -117,7 +113,7 @@ def measure_spread(root: Path, num_peers: int = 8) -> Spread:
             return have_heard and all(weights == saved[0] for weights in saved)
 
         cluster.wait_for("all peers to catch up", have_all_caught_up, DEADLINE_S)
-        num_intervals = (time.monotonic() - began_s) / INTERVAL_S
+        num_intervals = (time.monotonic() - began_s) / timing.GOSSIP_S
 
         with _as_other_user(root):
             observed = cluster.run("pull", invite, root / "mean")
@@ -171,41 +167,6 @@ def pull_between_hidden_peers(root: Path) -> bool:
         return status["is_host_away"] and status["num_live"] == 2 and pulled["weights"] == expected
 
 
-def fork_noticed(root: Path) -> bool:
-    """Runs two copies of a host with one peer each, and returns whether that is shown.
-
-    Both peers have to log it and keep the evidence, and both hosts have to show it in `status`.
-    """
-    with _cluster(root) as cluster:
-        run = cluster.init()
-        invite = cluster.invite_of(cluster.host(run).start())
-        peers = [cluster.peer("store", invite, name).start() for name in ("anna", "ben")]
-        _wait_until_acquainted(cluster, peers)
-        peers[1].kill()
-
-        copy = RunDir(shutil.copytree(run.root, root / "copy"))
-        other_invite = cluster.invite_of(cluster.host(copy, name="other-host").start())
-        for folder in (copy, run):
-            unused_invite = cluster.run("invite", folder.root)["invite"]
-            cluster.run("revoke", folder.root, unused_invite)  # an entry that the other lacks
-        peers[1] = cluster.peer("store", other_invite, "ben").start()
-
-        def is_shown() -> bool:
-            for peer in peers:
-                evidence = root / peer.name / FORK_FILES[ForkKind.CONCURRENT]
-                if not peer.events("log-forked") or not evidence.is_file():
-                    return False
-            # On another machine, `status` has only the host's word.
-            with _as_other_user(root):
-                warnings = [cluster.status(source)["fork"] for source in (invite, other_invite)]
-            return all("at the same time" in warning for warning in warnings)
-
-        try:
-            return cluster.wait_for("the fork", is_shown, 10 * INTERVAL_S, STATUS_POLL_S)
-        except AssertionError:
-            return False
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--peers", type=int, default=8, help="the number of peers")
@@ -213,7 +174,6 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="decentra-") as folder:
         result = asdict(measure_spread(Path(folder) / "spread", args.peers))
         del result["status"]
-        result["fork_noticed"] = fork_noticed(Path(folder) / "fork")
     print(json.dumps(result))
 
 

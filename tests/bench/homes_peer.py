@@ -16,7 +16,8 @@ from pathlib import Path
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from decentra.cli.main import main
-from decentra.peer import directory
+from decentra.peer.network import directory
+from decentra.protocol import timing
 
 PAUSE_VARIABLE = "HOMES_PAUSE_FILE"
 STEP_S = 5.0
@@ -31,6 +32,6 @@ def _prolong_step(*_: object) -> None:
 
 if __name__ == "__main__":
     directory.PUBLISH_EVERY_S = min(directory.PUBLISH_EVERY_S, IDLE_S)
-    directory.LOOK_UP_EVERY_S = min(directory.LOOK_UP_EVERY_S, IDLE_S)
+    timing.EXPIRY_S = min(timing.EXPIRY_S, IDLE_S)  # the time between two lookups
     register_optimizer_step_post_hook(_prolong_step)
     main()

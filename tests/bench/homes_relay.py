@@ -32,15 +32,13 @@ ALL_HIDDEN = {
 }
 ONE_REACHABLE = {ORGANISER: Uplink.ROUTER, "anna": Uplink.PUBLIC, "ben": Uplink.RANDOM_PORTS}
 
-# Trainers wait for their rounds, and peers reduce, so that every pair of machines has to connect.
-PACED = ("rounds.overlap=false", "rounds.min_interval_s=1", 'rounds.reducers="peers"')
+PACED = ("rounds.overlap=false", "rounds.min_interval_s=1")  # trainers wait for their rounds
 TEN_MILLION = (
     "model.config.hidden_size=256",
     "model.config.num_hidden_layers=4",
     "model.config.moe_intermediate_size=768",
     "rounds.inner_steps=2",
     "rounds.straggler_timeout_s=60",
-    "rounds.witness_timeout_s=60",
     "rounds.lease_s=30",
 )
 
@@ -108,7 +106,7 @@ def _loses_no_delta(swarm: RelayedSwarm, fault: Callable[[], None]) -> bool:
     num_logged = Counter[tuple[str, int]]()
     for numbered in swarm.log_entries():
         deltas = log.merged_deltas_in(numbered.entry)
-        num_logged.update((sender, delta.serial) for sender, delta in deltas)
+        num_logged.update((sender, delta.serial) for sender, _, delta in deltas)
     for peer, result in zip(swarm.peers, results, strict=True):
         for batch in batches[peer.name]:
             if num_logged[result["peer"], batch["serial"]] != batch["num_fragments"]:
@@ -121,13 +119,13 @@ def _loses_no_delta(swarm: RelayedSwarm, fault: Callable[[], None]) -> bool:
 def _training(
     uplinks: Mapping[str, Uplink], settings: Sequence[str], relay_options: Sequence[str] = ()
 ) -> Iterator[tuple[HomesLab, RelayedSwarm, str]]:
-    """Yields a run and its invite, once all trainers contribute."""
+    """Yields a run and its invite, once all trainers contribute. Reachable ones reduce."""
     with (
         tempfile.TemporaryDirectory() as folder,
         HomesLab({RELAY: Uplink.PUBLIC, **uplinks}) as lab,
         RelayedSwarm(lab, Path(folder), settings, relay_options) as swarm,
     ):
-        invite = swarm.start()
+        invite = swarm.start("--trusted")
         for name in uplinks.keys() - {ORGANISER}:
             swarm.join(name, invite)
         swarm.wait_for_full_rounds(2, DEADLINE_S)

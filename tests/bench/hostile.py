@@ -27,10 +27,10 @@ from torch import Tensor
 
 from decentra.config import Manifest
 from decentra.data.domains import read_embedded_domain
-from decentra.fragments.layout import Fragment
+from decentra.deltas.fragments.layout import Fragment
+from decentra.deltas.outer.clipping import WeightedDelta
 from decentra.ids import FragmentId, PeerId
 from decentra.models.evaluate import evaluate
-from decentra.outer.clipping import WeightedDelta
 from tests.attacks import ATTACKS, Attack
 from tests.bench.lab import (
     DOMAINS,

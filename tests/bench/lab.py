@@ -23,32 +23,32 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentra.compression.packet import decode_packet
 from decentra.config import Manifest, parse_config
 from decentra.config.sft import PRETRAINING_DEFAULTS
 from decentra.data.domains import read_embedded_domain
-from decentra.fragments.flatten import flatten, rows_of_slot, slot_views
-from decentra.fragments.layout import Fragment, Layout
-from decentra.hf.pretrained import build_skeleton
+from decentra.deltas.compression.packet import decode_packet
+from decentra.deltas.fragments.flatten import flatten, rows_of_slot, slot_views
+from decentra.deltas.fragments.layout import Fragment, Layout
+from decentra.deltas.outer.clipping import ClippedDeltas, Clipper, WeightedDelta
+from decentra.deltas.outer.step import make_update
 from decentra.ids import Digest, FragmentId, PeerId, experts_of
 from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.models.building import build_empty, load_tensors, read_tensor
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.evaluate import evaluate
 from decentra.models.experts import unfreeze_experts
+from decentra.models.hf.pretrained import build_skeleton
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import build_model, make_config
 from decentra.models.size import measure_model_size
-from decentra.outer.clipping import ClippedDeltas, Clipper, WeightedDelta
-from decentra.outer.step import make_update
-from decentra.peer.delta_tracker import DeltaTracker
+from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.protocol.limits import limit_of, next_limit
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import Stamp
-from decentra.recipes.schedule import Schedule
 from decentra.runs.genesis import add_layout
 from decentra.runs.initial_weights import full_weights
 from decentra.runs.weight_average import to_state_dict
+from decentra.train.schedule import Schedule
 from tests.bench.measure import describe_machine, make_parser, print_result
 from tests.training import ARGUMENTS, WindowSampler, backward, optimizer_step
 
@@ -160,7 +160,7 @@ class Peer:
         delta = self.trackers[fragment.id].encode(live_N, weights_N, progress, stamp, is_last=False)
         if delta is None:
             return None
-        return WeightedDelta(delta.decoded(fragment), delta.tokens)
+        return WeightedDelta(delta.decoded(fragment), delta.tokens, packet=delta.packet)
 
     @torch.no_grad()
     def apply(

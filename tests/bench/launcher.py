@@ -16,7 +16,7 @@ import psutil
 from decentra.runs.run_dir import RunDir
 from decentra.runtime.event_loop import die_with_parent
 from tests.bench.measure import cpu_s_by_pid, process_tree
-from tests.e2e.command_line import CLI, REPOSITORY, loopback_options
+from tests.e2e.command_line import CLI, MANY_USES, REPOSITORY, loopback_options
 from tests.netlab.wan import WanLab
 
 ORGANISER = "org"
@@ -95,8 +95,8 @@ class Launcher:
         addresses = loopback_options()
         if self.lab is not None:
             addresses = ["--address", self.address(ORGANISER)]
-        command = [*CLI, "host", str(run.root), *addresses, "--json", "--log-json", *options]
-        host = self.start("host", command)
+        command = [*CLI, "host", str(run.root), *addresses, *MANY_USES, "--json", "--log-json"]
+        host = self.start("host", [*command, *options])
         return host, read_json_line(host)["invite"]
 
     def start_module(self, name: str, module: str, *args: str) -> subprocess.Popen[str]:

@@ -28,18 +28,18 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest
 from decentra.data.domains import read_embedded_domain
-from decentra.fragments.flatten import flatten, rows_of_slot, slot_views
-from decentra.fragments.layout import Layout
-from decentra.hf.pretrained import add_lora
+from decentra.deltas.compression.packet import decode_packet, encode_packet
+from decentra.deltas.fragments.flatten import flatten, rows_of_slot, slot_views
+from decentra.deltas.fragments.layout import Layout
+from decentra.deltas.outer.step import codec_of_deltas
+from decentra.models.hf.pretrained import add_lora
 from decentra.models.shared import shared_tensors
-from decentra.outer.step import codec_of_deltas
-from decentra.recipes.schedule import Schedule
 from decentra.runs.custom import create_custom_run
 from decentra.runs.defaults import ALL_WEIGHTS_LR, LORA_RANK
 from decentra.runs.run_dir import RunDir
+from decentra.train.schedule import Schedule
 from peers.differential_privacy import EPSILON, make_private, private_step
 from tests.bench import lab
 from tests.bench.lab import optimizer_for, scratch_manifest

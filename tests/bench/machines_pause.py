@@ -44,7 +44,7 @@ NUM_TRAINED_ROWS = 4  # of each matrix in a step
 STEP_S = 0.25
 STEPS_PER_COPY = 16
 DEADLINE_S = 1800.0
-SETTINGS = ("rounds.min_interval_s=0", "rounds.up=1gbit", "rounds.witness_timeout_s=600")
+SETTINGS = ("rounds.min_interval_s=0", "rounds.up=1gbit")
 
 
 @dataclass

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import decentra
-from decentra.fragments.layout import build_layout
-from decentra.fragments.vectors import FLOAT_BYTES
+from decentra.deltas.fragments.layout import build_layout
+from decentra.deltas.fragments.vectors import FLOAT_BYTES
 from decentra.ids import DENSE
 from decentra.runs.run_dir import RunDir
 from tests.bench.launcher import Launcher

@@ -36,7 +36,7 @@ from typing import Any
 
 import torch
 
-from decentra.fragments.layout import Layout
+from decentra.deltas.fragments.layout import Layout
 from tests.bench.commands import run_decentra, run_process
 from tests.bench.launcher import Launcher, final_result
 from tests.bench.measure import (
@@ -88,7 +88,7 @@ POLL_S = 0.1
 SAMPLES_PER_DISK_SAMPLE = 10
 PRINT_MEMORY_OF_IMPORTS = """
 import decentra.peer.app
-import decentra.recipes.runner
+import decentra.train.runner
 from transformers import Qwen3MoeForCausalLM
 from tests.bench.real_size import tree_memory_bytes
 print(tree_memory_bytes())

@@ -4,8 +4,8 @@
     python -m tests.bench.round --json --rate-mbit 50 --rtt-ms 50
 
 Figures:
-    decentra_s           The median time between two rounds that have deltas of all peers. The
-                         host, with its service and its storage peer, runs beside the peers.
+    decentra_s           The median time between two rounds that have deltas of all peers. They
+                         are trusted, and reduce. The host runs beside them.
     hivemind_s           The median time of `DecentralizedAverager.step` in fp16, which includes
                          matchmaking.
     torchft_s            The median time of a sync of `torchft.DiLoCo`, in fp32 over gloo.
@@ -145,7 +145,7 @@ def measure_decentra(
     ]
     with make_launcher(setup) as launcher:
         run, _ = scratch_run(launcher.folder / "run", settings)
-        _, invite = launcher.start_host(run, "--verbose")
+        _, invite = launcher.start_host(run, "--trusted", "--verbose")
         manifest_path = str(run.root / "manifest.json")
         for name in setup.peer_names:
             options = launcher.peer_options(name)

@@ -40,9 +40,9 @@ import torch
 from torch import Tensor
 
 from decentra.config import Manifest, bytes_per_s
-from decentra.doctor.forecast import up_bytes_per_round, with_round_defaults
 from decentra.ids import PeerId
 from decentra.models.evaluate import window_losses
+from decentra.monitoring.doctor.forecast import up_bytes_per_round, with_round_defaults
 from decentra.runs.weight_average import num_averaged_rounds
 from tests.bench.lab import (
     FragmentWeights,

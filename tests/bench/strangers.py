@@ -2,7 +2,7 @@
 
     python -m tests.bench.strangers --json [--connections 5000] [--seconds 30] [--habits silent,...]
 
-The stranger has the same address as the peers and the organiser, and it reopens every connection
+The stranger has another address than the peers and the organiser, and it reopens every connection
 that the host drops. `tests/stranger.py` lists its habits. One row is for a host with this machine's
 limit of file descriptors, and one for a host with 1,024.
 

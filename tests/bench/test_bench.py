@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from decentra.models.scratch import build_model, make_config
-from decentra.recipes import trainer
+from decentra.train import trainer
 from tests.altered import alter
 from tests.bench import all as suite
 from tests.bench.codec import measure_codec

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from decentra.config import PeerConfig
-from decentra.recipes.recipe import make_trainer
+from decentra.train.recipe import make_trainer
 
 
 def main() -> None:

@@ -11,6 +11,7 @@ from decentra.data.domains import write_domain
 REPOSITORY = Path(__file__).parents[2]
 CLI_MODULE = ("-m", "decentra.cli.main")
 CLI = (sys.executable, *CLI_MODULE)
+MANY_USES = ("--uses", "64")  # makes `decentra host` print one invite for all peers of a test
 TEXT_BYTES = 20_000  # enough to hold out some rows
 
 

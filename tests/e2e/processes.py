@@ -21,14 +21,14 @@ from typing import Any, BinaryIO, Self
 
 import psutil
 
-from decentra.auth.invite import parse_invite
-from decentra.auth.keys import load_key
 from decentra.ids import FragmentId
 from decentra.protocol import log
+from decentra.protocol.auth.invite import parse_invite
+from decentra.protocol.auth.keys import load_key
 from decentra.runs.run_dir import RunDir
 from decentra.runtime.event_loop import die_with_parent
 from decentra.storage.log_store import LogStore
-from tests.e2e.command_line import CLI_MODULE, data_options, loopback_options
+from tests.e2e.command_line import CLI_MODULE, MANY_USES, data_options, loopback_options
 from tests.e2e.event_log import Event, EventLog
 from tests.e2e.fork_server import ForkedProcess, ForkRequest, fork
 from tests.e2e.in_process import decentra
@@ -61,7 +61,6 @@ TINY = (
     "rounds.heartbeat_s=1",
     "rounds.lease_s=4",
     "rounds.straggler_timeout_s=8",
-    "rounds.witness_timeout_s=8",
 )
 
 
@@ -274,7 +273,7 @@ class LocalCluster:
         return command
 
     def host(self, run: RunDir, *options: str, name: str = "host") -> Command:
-        """Returns `decentra host` on free ports of loopback."""
+        """Returns `decentra host` on free ports of loopback. Its invite admits many peers."""
         return self.command(name, *_host_args(run, loopback_options()), *options)
 
     def peer(self, verb: str, invite: str, name: str, *options: str) -> Command:
@@ -426,34 +425,54 @@ class LocalCluster:
         return secrets
 
 
+def folder_with_run_key(run: RunDir, folder: Path) -> RunDir:
+    """Returns a new folder that has only the organiser's backup of the run key."""
+    folder.mkdir()
+    shutil.copy(run.root / "run.key", folder)
+    return RunDir(folder)
+
+
 def read_log(run: RunDir) -> list[log.NumberedEntry]:
     """Returns the entries of the host's log on disk, and verifies their hash chain.
 
-    It reads a copy, because a running host locks the original and opening it may change it.
+    They begin with entry 1, or with the snapshot that the host has taken from a peer. This reads
+    a copy, because a running host locks the original and opening it may change it.
     """
     with tempfile.TemporaryDirectory() as scratch:
         for path in run.host.glob("log.db*"):
             shutil.copy(path, scratch)
         store = LogStore(Path(scratch) / "log.db")
-        chain = log.HashChain()
         try:
-            return [
-                chain.accept(log.without_signature(signed)) for signed in store.read(0, 1 << 30)
-            ]
+            first, _ = store.newest()
+            while first > 1 and store.read(after=first - 2, limit=1):
+                first -= 1
+            signed_entries = store.read(after=first - 1, limit=1 << 30)
         finally:
             store.close()
+    return parse_entries(signed_entries)
+
+
+def parse_entries(signed_entries: Sequence[bytes]) -> list[log.NumberedEntry]:
+    """Parses entries that begin with a snapshot, and verifies their hash chain."""
+    chain = log.HashChain()
+    return [
+        chain.accept(log.without_signature(signed), may_skip=not chain.number)
+        for signed in signed_entries
+    ]
 
 
 def final_weights(entries: Sequence[log.NumberedEntry]) -> dict[str, str]:
     """Returns the digest of each fragment's weights after the last entry."""
     states: dict[FragmentId, log.FragmentState] = {}
     for numbered in entries:
+        if isinstance(numbered.entry, log.Snapshot):
+            states = {state.fragment: state for state in numbered.entry.fragment_states}
         states |= log.fragment_states_after(states, numbered.number, numbered.entry)
     return {fragment: state.weights for fragment, state in states.items()}
 
 
 def _host_args(run: RunDir, address_options: Sequence[str]) -> tuple[str, ...]:
-    return ("host", str(run.root), *address_options, "--json", "--log-json")
+    return ("host", str(run.root), *address_options, *MANY_USES, "--json", "--log-json")
 
 
 def _read_if_exists(path: Path) -> str:

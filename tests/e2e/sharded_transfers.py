@@ -19,8 +19,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Shard
 
+from decentra.deltas.fragments.layout import Fragment, Transfer, build_layout
 from decentra.errors import ConfigError
-from decentra.fragments.layout import Fragment, Transfer, build_layout
 from decentra.ids import DENSE, EXPERTS, ModuleId
 from decentra.models.shared import SharedModel, frozen_samples, shared_tensors
 from decentra.runtime.ranks import Ranks

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from decentra.auth.invite import parse_invite
+from decentra.protocol.auth.invite import parse_invite
 from tests.e2e.processes import LocalCluster
 
 PUBLIC_ADDRESS = "203.0.113.7"  # reserved for documentation, so nothing answers

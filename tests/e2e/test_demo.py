@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from decentra.auth.invite import PREFIX
+from decentra.protocol.auth.invite import PREFIX
 from tests.e2e.command_line import CLI, repeat_option
 
 SMALL_MODEL = (

@@ -11,8 +11,8 @@ from datasets import Dataset
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from trl import SFTConfig, SFTTrainer
 
-from decentra.recipes.trainer import shuffled_rows
 from decentra.runs.run_dir import RunDir
+from decentra.train.trainer import shuffled_rows
 from tests.e2e.chats import chat, write_jsonl
 from tests.e2e.command_line import repeat_option
 from tests.e2e.processes import Command, LocalCluster

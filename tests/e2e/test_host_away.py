@@ -1,4 +1,4 @@
-"""Real peers gossip on loopback: without a host, and with two."""
+"""Real peers gossip on loopback while their host is away."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench.homes_gossip import fork_noticed, measure_spread
+from tests.bench.homes_gossip import measure_spread
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -18,8 +18,3 @@ def test_a_restarted_peer_catches_up_and_serves_pull_and_status(tmp_path: Path) 
     assert spread.pull_without_host
     assert spread.status["headline"].startswith("The host is away; this is the view of s1.")
     assert [peer["name"] for peer in spread.status["peers"] if peer["is_live"]] == ["s1"]
-
-
-@pytest.mark.trial
-def test_two_copies_of_a_host_are_noticed(tmp_path: Path) -> None:
-    assert fork_noticed(tmp_path)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from decentra.protocol import log
-from decentra.protocol.ending import BUDGET_USED
+from decentra.protocol.coordination.ending import BUDGET_USED
 from decentra.runs.run_dir import RunDir
 from tests.e2e.chats import chat, write_jsonl
 from tests.e2e.processes import Command, LocalCluster, read_log

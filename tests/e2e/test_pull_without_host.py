@@ -76,7 +76,7 @@ def test_a_killed_host_gives_the_updates_that_it_had_stored(
 ) -> None:
     run_folder, state = copy_of_run(finished, tmp_path)
     earlier_files = tuple(
-        replace(files, snapshots=files.snapshots[:1], steps=()) for files in state.files
+        replace(files, checkpoints=files.checkpoints[:1], steps=()) for files in state.files
     )
     earlier_state = serialization.to_bytes(replace(state, files=earlier_files))
     Folder(run_folder / "host").replace(STATE_FILE, earlier_state)

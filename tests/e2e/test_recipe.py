@@ -21,7 +21,7 @@ import json
 import sys
 
 from decentra.config import PeerConfig
-from decentra.recipes.recipe import make_trainer
+from decentra.train.recipe import make_trainer
 
 invite, data = sys.argv[1:]
 peer = PeerConfig(data=[data], sft={"max_steps": 8, "logging_steps": 1})

@@ -29,7 +29,7 @@ OWN_SCRIPT = """
 import sys
 
 from decentra.config import PeerConfig
-from decentra.recipes.recipe import make_trainer
+from decentra.train.recipe import make_trainer
 
 invite, data, target = sys.argv[1:]
 peer = PeerConfig(data=[data], sft={"max_steps": 7})

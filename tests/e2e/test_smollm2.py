@@ -11,8 +11,8 @@ import pytest
 from transformers import AutoConfig, AutoTokenizer
 
 from decentra.data.domains import read_embedded_domain
-from decentra.doctor.machine import free_memory_bytes
-from decentra.hf.files import hash_file
+from decentra.models.hf.files import hash_file
+from decentra.monitoring.doctor.machine import free_memory_bytes
 from decentra.runs.run_dir import RunDir
 from decentra.tools.merge import merge
 from decentra.tools.merge_methods import MergeConfig

@@ -1,4 +1,4 @@
-"""Tests a peer that cannot import hivemind, so the host relays all of its traffic."""
+"""Tests a peer that cannot import hivemind, so it talks to the host only."""
 
 from __future__ import annotations
 

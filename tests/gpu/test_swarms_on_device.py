@@ -17,11 +17,11 @@ import torch
 import transformers
 
 import decentra
-from decentra.doctor.finding import GIB
-from decentra.doctor.survey import read_machine
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import build_skeleton
 from decentra.models.frozen import FrozenStorage
+from decentra.monitoring.doctor.finding import GIB
+from decentra.monitoring.doctor.survey import read_machine
 from decentra.runs.loading import load_base
 from decentra.runs.run_dir import RunDir
 from tests.e2e.chats import chat, write_jsonl

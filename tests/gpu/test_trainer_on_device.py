@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentra.fragments.layout import build_layout
+from decentra.deltas.fragments.layout import build_layout
 from decentra.ipc.messages import Transfer
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import CPU, build_skeleton

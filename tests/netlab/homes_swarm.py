@@ -10,8 +10,9 @@ from typing import Any
 
 import psutil
 
+from tests.e2e.processes import folder_with_run_key
 from tests.netlab.homes import HomesLab
-from tests.netlab.lab_swarm import ORGANISER, LabSwarm
+from tests.netlab.lab_swarm import LabSwarm
 
 RELAY = "relay"
 START_S = 180.0  # a relay may start p2pd many times
@@ -40,6 +41,7 @@ class RelayedSwarm(LabSwarm):
         super().__init__(lab, folder, settings)
         self.relay = self._cluster.command(RELAY, "bootstrap", "--log-json", *relay_options)
         self.relay.namespace = lab.namespace(RELAY)
+        self._via = ""
 
     def start_relay(self) -> str:
         """Starts or restarts the relay, and returns what it tells hosts to give as `--via`."""
@@ -60,10 +62,17 @@ class RelayedSwarm(LabSwarm):
             with suppress(psutil.NoSuchProcess):
                 daemon.kill()
 
-    def start(self) -> str:
+    def start(self, *host_options: str) -> str:
         """Starts the relay and the host, and returns the invite."""
-        via = self.start_relay()
-        self.host = self._command(ORGANISER, "host", str(self._run.root), "--via", via)
+        self._via = self.start_relay()
+        self.host = self._host_command("--via", self._via, *host_options)
+        return self.start_host()
+
+    def take_over(self, machine: str, state_dir: Path) -> str:
+        """Starts a new host from the run key and a peer's folder alone, and returns its invite."""
+        self._run = folder_with_run_key(self._run, self.folder / f"run-of-{machine}")
+        self._host_machine = machine
+        self.host = self._host_command("--take-over", str(state_dir), "--via", self._via)
         return self.start_host()
 
     def run_on(self, machine: str, *args: str, deadline_s: float = 120.0) -> dict[str, Any]:

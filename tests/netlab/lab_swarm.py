@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from decentra.protocol import log
-from tests.e2e.command_line import data_options
+from tests.e2e.command_line import MANY_USES, data_options
 from tests.e2e.processes import DEADLINE_S, Command, LocalCluster, read_log
 from tests.netlab.namespaces import NetworkLab
 from tests.runs import ENDLESS, scratch_run
@@ -30,7 +30,6 @@ SETTINGS = (
     "sft.warmup_steps=2",
     "rounds.inner_steps=5",
     "rounds.straggler_timeout_s=15",
-    "rounds.witness_timeout_s=15",
     "rounds.heartbeat_s=1",
     "rounds.lease_s=5",
     "rounds.rollback_timeout_s=30",
@@ -42,7 +41,7 @@ class LabSwarm:
 
     Attributes:
         folder: Holds the files of all hosts.
-        host: `decentra host`, which runs on the lab's host named `ORGANISER`.
+        host: `decentra host`, at first on the lab's host named `ORGANISER`.
         peers: The trainers, each of which runs on the lab's host with its name.
     """
 
@@ -52,9 +51,9 @@ class LabSwarm:
         self.folder = folder
         self._lab = lab
         self._cluster = LocalCluster(folder)
+        self._host_machine = ORGANISER
         self._run, _ = scratch_run(folder / "run", (*SETTINGS, *settings))
-        address = lab.address(ORGANISER)
-        self.host = self._command(ORGANISER, "host", str(self._run.root), "--address", address)
+        self.host = self._host_command("--address", lab.address(ORGANISER))
         self.peers: list[Command] = []
 
     def __enter__(self) -> Self:
@@ -73,24 +72,29 @@ class LabSwarm:
         peer = self._command(name, "join", invite, "--name", name, "--dir", state, *options)
         self.peers.append(peer.start())
 
+    def store(self, name: str, invite: str) -> Command:
+        """Starts a storage peer, which is not one of `peers`."""
+        options = ["--name", name, "--dir", str(self.folder / name)]
+        return self._command(name, "store", invite, *options).start()
+
     def stop(self, deadline_s: float = DEADLINE_S) -> list[dict[str, Any]]:
         """Ends the run, asserts that all processes exit cleanly, and returns the peers' results."""
-        stop = self._command("stop", "stop", str(self._run.root), lab_host=ORGANISER)
+        stop = self._command("stop", "stop", str(self._run.root), lab_host=self._host_machine)
         stop.start().wait_for_success(deadline_s)
         results = [peer.wait_for_success(deadline_s) for peer in self.peers]
         self.host.interrupt()
         return results
 
-    def wait_for(self, description: str, condition: Callable[[], bool], deadline_s: float) -> None:
-        """Waits for a condition. It fails at the deadline, or as soon as a process has failed."""
+    def wait_for(self, description: str, condition: Callable[[], Any], deadline_s: float) -> Any:
+        """Returns the first true value. It fails at the deadline, or once a process has failed."""
 
-        def holds() -> bool:
+        def holds() -> Any:
             for command in (self.host, *self.peers):
                 has_failed = (command.returncode or 0) > 0
                 assert not has_failed, f"a failure in the wait for {description}\n{command.tail()}"
             return condition()
 
-        self._cluster.wait_for(description, holds, deadline_s, self.POLL_S)
+        return self._cluster.wait_for(description, holds, deadline_s, self.POLL_S)
 
     def wait_for_full_rounds(self, num_rounds: int, deadline_s: float) -> None:
         """Waits for this many more rounds that have a delta of every peer."""
@@ -117,6 +121,12 @@ class LabSwarm:
                 if update.fragment == fragment:
                     contributors.append({commit.senders[index].peer for index in update.senders})
         return contributors
+
+    def _host_command(self, *options: str) -> Command:
+        args = (str(self._run.root), *MANY_USES, *options)
+        return self._command(
+            f"host-{self._host_machine}", "host", *args, lab_host=self._host_machine
+        )
 
     def _command(self, name: str, verb: str, *args: str, lab_host: str | None = None) -> Command:
         log_options = [] if verb == "stop" else ["--verbose", "--log-json"]

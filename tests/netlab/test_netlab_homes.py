@@ -8,6 +8,7 @@ import pytest
 
 from tests.bench import homes_gossip, homes_relay
 from tests.netlab.namespaces import lab_unavailable_reason
+from tests.netlab.take_over import take_over_behind_routers
 
 NO_LAB_REASON = lab_unavailable_reason(needs_filter=True)
 pytestmark = [
@@ -36,3 +37,7 @@ def test_a_reachable_peer_spares_the_relay() -> None:
 
 def test_hidden_peers_catch_up_and_serve_pull_without_the_host(tmp_path: Path) -> None:
     assert homes_gossip.pull_between_hidden_peers(tmp_path)
+
+
+def test_a_new_host_takes_over_when_the_hosts_machine_is_gone(tmp_path: Path) -> None:
+    assert take_over_behind_routers(tmp_path)

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from decentra.runs.run_dir import RunDir
-from tests.e2e.command_line import data_options
+from tests.e2e.command_line import MANY_USES, data_options
 from tests.e2e.processes import Command, LocalCluster
 from tests.netlab.home_router import (
     HAS_MINIUPNPD,
@@ -59,7 +59,8 @@ class Homes:
         return command.start()
 
     def host(self, *options: str) -> tuple[Command, dict[str, Any]]:
-        host = self.start(ORGANISER, "host", str(self.run.root), "--log-json", *options)
+        options += (*MANY_USES, "--trusted", "--log-json")
+        host = self.start(ORGANISER, "host", str(self.run.root), *options)
         self.cluster.invite_of(host)
         return host, json.loads(host.out.splitlines()[-1])
 
@@ -78,7 +79,7 @@ class Homes:
 
 @pytest.fixture
 def homes(tmp_path: Path) -> Iterator[Homes]:
-    run, _ = scratch_run(tmp_path / "run", (*SETTINGS, "rounds.reducers=peers"))
+    run, _ = scratch_run(tmp_path / "run", SETTINGS)
     with HomeRouterLab((ORGANISER, *PEERS)) as lab, LocalCluster(tmp_path) as cluster:
         yield Homes(lab, cluster, run)
 
@@ -117,7 +118,7 @@ def test_doctor_tells_a_relay_that_is_down_from_a_host_that_is_down(homes: Homes
     peer = homes.start("a", "join", invite, "--name", "a")
     homes.cluster.wait_for("rounds", lambda: len(host.events("committed")) >= 10, DEADLINE_S)
     status = homes.result(ORGANISER, "status", folder)
-    assert {peer["name"]: peer["route"] for peer in status["peers"]}["a"] == "relayed"
+    assert {peer["name"]: peer["route"] for peer in status["peers"]}["a"] == "through host"
     peer.interrupt()
 
     relay.kill()
@@ -150,7 +151,6 @@ def test_one_forwarded_port_is_enough_and_doctor_agrees(homes: Homes) -> None:
     routes = {peer["name"]: peer["route"] for peer in status["peers"]}
     assert routes == {"host": None, "a": "through host", "b": "through host"}
     assert "The host is the only reducer" in status["traffic"]
-    assert all(peer.events("through-host") for peer in peers)
 
     assert homes.result(ORGANISER, "stop", folder)["ok"]
     first, second = (peer.wait_for_success() for peer in peers)

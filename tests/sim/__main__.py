@@ -58,6 +58,7 @@ def _simulate_faults(args: argparse.Namespace) -> int:
             "violations": num_violations,
             "rounds_confirmed": num_commits,
             "crashes": num_crashes,
+            "take_overs": sum(outcome.num_take_overs for outcome in outcomes),
         }
         print(json.dumps(result))
     else:
@@ -77,6 +78,7 @@ def _simulate_attacks(args: argparse.Namespace) -> int:
         "violations": num_violations,
         # An attack counts only if something was forged in its history.
         "attacks": sum(len(outcome.attacks) for outcome in outcomes if outcome.num_forged),
+        "take_overs": sum(outcome.num_take_overs for outcome in outcomes),
         "forged": sum(outcome.num_forged for outcome in outcomes),
     }
     print(json.dumps(result, indent=None if args.json else 2))

@@ -6,7 +6,6 @@ import errno
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from types import MappingProxyType
 
 from decentra.ids import Buffer, Digest, digest_of
 from decentra.protocol import log
@@ -94,24 +93,23 @@ class MemoryDisk:
 
 @dataclass
 class MemoryLogStore:
-    """The host's log, or a peer's copy of it.
+    """A host's log.
 
     Attributes:
         entries: The signed entries by their numbers.
-        rows: The table beside the log.
+        written: Gets every entry that is ever stored, by its hash.
         writes_until_crash: The number of writes that still succeed. None means all.
         is_full: Writes fail.
     """
 
     entries: dict[int, bytes] = field(default_factory=dict)
-    rows: dict[str, bytes] = field(default_factory=dict)
+    written: dict[str, bytes] = field(default_factory=dict)
     writes_until_crash: int | None = None
     is_full: bool = False
 
     def append(
         self,
         lines: Sequence[bytes],
-        rows: Mapping[str, bytes] = MappingProxyType({}),
         *,
         first: int | None = None,
     ) -> None:
@@ -129,14 +127,12 @@ class MemoryLogStore:
         if start in self.entries:
             self.entries = {n: entry for n, entry in self.entries.items() if n < start}
         self.entries |= dict(enumerate(lines, start))
-        self.rows |= rows
+        self.written |= {digest_of(log.without_signature(line)): line for line in lines}
         if is_crashing:
             raise Crash
 
     def newest(self) -> tuple[int, list[bytes]]:
-        beginnings = [
-            number for number, entry in self.entries.items() if log.is_start_or_checkpoint(entry)
-        ]
+        beginnings = [number for number, entry in self.entries.items() if log.is_snapshot(entry)]
         first = max(beginnings, default=1)
         return first, self.read(first - 1, len(self.entries))
 
@@ -147,6 +143,3 @@ class MemoryLogStore:
                 break
             entries.append(self.entries[number])
         return entries
-
-    def peer_row(self, peer: str) -> bytes | None:
-        return self.rows.get(peer)

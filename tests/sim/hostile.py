@@ -1,7 +1,8 @@
 """Three honest trainers and a hostile one, with one or two attacks. One seed gives one history.
 
-The hostile peer runs the product's code and changes what it sends. In most seeds it is the first
-choice for a reducer or a witness. With the default settings, this must hold:
+The hostile peer runs the product's code and changes what it sends. It is not trusted, and has an
+open port. In every third seed the host is lost and taken over meanwhile. With the default
+settings, this must hold:
 
 - Each honest delta counts once, and the honest peers have equal weights.
 - The weights move the way that the honest peers train, and no further than training explains.
@@ -13,32 +14,24 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import count
 from typing import Any
 
 import torch
 
-from decentra.compression.packet import decode_packet, encode_packet
+from decentra.deltas.compression.packet import decode_packet, encode_packet
+from decentra.deltas.outer.clipping import magnitude_of
+from decentra.errors import DecentraError
 from decentra.ids import Digest, FragmentId, PeerId, digest_of
-from decentra.outer.clipping import magnitude_of
-from decentra.peer.delta_pusher import OutgoingDelta
-from decentra.peer.delta_tracker import Delta
-from decentra.peer.merge import MergeJob, MergeResult, merge_all
-from decentra.protocol.messages import (
-    Dispute,
-    Heartbeat,
-    MissingWeights,
-    ReducerComplaint,
-    Role,
-    UpdateReport,
-    WitnessReport,
-)
-from decentra.protocol.placement import rendezvous
-from tests.sim import probes
+from decentra.peer.sending.delta_pusher import OutgoingDelta
+from decentra.peer.sending.delta_tracker import Delta
+from decentra.protocol.messages import Heartbeat, IncludedDelta, UpdateReport
+from decentra.protocol.requests import PutUpdates
 from tests.sim.clock import run
 from tests.sim.invariants import check_all, check_final_weights
+from tests.sim.liar import LIES, Liar
 from tests.sim.small_run import ANNA, BEN, CLEO, DENSE, HOST
 from tests.sim.trainer import TOKENS_PER_STEP
 from tests.sim.world import World
@@ -63,6 +56,7 @@ class AttackOutcome:
     seed: int
     attacks: tuple[str, ...]
     num_forged: int
+    num_take_overs: int
     violation: str = ""
 
 
@@ -73,6 +67,7 @@ class Mallory:
         self.num_forged = 0
         self._world = world
         self._rng = rng
+        self._tasks: list[asyncio.Task[None]] = []
 
     def inflate(self) -> None:
         """Scales its deltas, perhaps reverses them, and claims huge numbers of tokens."""
@@ -88,7 +83,7 @@ class Mallory:
         pusher.outgoing = forged_outgoing
 
     def replay(self) -> None:
-        """Repeats its old reports and heartbeats, and delivers its old deltas again."""
+        """Repeats its old heartbeats, and delivers its old deltas again."""
         earlier: list[Any] = []
 
         def forge(message: Any) -> list[Any]:
@@ -98,27 +93,42 @@ class Mallory:
                 self._world.deliver_late(self._rng.choice(own_offers))
             return [message, self._rng.choice(earlier)]
 
-        self._forge(UpdateReport | WitnessReport | Heartbeat, forge)
+        self._forge(Heartbeat, forge)
 
-    def confirm_itself(self) -> None:
-        """Reports an update that does not exist, and confirms it as if it were the witness."""
+    def invent_updates(self) -> None:
+        """Sends the host an update of its own, and reports it to the service as the host would."""
+        world = self._world
+        agent = world.agent(MALLORY)
+        packet = encode_packet(
+            world.layout[DENSE], -DRIFT * torch.ones(world.layout[DENSE].num_elements), "fp32"
+        )
 
-        def forge(report: UpdateReport) -> list[Any]:
-            confirmation = WitnessReport(
-                fragment=report.fragment,
-                start=report.start,
-                update=INVENTED,
+        async def upload(report: UpdateReport) -> None:
+            with suppress(DecentraError):
+                await agent.links.upload(agent.view.host, PutUpdates((report,)), [packet])
+
+        def forge(heartbeat: Heartbeat) -> list[Any]:
+            if not world.offers or not agent.view.state.number:
+                return [heartbeat]
+            offer = world.offers[-1]
+            report = UpdateReport(
+                fragment=DENSE,
+                start=agent.view.state.fragment_states[DENSE].entry,
+                reducer=agent.view.host,
+                update=digest_of(packet),
+                num_bytes=len(packet),
+                included=(IncludedDelta(offer.sender, offer.header.stamp, 8),),
+                tokens=(8,),
                 weights=INVENTED,
-                num_bytes=report.num_bytes,
-                magnitude=report.magnitude,
             )
-            return [confirmation, replace(report, update=INVENTED, weights=INVENTED), confirmation]
+            self._tasks.append(asyncio.create_task(upload(report)))
+            return [heartbeat, report]
 
-        self._forge(UpdateReport, forge)
+        self._forge(Heartbeat, forge)
 
     def stall(self) -> None:
-        """Takes tasks and does nothing. It reconnects often, in the hope of clearing its record."""
-        self._forge(UpdateReport | WitnessReport, lambda _message: [])
+        """Sends no deltas. It reconnects often, so that it stays present."""
+        self._world.agent(MALLORY).sender.pusher.push = lambda *_: None
         loop = asyncio.get_running_loop()
 
         def reconnect() -> None:
@@ -130,47 +140,20 @@ class Mallory:
         loop.call_later(RECONNECT_EVERY_S, reconnect)
 
     def lie_about_weights(self) -> None:
-        """Names other weights than it computed, and newer ones than the log has."""
-        invented = (MissingWeights(DENSE, 1 << 30, INVENTED),)
+        """Says that the newest weights are lost, and names others to go back to."""
+        invented = ((DENSE, INVENTED),)
+        self._forge(Heartbeat, lambda heartbeat: [replace(heartbeat, stuck_weights=invented)])
 
-        def forge_heartbeat(heartbeat: Heartbeat) -> list[Any]:
-            return [replace(heartbeat, missing_weights=self._rng.choice([(), (), invented]))]
-
-        self._forge(UpdateReport | WitnessReport, lambda r: [replace(r, weights=INVENTED)])
-        self._forge(Heartbeat, forge_heartbeat)
-
-    def forge_updates(self) -> None:
-        """As a reducer, scales its updates far beyond the limit, and reports the honest length."""
-        self._scale_updates(self._rng.choice([-1000.0, 1000.0]), hides_length=True)
-
-    def exhaust_limit(self) -> None:
-        """As a reducer, makes each update as long as its limit allows, which raises the next."""
-        self._scale_updates(self._rng.choice([-0.95, 0.95]), hides_length=False)
-
-    def deny_step(self) -> None:
-        """As a reducer, says that its updates have none of the deltas, so they are sent again."""
-        self._forge(UpdateReport, lambda report: [replace(report, step_fraction=0.0)])
-
-    def merge_alone(self) -> None:
-        """As a reducer, ignores the deltas of the others."""
-        reducer = self._world.agent(MALLORY).reducer
-        honest_receive = reducer.receive
-        inbox = reducer.inbox(DENSE)
-
-        def receive_own(sender: PeerId, *delta: Any) -> None:
-            if sender == MALLORY:
-                self.num_forged += 1
-                honest_receive(sender, *delta)
-
-        reducer.receive = receive_own
-        inbox.is_due = lambda *_, **__: bool(inbox.deltas)
+    def lie_to_neighbours(self) -> None:
+        """Serves false or slow blobs and logs."""
+        self.num_forged += 1
+        Liar(self._world, self._world.agent(MALLORY), self._rng.choice(LIES), self._rng).begin()
 
     def slander(self) -> None:
-        """Complains about every honest reducer, and disputes their updates."""
+        """Says of ever other reducers that they have failed it."""
 
         def forge(heartbeat: Heartbeat) -> list[Any]:
-            complaints = [ReducerComplaint(peer, "it is not there") for peer in HONEST]
-            return [heartbeat, *complaints, Dispute(DENSE, heartbeat.position)]
+            return [replace(heartbeat, failed_peers=tuple(self._rng.sample([HOST, *HONEST], 2)))]
 
         self._forge(Heartbeat, forge)
 
@@ -189,30 +172,6 @@ class Mallory:
 
         session.send = send_forged
 
-    def _scale_updates(self, times_limit: float, *, hides_length: bool) -> None:
-        replacements = self._world.machines[MALLORY].worker.replacements
-        honest_merge_all = replacements.get(merge_all, merge_all)
-
-        def forge(job: MergeJob, result: MergeResult) -> MergeResult:
-            if result.update is None:
-                return result
-            self.num_forged += 1
-            factor = times_limit / (result.report.magnitude.ratio_to(job.limit) or 0.25)
-            packet = self._scaled(result.update.packet, factor)
-            update = replace(result.update, digest=digest_of(packet), packet=packet)
-            update_N = decode_packet(packet, job.store.fragment).dense()
-            report = result.report
-            if not hides_length:
-                report = replace(report, magnitude=magnitude_of(update_N, job.store.fragment))
-            checked = job.store.check(update.digest, update_N)
-            report = replace(report, update=update.digest, weights=checked.weights)
-            return replace(result, report=report, update=update, checked=checked)
-
-        def forged_merge_all(jobs: Sequence[MergeJob]) -> list[MergeResult]:
-            return list(map(forge, jobs, honest_merge_all(jobs)))
-
-        replacements[merge_all] = forged_merge_all
-
     def _scaled(self, packet: bytes, factor: float) -> bytes:
         fragment = self._world.layout[DENSE]
         return encode_packet(fragment, factor * decode_packet(packet, fragment).dense(), "fp32")
@@ -221,12 +180,10 @@ class Mallory:
 ATTACKS = (
     Mallory.inflate,
     Mallory.replay,
-    Mallory.confirm_itself,
+    Mallory.invent_updates,
     Mallory.stall,
     Mallory.lie_about_weights,
-    Mallory.forge_updates,
-    Mallory.exhaust_limit,
-    Mallory.merge_alone,
+    Mallory.lie_to_neighbours,
     Mallory.slander,
 )
 
@@ -252,18 +209,20 @@ def simulate(
         "outer": {"rule": "average"},
         "stop": {"tokens": 1 << 30},
     }
-    if not is_basic and seed % 4 == 3:
-        settings["rounds"] = {"reducers": "host"}
     for name, section in sections.items():
         settings[name] = settings.get(name, {}) | section
     world = World(seed, latency_s=rng.choice([0.001, 0.02, 0.1]), shapes=SHAPES, **settings)
     mallory = Mallory(world, rng)
 
     async def history() -> None:
-        await _start_peers(world, rng, is_reducer=is_basic or rng.random() < 0.6)
+        await _start_peers(world, rng, are_others_trusted=seed % 4 != 3)
         for attack in attacks:
             attack(mallory)
-        await world.until_all_move(NUM_DELTAS, 600)
+        await world.until_all_move(NUM_DELTAS // 2, 600)
+        if not is_basic and seed % 3 == 0:
+            await _replace_host(world, rng)
+        await world.until_all_move(NUM_DELTAS // 2, 600)
+        await world.let_trainers_catch_up()
         check_all(world)
         _check_weights(world)
         _check_log(world)
@@ -275,36 +234,38 @@ def simulate(
         run(history())
     except AssertionError as error:
         violation = f"seed {seed} ({', '.join(names)}): {error}"
-    return AttackOutcome(seed, names, mallory.num_forged, violation)
+    return AttackOutcome(seed, names, mallory.num_forged, len(world.hosts) - 1, violation)
 
 
-async def _start_peers(world: World, rng: random.Random, *, is_reducer: bool) -> None:
-    """Starts all peers. The hostile one is lucky, and becomes the reducer or the witness."""
-    world.start_service()
-    may_reduce = world.manifest.rounds.reducers != "host"
-    first_choices = [MALLORY] if is_reducer and may_reduce else [HOST, MALLORY]
-    probes.set_secret(world.coordinator, _secret_that_prefers(first_choices))
+async def _start_peers(world: World, rng: random.Random, *, are_others_trusted: bool) -> None:
+    """Starts all peers, the hostile one first."""
     world.hostile.add(MALLORY)
-    world.start(HOST, Role.STORAGE)
+    world.start_host()
     await world.until(lambda: world.agent(HOST).replica.has_weights)
-    # A task stays with the peer that has it, so the hostile one comes first.
     step_s = world.step_s * rng.choice([0.2, 1, 1])
-    world.start(MALLORY, step_s=step_s).trainer.drift = DRIFT
-    await world.until(lambda: world.coordinator.plan.assignments)
+    world.start(MALLORY, step_s=step_s, is_trusted=False).trainer.drift = DRIFT
+    await world.until(lambda: world.agent(MALLORY).replica.has_weights)
     for peer in HONEST:
-        world.start(peer).trainer.drift = DRIFT
+        world.start(peer, is_trusted=are_others_trusted).trainer.drift = DRIFT
 
 
-def _secret_that_prefers(first_choices: list[PeerId]) -> str:
-    def is_suitable(secret: str) -> bool:
-        ranking = sorted((HOST, MALLORY, *HONEST), key=lambda peer: rendezvous(secret, peer))
-        return ranking[: len(first_choices)] == first_choices
-
-    return next(filter(is_suitable, map(str, count())))
+async def _replace_host(world: World, rng: random.Random) -> None:
+    """Takes over from any peer's folder. The former host may come back, and has to stop then."""
+    former = world.host
+    world.crash_service()
+    world.crash(HOST)
+    await asyncio.sleep(rng.uniform(0, 20))
+    applied = max(world.agent(peer).replica.weights.num_rounds() for peer in HONEST)
+    assert world.take_over(rng.choice([MALLORY, *HONEST]))
+    await world.until(lambda: not world.service.blocked_reason, 120)
+    assert world.state.num_rounds >= applied, "a round that a reachable peer applied is lost"
+    if rng.random() < 0.5:
+        world.start_host(former)
+        await world.until(lambda: former.has_stopped, 120)
 
 
 def _check_weights(world: World) -> None:
-    weights_N = world.agent(HOST).replica.weights[DENSE].values_N
+    weights_N = world.agent(world.host.peer).replica.weights[DENSE].values_N
     assert torch.isfinite(weights_N).all()
     # Without attacks, the mean of the peers' progress is about that of one peer.
     merged_progress = DRIFT * world.manifest.rounds.inner_steps * NUM_DELTAS
@@ -316,19 +277,19 @@ def _check_weights(world: World) -> None:
 
 
 def _check_log(world: World) -> None:
-    stop_reason = probes.stop_reason(world.coordinator)
+    stop_reason = world.state.stop_reason
     assert stop_reason is None, f"the run is ending: {stop_reason}"
     rollbacks = world.rollbacks()
     assert not rollbacks, f"the run went back: {rollbacks[0]}"
     num_steps = sum(process.trainer.num_steps for process in world.trainer_processes)
     max_tokens = 2 * TOKENS_PER_STEP * num_steps + MAX_EARLY_TOKEN_CLAIMS
-    num_tokens = world.coordinator.num_tokens
+    num_tokens = world.state.num_tokens
     assert num_tokens <= max_tokens, f"the log has {num_tokens} tokens"
 
 
 async def _check_stop(world: World) -> None:
-    coordinator = world.coordinator
-    honest = (HOST, *HONEST)
+    honest = (world.host.peer, *HONEST)
+    timeout_s = world.manifest.patience_s + 60  # a present peer may be in a long step
     await world.order("stop", "enough")
-    await world.until(lambda: all(world.machines[peer].agent is None for peer in honest), 300)
-    check_final_weights(world, honest, coordinator.fragment_states)
+    await world.until(lambda: all(world.machines[peer].agent is None for peer in honest), timeout_s)
+    check_final_weights(world, honest, world.state.fragment_states)

@@ -12,11 +12,11 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from decentra.compression.packet import decode_packet
-from decentra.fragments.vectors import as_bytes
+from decentra.deltas.compression.packet import decode_packet
+from decentra.deltas.fragments.vectors import as_bytes
 from decentra.ids import FragmentId, PeerId, digest_of, is_trained, module_of_fragment
 from decentra.protocol import log
-from decentra.protocol.forks import ForkKind
+from decentra.protocol.messages import Term
 from tests.sim.world import TrainerProcess, World
 
 TOLERANCE = 2e-3
@@ -63,16 +63,16 @@ class _Books:
             for signed in sorted(world.lost_entries)
         ]
         for entry in lost_entries:
-            for peer, delta in log.merged_deltas_in(entry):
-                account = self.accounts[delta.process, delta.fragment]
-                account.lost[delta.serial] = self._decode(peer, delta)
+            for peer, fragment, delta in log.merged_deltas_in(entry):
+                account = self.accounts[delta.process, fragment]
+                account.lost[delta.serial] = self._decode(peer, fragment, delta)
             self.unknown |= self.reset | _reset_fragments(entry)
 
     def _book(self, entry: log.Entry) -> None:
-        for peer, delta in log.merged_deltas_in(entry):
-            account = self.accounts[delta.process, delta.fragment]
+        for peer, fragment, delta in log.merged_deltas_in(entry):
+            account = self.accounts[delta.process, fragment]
             assert delta.serial not in account.merged, f"{delta} is in the log twice"
-            account.merged[delta.serial] = self._decode(peer, delta)
+            account.merged[delta.serial] = self._decode(peer, fragment, delta)
             account.newest_step_share = delta.step_fraction
         for fragment in _reset_fragments(entry):
             self.reset.add(fragment)
@@ -81,9 +81,9 @@ class _Books:
                     for delta_N in account.merged.values():
                         delta_N.zero_()
 
-    def _decode(self, peer: PeerId, delta: log.MergedDelta) -> Tensor:
-        packet = self._packets[peer, delta.process, delta.fragment, delta.serial]
-        return delta.step_fraction * decode_packet(packet, self._layout[delta.fragment]).dense()
+    def _decode(self, peer: PeerId, fragment: FragmentId, delta: log.MergedDelta) -> Tensor:
+        packet = self._packets[peer, delta.process, fragment, delta.serial]
+        return delta.step_fraction * decode_packet(packet, self._layout[fragment]).dense()
 
 
 def _reset_fragments(entry: log.Entry) -> set[FragmentId]:
@@ -101,9 +101,6 @@ def check_all(world: World) -> None:
     assert not world.failures, world.failures[0]
     check_equal_weights(world)
     check_gossip(world)
-    numbers = world.log_store.entries.keys()
-    if len(numbers) < max(numbers):
-        return  # the host went on from a checkpoint
     logged = world.entries()
     if world.manifest.placement.has_fixed_shares:
         _check_shares(logged)
@@ -150,7 +147,9 @@ def _unsent_progress(world: World, process: TrainerProcess, fragment: FragmentId
     if machine.agent is None or trainer is not machine.trainer or fragment not in trainer.trained:
         return None
     replica = machine.agent.replica
-    if not replica.is_newest(fragment) or replica.log.chain.number != max(world.log_store.entries):
+    newest_entry = next(reversed(world.log_store.entries.values()))
+    is_at_newest_entry = newest_entry in machine.agent.view.signed_log.tail[-1:]
+    if not replica.is_newest(fragment) or not is_at_newest_entry:
         return None
     return (trainer.values[fragment] - replica.weights[fragment].values_N).double()
 
@@ -161,32 +160,33 @@ def _is_among(values_N: Tensor, candidates: Iterable[Tensor]) -> bool:
 
 def check_equal_weights(world: World) -> None:
     """Checks that peers at the same entry have the same weights, bit for bit."""
-    first_seen: dict[tuple[FragmentId, int], bytes] = {}
+    first_seen: dict[tuple[FragmentId, int, Term], bytes] = {}
     for peer, machine in world.machines.items():
         if machine.agent is None:
             continue
         replica = machine.agent.replica
+        term = machine.agent.view.state.term
         for fragment, store in replica.weights.items():
             if machine.worker.is_delivering and not replica.is_newest(fragment):
                 continue  # the tensor may be lent to a job that has just changed it
             data = bytes(as_bytes(store.values_N))
             assert digest_of(data) == store.digest, f"{peer} {fragment}: wrong digest"
-            expected = first_seen.setdefault((fragment, store.entry), data)
+            expected = first_seen.setdefault((fragment, store.entry, term), data)
             assert data == expected, f"{peer} {fragment}: other weights after entry {store.entry}"
 
 
 def check_gossip(world: World) -> None:
-    """Checks that peers have the states that their heads name, and raise no false alarm."""
+    """Checks that peers at one entry have one state, of a log that a host has written."""
+    snapshots = {}
     for peer, machine in world.machines.items():
-        if machine.agent is None:
+        assert not world.events_of(peer, "log-forked"), f"{peer} accuses an honest host"
+        if machine.agent is None or not machine.agent.view.state.number:
             continue
-        follower = machine.agent.replica.log
-        head = follower.signed_head
-        if head is not None and head.names(follower.chain):
-            assert follower.state().digest() == head.state, f"{peer}: another state than its head"
-        for fork in world.events_of(peer, "log-forked"):
-            assert fork["kind"] == ForkKind.RESTORED, f"{peer} accuses an honest host"
-            assert world.dropped_entries, f"{peer} sees a restore that never happened"
+        signed_log = machine.agent.view.signed_log
+        assert signed_log.position.digest in world.written, f"{peer} has a forged entry"
+        snapshot = signed_log.state.snapshot()
+        expected = snapshots.setdefault(signed_log.position.digest, snapshot)
+        assert snapshot == expected, f"{peer} has another state after the same entry"
 
 
 def check_final_weights(
@@ -207,6 +207,6 @@ def _check_shares(logged: Iterable[log.NumberedEntry]) -> None:
             experts = set(item.entry.experts)
             assert shares[peer] <= experts, f"the share of {peer} moved in entry {item.number}"
             shares[peer] = experts
-        for peer, delta in log.merged_deltas_in(item.entry):
-            is_owner = is_trained(module_of_fragment(delta.fragment), shares[peer])
-            assert is_owner, f"{peer} does not own {delta.fragment} in entry {item.number}"
+        for peer, fragment, _ in log.merged_deltas_in(item.entry):
+            is_owner = is_trained(module_of_fragment(fragment), shares[peer])
+            assert is_owner, f"{peer} does not own {fragment} in entry {item.number}"

@@ -1,31 +1,27 @@
-"""A peer that lies to its neighbours about the log. It does its other work honestly."""
+"""A peer that lies to its neighbours about the log and about blobs. Its other work is honest."""
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
-from decentra.gossip.messages import (
-    CompareHeads,
-    HeadReport,
-    LogRequest,
-    ReadEntries,
-    StateReport,
-)
-from decentra.ids import Digest, PeerId
+from decentra.ids import Buffer, PeerId
 from decentra.peer.agent import Agent
-from decentra.protocol import log, serialization
-from decentra.protocol.forks import Fork
+from decentra.protocol import log
+from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.auth.signed_log import sign_entries
+from decentra.protocol.messages import Term
+from decentra.protocol.requests import GetBlob, GetLog, PeerRequest, ReadPacket, SendChunk
 from tests.sim.world import World
 
-Lie = Callable[["Liar", LogRequest, Sequence[bytes]], Awaitable[Sequence[bytes]]]
+Lie = Callable[["Liar", GetBlob | GetLog, list[bytes]], Awaitable[list[bytes]]]
 
 
 @dataclass(frozen=True)
 class Liar:
-    """Replaces a peer's answers about the log. Each lie gets the request and the true answer."""
+    """Replaces a peer's answers. Each lie gets the request and the chunks of the true answer."""
 
     world: World
     agent: Agent
@@ -34,64 +30,61 @@ class Liar:
 
     def begin(self) -> None:
         """Makes the peer lie until its process ends."""
-        self.agent.exchange.local.answer_about_log = self._answer
+        answer_honestly = self.agent.handler.answer
 
-    async def _answer(self, caller: PeerId, request: LogRequest) -> Sequence[bytes]:
-        truth = await self.agent.gossip.answer(caller, request)
-        self.world.recorder(self.agent.hello.peer).emit("lied", lie=self.lie.__name__)
-        return await self.lie(self, request, truth)
+        async def answer(
+            caller: PeerId, request: PeerRequest, read: ReadPacket, send: SendChunk
+        ) -> None:
+            if not isinstance(request, GetBlob | GetLog):
+                return await answer_honestly(caller, request, read, send)
+            truth: list[bytes] = []
 
-    async def show_any_head(self, request: LogRequest, truth: Sequence[bytes]) -> Sequence[bytes]:
-        """Shows a genuine head, which may be old or of a lost log."""
-        if not isinstance(request, CompareHeads):
+            async def keep(chunk: Buffer) -> None:
+                truth.append(bytes(chunk))
+
+            await answer_honestly(caller, request, read, keep)
+            self.world.recorder(self.agent.hello.peer).emit("lied", lie=self.lie.__name__)
+            for chunk in await self.lie(self, request, truth):
+                await send(chunk)
+            return None
+
+        self.agent.handler.answer = answer
+
+    async def show_any_log(self, request: GetBlob | GetLog, truth: list[bytes]) -> list[bytes]:
+        """Shows genuine entries, which may be old or lost."""
+        if isinstance(request, GetBlob):
             return truth
-        head = self.rng.choice(list(self.world.signed_heads))
-        return [serialization.to_bytes(HeadReport(head))]
+        return self.world.history_until(self.rng.choice(sorted(self.world.written)))
 
-    async def forge_head(self, request: LogRequest, truth: Sequence[bytes]) -> Sequence[bytes]:
-        if not isinstance(request, CompareHeads):
-            return truth
-        head = self.agent.replica.log.signed_head
-        return [serialization.to_bytes(HeadReport(replace(head, digest=Digest("f" * 64))))]
+    async def forge_bytes(self, _request: GetBlob | GetLog, truth: list[bytes]) -> list[bytes]:
+        """Spoils the start of each chunk: the signature of an entry, or a part of a blob."""
+        return [bytes(byte ^ 1 for byte in chunk[:8]) + chunk[8:] for chunk in truth]
 
-    async def forge_entries(self, request: LogRequest, truth: Sequence[bytes]) -> Sequence[bytes]:
-        """Sends the true entries under false signatures, which would spoil a copy of the log."""
-        if not isinstance(request, ReadEntries):
+    async def forge_term(self, request: GetBlob | GetLog, truth: list[bytes]) -> list[bytes]:
+        """Begins a term of its own, in which all peers are revoked."""
+        if isinstance(request, GetBlob):
             return truth
-        return [bytes(log.SIGNATURE_BYTES) + log.without_signature(signed) for signed in truth]
+        key = Keypair.from_seed(bytes([1] * 32))
+        snapshot = replace(
+            self.agent.view.state.snapshot(),
+            term=Term(1 << 50, key.public.hex()),
+            revoked=tuple(sorted(self.world.machines)),
+        )
+        return sign_entries(key, self.world.manifest.run_id(), request.position, [snapshot])
 
-    async def forge_state(self, request: LogRequest, truth: Sequence[bytes]) -> Sequence[bytes]:
-        """Withholds the entries, and offers a state in which all peers are revoked."""
-        if isinstance(request, CompareHeads):
-            return truth
-        if isinstance(request, ReadEntries):
-            return []
-        report = serialization.from_bytes(StateReport, truth[0])
-        state = replace(report.state, revoked=tuple(sorted(self.world.machines)))
-        return [serialization.to_bytes(replace(report, state=state))]
+    async def skip_entries(self, _request: GetBlob | GetLog, truth: list[bytes]) -> list[bytes]:
+        return [chunk for chunk in truth if log.is_snapshot(chunk) or self.rng.random() < 0.5]
 
-    async def accuse_host(self, request: LogRequest, truth: Sequence[bytes]) -> Sequence[bytes]:
-        """Makes evidence of any genuine heads and any genuine entry."""
-        if not isinstance(request, CompareHeads):
-            return truth
-        shorter, longer = self.rng.choices(list(self.world.signed_heads), k=2)
-        entries = [*self.world.log_store.entries.values(), *sorted(self.world.dropped_entries)]
-        fork = Fork(shorter, longer, (self.rng.choice(entries),))
-        return [serialization.to_bytes(HeadReport(forks=(fork,)))]
-
-    async def stall(self, request: LogRequest, truth: Sequence[bytes]) -> Sequence[bytes]:
-        """Shows its head, and then sends one entry at a time, as late as it may."""
-        if isinstance(request, CompareHeads):
-            return truth
-        await asyncio.sleep(15)
+    async def stall(self, _request: GetBlob | GetLog, truth: list[bytes]) -> list[bytes]:
+        """Sends only the first chunk, and that late."""
+        await asyncio.sleep(self.rng.choice([15, 1000]))
         return truth[:1]
 
 
 LIES: tuple[Lie, ...] = (
-    Liar.show_any_head,
-    Liar.forge_head,
-    Liar.forge_entries,
-    Liar.forge_state,
-    Liar.accuse_host,
+    Liar.show_any_log,
+    Liar.forge_bytes,
+    Liar.forge_term,
+    Liar.skip_entries,
     Liar.stall,
 )

@@ -7,12 +7,12 @@ import math
 from dataclasses import dataclass, field
 from typing import Any
 
-from decentra.gossip.exchange import Exchange
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.peer.agent import Agent
+from decentra.protocol.log import NO_RIGHTS, Rights
 from decentra.protocol.messages import Role
 from tests.sim.clock import now
-from tests.sim.disk import MemoryDisk, MemoryLogStore
+from tests.sim.disk import MemoryDisk
 from tests.sim.trainer import SimTrainer
 from tests.sim.worker import SimWorker
 
@@ -36,18 +36,23 @@ class Machine:
 
     Attributes:
         step_s: The duration of a training step.
+        rights: What its invite allows.
+        has_open_port: What it says of itself. Only `World.cuts` decide who reaches it.
         job_s: The duration of a job in the worker thread.
         awake_at: The machine is suspended until this time.
         was_admitted: The service has answered a process on this machine.
+        invited_to: The address in its invite.
         last_weights: The digests of the weights with which the last process left.
         agent: The peer, until it has left or crashed.
-        exchange: Answers other peers. The host's goes on serving after the run has ended.
+        server: Answers other peers. The host's goes on serving after the run has ended.
         serving: The tasks that answer other peers.
     """
 
     peer: PeerId
     role: Role
     step_s: float
+    rights: Rights = NO_RIGHTS
+    has_open_port: bool = True
     steps_per_epoch: float | None = None
     job_s: float = 0.001
     awake_at: float = 0.0
@@ -56,14 +61,14 @@ class Machine:
 
     # These survive a crash.
     disk: MemoryDisk = field(default_factory=MemoryDisk)
-    log_copy: MemoryLogStore = field(default_factory=MemoryLogStore)
     num_processes: int = 0
     was_admitted: bool = False
+    invited_to: str = ""
     last_weights: dict[FragmentId, Digest] = field(default_factory=dict)
 
     # These belong to the newest process.
     agent: Agent | None = None
-    exchange: Exchange | None = None
+    server: Agent | None = None
     worker: SimWorker | None = None
     trainer: SimTrainer | None = None
     task: asyncio.Task[Any] | None = None

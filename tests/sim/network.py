@@ -4,19 +4,31 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Coroutine, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from decentra.averaging.mailbox import Mailbox
 from decentra.averaging.service import Service
-from decentra.errors import DuplicateProcess, ManifestMismatch, NotAdmitted, Refused, Unreachable
+from decentra.errors import (
+    DuplicateProcess,
+    ManifestMismatch,
+    NotAdmitted,
+    Refused,
+    Revoked,
+    Unreachable,
+)
 from decentra.ids import Buffer, PeerId
+from decentra.peer.agent import Agent
 from decentra.protocol import serialization
+from decentra.protocol.coordination.admission import Applicant
 from decentra.protocol.messages import Hello, PeerMessage
+from decentra.protocol.requests import GetBlob, PutDeltas, PutLog, PutUpdates, TakeChunk
 from tests.sim.clock import now
 from tests.sim.disk import Crash
+from tests.sim.hosts import SimHost
 from tests.sim.machine import Machine
 
 if TYPE_CHECKING:
@@ -24,8 +36,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-INVITE_ID = "0" * 16
-INVITE_USES = 5000
 CRASH_POLL_S = 0.5
 
 
@@ -103,7 +113,7 @@ class SimNetwork:
         world = self._world
         await asyncio.sleep(world.delay_s())
         remote = world.machines.get(peer)
-        if remote is None or remote.exchange is None or not world.is_connected(self._me, peer):
+        if remote is None or remote.server is None or not world.is_connected(self._me, peer):
             raise Unreachable(f"{peer} does not answer")
         local = world.machines[self._me]
         outgoing = _Pipe(local, remote, world.delay_s())
@@ -113,13 +123,20 @@ class SimNetwork:
         world.streams.append(stream)
 
         remote_end = SimStream(ends, incoming, outgoing)
-        serving = asyncio.create_task(remote.exchange.serve(self._me, remote_end))
+        serving = asyncio.create_task(
+            remote.server.serve(partial(_check_caller, remote.server), self._me, remote_end)
+        )
         remote.serving.add(serving)
         serving.add_done_callback(remote.serving.discard)
         return stream, True
 
     def release(self, peer: PeerId, stream: SimStream) -> None:
         self._idle[peer].append(stream)
+
+
+def _check_caller(callee: Agent, caller: PeerId, _credentials: bytes) -> None:
+    if caller in callee.view.state.revoked:
+        raise Revoked(f"the organiser revoked {caller}")
 
 
 class _ServiceStream:
@@ -158,54 +175,136 @@ class _ServiceStream:
         await self._machine.wait_until_awake()
         await asyncio.sleep(self._world.delay_s())
         is_connected = self._world.is_connected(self._machine.peer, None)
-        return is_connected and self._service is self._world.service
+        return is_connected and self._world.is_running(self._service)
 
 
 class SimServiceClient:
-    """Calls the process of the service that is running at the moment."""
+    """One process's calls to a host. Like the real client, it tries the addresses that it knows."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, machine: Machine, address: str) -> None:
         self._world = world
+        self._machine = machine
+        self._addresses = [address]
 
-    async def attend(self, hello: Hello) -> _ServiceStream:
-        await asyncio.sleep(self._world.delay_s())
-        service = self._world.service
-        if self._world.serves_other_run:
-            raise ManifestMismatch("this run", "another one", what="the run served at the address")
-        if service is None or not self._world.is_connected(hello.peer, None):
-            raise Unreachable("the averaging service does not answer")
+    async def connect(self, hello: Hello, addresses: Sequence[str]) -> _ServiceStream:
+        self._addresses[:0] = [address for address in addresses if address not in self._addresses]
+        _, service = await self._reach()
         try:
             with suppress(NotAdmitted):
                 return await self._open(service, hello)
-            joining = service.join(
-                hello.peer, hello.role, hello.process, hello.name, INVITE_ID, INVITE_USES
-            )
-            await self.call(service, joining)
+            rights = self._machine.rights
+            applicant = Applicant(hello.peer, hello.role, hello.process, hello.name, rights)
+            await call(self._world, service, service.join(applicant))
             return await self._open(service, hello)
         except DuplicateProcess as error:
             raise Unreachable(str(error)) from None
 
-    async def restore(self, lines: Sequence[bytes]) -> int:
-        await asyncio.sleep(self._world.delay_s())
-        if self._world.service is None:
-            raise Unreachable("the averaging service does not answer")
-        try:
-            return await self._world.service.restore(lines)
-        except Crash:
-            self._world.crash_service()
-            raise Unreachable("the averaging service broke off") from None
+    async def get_blob(self, request: GetBlob, take: TakeChunk) -> None:
+        host, service = await self._reach()
 
-    async def call(self, service: Service, request: Coroutine[Any, Any, T]) -> T:
-        """Returns the result of a request, which breaks off if the service crashes."""
-        answer = asyncio.create_task(request)
+        async def send(chunk: Buffer) -> None:
+            await self._carry(host, service, len(chunk), is_upload=False)
+            take(bytes(chunk))
+
+        await self._ask_host_peer(host, request, None, send)
+
+    async def upload(
+        self, request: PutDeltas | PutUpdates | PutLog, chunks: AsyncIterable[Buffer]
+    ) -> None:
+        host, service = await self._reach()
+        remaining = aiter(chunks)
+
+        async def read(num_bytes: int) -> bytes:
+            packet = b""
+            while len(packet) < num_bytes:
+                chunk = await anext(remaining)
+                await self._carry(host, service, len(chunk), is_upload=True)
+                packet += chunk
+            return packet
+
+        if isinstance(request, PutLog):
+            entries = [await read(size) for size in request.sizes]
+            try:
+                await call(self._world, service, service.take_log(entries))
+            except Crash:
+                self._world.crash_service(host)
+                raise Unreachable("the averaging service broke off") from None
+            return
+        await self._ask_host_peer(host, request, read, None)
+
+    async def _reach(self) -> tuple[SimHost, Service]:
+        world = self._world
+        await self._machine.wait_until_awake()
+        await asyncio.sleep(world.delay_s())
+        if world.serves_other_run:
+            raise ManifestMismatch("this run", "another one", what="the run served at the address")
+        for address in self._addresses:
+            host = world.hosts[PeerId(address)]
+            if host.service is not None and world.is_connected(self._machine.peer, None):
+                self._addresses.sort(key=lambda other: other != host.peer)
+                return host, host.service
+        raise Unreachable("the averaging service does not answer")
+
+    async def _ask_host_peer(self, host: SimHost, request: Any, read: Any, send: Any) -> None:
+        """Runs the answer as a task of the host's process, which ends if that crashes."""
+        machine = self._world.machines.get(host.peer)
+        caller = self._machine.peer
+        if (
+            machine is None
+            or machine.server is None
+            or not self._world.is_connected(caller, host.peer)
+        ):
+            raise Unreachable("the host's peer does not answer")
+        server = machine.server
+        _check_caller(server, caller, b"")
+
+        async def answer() -> None:
+            try:
+                await server.handler.answer(caller, request, read, send)
+            except Crash:
+                self._world.crash(host.peer)
+                raise Unreachable("the host broke off") from None
+
+        task = asyncio.create_task(answer())
+        machine.serving.add(task)
+        task.add_done_callback(machine.serving.discard)
+        try:
+            await asyncio.wait([task])
+        finally:
+            task.cancel()
+        await asyncio.sleep(self._world.delay_s())
+        if task.cancelled():
+            raise Unreachable("the host broke off")
+        task.result()
+
+    async def _carry(
+        self, host: SimHost, service: Service, num_bytes: int, *, is_upload: bool
+    ) -> None:
+        """Waits until some bytes have passed both links."""
+        world = self._world
+        ends = [self._machine, world.machines.get(host.peer, self._machine)]
+        sender, receiver = ends if is_upload else reversed(ends)
+        if sender is not receiver:
+            sent_at = max(sender.uplink.carry(num_bytes), receiver.downlink.carry(num_bytes))
+            await asyncio.sleep(sent_at - now())
+        await self._machine.wait_until_awake()
+        if not world.is_running(service) or not world.is_connected(self._machine.peer, None):
+            raise Unreachable("the connection to the host broke")
+
+    async def _open(self, service: Service, hello: Hello) -> _ServiceStream:
+        mailbox = await call(self._world, service, service.connect(hello))
+        return _ServiceStream(self._world, service, mailbox)
+
+
+async def call(world: World, service: Service, request: Coroutine[Any, Any, T]) -> T:
+    """Returns the result of a request, which breaks off if the service crashes."""
+    answer = asyncio.create_task(request)
+    try:
         while True:
             await asyncio.wait([answer], timeout=CRASH_POLL_S)
             if answer.done():
                 return answer.result()
-            if service is not self._world.service:
-                answer.cancel()
+            if not world.is_running(service):
                 raise Unreachable("the averaging service broke off")
-
-    async def _open(self, service: Service, hello: Hello) -> _ServiceStream:
-        mailbox = await self.call(service, service.attend(hello))
-        return _ServiceStream(self._world, service, mailbox)
+    finally:
+        answer.cancel()

@@ -2,7 +2,7 @@
 
 When the faults are over, every trainer's deltas must count again, and `stop` must end the run with
 the same weights at all peers. Every third seed has fixed shares and no dense module, in every
-fourth the trainers wait for each round, and in every fifth the host is the only reducer.
+fourth the trainers wait for each round, and in every fifth no peer is trusted.
 """
 
 from __future__ import annotations
@@ -12,20 +12,17 @@ import random
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Any
-from unittest.mock import patch
 
 from decentra.errors import Refused, Unreachable
 from decentra.ids import PeerId
-from decentra.protocol import log
 from decentra.protocol.messages import Role
 from tests.sim.clock import now, run
 from tests.sim.disk import MemoryDisk, MemoryLogStore
 from tests.sim.invariants import check_all, check_final_weights
 from tests.sim.liar import LIES, Liar
 from tests.sim.machine import Machine
-from tests.sim.small_run import HOST, experts_only
+from tests.sim.small_run import experts_only
 from tests.sim.world import World
 
 MAX_FAULTS = 7
@@ -40,6 +37,7 @@ class Outcome:
     seed: int
     num_commits: int
     num_crashes: int
+    num_take_overs: int
     violation: str = ""
 
 
@@ -49,7 +47,14 @@ class Faults:
 
     world: World
     rng: random.Random
-    peers: Sequence[PeerId]
+
+    @property
+    def peers(self) -> list[PeerId]:
+        """All machines but those of hosts that were replaced."""
+        world = self.world
+        return [
+            peer for peer in world.machines if peer == world.host.peer or peer not in world.hosts
+        ]
 
     async def inject(self) -> None:
         """Injects one random fault."""
@@ -59,7 +64,7 @@ class Faults:
         await fault(self, machine)
         if self.rng.random() < RESTART_PROBABILITY:
             await self._pause(15)
-            _restart_all(self.world)
+            _restart_all(self.world, self.peers)
 
     async def crash(self, machine: Machine) -> None:
         self.world.crash(machine.peer)
@@ -120,7 +125,7 @@ class Faults:
             self.world.crash(peer)
 
     async def roll_back(self, _machine: Machine) -> None:
-        number = self.rng.choice(list(self.world.log_store.entries))
+        number = self.rng.choice(list(self.world.log_store.entries) or [1])
         with suppress(Unreachable, Refused):
             await self.world.order("rollback", str(number))
 
@@ -143,17 +148,32 @@ class Faults:
         if world.service is None:
             return
         backup = world.backup()
+        host = world.host
         await self.inject()
         await self._pause(5)
-        world.restore_log(backup)
-        for peer in self.peers:
+        if world.host is not host:
+            return
+        for peer in sorted(set(self.peers) - {host.peer}):
             world.cut(peer, None)
-        world.start_service()
-        # The admission of a new peer makes the service write an entry of its own.
-        world.start(f"storage {self.rng.random()}", Role.STORAGE)
+            world.cut(peer, host.peer)
+        world.restore_host(backup)
         await asyncio.sleep(20)
         for peer in self.peers:
             world.reconnect(peer, None)
+            world.reconnect(peer, host.peer)
+
+    async def take_over(self, machine: Machine) -> None:
+        """Starts a new host from a peer's folder. The former one is gone, or goes on at first."""
+        world = self.world
+        former = world.host
+        if machine.peer == former.peer or not world.take_over(machine.peer):
+            return
+        if self.rng.random() < 0.7:
+            world.crash_service(former)
+            world.crash(former.peer)
+            await self._pause(60)
+            if self.rng.random() < 0.5:
+                world.start_host(former)
 
     async def switch_host_off(self, machine: Machine) -> None:
         """Lets one peer fall behind, and leaves it to the others. It may restart meanwhile."""
@@ -163,8 +183,8 @@ class Faults:
             world.cut(machine.peer, other)
         await self._pause(20)
         world.crash_service()
-        world.crash(HOST)
-        if machine.peer != HOST and self.rng.random() < 0.5:
+        world.crash(world.host.peer)
+        if machine.peer != world.host.peer and self.rng.random() < 0.5:
             world.crash(machine.peer)
             world.start(machine.peer, machine.role)
         for other in others:
@@ -184,7 +204,7 @@ class Faults:
 
     async def lie_to_neighbours(self, machine: Machine) -> None:
         """Makes a peer lie about the log while another one depends on gossip."""
-        if machine.agent is not None:
+        if machine.agent is not None and machine.peer not in self.world.hosts:
             Liar(self.world, machine.agent, self.rng.choice(LIES), self.rng).begin()
         self.world.cut(self.rng.choice(self.peers), None)
         await self._pause(40)
@@ -218,6 +238,8 @@ FAULTS = (
     Faults.slow_down_link,
     Faults.deliver_old_deltas,
     Faults.lose_entries,
+    Faults.take_over,
+    Faults.take_over,
     Faults.switch_host_off,
     Faults.split_network,
     Faults.lie_to_neighbours,
@@ -228,8 +250,6 @@ def simulate(seed: int) -> Outcome:
     """Runs the history of one seed."""
     rng = random.Random(seed)
     options: dict[str, Any] = {"stop": {"date": 1e9 + 1e5}, "rounds": {"overlap": seed % 4 != 3}}
-    if seed % 5 == 1:
-        options["rounds"]["reducers"] = "host"
     if seed % 3 == 2:
         # With one to four trainers, some runs have experts without owners and some have overlaps.
         options |= experts_only(num_experts=4, num_shares=rng.randrange(1, 5))
@@ -238,10 +258,10 @@ def simulate(seed: int) -> Outcome:
     world = World(seed, latency_s=latency_s, step_s=step_s, **options)
     violation = ""
     try:
-        run(_history(world, rng, is_paced=seed % 7 >= 4))
+        run(_history(world, rng, is_paced=seed % 7 >= 4, has_trusted=seed % 5 != 1))
     except AssertionError as error:
         violation = f"seed {seed}: {error}"
-    return Outcome(seed, world.num_commits, world.num_crashes, violation)
+    return Outcome(seed, world.num_commits, world.num_crashes, len(world.hosts) - 1, violation)
 
 
 def simulate_large_swarm(num_peers: int, num_rounds: int) -> float:
@@ -251,51 +271,56 @@ def simulate_large_swarm(num_peers: int, num_rounds: int) -> float:
     async def history() -> float:
         world.start_host()
         # A real host prints its invite only when it is ready.
-        await world.until(lambda: world.agent(HOST).replica.has_weights)
+        await world.until(lambda: world.agent(world.host.peer).replica.has_weights)
         for number in range(num_peers):
             world.start(f"t{number}")
         await world.until_rounds(num_rounds, timeout_s=1e6)
         return now()
 
-    # All peers call this pure function with the same entries.
-    with patch.object(log, "parse", lru_cache(maxsize=1024)(log.parse_entry)):
-        return run(history())
+    return run(history())
 
 
-async def _history(world: World, rng: random.Random, *, is_paced: bool) -> None:
+async def _history(world: World, rng: random.Random, *, is_paced: bool, has_trusted: bool) -> None:
     world.start_host()
     if rng.random() < 0.5:
-        world.start("storage", Role.STORAGE)
+        world.start("storage", Role.STORAGE, is_trusted=has_trusted)
     for number in range(rng.randrange(1, 5)):
         step_s = world.step_s * rng.choice([1, 1, 1, 3, 10])
         steps_per_epoch = rng.choice([15, 100, 300]) if is_paced else None
-        world.start(f"t{number}", step_s=step_s, steps_per_epoch=steps_per_epoch)
+        world.start(
+            f"t{number}",
+            step_s=step_s,
+            steps_per_epoch=steps_per_epoch,
+            is_trusted=has_trusted and rng.random() < 0.8,
+        )
 
-    faults = Faults(world, rng, list(world.machines))
+    faults = Faults(world, rng)
     for _ in range(rng.randint(1, MAX_FAULTS)):
         await asyncio.sleep(rng.uniform(0, MAX_FAULT_INTERVAL_S))
         await faults.inject()
     await asyncio.sleep(rng.uniform(0, 5))
 
-    await _heal(world)
+    await _heal(world, faults.peers)
     await world.until_all_move(2, 400)
+    await world.let_trainers_catch_up()
     check_all(world)
-    if not world.lost_entries:
+    # A new host may have a log whose weights were only at the former one.
+    if not world.lost_entries and len(world.hosts) == 1:
         for rollback in world.rollbacks():
             assert not rollback.keeps_progress, f"a merged update was lost: {rollback.reason}"
-    await _check_stop(world)
+    await _check_stop(world, faults.peers)
 
 
-def _restart_all(world: World) -> None:
+def _restart_all(world: World, peers: Sequence[PeerId]) -> None:
     """Starts the service and the peers that are down."""
     if world.service is None:
         world.start_service()
-    for machine in list(world.machines.values()):
+    for machine in map(world.machines.__getitem__, peers):
         if machine.agent is None:
             world.start(machine.peer, machine.role)
 
 
-async def _heal(world: World) -> None:
+async def _heal(world: World, peers: Sequence[PeerId]) -> None:
     """Ends all faults, except for slow machines and links."""
     world.cuts.clear()
     world.serves_other_run = False
@@ -308,20 +333,19 @@ async def _heal(world: World) -> None:
         return machine.agent is not None and bool(machine.agent.leave_reason)
 
     await world.until(lambda: not any(map(is_leaving, machines)), 90)
-    _restart_all(world)
+    _restart_all(world, peers)
 
 
-async def _check_stop(world: World) -> None:
+async def _check_stop(world: World, peers: Sequence[PeerId]) -> None:
     """Checks that all leave with the last weights, which survive a power cut at the host."""
-    coordinator = world.coordinator
     await world.order("stop", "enough")
-    await world.until(lambda: all(m.agent is None for m in world.machines.values()), 120)
+    await world.until(lambda: all(world.machines[peer].agent is None for peer in peers), 120)
     assert not world.failures, world.failures[0]
-    check_final_weights(world, world.machines, coordinator.fragment_states)
+    check_final_weights(world, peers, world.state.fragment_states)
 
-    host = world.machines[HOST]
+    host = world.machines[world.host.peer]
     final_weights = host.last_weights
     host.last_weights = {}
     host.disk.lose_power()
-    world.start(HOST, Role.STORAGE)
+    world.start(host.peer, Role.STORAGE)
     await world.until(lambda: host.last_weights == final_weights, 60)

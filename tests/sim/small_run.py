@@ -9,8 +9,8 @@ from typing import Any
 import torch
 
 from decentra.config import Manifest, parse_config
-from decentra.fragments.layout import Layout, build_layout
-from decentra.fragments.vectors import as_bytes
+from decentra.deltas.fragments.layout import Layout, build_layout
+from decentra.deltas.fragments.vectors import as_bytes
 from decentra.ids import Digest, FragmentId, PeerId, digest_of
 
 Shapes = Sequence[tuple[str, tuple[int, ...]]]
@@ -58,7 +58,6 @@ def small_run(shapes: Shapes | None = None, **sections: dict[str, Any]) -> Small
             "inner_steps": 4,
             "min_interval_s": 0,
             "straggler_timeout_s": 20,
-            "witness_timeout_s": 10,
             "rollback_timeout_s": 40,
         },
         "codec": {"name": "fp32"},

@@ -14,7 +14,7 @@ def test_an_adopted_expert_is_in_the_next_rounds_however_long_its_adopter_has_tr
     world = World(placement={"adoption_timeout_s": 5})
 
     def num_updates(fragment: FragmentId) -> int:
-        return world.coordinator.fragment_states[fragment].num_updates
+        return world.state.fragment_states[fragment].num_updates
 
     async def scenario() -> None:
         world.start_host()

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from decentra.ids import FragmentId, PeerId
+import pytest
+
+from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.monitoring import history
 from decentra.peer.metrics import collect_metrics
-from decentra.protocol import log
-from decentra.protocol.messages import Role
-from tests.sim import probes
 from tests.sim.clock import run
 from tests.sim.invariants import check_all
 from tests.sim.small_run import ANNA, BEN, CLEO, HOST, experts_only
@@ -42,12 +41,12 @@ async def until_rounds(world: World, num_more: int) -> None:
 
 async def until_over(world: World) -> None:
     await world.until(lambda: all(m.agent is None for m in world.machines.values()), 200)
-    assert world.coordinator.is_over
+    assert world.state.is_over
     check_all(world)
 
 
 def shares_of(world: World) -> dict[PeerId, tuple[int, ...]]:
-    return {share.peer: share.experts for share in world.coordinator.swarm_view().shares}
+    return {share.peer: share.experts for share in world.state.shares()}
 
 
 def notices_of(world: World, name: PeerId) -> list[str]:
@@ -62,10 +61,10 @@ def test_absent_owners_and_experts_without_owners_hold_nothing_up() -> None:
         await asyncio.sleep(world.manifest.placement.adoption_timeout_s + 5)
         await until_rounds(world, 5)
 
-        coordinator = world.coordinator
+        state = world.state
         assert shares_of(world) == {ANNA: (0,), BEN: (1,)}
-        assert coordinator.fragment_states[FragmentId("expert.3/0")].num_updates == 0
-        assert 0 <= coordinator.num_rounds - collect_metrics(world.agent(BEN))["rounds"] <= 1
+        assert state.fragment_states[FragmentId("expert.3/0")].num_updates == 0
+        assert 0 <= state.num_rounds - collect_metrics(world.agent(BEN))["rounds"] <= 1
 
         await leave(world, BEN)
         await join(world, CLEO)
@@ -79,11 +78,11 @@ def test_a_run_stops_after_its_rounds() -> None:
     async def scenario() -> None:
         world = await start_with_shares(ANNA, BEN, num_shares=3, stop={"rounds": 10})
         await until_over(world)
-        coordinator = world.coordinator
-        max_updates = max(state.num_updates for state in coordinator.fragment_states.values())
-        assert 10 <= coordinator.num_rounds <= 12
-        assert coordinator.num_rounds - max_updates <= 1
-        assert history.count_rounds(world.entries()) == coordinator.num_rounds
+        state = world.state
+        max_updates = max(fragment.num_updates for fragment in state.fragment_states.values())
+        assert 10 <= state.num_rounds <= 12
+        assert state.num_rounds - max_updates <= 1
+        assert history.count_rounds(world.entries()) == state.num_rounds
 
     run(scenario())
 
@@ -93,27 +92,45 @@ def test_a_run_stops_after_its_tokens_and_counts_each_once() -> None:
         world = await start_with_shares(ANNA, BEN, CLEO, stop={"tokens": 2000})
         await until_over(world)
         num_trained = sum(process.trainer.totals.num_tokens for process in world.trainer_processes)
-        assert 2000 <= world.coordinator.num_tokens == num_trained < 2400
+        assert 2000 <= world.state.num_tokens == num_trained < 2400
         merges = history.commit_records(logged.entry for logged in world.entries())
         assert sum(merge.num_tokens for merge in merges) == num_trained
 
     run(scenario())
 
 
-def test_shares_rounds_and_tokens_survive_a_restart_from_a_checkpoint() -> None:
+@pytest.mark.parametrize("is_trusted", [False, True])
+def test_the_delta_of_a_sole_owner_is_its_update_byte_for_byte(is_trusted: bool) -> None:
+    async def scenario() -> None:
+        world = await start_with_shares(codec={"name": "int4"}, outer={"rule": "average"})
+        await join(world, ANNA, is_trusted=is_trusted)
+        await join(world, BEN, is_trusted=is_trusted)
+        await world.until_all_move(4, 60)
+
+        deltas = {digest_of(offer.packet) for offer in world.offers}
+        for update in world.updates():
+            assert update.update in deltas
+            assert not update.residual
+        assert world.updates()[-1].reducer in ({ANNA, BEN} if is_trusted else {HOST})
+        check_all(world)
+
+    run(scenario())
+
+
+def test_shares_rounds_and_tokens_survive_a_restart_from_a_snapshot() -> None:
     async def scenario() -> None:
         world = await start_with_shares(ANNA, BEN, num_shares=4)
         await leave(world, ANNA)
-        before = world.coordinator
-        probes.checkpoint_now(before)
         await until_rounds(world, 3)
         await leave(world, BEN)
         await asyncio.sleep(5)
-        assert any(isinstance(logged.entry, log.Checkpoint) for logged in world.entries())
+        before = world.state
+        world.restore_host(world.backup())  # its term begins with a snapshot
+        await world.until(lambda: world.state.term > before.term, 60)
 
         world.restore_host(world.backup())
-        assert world.coordinator.num_rounds == before.num_rounds
-        assert world.coordinator.num_tokens == before.num_tokens
+        assert world.state.num_rounds == before.num_rounds
+        assert world.state.num_tokens == before.num_tokens
         await join(world, CLEO)
         await join(world, ANNA)
         await until_rounds(world, 3)
@@ -132,9 +149,9 @@ def test_a_running_peer_keeps_its_share_when_the_host_lost_the_entry() -> None:
         await join(world, BEN)
         await leave(world, ANNA)
         world.cut(BEN, None)
+        world.cut(BEN, HOST)
         world.restore_host(backup)
-        world.start("storage", Role.STORAGE)  # its admission is an entry that the lost log lacks
-        await asyncio.sleep(20)
+        await world.until(lambda: world.lost_entries and not world.service.blocked_reason, 60)
         world.cuts.clear()
         await world.until(lambda: shares_of(world), 60)
         assert shares_of(world) == {BEN: (2, 3)}
@@ -190,7 +207,7 @@ def test_a_run_rolls_back_to_the_end_of_a_round() -> None:
     async def scenario() -> None:
         world = await start_with_shares(ANNA, BEN, num_shares=3)
         await until_rounds(world, 6)
-        target_round = world.coordinator.num_rounds - 2
+        target_round = world.state.num_rounds - 2
         entries = world.entries()
         number = history.rollback_target(entries, target_round, None)
         assert history.count_rounds(entries[:number]) == target_round

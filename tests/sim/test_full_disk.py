@@ -19,7 +19,7 @@ def test_a_full_disk_is_announced_once_and_so_is_its_end() -> None:
             return [event.fields["reason"] for event in world.events if event.name == "disk-state"]
 
         def state_in_run() -> str:
-            return world.coordinator.state.roster.peers[ANNA].counters.state
+            return world.coordinator.peers[ANNA].counters.state
 
         disk.is_full = True
         await asyncio.sleep(40)

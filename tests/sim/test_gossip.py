@@ -6,30 +6,35 @@ import asyncio
 import itertools
 import random
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from decentra.averaging.head_signatures import HeadSigner, LogVerifier
 from decentra.errors import Refused, Unreachable
-from decentra.gossip.log_client import LogClient
-from decentra.gossip.messages import CompareHeads, FetchRequest
-from decentra.ids import Buffer, PeerId
-from decentra.peer import catch_up
-from decentra.peer.neighbours import INTERVAL_S
+from decentra.ids import PeerId
 from decentra.protocol import log
-from decentra.protocol.forks import ForkKind
-from decentra.protocol.messages import NO_DIGEST, Role
-from decentra.storage.fork_evidence import read_forks
+from decentra.protocol.auth import signed_log
+from decentra.protocol.messages import Hello, LogPosition, Role, Term
+from decentra.protocol.requests import GetBlob, GetLog
+from decentra.protocol.timing import GOSSIP_S
 from tests.sim.clock import run
 from tests.sim.invariants import check_all
 from tests.sim.liar import LIES, Liar, Lie
-from tests.sim.network import SimNetwork
-from tests.sim.small_run import ANNA, BEN, CLEO, HOST
-from tests.sim.world import SERVICE_KEY, World, start_run
+from tests.sim.network import SimNetwork, SimServiceClient
+from tests.sim.small_run import ANNA, BEN, CLEO, DENSE, HOST
+from tests.sim.world import World, start_run
 
-DEADLINE_S = 10 * INTERVAL_S
+DEADLINE_S = 10 * GOSSIP_S
+
+
+def keep_few_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes peers that are some rounds behind catch up with a snapshot."""
+    monkeypatch.setattr(signed_log, "MAX_MISSED_ENTRIES", 1)
+    monkeypatch.setattr(signed_log, "MIN_BYTES_PER_SNAPSHOT", 0)
+
+
+def position_of(world: World, peer: PeerId) -> LogPosition:
+    return world.agent(peer).view.signed_log.position
 
 
 def isolate(world: World, *peers: PeerId) -> None:
@@ -40,22 +45,24 @@ def isolate(world: World, *peers: PeerId) -> None:
 
 async def switch_host_off(world: World) -> None:
     """Kills the host once the connected peers have its weights, and ends all cuts."""
+    agents = [machine.agent for machine in world.machines.values() if machine.agent is not None]
+    replicas = [agent.replica for agent in agents if agent.session.is_open]
+    await world.until(lambda: all(r.position == world.state.number for r in replicas), 60)
     world.crash_service()
-    await asyncio.sleep(2)
     world.crash(HOST)
     world.cuts.clear()
 
 
 def has_same_weights(world: World, peer: PeerId, other: PeerId) -> bool:
     replica = world.agent(peer).replica
-    expected = world.agent(other).replica
-    is_at_same_entry = replica.is_up_to_date and replica.log.chain == expected.log.chain
-    return is_at_same_entry and replica.weights.digests() == expected.weights.digests()
+    if not replica.is_up_to_date or position_of(world, peer) != position_of(world, other):
+        return False
+    return replica.weights.digests() == world.agent(other).replica.weights.digests()
 
 
 async def leave_behind(world: World, *peers: PeerId) -> None:
     """Lets the others make some rounds without these peers, and switches the host off."""
-    await asyncio.sleep(INTERVAL_S)  # they save their contacts
+    await asyncio.sleep(GOSSIP_S)  # they save their contacts
     isolate(world, *peers)
     await world.until_commits(8)
     await switch_host_off(world)
@@ -82,42 +89,52 @@ def test_eight_peers_get_what_one_has_within_ten_intervals() -> None:
     run(scenario())
 
 
-@pytest.mark.parametrize("max_kept_entries", [512, 2], ids=["near", "far"])
+@pytest.mark.parametrize("is_far", [False, True], ids=["near", "far"])
 def test_a_trainer_learns_from_a_neighbour_that_its_delta_was_merged(
-    monkeypatch: pytest.MonkeyPatch, max_kept_entries: int
+    monkeypatch: pytest.MonkeyPatch, is_far: bool
 ) -> None:
-    monkeypatch.setattr(catch_up, "MAX_KEPT_ENTRIES", max_kept_entries)
+    if is_far:
+        keep_few_entries(monkeypatch)
 
     async def scenario() -> None:
-        world = await start_run(ANNA, BEN, step_s=1.0, rounds={"reducers": "host"})
+        world = await start_run(ANNA, BEN, step_s=1.0, latency_s=0.2, is_trusted=False)
         num_offers = len(world.offers)
-        await world.until(lambda: any(offer.sender == BEN for offer in world.offers[num_offers:]))
-        own_deltas = dict(world.agent(BEN).replica.log.own_deltas)
+        wanted = (BEN, DENSE)
+        await world.until(
+            lambda: any((o.sender, o.header.fragment) == wanted for o in world.offers[num_offers:])
+        )
+        state = world.agent(BEN).view.state
+        merged_before = state.newest_delta(BEN, DENSE)
         isolate(world, BEN)
         await world.until_commits(8)
         await switch_host_off(world)
         await world.until(lambda: has_same_weights(world, BEN, ANNA), DEADLINE_S)
         check_all(world)
-        assert world.agent(BEN).replica.log.own_deltas != own_deltas
+        assert state.newest_delta(BEN, DENSE) != merged_before
         await check_that_run_goes_on(world)
 
     run(scenario())
 
 
-def test_a_restarted_trainer_catches_up_with_a_peer_that_lacks_the_entries_between() -> None:
+def test_a_restarted_trainer_catches_up_with_a_peer_that_lacks_the_entries_between(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    keep_few_entries(monkeypatch)
+
     async def scenario() -> None:
         world = await start_run(ANNA, BEN, step_s=1.0)
         world.start(CLEO, Role.STORAGE)
-        await asyncio.sleep(2 * INTERVAL_S)
+        await asyncio.sleep(2 * GOSSIP_S)
+        number = position_of(world, BEN).number
         world.crash(BEN)
-        await world.until_commits(8)
+        await world.until_commits(12)
         await switch_host_off(world)
         world.crash(ANNA)
-        world.machines[CLEO].log_copy.entries.clear()
+        oldest, *_ = world.agent(CLEO).view.signed_log.entries_after(None)
+        assert log.link_of(log.without_signature(oldest))[0] > number + 1
 
         world.start(BEN)
         await world.until(lambda: has_same_weights(world, BEN, CLEO), DEADLINE_S)
-        assert world.agent(BEN).replica.log.has_skipped
         world.start(ANNA)
         await check_that_run_goes_on(world)
 
@@ -140,19 +157,19 @@ def test_a_party_with_many_identities_does_not_keep_a_peer_from_its_neighbours()
 
         async def call_under_new_names() -> None:
             for number in itertools.count():
-                await ben.gossip.answer(PeerId(f"borrower-{number}"), CompareHeads(NO_DIGEST))
+                ben.neighbours.add_lead(PeerId(f"borrower-{number}"), LogPosition(Term(1 << 40)))
                 await asyncio.sleep(0.25)
 
         ben.ports.network.open = open_or_stall
         flood = asyncio.create_task(call_under_new_names())
-        await asyncio.sleep(INTERVAL_S)
+        await asyncio.sleep(GOSSIP_S)
         world.cuts.clear()
         await world.until(lambda: has_same_weights(world, BEN, ANNA), DEADLINE_S)
         assert flood.cancel()
 
         for number in range(100):
-            ben.view.add_holder(PeerId(f"borrower-{number}"), is_known=False)
-        assert ben.view.sources()[0] == ANNA
+            ben.view.note_visit(PeerId(f"borrower-{number}"), has_log=True)
+        assert ben.view.other_sources()[0] == ANNA
 
     run(scenario())
 
@@ -167,21 +184,21 @@ def test_a_lying_neighbour_does_no_harm(lie: Lie) -> None:
         Liar(world, world.agent(CLEO), lie, random.Random(0)).begin()
         world.cut(ANNA, BEN)
         await world.until(lambda: world.events_of(CLEO, "lied"), DEADLINE_S)
-        await asyncio.sleep(6 * INTERVAL_S)
+        await asyncio.sleep(6 * GOSSIP_S)
         world.cuts.clear()
 
         await world.until(lambda: has_same_weights(world, BEN, ANNA), DEADLINE_S)
         check_all(world)
-        assert not world.agent(BEN).replica.log.revoked
-        copied = world.machines[BEN].log_copy.entries
-        assert copied.items() <= world.log_store.entries.items()
+        copy = world.agent(BEN).view.signed_log
+        assert not copy.state.revoked
+        assert set(copy.entries_after(None)) <= set(world.log_store.entries.values())
 
     run(scenario())
 
 
 @pytest.mark.parametrize("is_slow", [False, True], ids=["false", "slow"])
 def test_weights_come_from_another_peer_if_one_sends_them_badly(is_slow: bool) -> None:
-    async def send_badly(_request: FetchRequest) -> Buffer:
+    async def read_badly(_request: GetBlob) -> bytes:
         if is_slow:
             world.machines[CLEO].uplink.bytes_per_s = 0.1
         return bytes(80)
@@ -192,7 +209,7 @@ def test_weights_come_from_another_peer_if_one_sends_them_badly(is_slow: bool) -
         world.start(BEN, Role.STORAGE)
         world.start(CLEO, Role.STORAGE)
         await leave_behind(world, BEN)
-        world.agent(CLEO).exchange.local.read_file = send_badly
+        world.agent(CLEO).replica.read = read_badly
         world.cut(ANNA, BEN)
         await world.until(lambda: world.events_of(BEN, "caught-up"), DEADLINE_S)
         world.cuts.clear()
@@ -207,14 +224,14 @@ def test_a_revocation_spreads_and_survives_a_restart_without_the_host() -> None:
         world = await start_run(ANNA, step_s=1.0)
         world.start(BEN, Role.STORAGE)
         world.start(CLEO, Role.STORAGE)
-        await asyncio.sleep(2 * INTERVAL_S)
+        await asyncio.sleep(2 * GOSSIP_S)
         isolate(world, BEN, CLEO)
         await world.order("revoke", CLEO)
-        await world.until(lambda: world.agent(ANNA).replica.log.revoked)
+        await world.until(lambda: world.agent(ANNA).view.state.revoked)
         await switch_host_off(world)
         world.cut(ANNA, BEN)
-        revoked = LogClient(world.agent(CLEO).exchange)
-        assert await revoked.read_entries(BEN, world.agent(BEN).replica.log.chain.number - 1, 1)
+        revoked = world.agent(CLEO).links.exchange
+        assert await revoked.ask(BEN, GetLog(LogPosition()))
 
         world.cuts.clear()
         await world.until(lambda: has_same_weights(world, BEN, ANNA), DEADLINE_S)
@@ -222,11 +239,34 @@ def test_a_revocation_spreads_and_survives_a_restart_without_the_host() -> None:
         world.crash(ANNA)
         world.crash(BEN)
         world.start(BEN, Role.STORAGE)
-        await asyncio.sleep(INTERVAL_S)
+        await asyncio.sleep(GOSSIP_S)
         with pytest.raises((Refused, Unreachable)):  # the stream may end before the reason is read
-            await revoked.read_state(BEN)
+            await revoked.ask(BEN, GetLog(LogPosition()))
         world.start(ANNA)
         await world.until(lambda: BEN in world.agent(ANNA).view.holders, DEADLINE_S)
+
+    run(scenario())
+
+
+def test_a_peer_gets_its_stream_although_gossip_overtakes_each_hello(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN, step_s=1.0, is_trusted=False)
+        connect = SimServiceClient.connect
+        hellos = []
+
+        async def connect_late(client: SimServiceClient, hello: Hello, addresses: Any) -> Any:
+            hellos.append(hello)
+            await world.until(lambda: position_of(world, BEN) > hello.position)
+            return await connect(client, hello, addresses)
+
+        monkeypatch.setattr(SimServiceClient, "connect", connect_late)
+        world.cut(BEN, None)
+        world.reconnect(BEN, None)
+        await world.until_all_move(3, DEADLINE_S)
+        assert len(hellos) == 1
+        check_all(world)
 
     run(scenario())
 
@@ -234,16 +274,11 @@ def test_a_revocation_spreads_and_survives_a_restart_without_the_host() -> None:
 # ---------------------------------------------------------------- two logs
 
 
-def evidence_at(world: World, peer: PeerId) -> set[ForkKind]:
-    verifier = LogVerifier(world.manifest.run_id(), SERVICE_KEY.public)
-    return set(read_forks(world.machines[peer].disk, verifier.check_fork))
-
-
-def test_a_restored_host_is_described_as_such_and_its_lost_log_stays_lost() -> None:
+def test_the_longer_log_that_a_restored_host_lost_stays_lost_and_raises_no_alarm() -> None:
     async def scenario() -> None:
         world = await start_run(ANNA, step_s=1.0)
         world.start(BEN, Role.STORAGE)
-        await asyncio.sleep(2 * INTERVAL_S)
+        await asyncio.sleep(2 * GOSSIP_S)
         isolate(world, ANNA)
         await asyncio.sleep(2)
         backup = world.backup()
@@ -253,21 +288,16 @@ def test_a_restored_host_is_described_as_such_and_its_lost_log_stays_lost() -> N
         isolate(world, BEN)
         world.crash(CLEO)
 
-        # Anna is welcomed to the older log, which the longer one of Ben would continue.
         world.restore_host(backup)
         world.reconnect(ANNA, None)
-        await world.until(lambda: world.agent(ANNA).session.is_open)
-        await asyncio.sleep(0.2)
+        await world.until(lambda: not world.service.blocked_reason, 60)
+        await world.until(lambda: position_of(world, ANNA).term == world.state.term, 60)
         world.cut(ANNA, None)
+        assert position_of(world, BEN).number > position_of(world, ANNA).number
         world.reconnect(ANNA, BEN)
-        await asyncio.sleep(DEADLINE_S)
-        assert not world.events_of(ANNA, "caught-up")
+        await world.until(lambda: position_of(world, BEN) == position_of(world, ANNA), DEADLINE_S)
+        assert position_of(world, BEN).term == world.state.term
 
-        world.reconnect(ANNA, None)
-        world.reconnect(ANNA, HOST)
-        await world.until(lambda: evidence_at(world, HOST), 3 * DEADLINE_S)
-        assert evidence_at(world, ANNA) == {ForkKind.RESTORED}
-        assert "restored from a backup" in world.agent(HOST).gossip.fork_watch.describe()
         world.cuts.clear()
         world.start(CLEO)
         await world.until_all_move(2, 200)
@@ -276,39 +306,23 @@ def test_a_restored_host_is_described_as_such_and_its_lost_log_stays_lost() -> N
     run(scenario())
 
 
-def test_a_host_that_got_its_entries_back_raises_no_alarm() -> None:
-    async def scenario() -> None:
-        world = await start_run(ANNA, BEN, step_s=1.0)
-        backup = world.backup()
-        await world.until_commits(8)
-        world.restore_host(backup)
-        await world.until_all_move(2, 60)
-        await asyncio.sleep(3 * INTERVAL_S)
-        assert not world.lost_entries
-        assert not any(evidence_at(world, peer) for peer in world.machines)
-
-    run(scenario())
-
-
-def test_a_host_that_shows_one_peer_another_log_is_noticed_by_all() -> None:
+def test_a_peer_warns_of_a_host_that_shows_it_another_log() -> None:
     async def scenario() -> None:
         world = await start_run(ANNA, step_s=1.0)
-        world.start(BEN, Role.STORAGE)
-        await world.until(lambda: world.agent(BEN).replica.has_weights)
+        ben = world.start(BEN, Role.STORAGE).agent
+        await world.until(lambda: ben.replica.has_weights)
         world.cut(BEN, None)
+        await world.until(lambda: position_of(world, ANNA) > position_of(world, BEN))
 
-        # The same process of the service signs another next entry for Ben.
-        replica = world.agent(BEN).replica
-        head = replica.log.signed_head
-        signer = HeadSigner(SERVICE_KEY, world.manifest.run_id(), head.lineage, 0, 0.0, 0.0)
-        entry = replace(replica.log.chain).append(log.Stopping("only for Ben"))
-        replica.receive_entries([bytes(log.SIGNATURE_BYTES) + entry])
-        replica.receive_signed_head(signer.sign(replica.log.chain, replica.log.state(), 0.0))
-
-        await world.until(lambda: all(evidence_at(world, peer) for peer in world.machines), 60)
-        for peer in world.machines:
-            assert ForkKind.CONCURRENT in evidence_at(world, peer)
-            assert "at the same time" in world.events_of(peer, "log-forked")[0]["reason"]
+        entries = signed_log.sign_entries(
+            world.host.key,
+            world.manifest.run_id(),
+            position_of(world, BEN),
+            [log.Stopping("only for Ben")],
+        )
+        ben.replica.follow(ben.view.signed_log.verify(entries))
+        await world.until(lambda: world.events_of(BEN, "log-forked"), DEADLINE_S)
+        assert "two different entries" in world.events_of(BEN, "log-forked")[0]["reason"]
 
     run(scenario())
 
@@ -317,7 +331,7 @@ def test_an_unexpected_error_while_dialling_a_neighbour_does_not_end_the_peer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario() -> None:
-        world = await start_run(ANNA, step_s=1.0, rounds={"reducers": "host"})
+        world = await start_run(ANNA, step_s=1.0, is_trusted=False)
         open_stream = SimNetwork.open
         callers = []
 
@@ -328,7 +342,7 @@ def test_an_unexpected_error_while_dialling_a_neighbour_does_not_end_the_peer(
             raise ValueError("an error that no adapter has mapped")
 
         monkeypatch.setattr(SimNetwork, "open", open_or_fail)
-        world.start(BEN)
+        world.start(BEN, has_open_port=False)
         await world.until(lambda: callers, DEADLINE_S)
         await world.until_all_move(2, 120)
         assert not world.failures

@@ -31,13 +31,13 @@ def steps_of(world: World, peer: PeerId) -> int:
 
 
 async def until_progress(world: World, progress: float) -> None:
-    await world.until(lambda: world.coordinator.state.progress >= progress)
+    await world.until(lambda: world.state.progress >= progress)
 
 
 async def until_over(world: World, timeout_s: float) -> None:
     machines = world.machines.values()
     await world.until(lambda: all(machine.agent is None for machine in machines), timeout_s)
-    assert world.coordinator.is_over
+    assert world.state.is_over
     check_all(world)
 
 
@@ -58,7 +58,7 @@ def test_each_peer_reads_its_epochs_in_the_time_of_the_slowest(
             world.start(peer, steps_per_epoch=size, step_s=step_s[peer])
         await until_progress(world, 0.25)
         asked_at = now()
-        announced_s = world.coordinator.swarm_view().clock.time_left_s
+        announced_s = world.coordinator.views.clock.time_left_s
         await until_over(world, 1.25 * slowest_s)
         assert announced_s == pytest.approx(now() - asked_at, rel=0.33)
         for peer, size in sizes.items():
@@ -125,7 +125,7 @@ def test_a_peer_that_never_advances_delays_the_rounds_of_a_long_run_only_once() 
         world.start(ANNA, steps_per_epoch=1000)
         world.start(BEN, steps_per_epoch=1000)
         world.start(CLEO, steps_per_epoch=1000, step_s=1e6)
-        await world.until(lambda: world.coordinator.state.progress >= 0.04, 2 * PATIENCE_S)
+        await world.until(lambda: world.state.progress >= 0.04, 2 * PATIENCE_S)
 
     run(scenario())
 
@@ -179,6 +179,21 @@ def test_own_loops_with_different_totals_end_together_in_a_run_without_a_budget(
         await world.until(lambda: steps_of(world, ANNA) == 20)
         assert steps_of(world, BEN) >= 180
         await world.until(lambda: world.machines[BEN].agent is None, 30)
-        assert not world.coordinator.state.is_stopping
+        assert not world.state.is_stopping
+
+    run(scenario())
+
+
+def test_stop_waits_for_the_last_step_of_a_present_peer() -> None:
+    async def scenario() -> None:
+        world = World(step_s=200)
+        world.start_host()
+        trainer = world.start(ANNA).trainer
+        await world.until(lambda: trainer.num_steps)
+        await world.order("stop", "enough")
+        await asyncio.sleep(90)
+        assert "waits for anna" in world.coordinator.waits_for(now())
+        await until_over(world, world.manifest.patience_s)
+        assert world.state.num_tokens == trainer.totals.num_tokens
 
     run(scenario())

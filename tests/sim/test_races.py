@@ -6,9 +6,10 @@ import asyncio
 
 import pytest
 
-from decentra.peer import delta_sender
-from decentra.peer.apply import AppliedChange, ApplyJob, BatchResult, apply_batch
-from decentra.peer.replica import Replica
+from decentra.peer.sending import delta_sender
+from decentra.peer.weights.apply import AppliedChange, ApplyJob, BatchResult, apply_batch
+from decentra.peer.weights.replica import Replica
+from decentra.protocol.auth.signed_log import Continuation
 from tests.sim.clock import run
 from tests.sim.invariants import check_all
 from tests.sim.small_run import ANNA, BEN, CLEO
@@ -16,7 +17,7 @@ from tests.sim.world import start_run
 
 
 async def run_with_jumps_during_jobs() -> None:
-    """Makes a peer jump to the head of the log whenever its worker has just added updates."""
+    """Makes a peer jump to the newest weights whenever its worker has just added updates."""
     world = await start_run(ANNA, BEN, CLEO)
     replica = world.agent(CLEO).replica
     replacements = world.machines[CLEO].worker.replacements
@@ -24,7 +25,7 @@ async def run_with_jumps_during_jobs() -> None:
 
     def apply_and_jump(jobs: list[ApplyJob]) -> BatchResult:
         if any(job.change.update for job in jobs):
-            loop.call_soon(lambda: replica.receive_head(replica.log.head()))
+            loop.call_soon(lambda: replica.follow(Continuation(is_jump=True)))
         return apply_batch(jobs)
 
     replacements[apply_batch] = apply_and_jump
@@ -42,7 +43,7 @@ def test_the_log_may_move_while_the_worker_applies_a_change() -> None:
 
 
 def test_the_simulator_sees_a_result_that_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If jobs ran inline, no head could come between a job's work and its result."""
+    """If jobs ran inline, no jump could come between a job's work and its result."""
     accept = Replica._accept
 
     def accept_unless_replaced(replica: Replica, applied: AppliedChange) -> None:

@@ -10,21 +10,15 @@ import pytest
 from decentra.averaging import service
 from decentra.errors import VersionMismatch
 from decentra.ids import PeerId
-from decentra.protocol import log, roster, run_state
+from decentra.protocol import log
+from decentra.protocol.coordination import membership
 from decentra.protocol.messages import Role
-from decentra.storage.replica_state import STATE_FILE
 from tests.sim import probes
-from tests.sim.clock import run
+from tests.sim.clock import now, run
 from tests.sim.invariants import check_all, check_equal_weights
 from tests.sim.network import SimServiceClient
 from tests.sim.small_run import ANNA, BEN, CLEO, DENSE, HOST
 from tests.sim.world import Backup, World, start_run
-
-NEWCOMER = PeerId("newcomer")
-
-
-def first_non_reducer(world: World, *trainers: PeerId) -> PeerId:
-    return min(set(trainers) - {task.reducer for task in world.coordinator.plan.assignments})
 
 
 def stop_applying(monkeypatch: pytest.MonkeyPatch, world: World, peer: PeerId) -> asyncio.Event:
@@ -87,37 +81,6 @@ def test_a_peer_restarts_with_updates_that_it_had_not_applied(
     run(scenario())
 
 
-@pytest.mark.parametrize("has_fetched_weights", [False, True])
-def test_a_new_witness_syncs_all_that_leads_to_an_update(has_fetched_weights: bool) -> None:
-    """That includes the earlier updates, and the name of weights that it has just fetched."""
-
-    async def scenario() -> None:
-        world = await start_run(ANNA, BEN)
-        coordinator = world.coordinator
-        assigned = set()
-        for task in coordinator.plan.assignments:
-            assigned |= {task.reducer, task.witness}
-        (idle,) = {ANNA, BEN} - assigned
-        (busy,) = {ANNA, BEN} - {idle}
-
-        files = world.machines[idle].disk.files
-        old_state = files[STATE_FILE]
-        await world.until(lambda: files[STATE_FILE] != old_state)
-        if has_fetched_weights:
-            world.agent(idle).replica.backlog.skip_to_newest(DENSE)
-        world.agent(busy).leave("it was asked to")
-        await world.until_rounds(2)
-
-        world.crash(HOST)
-        world.crash(idle)
-        agent = world.start(idle).agent
-        await world.until(
-            lambda: agent.replica.is_newest(DENSE) and agent.view.plan.assignments, 20
-        )
-
-    run(scenario())
-
-
 # ---------------------------------------------------------------- a host that was restored
 
 
@@ -134,32 +97,40 @@ async def run_with_early_backup(num_deltas: int) -> tuple[World, Backup]:
 
 async def roll_back_keeping_progress(world: World) -> None:
     """Goes back by one update, as the service does when no peer has the newest weights."""
-    weights = ((DENSE, probes.previous_weights(world.coordinator, DENSE)),)
+    *_, previous, _ = (update for update in world.updates() if update.fragment == DENSE)
+    weights = ((DENSE, previous.weights),)
     rollback = log.Rollback(weights, "no peer has the newest weights", keeps_progress=True)
-    await probes.write_rollback(world.service, rollback)
+    await world.service.order(rollback)
 
 
 async def lose_entries(world: World, backup: Backup) -> None:
-    """Makes the host go on from a backup with Anna alone. Ben stays cut off from the service."""
-    world.cut(ANNA, None)
-    world.cut(BEN, None)
+    """Makes the host begin a term from a backup, while no other peer can reach it."""
+    for peer in world.machines.keys() - {HOST}:
+        world.cut(peer, None)
+        world.cut(peer, HOST)
     world.restore_host(backup)
-    world.start(NEWCOMER, Role.STORAGE)  # its admission is an entry that the lost log lacks
     await asyncio.sleep(20)
-    world.reconnect(ANNA, None)
-    await asyncio.sleep(20)
+    assert not world.service.blocked_reason
     assert world.lost_entries
 
 
-def test_a_restored_host_takes_the_log_from_a_peer_that_comes_much_later() -> None:
+async def go_on_with_anna(world: World) -> None:
+    world.reconnect(ANNA, None)
+    world.reconnect(ANNA, HOST)
+    await asyncio.sleep(20)
+
+
+@pytest.mark.parametrize("reaches_service", [True, False], ids=["by its stream", "by gossip"])
+def test_a_restored_host_takes_the_log_from_a_peer(reaches_service: bool) -> None:
     async def scenario() -> None:
         world = await start_run(ANNA)
         backup = world.backup()
         await world.until_all_move(10, 60)
-        await asyncio.sleep(0.3)
-        world.cut(ANNA, None)
+        await world.until(lambda: world.agent(ANNA).replica.position == world.state.number, 60)
+        if not reaches_service:
+            world.cut(ANNA, None)
         world.restore_host(backup)
-        await asyncio.sleep(100)
+        await world.until(lambda: not world.service.blocked_reason, 60)
         world.cuts.clear()
         await world.until_all_move(3, 60)
         assert not world.lost_entries
@@ -169,32 +140,48 @@ def test_a_restored_host_takes_the_log_from_a_peer_that_comes_much_later() -> No
     run(scenario())
 
 
+def test_a_peer_that_comes_after_a_restored_host_went_on_keeps_its_work_and_says_so() -> None:
+    async def scenario() -> None:
+        world = await start_run(ANNA)
+        backup = world.backup()
+        await world.until_all_move(5, 60)
+        await lose_entries(world, backup)
+        world.cuts.clear()
+        await world.until_all_move(3, 60)
+        (notice,) = world.events_of(ANNA, "log-lost")
+        assert "keeps its unmerged work" in notice["reason"]
+        assert not world.rollbacks()
+        check_all(world)
+
+    run(scenario())
+
+
 def test_a_backup_from_before_the_peers_came_loses_no_round() -> None:
-    """Their copies of the log begin after their admission, so none continues the backup."""
+    """The backup names no peer that the host could wait for."""
 
     async def scenario() -> None:
         world, backup = await run_with_early_backup(10)
-        num_rounds = world.coordinator.num_rounds
+        num_rounds = world.state.num_rounds
         world.restore_host(backup)
         await world.until_all_move(2, 60)
-        assert world.coordinator.num_rounds > num_rounds
+        assert world.state.num_rounds > num_rounds
+        assert not world.events_of(ANNA, "log-lost")
         check_all(world)
 
     run(scenario())
 
 
 def test_a_peer_counts_again_after_the_host_skipped_its_deltas() -> None:
-    """The restored host continues from a checkpoint, but the reducer remembers those deltas."""
+    """The restored host continues from a snapshot, but the reducer remembers those deltas."""
 
     async def scenario() -> None:
         world, backup = await run_with_early_backup(40)
-        absent = first_non_reducer(world, ANNA, BEN)
-        world.agent(absent).leave("it was asked to")
-        world.start(CLEO)  # a checkpoint follows its admission
+        world.agent(BEN).leave("it was asked to")
+        world.start(CLEO)
         await asyncio.sleep(20)
         world.restore_host(backup)
         await asyncio.sleep(30)
-        world.start(absent)
+        world.start(BEN)
         await world.until_all_move(2, 20)
 
     run(scenario())
@@ -207,18 +194,12 @@ def test_a_peer_counts_again_after_the_host_lost_its_deltas() -> None:
         world = await start_run(ANNA, BEN, CLEO)
         backup = world.backup()
         await world.until_all_move(20, 60)
-        absent = first_non_reducer(world, ANNA, BEN, CLEO)
-        world.agent(absent).leave("it was asked to")
+        world.agent(BEN).leave("it was asked to")
         await asyncio.sleep(5)
-        for peer in (ANNA, BEN, CLEO):
-            world.cut(peer, None)
-        world.restore_host(backup)
-        world.start(NEWCOMER)  # its admission is an entry that the lost log lacks
-        await asyncio.sleep(20)
+        await lose_entries(world, backup)
         world.cuts.clear()
-        await asyncio.sleep(60)
-        assert world.lost_entries
-        world.start(absent)
+        await asyncio.sleep(20)
+        world.start(BEN)
         await world.until_all_move(2, 30)
 
     run(scenario())
@@ -240,7 +221,7 @@ def test_a_delta_that_a_lost_rollback_made_void_does_not_count_when_it_comes_lat
         await world.until(lambda: world.delta_in_flight(BEN, DENSE) is not void_delta, 30)
 
         await lose_entries(world, backup)
-        world.cut(BEN, NEWCOMER)
+        await go_on_with_anna(world)
         world.reconnect(BEN, None)
         await world.until(lambda: world.agent(BEN).session.is_open)
         world.deliver_late(void_offer)
@@ -270,11 +251,11 @@ def test_a_delta_from_after_a_lost_rollback_does_not_count_after_another_rollbac
         world.cut(BEN, HOST)
         world.cut(BEN, ANNA)
         await lose_entries(world, backup)
+        await go_on_with_anna(world)
 
         # Ben receives the older log and fetches its weights, but does not apply them yet.
         may_apply = stop_applying(monkeypatch, world, BEN)
         world.cuts.clear()
-        world.cut(BEN, NEWCOMER)
         await world.until(lambda: DENSE in world.agent(BEN).replica.fetcher._fetched)
         await roll_back_keeping_progress(world)
         await asyncio.sleep(60)
@@ -303,6 +284,10 @@ def test_a_run_goes_on_if_no_peer_has_the_weights_of_the_restored_log(host_files
         files = {"older": older_files, "newer": world.backup().files, "none": {}}
         await lose_entries(world, replace(backup, files=files[host_files]))
         world.cuts.clear()
+        if host_files == "none":  # the host has no weights to go back to, but each peer has some
+            await asyncio.sleep(20)
+            assert "lacks the newest weights" in world.coordinator.waits_for(now())
+            assert world.take_over(ANNA)
         await world.until_all_move(2, 3 * world.manifest.rounds.rollback_timeout_s)
         assert world.rollbacks()
         check_equal_weights(world)
@@ -316,16 +301,17 @@ def test_a_run_goes_on_if_no_peer_has_the_weights_of_the_restored_log(host_files
 def test_a_host_that_never_restarted_knows_peers_that_left_long_ago(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It has dropped them from memory, so it must read their rows like a restarted one."""
-    monkeypatch.setattr(roster, "MAX_ABSENT", 0)
-    monkeypatch.setattr(run_state, "ENTRIES_PER_CHECKPOINT", 5)
+    """It has dropped their records, and has only what the log says of them."""
+    monkeypatch.setattr(membership, "MAX_ABSENT", 1)
 
     async def scenario() -> None:
-        world = await start_run(ANNA, BEN)
-        world.agent(BEN).leave("it was asked to")
-        await asyncio.sleep(30)
+        world = await start_run(ANNA, BEN, CLEO)
+        for peer in (BEN, CLEO):
+            world.agent(peer).leave("it was asked to")
+            await asyncio.sleep(5)
         assert BEN not in world.coordinator.peers
         world.start(BEN)
+        world.start(CLEO)
         await world.until_all_move(2, 30)
         entries = [logged.entry for logged in world.entries()]
         admitted = [entry.peer for entry in entries if isinstance(entry, log.Admitted)]
@@ -346,7 +332,7 @@ def test_peers_train_on_while_the_host_speaks_another_protocol(
         trainer = world.machines[ANNA].trainer
         steps_before = trainer.num_steps
         with monkeypatch.context() as patch:
-            patch.setattr(SimServiceClient, "attend", refuse)
+            patch.setattr(SimServiceClient, "connect", refuse)
             world.crash_service()
             await asyncio.sleep(30)
         assert trainer.num_steps >= steps_before + 0.9 * 30 / world.step_s
@@ -379,10 +365,10 @@ def test_a_peer_sleeps_through_a_rollback_and_many_rounds_with_a_delta_in_flight
         world = await start_run(ANNA, BEN)
         await world.until(lambda: world.delta_in_flight(BEN, DENSE))
         world.machines[BEN].suspend(120)
-        number = world.coordinator.number
+        number = world.state.number
         await world.order("rollback", str(number - 3))
         await asyncio.sleep(120)
-        assert world.coordinator.number > number + 64
+        assert world.state.number > number + 64
         await world.until_all_move(2, 60)
         check_all(world)
 
@@ -402,7 +388,7 @@ def test_a_peer_that_trained_alone_does_not_outweigh_the_others() -> None:
 
         assert world.agent(HOST).replica.weights[DENSE].values_N.mean() < 1
         num_trained = sum(process.trainer.totals.num_tokens for process in world.trainer_processes)
-        num_counted = world.coordinator.fragment_states[DENSE].num_tokens
+        num_counted = world.state.fragment_states[DENSE].num_tokens
         assert 0.5 * num_trained < num_counted <= num_trained
 
     run(scenario())
@@ -417,7 +403,6 @@ def test_the_last_peers_stay_until_the_host_has_the_result(max_steps: int | None
         world = await start_run(ANNA, BEN, max_steps=max_steps)
         host_weights = world.agent(HOST).replica.weights
         world.machines[HOST].disk.is_full = True
-        await world.until_all_move(2, 60)
         if max_steps is None:
             await world.order("stop", "enough")
         await asyncio.sleep(150)
@@ -425,7 +410,8 @@ def test_the_last_peers_stay_until_the_host_has_the_result(max_steps: int | None
         world.machines[HOST].disk.is_full = False
         trainers = [world.machines[ANNA], world.machines[BEN]]
         await world.until(lambda: all(machine.agent is None for machine in trainers), 30)
-        assert host_weights.digests() == world.machines[ANNA].last_weights
+        await world.until(lambda: host_weights.digests() == world.machines[ANNA].last_weights, 5)
+        assert world.state.num_tokens >= sum(m.trainer.totals.num_tokens for m in trainers)
         assert not world.rollbacks()
 
     run(scenario())

@@ -1,18 +1,23 @@
-"""Reducers and witnesses that crash, lag or get misleading messages do not stop a run."""
+"""Who reduces, and that reducers which crash, change or get misleading deltas lose nothing.
+
+Shapes: N elements of a fragment.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import math
 from dataclasses import replace
 from itertools import count
 
 import pytest
+import torch
+from torch import Tensor
 
-from decentra.gossip.messages import UpdatePacket
-from decentra.ids import FragmentId, PeerId, digest_of
+from decentra.deltas.compression.packet import decode_packet
+from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log
 from decentra.protocol.messages import Role
-from tests.sim import probes
 from tests.sim.clock import run
 from tests.sim.invariants import check_all
 from tests.sim.small_run import ANNA, BEN, CLEO, DENSE, HOST
@@ -23,22 +28,119 @@ def merged_serials(world: World, fragment: FragmentId) -> set[tuple[PeerId, int]
     """Returns the sender and the serial number of each delta of a fragment in the log."""
     merged = set()
     for logged in world.entries():
-        for peer, delta in log.merged_deltas_in(logged.entry):
-            if delta.fragment == fragment:
+        for peer, merged_fragment, delta in log.merged_deltas_in(logged.entry):
+            if merged_fragment == fragment:
                 merged.add((peer, delta.serial))
     return merged
+
+
+@pytest.mark.parametrize("lack", ["is_trusted", "has_open_port"])
+def test_only_a_trusted_peer_with_an_open_port_reduces(lack: str) -> None:
+    async def scenario() -> None:
+        world = World()
+        world.start_host()
+        world.start(ANNA, **{lack: False})
+        world.start(BEN)
+        await world.until_all_move(4, 60)
+        assert {update.reducer for update in world.updates()} == {HOST, BEN}
+        check_all(world)
+
+    run(scenario())
+
+
+def test_the_host_takes_the_fragments_of_a_reducer_that_a_trainer_cannot_reach() -> None:
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN, step_s=1.0)
+        assert world.reducer_of(DENSE) == ANNA
+        world.cut(ANNA, BEN)
+        await world.until_all_move(2, 20)
+        assert world.state.fragment_states[DENSE].reducer == HOST
+
+        world.cuts.clear()
+        await world.until(lambda: world.state.fragment_states[DENSE].reducer == ANNA, 60)
+        check_all(world)
+
+    run(scenario())
+
+
+def sum_of_mean_deltas(world: World) -> Tensor:
+    """Returns the weights that the dense fragment would have if its updates were not encoded."""
+    fragment = world.layout[DENSE]
+    packets = {(o.header.stamp.process, o.header.stamp.serial): o.packet for o in world.offers}
+    total_N = torch.zeros(fragment.num_elements)
+    for logged in world.entries():
+        for update, senders in log.updates_in(logged.entry):
+            for sender in senders:
+                delta_N = decode_packet(packets[sender.process, sender.serial], fragment).dense()
+                total_N += delta_N * sender.num_tokens / sum(update.tokens)
+    return total_N
+
+
+@pytest.mark.parametrize("fault", ["a peer restarts", "the host restarts", "the reducer changes"])
+def test_what_a_lossy_codec_leaves_out_of_an_update_counts_exactly_once(fault: str) -> None:
+    async def scenario() -> None:
+        world = await start_run(
+            BEN,
+            CLEO,
+            is_trusted=False,
+            shapes=[("embed.weight", (16, 64))],
+            model={"num_experts": 1},
+            codec={"name": "int4"},
+            outer={"rule": "average", "lr": 1.0, "merge": "mean"},
+        )
+        if fault != "the host restarts":
+            world.start(ANNA, Role.STORAGE)
+            await world.until(lambda: world.state.fragment_states[DENSE].reducer == ANNA, 60)
+            await world.until_rounds(1)
+        if fault == "a peer restarts":
+            world.crash(ANNA)
+            world.start(ANNA, Role.STORAGE)
+        elif fault == "the host restarts":
+            world.crash_service()
+            world.crash(HOST)
+            world.start_host()
+        else:
+            world.cut(ANNA, BEN)
+        await world.until_all_move(3, 60)
+        await world.until(lambda: world.agent(HOST).replica.position == world.state.number, 60)
+
+        state = world.state.fragment_states[DENSE]
+        assert state.reducer == (ANNA if fault == "a peer restarts" else HOST)
+        residual = world.machines[state.reducer].disk.read(state.residual)
+        residual_N = decode_packet(residual, world.layout[DENSE]).dense()
+        weights_N = world.agent(HOST).replica.weights[DENSE].values_N
+        lost_N = sum_of_mean_deltas(world) - weights_N - residual_N
+        assert lost_N.norm() < 0.05 * residual_N.norm()  # the residual itself has 8 bits
+        check_all(world)
+
+    run(scenario())
+
+
+def test_a_trainer_that_ignores_the_interval_between_rounds_gets_no_more_of_them() -> None:
+    async def scenario() -> None:
+        world = World(rounds={"min_interval_s": 10})
+        world.start_host()
+        schedule = world.start(ANNA, is_trusted=False).agent.sender.schedule
+        is_due = schedule.is_due
+        schedule.is_due = lambda _now: is_due(math.inf)
+        await asyncio.sleep(30)  # it may use the allowance for its last deltas early
+        num_rounds = world.state.num_rounds
+        await asyncio.sleep(60)
+        assert 5 <= world.state.num_rounds - num_rounds <= 7
+
+    run(scenario())
 
 
 def test_another_peer_merges_the_deltas_that_a_dead_reducer_had() -> None:
     async def scenario() -> None:
         world = World(3, latency_s=0.5)
-        world.start_service()
+        world.start_host()
         for name in (ANNA, BEN, CLEO):
             world.start(name)
-        world.start(HOST, Role.STORAGE)
         await world.until_commits(3)
 
-        reducer = probes.assignment_of(world.coordinator, DENSE).reducer
+        reducer = world.reducer_of(DENSE)
+        assert reducer != HOST
         inbox = world.agent(reducer).reducer.inbox(DENSE)
         await world.until(lambda: len(inbox.deltas) > 1)
         world.crash(reducer)
@@ -57,7 +159,7 @@ def test_another_peer_merges_the_deltas_that_a_dead_reducer_had() -> None:
 
 
 def test_two_storage_peers_do_not_wait_for_each_other() -> None:
-    """While a reducer is away, neither may subscribe to the other and stay there."""
+    """While a reducer is away, neither may hold a request for what the other is to fetch."""
 
     async def scenario() -> None:
         world = World()
@@ -68,28 +170,6 @@ def test_two_storage_peers_do_not_wait_for_each_other() -> None:
             await world.until_commits(3, 60)
             world.crash(ANNA)
             await asyncio.sleep(1)
-
-    run(scenario())
-
-
-def test_a_witness_subscribes_again_after_it_dropped_its_streams_twice_in_a_row(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Several late updates make it do that after its link broke."""
-
-    async def scenario() -> None:
-        world = await start_run(ANNA)
-        witness = probes.assignment_of(world.coordinator, DENSE).witness
-        subscriptions = world.agent(witness).subscriptions
-
-        def refresh_and_drop_again() -> None:
-            monkeypatch.undo()
-            subscriptions.refresh()
-            subscriptions.drop_all()
-
-        monkeypatch.setattr(subscriptions, "refresh", refresh_and_drop_again)
-        subscriptions.drop_all()
-        await world.until_all_move(3, 60)
 
     run(scenario())
 
@@ -116,38 +196,14 @@ def test_peers_that_keep_offering_void_deltas_do_not_stop_a_fragment() -> None:
     run(scenario())
 
 
-def test_a_late_update_of_a_former_reducer_does_not_stop_a_fragment() -> None:
-    """The witness checks the update that came last, while the service waits for the other one."""
-
+@pytest.mark.parametrize("role", [Role.TRAINER, Role.STORAGE])
+def test_the_others_do_not_wait_for_the_full_disk_of_a_reducer(role: Role) -> None:
     async def scenario() -> None:
-        world = await start_run(ANNA, BEN, latency_s=0.2)
-        coordinator = world.coordinator
-        witness = probes.assignment_of(coordinator, DENSE).witness
-
-        def is_between_rounds() -> bool:
-            has_update = probes.pending_report(coordinator, DENSE) is not None
-            return not has_update and not probes.has_witness_report(coordinator, DENSE)
-
-        await world.until(is_between_rounds)
-        world.machines[witness].suspend(6)  # which holds back its report on the next update
-        await asyncio.sleep(5)
-        start = probes.pending_report(coordinator, DENSE).start
-        packet = next(offer.packet for offer in world.offers if offer.header.fragment == DENSE)
-        for peer in world.machines:
-            world.agent(peer).cache.add([UpdatePacket(DENSE, start, digest_of(packet), packet)])
-        await world.until_all_move(2, 30)
-        check_all(world)
-
-    run(scenario())
-
-
-@pytest.mark.parametrize("duty", ["reducer", "witness"])
-def test_the_others_do_not_wait_for_a_full_disk(duty: str) -> None:
-    async def scenario() -> None:
-        world = await start_run(ANNA, BEN)
-        peer = getattr(probes.assignment_of(world.coordinator, DENSE), duty)
-        world.machines[peer].disk.is_full = True
-        await world.until_rounds(3, world.manifest.rounds.witness_timeout_s)
+        world = await start_run(BEN, CLEO, is_trusted=False)
+        world.start(ANNA, role)
+        await world.until(lambda: world.state.fragment_states[DENSE].reducer == ANNA, 60)
+        world.machines[ANNA].disk.is_full = True
+        await world.until_rounds(3, 20)
 
     run(scenario())
 
@@ -158,7 +214,7 @@ def test_a_run_goes_on_after_a_rollback_of_one_round() -> None:
     async def scenario() -> None:
         world = await start_run(ANNA)
         await asyncio.sleep(0.3)
-        await world.order("rollback", str(world.coordinator.fragment_states[DENSE].entry - 1))
+        await world.order("rollback", str(world.state.fragment_states[DENSE].entry - 1))
         assert world.rollbacks()
         await world.until_all_move(2, 20)
         check_all(world)

@@ -21,7 +21,7 @@ async def train_to_the_end(world: World) -> None:
     for name in TRAINERS:
         world.start(name)
     await world.until(lambda: all(world.machines[name].agent is None for name in TRAINERS))
-    assert world.coordinator.is_over
+    assert world.state.is_over
 
 
 def test_a_resumed_run_makes_as_many_rounds_again() -> None:
@@ -32,14 +32,14 @@ def test_a_resumed_run_makes_as_many_rounds_again() -> None:
         assert "has not ended" in await world.service.command("resume", "")
         await train_to_the_end(world)
         await world.until(lambda: world.machines[HOST].agent is None)
-        first_rounds = world.coordinator.num_rounds
+        first_rounds = world.state.num_rounds
 
         assert "goes on" in await world.service.command("resume", "")
         rejoined = asyncio.create_task(host.rejoin())
         await train_to_the_end(world)
         await rejoined
-        assert first_rounds + NUM_ROUNDS <= world.coordinator.num_rounds < 3 * first_rounds
-        states = world.coordinator.fragment_states.values()
+        assert first_rounds + NUM_ROUNDS <= world.state.num_rounds < 3 * first_rounds
+        states = world.state.fragment_states.values()
         assert host.replica.weights.digests() == {state.fragment: state.weights for state in states}
         assert sum(isinstance(logged.entry, log.Ended) for logged in world.entries()) == 2
         check_all(world)

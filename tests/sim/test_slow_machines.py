@@ -1,4 +1,4 @@
-"""Machines that train, merge or send slowly do not set the pace of a run."""
+"""Machines that train or receive slowly do not set the pace of a run."""
 
 from __future__ import annotations
 
@@ -7,30 +7,24 @@ import asyncio
 import pytest
 
 from decentra.averaging import service
-from decentra.peer import reports
+from decentra.peer.reducing import aggregator
 from decentra.protocol.messages import Counters, Heartbeat
-from tests.sim import probes
 from tests.sim.clock import run
-from tests.sim.invariants import check_all, check_equal_weights
-from tests.sim.machine import Machine
+from tests.sim.invariants import check_equal_weights
 from tests.sim.small_run import ANNA, BEN, CLEO, DENSE, expert_shapes, model_shapes
 from tests.sim.world import World, start_run
 
 
 async def count_rounds(world: World, duration_s: float) -> int:
     """Returns the number of rounds in the next `duration_s` seconds."""
-    before = world.coordinator.num_rounds
+    before = world.state.num_rounds
     await asyncio.sleep(duration_s)
-    return world.coordinator.num_rounds - before
-
-
-def dense_reducer(world: World) -> Machine:
-    return world.machines[probes.assignment_of(world.coordinator, DENSE).reducer]
+    return world.state.num_rounds - before
 
 
 def test_all_fragments_of_a_large_model_move(monkeypatch: pytest.MonkeyPatch) -> None:
     """An expert with one trainer is due sooner than the dense module, but must not starve it."""
-    monkeypatch.setattr(reports, "MAX_BATCH_ELEMENTS", 0)
+    monkeypatch.setattr(aggregator, "MAX_BATCH_ELEMENTS", 0)
     num_experts = 24
     world = World(
         shapes=[("norm.weight", (4,)), *expert_shapes(num_experts)],
@@ -39,12 +33,12 @@ def test_all_fragments_of_a_large_model_move(monkeypatch: pytest.MonkeyPatch) ->
     )
 
     def num_updates() -> list[int]:
-        return [state.num_updates for state in world.coordinator.fragment_states.values()]
+        return [state.num_updates for state in world.state.fragment_states.values()]
 
     async def scenario() -> None:
         for machine in (world.start_host(), world.start(ANNA), world.start(BEN)):
             machine.job_s = 0.5
-        await world.until(lambda: max(num_updates()) >= 6, 600)
+        await world.until(lambda: max(num_updates(), default=0) >= 6, 600)
         assert min(num_updates()) >= 4, num_updates()
 
     run(scenario())
@@ -64,48 +58,17 @@ def test_a_slow_trainer_does_not_set_the_pace() -> None:
     assert run(rounds_per_minute(10)) >= 0.8 * usual
 
 
-@pytest.mark.parametrize("bottleneck", ["processor", "uplink"])
-def test_a_slow_reducer_does_not_set_the_pace(bottleneck: str) -> None:
-    """It is replaced although its event loop is on time and it misses no deadline."""
-
-    async def scenario() -> None:
-        world = await start_run(ANNA, BEN, CLEO, shapes=model_shapes(embedding=(8, 256)))
-        usual = await count_rounds(world, 30)
-        if bottleneck == "processor":
-            dense_reducer(world).job_s = 1.0
-        else:
-            dense_reducer(world).uplink.bytes_per_s = 8e3  # enough for its own deltas
-        await asyncio.sleep(40)
-        assert await count_rounds(world, 30) >= 0.8 * usual
-        check_all(world)
-
-    run(scenario())
-
-
 def test_one_pause_of_a_trainer_costs_no_reducer_its_task(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reports, "MAX_BATCH_ELEMENTS", 0)
+    monkeypatch.setattr(aggregator, "MAX_BATCH_ELEMENTS", 0)
 
     async def scenario() -> None:
         world = await start_run(ANNA, BEN, CLEO, placement={"experts_per_peer": 2})
         await world.until_all_move(4, 60)
-        reducers = {task.reducer for task in world.coordinator.plan.assignments}
-        world.machines[min({ANNA, BEN, CLEO} - reducers)].suspend(3)
+        plan = world.coordinator.plan
+        world.machines[BEN].suspend(3)
         await world.until_all_move(4, 60)
-        assert not probes.doubted_peers(world.coordinator)
-
-    run(scenario())
-
-
-def test_equally_slow_machines_try_only_one_other_reducer() -> None:
-    async def scenario() -> None:
-        world = await start_run(ANNA, BEN, CLEO)
-        for machine in world.machines.values():
-            machine.job_s = 1.0
-        reducers = set()
-        for _ in range(200):
-            await asyncio.sleep(1)
-            reducers |= {task.reducer for task in world.coordinator.plan.assignments}
-        assert len(reducers) == 2
+        assert plan.reducers
+        assert world.coordinator.plan == plan
 
     run(scenario())
 
@@ -115,9 +78,9 @@ def test_a_slow_trainer_does_not_set_the_pace_if_trainers_take_turns() -> None:
 
     async def num_rounds(slowdown: float) -> int:
         world = await start_run(rounds={"overlap": False})
-        world.start("t0", step_s=world.step_s * slowdown)
+        world.start("t0", step_s=world.step_s * slowdown, is_trusted=False)
         for number in range(1, 20):
-            world.start(f"t{number}")
+            world.start(f"t{number}", is_trusted=False)
         await asyncio.sleep(20)
         return await count_rounds(world, 36)
 
@@ -136,7 +99,7 @@ def test_the_fragments_of_one_turn_share_an_entry() -> None:
     async def scenario() -> None:
         world = await start_run(latency_s=0.02, step_s=0.1)
         for number in range(100):
-            world.start(f"t{number}")
+            world.start(f"t{number}", is_trusted=False)
         await asyncio.sleep(3)
         commits_before = world.num_commits
         num_rounds = await count_rounds(world, 3)
@@ -152,7 +115,7 @@ def test_a_newcomer_on_a_slow_link_gets_the_weights() -> None:
         shapes = model_shapes(embedding=(64, 256))
         world = await start_run(ANNA, BEN, shapes=shapes, codec={"name": "int4"})
         world.start(CLEO).downlink.bytes_per_s = 9e3  # about as much as the updates need
-        await world.until(lambda: probes.newest_delta(world.coordinator, CLEO, DENSE), 60)
+        await world.until(lambda: world.state.newest_delta(CLEO, DENSE), 60)
         check_equal_weights(world)
 
     run(scenario())
@@ -168,7 +131,7 @@ def test_a_reducer_that_hangs_is_replaced_long_before_the_next_deltas_are_due() 
             world.start(name)
         await world.until_rounds(2)
         await asyncio.sleep(2)
-        dense_reducer(world).job_s = 1e6
+        world.machines[world.reducer_of(DENSE)].job_s = 1e6
         assert await count_rounds(world, 120 + 60)
 
     run(scenario())
@@ -183,7 +146,7 @@ def test_a_service_with_a_backlog_does_not_wait_for_more_events(
         world = await start_run(ANNA)
         monkeypatch.setattr(service, "PAUSE_PER_PEER_S", 1.0)
         for number in range(20 * service.MAX_BATCH_JOBS):
-            world.service.deliver(ANNA, Heartbeat(1, Counters(), is_slow=number % 2 == 0))
-        await asyncio.wait_for(world.service.status(), 5)
+            world.service.deliver(ANNA, Heartbeat(1, Counters(), is_done=number % 3 == 0))
+        await asyncio.wait_for(world.order("stop", "enough"), 5)
 
     run(scenario())

@@ -12,7 +12,7 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
-from decentra.fragments.layout import Layout
+from decentra.deltas.fragments.layout import Layout
 from decentra.ids import FragmentId, experts_of
 from decentra.ipc.trainer_proxy import TrainerProgress, TrainerTotals
 from decentra.protocol.pace import Pace
@@ -53,6 +53,7 @@ class SimTrainer:
     Attributes:
         values: The live weights of each fragment.
         ledgers: What was trained in each fragment.
+        keeps_ledgers: Otherwise they stay empty, which saves time and memory with large models.
         drift: Each step also adds this to every weight.
         expert_tokens_per_step: Less than `TOKENS_PER_STEP` if a router splits the tokens.
         steps_per_epoch: With it, the trainer keeps the run's pace.
@@ -69,6 +70,7 @@ class SimTrainer:
     ) -> None:
         self.values = {f.id: torch.zeros(f.num_elements) for f in layout.fragments}
         self.ledgers = {f: Ledger(values_N.double()) for f, values_N in self.values.items()}
+        self.keeps_ledgers = True
         self.drift = 0.0
         self.expert_tokens_per_step = TOKENS_PER_STEP
         self.num_steps = 0
@@ -108,7 +110,8 @@ class SimTrainer:
             noise = bytearray(self._rng.randbytes(self.values[fragment].numel()))
             step_N = torch.frombuffer(noise, dtype=torch.int8) / NOISE_DIVISOR + self.drift
             self.values[fragment] = self.values[fragment] + step_N
-            self.ledgers[fragment].total_N += step_N
+            if self.keeps_ledgers:
+                self.ledgers[fragment].total_N += step_N
         self.num_steps += 1
         self._on_steps()
 
@@ -145,7 +148,7 @@ class SimTrainer:
         self, fragments: Collection[FragmentId], use: Callable[[bool], Awaitable[T]]
     ) -> T:
         await asyncio.sleep(self._step_s / 2)
-        for fragment in fragments:
+        for fragment in fragments if self.keeps_ledgers else ():
             ledger = self.ledgers[fragment]
             ledger.totals_at_reads.append(ledger.total_N.clone())
         self._snapshot = {fragment: self.values[fragment].clone() for fragment in fragments}

@@ -15,24 +15,26 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from decentra.auth.keys import Keypair
-from decentra.averaging.head_signatures import LogVerifier
 from decentra.averaging.service import Service
-from decentra.errors import DecentraError, Revoked, Unreachable
-from decentra.gossip.messages import DeltaHeader
-from decentra.ids import FragmentId, PeerId
+from decentra.errors import DecentraError, Superseded, Unreachable
+from decentra.ids import MAX_EXPERTS, FragmentId, PeerId, digest_of
 from decentra.peer.agent import Agent
-from decentra.peer.delta_tracker import Delta
 from decentra.peer.ports import Ports
+from decentra.peer.sending.delta_tracker import Delta
 from decentra.protocol import log
-from decentra.protocol.coordinator import Coordinator
-from decentra.protocol.heads import SignedHead
-from decentra.protocol.messages import Hello, Role
+from decentra.protocol.auth.credentials import TrustChain
+from decentra.protocol.auth.signed_log import SignedLog
+from decentra.protocol.coordination.coordinator import Coordinator
+from decentra.protocol.messages import Hello, Role, next_number
+from decentra.protocol.requests import DeltaHeader
+from decentra.protocol.run_state import RunState
+from decentra.storage.replica_state import read_replica_state
 from tests.sim import probes
 from tests.sim.clock import now
 from tests.sim.disk import Crash, MemoryLogStore
+from tests.sim.hosts import RUN_KEY, SimHost
 from tests.sim.machine import Machine
-from tests.sim.network import SimNetwork, SimServiceClient, SimStream
+from tests.sim.network import SimNetwork, SimServiceClient, SimStream, call
 from tests.sim.small_run import HOST, small_run
 from tests.sim.trainer import SimTrainer
 from tests.sim.worker import SimWorker
@@ -40,7 +42,7 @@ from tests.sim.worker import SimWorker
 LOG_WRITE_S = 0.002  # the service's next events gather meanwhile
 POLL_S = 0.05
 NUM_EVENTS_SHOWN = 30
-SERVICE_KEY = Keypair.from_seed(bytes(32))
+INVITE_ID = "0" * 16
 
 
 @dataclass(frozen=True)
@@ -88,7 +90,6 @@ class Backup:
     """A copy of the host's folder."""
 
     entries: dict[int, bytes]
-    rows: dict[str, bytes]
     files: dict[str, bytes]
 
 
@@ -102,14 +103,14 @@ class World:
         run_options: The arguments of `small_run`.
 
     Attributes:
-        service: The process of the service, or None while it is down.
+        hosts: The run's hosts, oldest first. The last one is in charge.
+        written: Every entry that any host has stored, by its hash.
         serves_other_run: Another run answers at the service's address.
         wall_s: The Unix time on the host's clock at the start of the simulation.
         cuts: The pairs that cannot reach each other. None stands for the service.
         hostile: The peers to which nothing is promised.
-        offers: Every delta that has arrived at a reducer.
-        dropped_entries: The entries that the host had, and lost when it was restored.
-        signed_heads: Every head that a peer has taken, oldest first.
+        offers: Every delta that has arrived at a reducer, while `records_offers` is set.
+        records_offers: Unset it to save memory. `check_all` cannot be used then.
         failures: The errors that ended a process, and the races that a worker found.
     """
 
@@ -125,11 +126,10 @@ class World:
         self._seed = seed
         self._rng = random.Random(seed)
 
-        self.service: Service | None = None
-        self.log_store = MemoryLogStore()
+        self.written: dict[str, bytes] = {}
+        self.hosts = {HOST: SimHost(HOST, 0, MemoryLogStore(written=self.written))}
         self.serves_other_run = False
         self.wall_s = 1e9
-        self._service_task: asyncio.Task[None] | None = None
 
         self.machines: dict[PeerId, Machine] = {}
         self.streams: list[SimStream] = []
@@ -138,13 +138,26 @@ class World:
 
         self.events: list[Event] = []
         self.offers: list[Offer] = []
+        self.records_offers = True
         self.trainer_processes: list[TrainerProcess] = []
-        self.dropped_entries: set[bytes] = set()
-        self.signed_heads: dict[SignedHead, None] = {}
         self.failures: list[str] = []
         self.num_crashes = 0
 
     # ------------------------------------------------------------ reading the state
+
+    @property
+    def host(self) -> SimHost:
+        """The host that is in charge."""
+        return next(reversed(self.hosts.values()))
+
+    @property
+    def service(self) -> Service | None:
+        """The process of its service, or None while that is down."""
+        return self.host.service
+
+    @property
+    def log_store(self) -> MemoryLogStore:
+        return self.host.log_store
 
     @property
     def coordinator(self) -> Coordinator:
@@ -153,14 +166,40 @@ class World:
         return self.service.coordinator
 
     @property
+    def state(self) -> RunState:
+        return self.coordinator.state
+
+    @property
     def num_commits(self) -> int:
         """The number of entries with updates, or 0 while the service is down."""
-        return 0 if self.service is None else self.coordinator.num_commits
+        return 0 if self.service is None else self.state.num_commits
 
     @property
     def lost_entries(self) -> set[bytes]:
-        """The entries that a restored host did not get back from any peer in time."""
-        return self.dropped_entries - set(self.log_store.entries.values())
+        """The entries that some host has written, and that do not lead to the present log."""
+        return set(self.written.values()) - set(self._history())
+
+    def history_until(self, digest: str) -> list[bytes]:
+        """Returns the signed entries that lead to the one with this hash, from the first on."""
+        entries = []
+        while digest in self.written:
+            entries.append(self.written[digest])
+            _, digest = log.link_of(log.without_signature(entries[-1]))
+        return entries[::-1]
+
+    def _history(self) -> list[bytes]:
+        newest = next(reversed(self.log_store.entries.values()), b"")
+        return self.history_until(digest_of(log.without_signature(newest)))
+
+    def reducer_of(self, fragment: FragmentId) -> PeerId:
+        """Returns the peer that the plan names for a fragment."""
+        return dict(self.coordinator.plan.reducers).get(fragment, self.host.peer)
+
+    def is_running(self, service: Service) -> bool:
+        return any(host.service is service for host in self.hosts.values())
+
+    def new_trust(self) -> TrustChain:
+        return TrustChain(self.manifest.run_id(), RUN_KEY.public)
 
     def agent(self, peer: PeerId) -> Agent:
         """Returns a peer that is running."""
@@ -179,12 +218,13 @@ class World:
         return Offer(peer, header, packet)
 
     def entries(self) -> list[log.NumberedEntry]:
-        """Returns the host's log."""
+        """Returns the run's log, also the entries from before its present host."""
         chain = log.HashChain()
-        signed_entries = [signed for _, signed in sorted(self.log_store.entries.items())]
-        return [
-            chain.accept(log.without_signature(signed), may_skip=True) for signed in signed_entries
-        ]
+        return [chain.accept(log.without_signature(signed)) for signed in self._history()]
+
+    def updates(self) -> list[log.Update]:
+        """Returns the updates in the run's log, oldest first."""
+        return [update for item in self.entries() for update, _ in log.updates_in(item.entry)]
 
     def rollbacks(self) -> list[log.Rollback]:
         """Returns the rollbacks in the host's log."""
@@ -215,8 +255,9 @@ class World:
         for stream in self.streams:
             if stream.ends == ends:
                 stream.abort()
-        if other is None and self.service is not None:
-            probes.close_streams(self.service, only=peer)
+        for host in self.hosts.values():
+            if other is None and host.service is not None:
+                probes.close_streams(host.service, only=peer)
 
     def reconnect(self, peer: PeerId, other: PeerId | None) -> None:
         """Undoes a `cut`."""
@@ -227,84 +268,126 @@ class World:
         for machine in self.machines.values():
             agent = machine.agent
             if agent is not None and offer.header.fragment in agent.replica.weights:
-                agent.exchange.local.accept_delta(offer.sender, offer.header, offer.packet)
+                agent.reducer.receive(offer.sender, offer.header, offer.packet, now())
 
     # ------------------------------------------------------------ the service
 
-    def start_service(self) -> None:
-        """Starts a process of the service on the host's log."""
+    def start_service(self, host: SimHost | None = None) -> None:
+        """Starts a process of a host's service. By default that is the host in charge."""
+        host = host or self.host
 
         async def compute(job: Callable[..., Any], *args: Any) -> Any:
             await asyncio.sleep(LOG_WRITE_S)
             return job(*args)
 
-        self.service = Service(
+        service = Service(
             manifest=self.manifest,
-            store=self.log_store,
+            trust=self.new_trust(),
+            certificate=host.certificate(self.manifest.run_id()),
+            key=host.key,
+            store=host.log_store,
             events=self.recorder("service"),
             compute=compute,
-            key=SERVICE_KEY,
             wall_clock=lambda: self.wall_s + now(),
-            host=HOST,
-            weights_until=lambda number: self.agent(HOST).replica.weights_until(number),
+            host=host.peer,
+            host_peer=asyncio.get_running_loop().create_future(),
         )
-        self.service.recover(now())
-        probes.set_secret(self.coordinator, "")  # so a peer's name alone decides about its tasks
-        self._service_task = asyncio.create_task(self._run_service(self.service))
+        try:
+            service.recover(now())
+        except Superseded:
+            self._stop_host(host)
+            return
+        host.service = service
+        host.task = asyncio.create_task(self._run_service(host, service))
 
-    async def _run_service(self, service: Service) -> None:
+    async def _run_service(self, host: SimHost, service: Service) -> None:
+        advertising = asyncio.create_task(service.order(log.Advertised((host.peer,))))
         try:
             await service.run()
         except Crash:
-            self.crash_service()
+            self.crash_service(host)
+        except Superseded:
+            self._stop_host(host)
+            if host is self.host:  # it was only outdated, and its supervisor starts it again
+                self.start_host()
         except Exception:
             self.failures.append(f"the service failed: {traceback.format_exc()}")
+        finally:
+            advertising.cancel()
 
-    def crash_service(self) -> None:
-        """Kills the service."""
-        if self.service is not None:
-            probes.close_streams(self.service)
-        self.service = None
+    def _stop_host(self, host: SimHost) -> None:
+        self.recorder(host.peer).emit("superseded")
+        host.has_stopped = True
+        self.crash_service(host)
+        self.crash(host.peer)
+
+    def crash_service(self, host: SimHost | None = None) -> None:
+        """Kills a host's service. By default that is the host in charge."""
+        host = host or self.host
+        if host.service is not None:
+            probes.close_streams(host.service)
+        host.service = None
         self.num_crashes += 1
-        self.log_store.writes_until_crash = None
-        if self._service_task is not None and self._service_task is not asyncio.current_task():
-            self._service_task.cancel()
+        host.log_store.writes_until_crash = None
+        if host.task is not None and host.task is not asyncio.current_task():
+            host.task.cancel()
 
     async def order(self, kind: str, argument: str) -> None:
         """Sends an order of the organiser. Raises `Unreachable` or `Refused`."""
         service = self.service
-        if service is None or self.machines[HOST].agent is None:
+        server = self.machines[self.host.peer].server
+        if service is None or server is None:
             raise Unreachable("the host is down")
-        await SimServiceClient(self).call(service, service.command(kind, argument))
+        service.host_peer = asyncio.get_running_loop().create_future()
+        service.host_peer.set_result(server.handler)  # here that peer can restart by itself
+        await call(self, service, service.command(kind, argument))
 
     def backup(self) -> Backup:
         """Returns a copy of the host's folder."""
-        return Backup(
-            entries=dict(self.log_store.entries),
-            rows=dict(self.log_store.rows),
-            files=dict(self.machines[HOST].disk.files),
-        )
+        return Backup(dict(self.log_store.entries), dict(self.machines[self.host.peer].disk.files))
 
     def restore_log(self, backup: Backup) -> None:
         """Kills the service and replaces its log with an older copy."""
         self.crash_service()
-        self.dropped_entries |= set(self.log_store.entries.values()) - set(backup.entries.values())
-        self.log_store.entries = backup.entries
-        self.log_store.rows = backup.rows
+        self.log_store.entries = dict(backup.entries)
 
     def restore_host(self, backup: Backup) -> None:
         """Restarts the service and its storage peer with an older copy of their folder."""
         self.restore_log(backup)
-        self.crash(HOST)
-        self.machines[HOST].disk.files = backup.files
+        self.crash(self.host.peer)
+        self.machines[self.host.peer].disk.files = dict(backup.files)
         self.start_host()
+
+    def take_over(self, source: PeerId) -> bool:
+        """Starts a new host from a copy of a peer's folder. Returns False if that has no state.
+
+        The former host goes on if it is running.
+        """
+        disk = self.machines[source].disk
+        state = read_replica_state(disk)
+        if state is None:
+            return False
+        signed_log = SignedLog(self.manifest, self.new_trust())
+        first = signed_log.extend(state.entries).entries[0].position.number
+
+        peer = PeerId(f"host{len(self.hosts) + 1}")
+        generation = next_number(self.host.generation, self.wall_s + now())
+        self.hosts[peer] = SimHost(peer, generation, MemoryLogStore(written=self.written))
+        self.log_store.append(state.entries, first=first)
+        self.machines[peer] = Machine(peer, Role.STORAGE, self.step_s)
+        self.machines[peer].disk.files = dict(disk.files)
+        self.start_host()
+        return True
 
     # ------------------------------------------------------------ the peers
 
-    def start_host(self) -> Machine:
-        """Starts the service and its storage peer."""
-        self.start_service()
-        return self.start(HOST, Role.STORAGE)
+    def start_host(self, host: SimHost | None = None) -> Machine:
+        """Starts a host's service and its storage peer. By default that is the host in charge."""
+        host = host or self.host
+        self.start_service(host)
+        if host.service is None:
+            return self.machines[host.peer]
+        return self.start(host.peer, Role.STORAGE)
 
     def start(
         self,
@@ -315,6 +398,8 @@ class World:
         step_s: float | None = None,
         num_experts: int | None = None,
         steps_per_epoch: float | None = None,
+        is_trusted: bool = True,
+        has_open_port: bool = True,
     ) -> Machine:
         """Starts a process of a peer, on the machine of its earlier processes if it had any.
 
@@ -325,9 +410,13 @@ class World:
             step_s: The duration of a step on a new machine, if it is not the usual one.
             num_experts: The number of experts that it asks for.
             steps_per_epoch: The size of the data on its machine, from now on.
+            is_trusted: What the invite of a new machine says. It also allows `num_experts`.
+            has_open_port: What a new machine says of itself.
         """
         peer = PeerId(name)
-        machine = self.machines.setdefault(peer, Machine(peer, role, step_s or self.step_s))
+        rights = log.Rights(INVITE_ID, is_trusted=is_trusted, max_experts=MAX_EXPERTS * is_trusted)
+        new_machine = Machine(peer, role, step_s or self.step_s, rights, has_open_port)
+        machine = self.machines.setdefault(peer, new_machine)
         machine.num_processes += 1
         process = f"{name}.{machine.num_processes}"
         machine.disk.pins.clear()
@@ -341,68 +430,60 @@ class World:
                 max_steps=max_steps,
                 wait_until_awake=machine.wait_until_awake,
             )
+            machine.trainer.keeps_ledgers = self.records_offers
             machine.steps_per_epoch = steps_per_epoch or machine.steps_per_epoch
             machine.trainer.steps_per_epoch = machine.steps_per_epoch
             self.trainer_processes.append(TrainerProcess(peer, process, machine.trainer))
         machine.worker = SimWorker(machine, random.Random(f"{self._seed} {process}"), self.failures)
 
-        hello = Hello(peer, process, role, name, num_experts=num_experts)
+        hello = Hello(
+            peer, process, role, name, num_experts=num_experts, has_open_port=machine.has_open_port
+        )
         agent = self._build_agent(machine, hello)
         machine.agent = agent
-        machine.exchange = agent.exchange
+        machine.server = agent
         machine.task = asyncio.create_task(self._run_peer(machine, agent, machine.trainer))
         return machine
 
     def _build_agent(self, machine: Machine, hello: Hello) -> Agent:
+        is_host = machine.peer in self.hosts
+        # A process starts with an invite to the host in charge only if it is new to the run.
+        if not machine.was_admitted:
+            machine.invited_to = self.host.peer
+        address = machine.peer if is_host else machine.invited_to
         ports = Ports(
-            service=SimServiceClient(self),
+            service=SimServiceClient(self, machine, address),
             network=SimNetwork(self, machine.peer),
             blobs=machine.disk,
             disk=machine.disk,
-            log_copy=None if machine.peer == HOST else machine.log_copy,
             compute=machine.worker,
             events=self.recorder(machine.peer),
         )
-        revoked: set[str] = set()
-
-        def check_credentials(caller: PeerId, _credentials: bytes) -> str:
-            if caller in revoked:
-                raise Revoked(f"the organiser revoked {caller}")
-            return ""
-
         agent = Agent(
             self.manifest,
             self.layout,
             hello,
             ports,
             machine.trainer,
-            verifier=LogVerifier(self.manifest.run_id(), SERVICE_KEY.public),
-            check_credentials=check_credentials,
-            revoked=revoked,
+            trust=self.new_trust(),
+            is_host=is_host,
             was_admitted=machine.was_admitted,
         )
-        if machine.peer == HOST:
-            agent.gossip.read_entries = self._read_log
         agent.replica.weights.saves_memory = self._rng.random() < 0.5
-        replica = agent.replica
-        replica.receive_signed_head = partial(self._record_head, replica.receive_signed_head)
-        handler = agent.exchange.local
-        handler.accept_delta = partial(self._record_offer, handler.accept_delta)
+        agent.reducer.receive = partial(self._record_offer, agent.reducer.receive)
         return agent
 
-    def _record_head(self, receive: Callable[[SignedHead], None], head: SignedHead) -> None:
-        self.signed_heads[head] = None
-        receive(head)
-
-    async def _read_log(self, after: int, limit: int) -> list[bytes]:
-        return self.log_store.read(after, limit)
-
     def _record_offer(
-        self, accept_delta: Callable[..., None], sender: PeerId, header: DeltaHeader, packet: bytes
-    ) -> None:
-        if packet:
+        self,
+        receive: Callable[..., bool],
+        sender: PeerId,
+        header: DeltaHeader,
+        packet: bytes,
+        at: float,
+    ) -> bool:
+        if packet and self.records_offers:
             self.offers.append(Offer(sender, header, packet))
-        accept_delta(sender, header, packet)
+        return receive(sender, header, packet, at)
 
     async def _run_peer(self, machine: Machine, agent: Agent, trainer: SimTrainer | None) -> None:
         training = None if trainer is None else asyncio.create_task(trainer.run())
@@ -419,23 +500,25 @@ class World:
                 training.cancel()
             if machine.agent is agent:
                 machine.agent = None
-                if machine.peer != HOST:
-                    machine.exchange = None
+                if machine.peer not in self.hosts:
+                    machine.server = None
                     machine.worker = None
-            for task in list(machine.serving):
-                task.cancel()
+                    for task in list(machine.serving):
+                        task.cancel()
 
     def crash(self, name: str) -> None:
         """Kills a peer's process and cuts its machine's power."""
         machine = self.machines[PeerId(name)]
-        if machine.task is not None and machine.agent is not None:
+        if machine.task is not None and machine.server is not None:
             machine.task.cancel()
             self._cut_power(machine)
 
     def _cut_power(self, machine: Machine) -> None:
         machine.agent = None
-        machine.exchange = None
+        machine.server = None
         machine.worker = None
+        for task in list(machine.serving):
+            task.cancel()
         machine.disk.lose_power()
         self.num_crashes += 1
         for process in self.trainer_processes:
@@ -465,13 +548,26 @@ class World:
 
     async def until_rounds(self, num_more: int, timeout_s: float = 600.0) -> None:
         """Waits for this many more rounds."""
-        coordinator = self.coordinator
-        target = coordinator.num_rounds + num_more
-        await self.until(lambda: coordinator.num_rounds >= target, timeout_s)
+        target = self.state.num_rounds + num_more
+        await self.until(lambda: self.state.num_rounds >= target, timeout_s)
+
+    async def let_trainers_catch_up(self, max_s: float = 5.0) -> None:
+        """Waits for a moment at which all have applied the log, so `check_all` skips no trainer.
+
+        There may be none while a slow machine takes part.
+        """
+
+        def is_behind(machine: Machine) -> bool:
+            agent = machine.agent
+            return agent is not None and agent.replica.position != self.state.number
+
+        deadline = now() + max_s
+        trainers = [machine for machine in self.machines.values() if machine.trainer is not None]
+        while now() < deadline and any(map(is_behind, trainers)):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S / 5)
 
     async def until_all_move(self, num_deltas: int, timeout_s: float) -> None:
         """Waits for this many more merged deltas of each honest trainer and trained fragment."""
-        coordinator = self.coordinator
         seen: dict[tuple[PeerId, FragmentId], set[log.MergedDelta | None]] = defaultdict(set)
 
         def have_all_moved() -> bool:
@@ -479,25 +575,28 @@ class World:
             for peer, machine in self.machines.items():
                 if machine.trainer is None or peer in self.hostile:
                     continue
-                for fragment in machine.trainer.trained or coordinator.fragment_states:
-                    seen[peer, fragment].add(probes.newest_delta(coordinator, peer, fragment))
+                for fragment in machine.trainer.trained or self.manifest.genesis:
+                    seen[peer, fragment].add(self.state.newest_delta(peer, fragment))
                     counts.append(len(seen[peer, fragment]))
             return all(count > num_deltas for count in counts)
 
         await self.until(have_all_moved, timeout_s)
 
 
-async def start_run(*trainers: PeerId, max_steps: int | None = None, **options: Any) -> World:
+async def start_run(
+    *trainers: PeerId, max_steps: int | None = None, is_trusted: bool = True, **options: Any
+) -> World:
     """Returns a run with a host, once two deltas of each trainer are merged.
 
     Args:
         trainers: The trainers' names.
         max_steps: They finish after this many steps.
+        is_trusted: What their invites say.
         options: The arguments of `World`.
     """
     world = World(**options)
     world.start_host()
     for name in trainers:
-        world.start(name, max_steps=max_steps)
+        world.start(name, max_steps=max_steps, is_trusted=is_trusted)
     await world.until_all_move(2, 60)
     return world

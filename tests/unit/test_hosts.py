@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from decentra.auth.invite import Invite, parse_invite
-from decentra.auth.keys import Keypair
 from decentra.errors import ConfigError
 from decentra.gossip.address import parse_multiaddr
 from decentra.ids import RunId
-from decentra.transport.hostnames import join_address, multiaddress, normalise_host, split_address
+from decentra.protocol.auth.invite import Invite, parse_invite
+from decentra.protocol.auth.keys import Keypair
+from decentra.runtime.transport.hostnames import (
+    join_address,
+    multiaddress,
+    normalise_host,
+    split_address,
+)
 
 
 @pytest.mark.parametrize(

@@ -113,7 +113,7 @@ def test_architecture_names_every_package_and_only_existing_files() -> None:
         assert row is not None, f"{package.name} has no row"
         for name in re.findall(r"`(\w+\.py)`", row.group(1)):
             assert (package / name).is_file(), f"{package.name}/{name}"
-    for path in re.findall(r"`(\w+/\w+\.py)`", text):
+    for path in re.findall(r"`((?!tests/)(?:\w+/)+\w+\.py)`", text):
         assert (ROOT / "decentra" / path).is_file(), path
 
 

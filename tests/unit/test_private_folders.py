@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from decentra.auth.keys import load_or_create_key
+from decentra.protocol.auth.keys import load_or_create_key
 from decentra.runtime.event_loop import locked_dir
 from decentra.storage.files import Folder
 

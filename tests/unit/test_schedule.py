@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from decentra.errors import ConfigError
-from decentra.recipes.schedule import Schedule
+from decentra.train.schedule import Schedule
 
 
 @pytest.mark.parametrize(("progress", "factor"), [(0, 1), (0.75, 1), (0.875, 0.55), (1.2, 0.1)])

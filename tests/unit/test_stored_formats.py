@@ -15,14 +15,14 @@ from typing import get_args
 import pytest
 import torch
 
-from decentra.compression.codec import CODECS
-from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest, manifest_from_bytes
-from decentra.fragments.layout import build_layout
-from decentra.fragments.magnitude import Magnitude
+from decentra.deltas.compression.codec import CODECS
+from decentra.deltas.compression.packet import decode_packet, encode_packet
+from decentra.deltas.fragments.layout import build_layout
+from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol import log
-from decentra.protocol.messages import ResumePoint, Role, Share
+from decentra.protocol.messages import ResumePoint, Role, Term
 from decentra.protocol.shards import DealtShard
 from decentra.storage.fragment_store import digest_of_weights
 from tests.digests import fake_digest
@@ -35,6 +35,7 @@ STORED_CODECS = ("int8", "int4", "int2", "topk256")
 
 MANIFEST = Manifest(name="stored", genesis={DENSE: Digest("0" * 64)})
 LIMIT = Magnitude(0.01, 0.02)
+RIGHTS = log.Rights("invite", is_personal=True)
 UPDATE = log.Update(
     DENSE, fake_digest("u1"), 5, fake_digest("w1"), (0,), (9,), reducer=ANNA, limit=LIMIT
 )
@@ -42,15 +43,24 @@ STATE = log.FragmentState(
     DENSE, fake_digest("w0"), entry=5, num_updates=1, tokens=(9,), limit=LIMIT
 )
 ENTRIES: list[log.Entry] = [
-    log.Started(MANIFEST.run_id(), ((DENSE, fake_digest("w0")),)),
-    log.Admitted(ANNA, Role.TRAINER, "anna", "invite"),
+    log.Snapshot(
+        Term(1, "ab", 2, "term"),
+        b"certificate",
+        PeerId("host"),
+        (STATE,),
+        members=(log.Member(ANNA, Role.TRAINER, "anna", RIGHTS, (0, 1)),),
+        merged_deltas=((ANNA, log.MergedDelta("process", 1), (0,)),),
+        invite_uses=(("invite", 1),),
+    ),
+    log.Advertised(("example.org:7000",)),
+    log.Admitted(ANNA, Role.TRAINER, "anna", RIGHTS),
+    log.InviteClosed("invite"),
     log.Placed(ANNA, (0, 1)),
     log.Dealt((DealtShard(0, ANNA, 7), DealtShard(1, ANNA))),
     log.Commit((log.CommittedDelta(ANNA, "process", 1, 9),), (UPDATE,)),
     log.Advanced(0.25),
     log.Rollback(((DENSE, fake_digest("w0")),), "back"),
     log.Revocation(ANNA, "it lied"),
-    log.Checkpoint(MANIFEST.run_id(), (STATE,), 1, shares=(Share(ANNA, "anna", (0, 1)),)),
     log.Stopping("enough"),
     log.Ended("enough"),
     log.Resumed(ResumePoint(1, 9, 1e9)),

@@ -12,12 +12,12 @@ from datasets import Dataset
 from torch import Tensor
 
 from decentra.errors import ConfigError
-from decentra.recipes import Run
-from decentra.recipes.expert_tokens import ExpertTokensCallback
-from decentra.recipes.personalise import personalise
-from decentra.recipes.trainer import MIN_EPOCH_STEPS, shuffled_rows
 from decentra.runs.loading import load_for_inference
 from decentra.runtime.devices import is_out_of_memory
+from decentra.train import Run
+from decentra.train.expert_tokens import ExpertTokensCallback
+from decentra.train.personalise import personalise
+from decentra.train.trainer import MIN_EPOCH_STEPS, shuffled_rows
 from tests.trainers import ROWS, TOKENS, tiny_scratch_run, trainer_alone
 from tests.unit.mixtures import save_mixture
 from tests.unit.pretrained import pretrained

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -12,22 +12,34 @@ from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
-from decentra.auth.credentials import (
-    Certificate,
-    Token,
-    TrustChain,
-    sign_manifest,
-    sign_statement,
-    sign_token,
-)
-from decentra.auth.keys import Keypair
 from decentra.averaging.client import AveragingClient, GrpcSession
 from decentra.averaging.server import AveragingServer, ServiceIdentity
 from decentra.averaging.service import Service
 from decentra.averaging.tls import create_tls
 from decentra.config import AdmissionSpec, Manifest, ModelSpec
+from decentra.errors import Refused
 from decentra.ids import Digest, FragmentId, PeerId
+from decentra.protocol.auth.credentials import (
+    Admission,
+    Certificate,
+    Token,
+    TrustChain,
+    pack_credentials,
+    sign_manifest,
+    sign_statement,
+    sign_token,
+)
+from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import Hello, Plan, Rejected, Role
+from decentra.protocol.requests import (
+    CHUNK_BYTES,
+    GetBlob,
+    PeerRequest,
+    PutDeltas,
+    ReadPacket,
+    SendChunk,
+)
 from decentra.storage.log_store import LogStore
 from tests.recorder import Recorder
 
@@ -42,6 +54,9 @@ SERVICE_KEY = Keypair.from_seed(b"\x02" * 32)
 ALICE = Keypair.from_seed(b"\x03" * 32)
 BOB = Keypair.from_seed(b"\x04" * 32)
 MALLORY = Keypair.from_seed(b"\x05" * 32)
+HOST = Keypair.from_seed(b"\x06" * 32)
+
+BLOB = bytes(range(256)) * 1000
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -60,6 +75,44 @@ async def run_inline(job: Callable[..., Any], *args: Any) -> Any:
     return job(*args)
 
 
+class FakePeer:
+    """Answers every `GetBlob` with `BLOB`, and keeps the packets of all deltas."""
+
+    def __init__(self) -> None:
+        self.callers: list[PeerId] = []
+        self.packets: list[bytes] = []
+
+    async def answer(
+        self, caller: PeerId, request: PeerRequest, read: ReadPacket, send: SendChunk
+    ) -> None:
+        self.callers.append(caller)
+        match request:
+            case GetBlob():
+                for start in range(request.offset, len(BLOB), CHUNK_BYTES):
+                    await send(BLOB[start : start + CHUNK_BYTES])
+            case PutDeltas():
+                self.packets += [await read(header.num_bytes) for header in request.deltas]
+            case _:
+                raise Refused("this peer has blobs and takes deltas")
+
+    def weights_until(self, _number: int) -> dict[FragmentId, Digest] | None:
+        return None
+
+
+class NoEvaluations:
+    def read(self) -> Sequence[PeerEvaluation]:
+        return ()
+
+    def newest(self) -> tuple[PeerEvaluation, ...]:
+        return ()
+
+
+async def chunks_of(*packets: bytes) -> AsyncIterator[bytes]:
+    for packet in packets:
+        for start in range(0, len(packet), CHUNK_BYTES):
+            yield packet[start : start + CHUNK_BYTES]
+
+
 class LocalService:
     """The service of one run, which a test can stop and restart, and its clients."""
 
@@ -67,10 +120,12 @@ class LocalService:
         self.manifest = manifest
         self.events = Recorder()
         self.address = ""
+        self.host_peer = FakePeer()
         self.server: AveragingServer | None = None
         self._folder = folder
         self._tls = create_tls()
         self._clients: list[AveragingClient] = []
+        self._sessions: list[GrpcSession] = []
         self._store: LogStore | None = None
         self._task: asyncio.Task[None] | None = None
 
@@ -85,7 +140,8 @@ class LocalService:
 
     @property
     def peer_ids(self) -> list[PeerId]:
-        return sorted(self.service.coordinator.peers)
+        """The members, without the host."""
+        return sorted(self.service.coordinator.state.members.keys() - {HOST.peer_id})
 
     @property
     def entries(self) -> list[bytes]:
@@ -125,14 +181,40 @@ class LocalService:
         self, listen: str = "127.0.0.1:0", identity: ServiceIdentity | None = None
     ) -> None:
         self._store = LogStore(self._folder / "log.db")
+        loop = asyncio.get_running_loop()
+        host_peer = loop.create_future()
+        host_peer.set_result(self.host_peer)
         service = Service(
-            self.manifest, self._store, self.events, run_inline, SERVICE_KEY, time.time, process="s"
+            manifest=self.manifest,
+            trust=self.trust,
+            certificate=self.certificate(),
+            key=SERVICE_KEY,
+            store=self._store,
+            events=self.events,
+            compute=run_inline,
+            wall_clock=time.time,
+            host=HOST.peer_id,
+            host_peer=host_peer,
         )
-        service.recover(asyncio.get_running_loop().time())
+        service.recover(loop.time())
         self._task = asyncio.create_task(service.run())
-        self.server = AveragingServer(identity or self.identity(), service)
-        port = await self.server.start(listen)
+        server = AveragingServer(identity or self.identity(), service, NoEvaluations())
+        port = await server.start(listen)
+        self.server = server
         self.address = f"127.0.0.1:{port}"
+
+    async def connect_host(self) -> GrpcSession:
+        """Opens the stream of the host's own peer, which reports updates."""
+        admission = Admission(HOST.peer_id, Role.STORAGE)
+        signed = sign_statement(SERVICE_KEY, self.manifest.run_id(), admission)
+        client = self.client(HOST, credentials=pack_credentials(self.certificate(), signed))
+        session = await client.connect(hello(HOST, role=Role.STORAGE))
+        self._sessions.append(session)
+        return session
+
+    def skip_wait(self) -> None:
+        """Skips the seconds for which a restarted service waits for its peers."""
+        self.service._gate.open()
 
     async def stop(self, *, num_kept_entries: int | None = None) -> None:
         """Stops the service. `num_kept_entries` truncates its log, like an older backup."""
@@ -169,6 +251,8 @@ class LocalService:
         return client
 
     async def close(self) -> None:
+        for session in self._sessions:
+            await session.close()
         for client in self._clients:
             await client.close()
         await self.stop()
@@ -219,9 +303,9 @@ async def receive_until_error(session: GrpcSession) -> None:
         await receive(session, Rejected)
 
 
-async def attend_and_await_plan(client: AveragingClient, first_message: Hello) -> GrpcSession:
+async def connect_and_await_plan(client: AveragingClient, first_message: Hello) -> GrpcSession:
     """Returns a session on which the service has sent its first plan."""
-    session = await client.attend(first_message)
+    session = await client.connect(first_message)
     try:
         await receive(session, Plan)
     except BaseException:

@@ -10,8 +10,6 @@ from typing import Any
 
 import pytest
 
-from decentra.auth.credentials import Admission, Join, pack_credentials, sign_bytes, sign_statement
-from decentra.auth.keys import Keypair
 from decentra.averaging import rpc
 from decentra.averaging.client import AveragingClient, GrpcSession
 from decentra.averaging.error_mapping import client_errors
@@ -23,45 +21,57 @@ from decentra.errors import (
     DecentraError,
     DuplicateProcess,
     IntegrityError,
+    LogBehind,
     ManifestMismatch,
     PortTaken,
     Refused,
     RejectedPayload,
+    Revoked,
     RunOver,
     Unreachable,
     VersionMismatch,
 )
 from decentra.ids import Digest, RunId, digest_of
 from decentra.pb import averaging_pb2 as pb
-from decentra.peer.session import ServiceSession
 from decentra.protocol import log, serialization
+from decentra.protocol.auth.credentials import (
+    Admission,
+    Join,
+    pack_credentials,
+    sign_bytes,
+    sign_statement,
+)
+from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.auth.signed_log import SignedLog, sign_entries
 from decentra.protocol.messages import (
-    Assignment,
     Counters,
     Goodbye,
     Heartbeat,
     Hello,
     IncludedDelta,
-    Plan,
+    LogPosition,
     Rejected,
     Role,
     Stamp,
     SwarmView,
-    UpdateRejected,
     UpdateReport,
 )
-from decentra.transport import limits
-from decentra.transport.protobuf import dump
+from decentra.protocol.requests import DeltaHeader, GetBlob, PutDeltas, PutLog
+from decentra.runtime.transport import limits
+from decentra.runtime.transport.protobuf import dump
 from tests.integration.averaging.local_service import (
     ALICE,
+    BLOB,
     BOB,
     FRAGMENT,
-    INITIAL_WEIGHTS,
+    HOST,
     MALLORY,
     RUN_KEY,
     SERVICE_KEY,
     LocalService,
-    attend_and_await_plan,
+    NoEvaluations,
+    chunks_of,
+    connect_and_await_plan,
     hello,
     local_service,
     receive,
@@ -69,44 +79,45 @@ from tests.integration.averaging.local_service import (
     run,
     until,
 )
-from tests.recorder import Recorder
 
 OTHER_RUN = RunId("f" * 64)
 
 
-def weights_after(num_rounds: int) -> Digest:
-    return Digest(f"{num_rounds:064}") if num_rounds else INITIAL_WEIGHTS
+GET_BLOB = GetBlob(digest_of(BLOB))
+NEW_WEIGHTS = Digest("c" * 64)
 
 
-def report(num_rounds: int, serial: int, *senders: Keypair) -> UpdateReport:
-    """Returns the report of an update that applies to the weights after `num_rounds`."""
-    stamp = Stamp("p", serial, service_process="s")
-    included = tuple(IncludedDelta(key.peer_id, stamp, 64) for key in senders)
-    start = weights_after(num_rounds)
-    result = weights_after(num_rounds + 1)
-    return UpdateReport(FRAGMENT, start, Digest("b" * 64), 10, result, included, (64,))
+def log_of(host: LocalService, entries: Sequence[bytes]) -> SignedLog:
+    signed_log = SignedLog(host.manifest, host.trust)
+    signed_log.extend(entries)
+    return signed_log
 
 
-def digest_of_entry(signed: bytes) -> Digest:
-    return digest_of(log.without_signature(signed))
+async def commit_update(host: LocalService, sender: Keypair = ALICE) -> None:
+    """Has the host's peer report an update with the delta of a trainer that is connected."""
+    state = host.service.signed_log.state
+    included = IncludedDelta(sender.peer_id, Stamp("p", 1, term_id=state.term.id), 64)
+    start = state.fragment_states[FRAGMENT].entry
+    report = UpdateReport(
+        FRAGMENT, start, HOST.peer_id, Digest("b" * 64), 10, (included,), (64,), weights=NEW_WEIGHTS
+    )
+    session = await host.connect_host()
+    await session.send(report)
+    await until(lambda: state.num_commits)
 
 
-async def receive_assignments(session: GrpcSession) -> Sequence[Assignment]:
-    while True:
-        plan = await receive(session, Plan)
-        if plan.assignments:
-            return plan.assignments
+async def download(client: AveragingClient, request: GetBlob = GET_BLOB) -> bytes:
+    blob = bytearray()
+    await client.get_blob(request, blob.extend)
+    return bytes(blob)
 
 
-async def receive_commit(session: GrpcSession) -> None:
-    while True:
-        entries = await receive(session, log.SignedEntries)
-        if b" commit " in b"".join(entries.entries):
-            return
+def put_deltas(*sizes: int) -> PutDeltas:
+    return PutDeltas(tuple(DeltaHeader(FRAGMENT, Stamp("p", 1), num_bytes=size) for size in sizes))
 
 
-async def assert_can_attend(client: AveragingClient) -> None:
-    session = await client.attend(hello())
+async def assert_can_connect(client: AveragingClient) -> None:
+    session = await client.connect(hello())
     await session.close()
 
 
@@ -120,32 +131,80 @@ def test_a_peer_joins_commits_an_update_and_reads_the_run() -> None:
             manifest, _ = await client.describe()
             assert manifest == host.manifest
 
-            session = await client.attend(hello())
-            head = await receive(session, log.Head)
-            await session.send(Heartbeat(head.number, Counters()))  # it has the weights
-            assert await receive_assignments(session) == (Assignment(FRAGMENT, ALICE.peer_id),)
+            session = await client.connect(hello())
+            await commit_update(host)
+            signed_log = log_of(host, ())
+            while not signed_log.state.num_commits:
+                batch = await receive(session, log.SignedEntries)
+                signed_log.extend(batch.entries)
+            assert signed_log.state.fragment_states[FRAGMENT].weights == NEW_WEIGHTS
 
-            await session.send(report(0, 3, ALICE))
-            entries = await receive(session, log.SignedEntries)
-            _, _, commit = log.parse_entry(log.without_signature(entries.entries[-1]))
-            assert isinstance(commit, log.Commit)
-            assert commit.updates[0].weights == weights_after(1)
-
-            await session.send(report(1, 4, ALICE, BOB))
-            rejection = await receive(session, UpdateRejected)
-            assert [delta.peer for delta in rejection.stale] == [BOB.peer_id], "Bob never joined"
-
-            swarm, summary = await client.status()
-            assert [peer.name for peer in swarm.peers] == ["somebody"]
-            assert summary.num_commits == 1
-            assert summary.fragment_states[0].weights == weights_after(1)
-
-            downloaded = await client.log()
-            assert downloaded == host.entries
-            chain = log.HashChain()
-            numbers = [chain.accept(log.without_signature(signed)).number for signed in downloaded]
-            assert numbers == list(range(1, summary.position + 1))
+            status = await client.status(manifest)
+            assert "somebody" in [peer.name for peer in status.swarm.peers]
+            assert status.state.snapshot() == signed_log.state.snapshot()
+            assert await client.log() == host.entries
             await session.close()
+
+    run(scenario())
+
+
+def test_a_peer_downloads_blobs_and_uploads_deltas() -> None:
+    async def scenario() -> None:
+        async with local_service() as host:
+            client = await host.trainer()
+            assert await download(client) == BLOB
+            assert await download(client, replace(GET_BLOB, offset=100_000)) == BLOB[100_000:]
+
+            await client.upload(put_deltas(len(BLOB), 0, 5), chunks_of(BLOB, b"small"))
+            assert host.host_peer.packets == [BLOB, b"", b"small"]
+            assert set(host.host_peer.callers) == {ALICE.peer_id}
+
+            with pytest.raises(RejectedPayload, match="a packet of 4 bytes"):
+                await client.upload(put_deltas(4), chunks_of(b"small"))
+            with pytest.raises(Unreachable, match="ended"):
+                await client.upload(put_deltas(6), chunks_of(b"small"))
+
+    run(scenario())
+
+
+def test_the_reason_for_a_refusal_reaches_a_peer_that_is_still_uploading() -> None:
+    async def scenario() -> None:
+        async with local_service() as host:
+            client = await host.trainer()
+            await client.command(RUN_KEY, "revoke", ALICE.peer_id)
+            packets = [BLOB] * 40
+            for _ in range(10):
+                with pytest.raises(Revoked):
+                    await client.upload(put_deltas(*map(len, packets)), chunks_of(*packets))
+
+    run(scenario())
+
+
+def test_a_caller_that_is_revoked_or_not_admitted_gets_no_blob() -> None:
+    async def scenario() -> None:
+        async with local_service() as host:
+            alice = await host.trainer()
+            bob = await host.trainer(BOB)
+            assert await download(bob) == BLOB
+            await alice.command(RUN_KEY, "revoke", BOB.peer_id)
+            host.host_peer.callers.clear()
+
+            admission = Admission(MALLORY.peer_id, Role.TRAINER)
+            self_signed = sign_statement(MALLORY, host.manifest.run_id(), admission)
+            forged = pack_credentials(host.certificate(), self_signed)
+            callers = [
+                (bob, "revoked"),  # on the connection that it had before
+                (host.client(BOB, credentials=alice.credentials), "signed by"),
+                (host.client(MALLORY, token=b""), "join the run first"),
+                (host.client(MALLORY), "join the run first"),  # an invite alone is not enough
+                (host.client(MALLORY, credentials=forged), "signed by"),
+            ]
+            for client, reason in callers:
+                with pytest.raises(Refused, match=reason):
+                    await download(client)
+                with pytest.raises(Refused, match=reason):
+                    await client.upload(put_deltas(1), chunks_of(b"x"))
+            assert not host.host_peer.callers
 
     run(scenario())
 
@@ -155,7 +214,7 @@ def test_no_stream_outlives_its_server() -> None:
 
     async def scenario() -> None:
         async with local_service() as host:
-            session = await attend_and_await_plan(await host.trainer(), hello())
+            session = await connect_and_await_plan(await host.trainer(), hello())
             assert host.server is not None
             await host.server.close()
             assert not host.service._mailboxes
@@ -164,22 +223,24 @@ def test_no_stream_outlives_its_server() -> None:
     run(scenario())
 
 
-def test_a_peer_attends_again_after_a_restart_of_the_service() -> None:
+def test_a_peer_connects_again_after_a_restart_of_the_service() -> None:
     async def scenario() -> None:
         async with local_service() as host:
             client = await host.trainer()
-            session = await client.attend(hello())
+            session = await client.connect(hello())
             await host.stop()
             with pytest.raises(Unreachable):
                 await receive(session, Rejected)
             await session.close()
             with pytest.raises(Unreachable):
-                await client.attend(hello())
+                await client.connect(hello())
 
             await host.start(host.address)
-            session = await client.attend(hello())
+            host.skip_wait()
+            session = await client.connect(hello(name="another"))
             swarm = await receive(session, SwarmView)
-            assert swarm.peers[0].name == "somebody", "the service knows the peer from its log"
+            names = [peer.name for peer in swarm.peers]
+            assert "somebody" in names, "the service knows the peer from its log"
             await session.close()
 
     run(scenario())
@@ -190,41 +251,36 @@ def test_a_second_process_with_the_same_identity_is_refused() -> None:
         async with local_service() as host:
             first = await host.trainer()
             second = host.client()
-            session = await first.attend(hello())
+            session = await first.connect(hello())
             with pytest.raises(DuplicateProcess, match="in use by a running process"):
                 await second.join(Role.TRAINER, "another", "somebody")
             second.credentials = first.credentials
             with pytest.raises(DuplicateProcess):
-                await attend_and_await_plan(second, hello(process="another"))
+                await connect_and_await_plan(second, hello(process="another"))
             await session.send(Heartbeat(1, Counters()))
             await session.close()
 
     run(scenario())
 
 
-def test_a_peer_gets_its_missing_entries_or_else_the_head_of_the_log() -> None:
-    async def first_of_log(client: AveragingClient, position: int, digest: str) -> Any:
-        session = await client.attend(hello(position=position, entry_hash=digest))
-        message = await receive(session, log.Head | log.SignedEntries)  # type: ignore[arg-type]
+def test_a_peer_gets_its_missing_entries_or_else_the_snapshot() -> None:
+    async def entries_for(client: AveragingClient, position: LogPosition) -> list[bytes]:
+        session = await client.connect(hello(position=position))
+        message = await receive(session, log.SignedEntries)
         await session.close()
-        return message
+        return list(message.entries)
 
     async def scenario() -> None:
         async with local_service() as host:
             client = await host.trainer()
-            chain = log.HashChain()
-            first, second = [
-                chain.accept(log.without_signature(signed)).digest for signed in host.entries
-            ]
+            first = log_of(host, host.entries[:1]).position
+            assert await entries_for(client, first) == host.entries[1:]
 
-            missing = await first_of_log(client, 1, first)
-            assert missing == log.SignedEntries(tuple(host.entries[1:]))
-
-            # The peer has a different log, has none, or is ahead of the service.
-            for position, digest in ((1, second), (0, ""), (9, first)):
-                head = await first_of_log(client, position, digest)
-                assert head.number == len(host.entries), position
-                assert head.digest == digest_of_entry(host.entries[-1]), position
+            # The peer has a different log, or none.
+            for position in (replace(first, digest=NEW_WEIGHTS), LogPosition()):
+                assert await entries_for(client, position) == host.entries
+            with pytest.raises(LogBehind):
+                await entries_for(client, replace(first, number=99))
 
     run(scenario())
 
@@ -293,11 +349,11 @@ def hello_frame(signer: Keypair, run_id: RunId, message: Hello, expires_in_s: fl
     return dump(pb.Frame(hello=signed))
 
 
-async def assert_attend_refused(
+async def assert_connect_refused(
     host: LocalService, first_frame: bytes, credentials: bytes, reason: str
 ) -> None:
     async with host.client()._shared_channel() as pinned:
-        call = rpc.multicallable(pinned.channel, "Attend")(metadata=rpc.metadata_of(credentials))
+        call = rpc.multicallable(pinned.channel, "Connect")(metadata=rpc.metadata_of(credentials))
         session = GrpcSession(pinned, call)
 
         async def write_and_read() -> None:
@@ -323,16 +379,16 @@ def test_forged_hellos_and_credentials_are_refused() -> None:
                 (hello_frame(ALICE, run_id, hello(role=Role.STORAGE)), "admitted as a trainer"),
             ]
             for frame, reason in forged_hellos:
-                await assert_attend_refused(host, frame, client.credentials, reason)
+                await assert_connect_refused(host, frame, client.credentials, reason)
 
             # Mallory signs her own admission, or has one that is not in the service's log.
             frame = hello_frame(MALLORY, run_id, hello(MALLORY))
             for signer, reason in ((MALLORY, "signed by"), (SERVICE_KEY, "not a peer")):
                 admission = sign_statement(signer, run_id, Admission(MALLORY.peer_id, Role.TRAINER))
                 credentials = pack_credentials(host.certificate(), admission)
-                await assert_attend_refused(host, frame, credentials, reason)
+                await assert_connect_refused(host, frame, credentials, reason)
 
-            await assert_can_attend(client)
+            await assert_can_connect(client)
 
     run(scenario())
 
@@ -341,7 +397,7 @@ def test_malformed_frames_are_rejected_and_finally_end_the_stream() -> None:
     async def scenario() -> None:
         async with local_service() as host:
             client = await host.trainer()
-            session = await client.attend(hello())
+            session = await client.connect(hello())
             await session._write(b"\xff")
             rejection = await receive(session, Rejected)
             assert rejection.reason == "malformed"
@@ -351,7 +407,7 @@ def test_malformed_frames_are_rejected_and_finally_end_the_stream() -> None:
                 await session._write(b"\xff")
             with pytest.raises(Refused, match="messages of this stream were refused"):
                 await receive_until_error(session)
-            await assert_can_attend(client)
+            await assert_can_connect(client)
 
     run(scenario())
 
@@ -364,7 +420,7 @@ def test_an_oversized_request_fails_cleanly_and_a_flood_is_slowed_down() -> None
                 with pytest.raises(DecentraError):
                     await pinned.call("Join", bytes(limits.MAX_MESSAGE_BYTES + 100))
 
-            session = await client.attend(hello())
+            session = await client.connect(hello())
             started_at_s = time.monotonic()
             for step in range(400):
                 await session.send(Heartbeat(step, Counters(num_steps=step)))
@@ -383,7 +439,7 @@ def test_only_the_run_key_can_revoke_peers_and_stop_the_run() -> None:
         async with local_service() as host:
             alice = await host.trainer()
             bob = await host.trainer(BOB)
-            session = await bob.attend(hello(BOB))
+            session = await bob.connect(hello(BOB))
             with pytest.raises(Refused, match="signed by"):
                 await alice.command(MALLORY, "stop", "mine")
             with pytest.raises(Refused, match="no order"):
@@ -396,6 +452,8 @@ def test_only_the_run_key_can_revoke_peers_and_stop_the_run() -> None:
                 await bob.join(Role.TRAINER, "p", "bob")
 
             assert "enough" in await alice.command(RUN_KEY, "stop", "enough")
+            host_session = await host.connect_host()
+            await host_session.send(Heartbeat(1, Counters()))  # it has the last weights
             await until(lambda: b" ended " in host.entries[-1])
             with pytest.raises(RunOver, match="enough"):
                 await host.trainer(MALLORY)
@@ -411,8 +469,8 @@ def test_revoking_an_invite_excludes_its_peers_at_once_and_after_a_restart() -> 
         async with local_service() as host:
             alice = await host.trainer()
             bob = await host.trainer(BOB)
-            session = await attend_and_await_plan(bob, hello(BOB))
-            bobs_invite_id = host.record_of(BOB).token
+            session = await connect_and_await_plan(bob, hello(BOB))
+            bobs_invite_id = host.service.signed_log.state.members[BOB.peer_id].rights.invite
             assert "somebody-2" in await alice.command(RUN_KEY, "revoke", bobs_invite_id)
             with pytest.raises(Refused, match="revoked"):
                 await receive_until_error(session)
@@ -420,8 +478,8 @@ def test_revoking_an_invite_excludes_its_peers_at_once_and_after_a_restart() -> 
             await host.stop()
             await host.start()
             with pytest.raises(Refused, match="revoked"):
-                await host.client(BOB, credentials=bob.credentials).status()
-            await host.client(ALICE, credentials=alice.credentials).status()
+                await host.client(BOB, credentials=bob.credentials).status(host.manifest)
+            await host.client(ALICE, credentials=alice.credentials).status(host.manifest)
 
     run(scenario())
 
@@ -461,14 +519,12 @@ def test_a_client_refuses_entries_that_another_key_signed() -> None:
     async def scenario() -> None:
         async with local_service() as host:
             client = await host.trainer()
-            session = await client.attend(hello())
-            host.service.signed_log.key = MALLORY
-            await host.trainer(BOB)
-            with pytest.raises(IntegrityError, match="not signed by the run's averaging service"):
-                await client.log()
-            with pytest.raises(IntegrityError, match="not signed by the run's averaging service"):
-                await receive(session, log.SignedEntries)
-            await session.close()
+            signed_log = host.service.signed_log
+            run_id = host.manifest.run_id()
+            forged = sign_entries(MALLORY, run_id, signed_log.position, [log.Stopping("")])
+            signed_log._tail += forged
+            with pytest.raises(IntegrityError, match="not signed by the run's service"):
+                await client.status(host.manifest)
 
     run(scenario())
 
@@ -476,13 +532,13 @@ def test_a_client_refuses_entries_that_another_key_signed() -> None:
 def test_a_taken_port_missing_credentials_and_another_version_are_reported() -> None:
     async def scenario() -> None:
         async with local_service() as host:
+            second = AveragingServer(host.identity(), host.service, NoEvaluations())
             with pytest.raises(PortTaken):
-                await AveragingServer(host.identity(), host.service).start(host.address)
+                await second.start(host.address)
             with pytest.raises(Refused, match="join the run first"):
-                await host.client(token=b"").attend(hello())
+                await host.client(token=b"").connect(hello())
 
             client = await host.trainer()
-            assert client.is_attached is False
             async with client._shared_channel() as pinned:
                 old_version = ((rpc.PROTOCOL_KEY, "1"),)
                 call = rpc.multicallable(pinned.channel, "Join")(b"", metadata=old_version)
@@ -496,29 +552,6 @@ def test_a_taken_port_missing_credentials_and_another_version_are_reported() -> 
 # ---------------------------------------------------------------- a service restored from a backup
 
 
-async def reconnect(client: AveragingClient, message: Hello, entries: Sequence[bytes] = ()) -> None:
-    """Reconnects like a peer whose stream broke, and that has these entries of the log."""
-
-    async def entries_after(number: int) -> Sequence[bytes]:
-        return entries[number:]
-
-    session = ServiceSession(
-        message.peer,
-        client,
-        Recorder(),
-        lambda: message,
-        lambda _: None,
-        entries_after,
-        was_admitted=True,
-    )
-    running = asyncio.create_task(session.run())
-    await until(lambda: session.view.peers or running.done())
-    if running.done():
-        await running
-    running.cancel()
-    await asyncio.gather(running, return_exceptions=True)
-
-
 @pytest.mark.parametrize("has_token", [True, False])
 def test_a_peer_that_the_service_does_not_know_joins_again(has_token: bool) -> None:
     async def scenario() -> None:
@@ -528,7 +561,8 @@ def test_a_peer_that_the_service_does_not_know_joins_again(has_token: bool) -> N
             await host.start(host.address)
             if not has_token:
                 client = host.client(token=b"", credentials=client.credentials)
-            await reconnect(client, hello())
+            host.skip_wait()
+            await assert_can_connect(client)
             assert host.peer_ids == [ALICE.peer_id]
 
     run(scenario())
@@ -538,19 +572,20 @@ def test_a_service_gets_its_missing_entries_from_a_peer() -> None:
     async def scenario() -> None:
         async with local_service() as host:
             client = await host.trainer()
-            session = await client.attend(hello(position=1, has_weights=True))
-            for num_rounds in range(3):
-                await session.send(report(num_rounds, num_rounds + 1, ALICE))
-                await receive_commit(session)
+            session = await client.connect(hello())
+            await commit_update(host)
             await session.close()
             entries = host.entries
+            message = hello(position=log_of(host, entries).position)
 
-            await host.stop(num_kept_entries=len(entries) - 2)
+            await host.stop(num_kept_entries=2)
             await host.start(host.address)
-            newest = digest_of_entry(entries[-1])
-            message = hello(position=len(entries), entry_hash=newest, has_weights=True)
-            await reconnect(client, message, entries)
-            assert host.entries == entries
-            assert host.service.coordinator.fragment_states[FRAGMENT].weights == weights_after(3)
+            with pytest.raises(LogBehind):
+                await client.connect(message)
+            await client.upload(PutLog(tuple(map(len, entries))), chunks_of(*entries))
+            session, _ = await asyncio.gather(client.connect(message), host.connect_host())
+            await session.close()
+            assert host.entries[: len(entries)] == entries
+            assert host.service.signed_log.state.fragment_states[FRAGMENT].weights == NEW_WEIGHTS
 
     run(scenario())

@@ -3,32 +3,35 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from decentra.auth.keys import Keypair
 from decentra.averaging import rpc
 from decentra.averaging.mailbox import Mailbox
-from decentra.averaging.restart_gate import MAX_REQUESTS
 from decentra.averaging.service import Service
 from decentra.config import AdmissionSpec, Manifest, ModelSpec
-from decentra.errors import IntegrityError, LogBehind, Refused, Unreachable
-from decentra.ids import Digest, FragmentId, PeerId, digest_of
-from decentra.protocol import log
-from decentra.protocol.messages import (
-    Hello,
-    IncludedDelta,
-    Role,
-    Stamp,
-    UpdateRejected,
-    UpdateReport,
+from decentra.errors import (
+    IntegrityError,
+    LogBehind,
+    Revoked,
+    StillStarting,
+    Superseded,
+    Unreachable,
 )
+from decentra.ids import Digest, FragmentId, PeerId
+from decentra.protocol import log, timing
+from decentra.protocol.auth.credentials import Certificate, TrustChain, sign_statement
+from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.auth.signed_log import SignedLog
+from decentra.protocol.coordination.admission import Applicant
+from decentra.protocol.messages import Hello, IncludedDelta, LogPosition, Role, Stamp, UpdateReport
 from decentra.storage.log_store import LogStore
+from tests.integration.averaging.local_service import RUN_KEY, SERVICE_KEY, run_inline
 from tests.recorder import Recorder
 from tests.sim.clock import run
 
@@ -40,36 +43,51 @@ MANIFEST = Manifest(
     model=ModelSpec(num_experts=1),
     genesis=dict.fromkeys(FRAGMENTS, Digest("0" * 64)),
 )
-KEY = Keypair.from_seed(bytes(32))
-ANNA = PeerId("anna")
-BEN = PeerId("ben")
-CROWD = [PeerId(f"peer-{number}") for number in range(40)]  # their admissions need new pages
+# The admissions of the crowd need new pages.
+HOST, ANNA, BEN, *CROWD = [Keypair.from_seed(bytes([number]) * 32).peer_id for number in range(43)]
+NO_LOG = LogPosition()
 
 
-async def run_inline(function: Callable[..., Any], *args: Any) -> Any:
-    return function(*args)
+def new_trust() -> TrustChain:
+    return TrustChain(MANIFEST.run_id(), RUN_KEY.public)
 
 
 @asynccontextmanager
 async def serving(
-    folder: Path, *, num_kept: int | None = None, events: Recorder | None = None
+    folder: Path, *, num_kept: int | None = None, generation: int = 0
 ) -> AsyncIterator[Service]:
-    """Runs a service. With `num_kept`, its log is cut to that length, like an older copy."""
+    """Runs a service. With `num_kept`, its log is cut to that length, like an older copy.
+
+    Raises:
+        Superseded: The service has stopped during the block.
+    """
     store = LogStore(folder / "log.db")
     if num_kept is not None:
         store.append((), first=num_kept + 1)
-    if events is None:
-        events = Recorder()
-    service = Service(MANIFEST, store, events, run_inline, KEY, wall_clock=lambda: 0.0, process="s")
-    service.recover(asyncio.get_running_loop().time())
-    pump = asyncio.create_task(service.run())
-    try:
-        yield service
-    finally:
-        pump.cancel()
-        (outcome,) = await asyncio.gather(pump, return_exceptions=True)
-        store.close()
-    assert isinstance(outcome, asyncio.CancelledError), outcome
+    loop = asyncio.get_running_loop()
+    certificate = Certificate(SERVICE_KEY.public, bytes(32), generation)
+    service = Service(
+        manifest=MANIFEST,
+        trust=new_trust(),
+        certificate=sign_statement(RUN_KEY, MANIFEST.run_id(), certificate),
+        key=SERVICE_KEY,
+        store=store,
+        events=Recorder(),
+        compute=run_inline,
+        wall_clock=loop.time,
+        host=HOST,
+        host_peer=loop.create_future(),
+    )
+    with closing(store):
+        service.recover(loop.time())
+        pump = asyncio.create_task(service.run())
+        try:
+            await asyncio.sleep(0)
+            yield service
+        finally:
+            pump.cancel()
+            with suppress(asyncio.CancelledError):
+                await pump
 
 
 def set_disk_full(service: Service, is_full: bool) -> None:
@@ -86,16 +104,31 @@ def stored_entries(service: Service, after: int = 0) -> list[bytes]:
     return service.store.read(after, 99)
 
 
-async def join(service: Service, peer: PeerId) -> None:
-    await service.join(peer, Role.TRAINER, "p", name=peer, token=None, max_uses=1)
+def position_after(entries: Sequence[bytes]) -> LogPosition:
+    signed_log = SignedLog(MANIFEST, new_trust())
+    signed_log.extend(entries)
+    return signed_log.position
 
 
-def hello_of(peer: PeerId, position: int = 1) -> Hello:
-    return Hello(peer, "p", Role.TRAINER, peer, position=position, has_weights=True)
+async def join(service: Service, peer: PeerId, role: Role = Role.TRAINER) -> None:
+    await service.join(Applicant(peer, role, "p", name=peer[-8:]))
 
 
-async def attend(service: Service, peer: PeerId, position: int = 1) -> Mailbox:
-    return await service.attend(hello_of(peer, position))
+async def connect(
+    service: Service, peer: PeerId, position: LogPosition = NO_LOG, **changes: Any
+) -> Mailbox:
+    """Opens a stream. Like a peer, it tries again while the service waits for others."""
+    role = Role.STORAGE if peer == HOST else Role.TRAINER
+    hello = replace(Hello(peer, "p", role, "", position=position, has_weights=True), **changes)
+    while True:
+        with suppress(StillStarting):
+            return await service.connect(hello)
+
+
+async def connect_both(service: Service, position: LogPosition = NO_LOG) -> Mailbox:
+    """Connects the host's peer and Anna, and returns her mailbox."""
+    _, mailbox = await asyncio.gather(connect(service, HOST), connect(service, ANNA, position))
+    return mailbox
 
 
 async def next_message(mailbox: Mailbox) -> Any:
@@ -104,32 +137,38 @@ async def next_message(mailbox: Mailbox) -> Any:
     return messages[0]
 
 
-def report(num_commits: int, serial: int) -> UpdateReport:
-    """Returns Anna's update of the weights that the dense module has after `num_commits`."""
+def report(service: Service, serial: int) -> UpdateReport:
+    """Returns an update of the dense module's newest weights, with one delta of Anna."""
+    state = service.signed_log.state
     return UpdateReport(
         DENSE,
-        start=Digest(f"{num_commits:064}"),
+        start=state.fragment_states[DENSE].entry,
+        reducer=HOST,
         update=Digest("b" * 64),
         num_bytes=10,
-        weights=Digest(f"{num_commits + 1:064}"),
-        included=(IncludedDelta(ANNA, Stamp("p", serial, service_process="s"), num_tokens=64),),
+        included=(IncludedDelta(ANNA, Stamp("p", serial, term_id=state.term.id), num_tokens=64),),
         tokens=(64,),
+        weights=Digest(f"{serial:064}"),
     )
 
 
-async def commit(service: Service, numbers: Iterable[int]) -> None:
-    for number in numbers:
-        service.deliver(ANNA, report(number, serial=number + 1))
-        _, summary = await service.status()
-        assert summary.num_commits == number + 1
+async def num_commits_after(service: Service, update: UpdateReport) -> int:
+    service.deliver(HOST, update)
+    await asyncio.sleep(timing.TICK_S)
+    return service.signed_log.state.num_commits
+
+
+async def commit(service: Service, serials: Iterable[int]) -> None:
+    for serial in serials:
+        assert await num_commits_after(service, report(service, serial)) == serial
 
 
 async def earlier_run(folder: Path, num_commits: int) -> list[bytes]:
     """Runs a service for some commits, stops it, and returns its signed entries."""
     async with serving(folder) as service:
         await join(service, ANNA)
-        await attend(service, ANNA)
-        await commit(service, range(num_commits))
+        await connect_both(service)
+        await commit(service, range(1, num_commits + 1))
         return stored_entries(service)
 
 
@@ -138,27 +177,26 @@ async def earlier_run(folder: Path, num_commits: int) -> list[bytes]:
 
 def test_a_full_disk_delays_answers_and_loses_nothing(tmp_path: Path) -> None:
     async def scenario() -> None:
-        events = Recorder()
-        async with serving(tmp_path, events=events) as service:
+        async with serving(tmp_path) as service:
             await join(service, ANNA)
-            mailbox = await attend(service, ANNA)
+            mailbox = await connect(service, ANNA)
             await mailbox.get()
-            num_before = service.coordinator.number
+            num_before = service.signed_log.position.number
 
             set_disk_full(service, True)
             joining = asyncio.gather(*(join(service, peer) for peer in CROWD))
             await asyncio.sleep(60)
-            assert len(events.named("disk-full")) > 3
+            assert len(service.events.named("disk-full")) > 3
             assert not joining.done()
             assert len(stored_entries(service)) == num_before
-            assert service.coordinator.number >= num_before + len(CROWD)
+            assert service.coordinator.state.number >= num_before + len(CROWD)
 
             set_disk_full(service, False)
             await joining
             delayed = log.SignedEntries(tuple(stored_entries(service, after=num_before)))
             assert await next_message(mailbox) == delayed, "no peer got them earlier"
         async with serving(tmp_path) as service:
-            assert all(service.coordinator.find_peer(peer) for peer in (ANNA, *CROWD))
+            assert service.signed_log.state.members.keys() == {HOST, ANNA, *CROWD}
 
     run(scenario())
 
@@ -169,25 +207,25 @@ def test_with_a_full_disk_readers_get_the_stored_state_and_cancelled_orders_are_
     async def scenario() -> None:
         async with serving(tmp_path) as service:
             await join(service, ANNA)
-            await attend(service, ANNA)
-            _, before = await service.status()
+            await connect_both(service)
+            before = service.signed_log.tail
 
             set_disk_full(service, True)
             joining = asyncio.gather(*(join(service, peer) for peer in CROWD))
             # The update gets into the same batch as the admissions, which does not fit.
-            asyncio.get_running_loop().call_soon(service.deliver, ANNA, report(0, serial=1))
+            asyncio.get_running_loop().call_soon(service.deliver, HOST, report(service, 1))
             await asyncio.sleep(1)
-            _, summary = await asyncio.wait_for(service.status(), 0.1)
-            assert summary.fragment_states == before.fragment_states
-            assert "disk" in summary.reason
+            _, diagnostics = service.status()
+            assert service.signed_log.tail == before
+            assert "disk" in diagnostics.reason
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(service.command("stop", "enough"), 5)
 
             set_disk_full(service, False)
             await joining
-            swarm, summary = await service.status()
-            assert not swarm.is_stopping
-            assert summary.num_commits == 1
+            await asyncio.sleep(1)
+            assert not service.signed_log.state.is_stopping
+            assert service.signed_log.state.num_commits == 1
 
     run(scenario())
 
@@ -195,47 +233,50 @@ def test_with_a_full_disk_readers_get_the_stored_state_and_cancelled_orders_are_
 # ---------------------------------------------------------------- connecting and restarting
 
 
-def test_a_peer_is_loaded_from_its_row_when_the_log_begins_with_a_checkpoint(
-    tmp_path: Path,
-) -> None:
+def test_a_delta_counts_once_across_a_snapshot_and_a_restart(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with serving(tmp_path) as service:
             await join(service, ANNA)
-            await attend(service, ANNA)
-            await commit(service, range(2))
-            invites = [f"{number:016x}" for number in range(1100)]
-            await asyncio.gather(*(service.command("revoke", invite) for invite in invites))
-            newest_checkpoint, _ = service.store.newest()
-            assert newest_checkpoint > 900
+            await connect_both(service)
+            await commit(service, (1, 2))
+            await service.command("revoke", BEN)
+            assert len(service.signed_log.tail) == 1, "a snapshot follows each revocation"
         async with serving(tmp_path) as service:
-            assert not service.coordinator.peers
-            mailbox = await attend(service, ANNA)
-            head = await next_message(mailbox)
-            assert head.merged_deltas == (log.MergedDelta(DENSE, "p", 2),)
-
-            repeated = report(2, serial=2)
-            service.deliver(ANNA, repeated)
-            reason = "some of its deltas do not count any more"
-            assert await next_message(mailbox) == UpdateRejected(DENSE, reason, repeated.included)
+            await connect_both(service)
+            assert await num_commits_after(service, report(service, serial=2)) == 2
+            await commit(service, [3])
 
     run(scenario())
 
 
-def test_a_peer_gets_the_head_when_the_host_lacks_its_next_entries(tmp_path: Path) -> None:
-    """The host's log has such a gap after it was restored from a peer's later checkpoint."""
+def test_only_the_host_reports_updates(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with serving(tmp_path) as service:
+            await join(service, ANNA)
+            await connect_both(service)
+            service.deliver(ANNA, report(service, serial=1))
+            assert await num_commits_after(service, replace(report(service, 1), reducer=ANNA)) == 0
+            await commit(service, [1])
+
+    run(scenario())
+
+
+def test_a_peer_gets_the_snapshot_when_the_host_lacks_its_next_entries(tmp_path: Path) -> None:
+    """The host's log has such a gap after it has taken a later snapshot from a peer."""
 
     async def scenario() -> None:
         async with serving(tmp_path) as service:
             await join(service, ANNA)
-            await join(service, BEN)
+            await service.command("revoke", BEN)
             entries = stored_entries(service)
-            hello = replace(hello_of(ANNA), entry_hash=digest_of(log.without_signature(entries[0])))
-            missed = await next_message(await service.attend(hello))
-            assert missed.entries[:2] == tuple(entries[1:3])
-
+            first = position_after(entries[:1])
+            missed = await next_message(await connect(service, ANNA, first))
+            assert missed.entries[:3] == tuple(entries[1:4])
             with service.store._db as database:
                 database.execute("DELETE FROM line WHERE number = 2")
-            assert isinstance(await next_message(await service.attend(hello)), log.Head)
+        async with serving(tmp_path) as service:
+            missed = await next_message(await connect_both(service, first))
+            assert missed.entries == service.signed_log.tail
 
     run(scenario())
 
@@ -244,8 +285,8 @@ def test_a_peer_that_is_revoked_while_it_connects_gets_nothing(tmp_path: Path) -
     async def scenario() -> None:
         async with serving(tmp_path) as service:
             await join(service, ANNA)
-            attending = attend(service, ANNA)
-            mailbox, _ = await asyncio.gather(attending, service.command("revoke", ANNA))
+            connecting = connect(service, ANNA)
+            mailbox, _ = await asyncio.gather(connecting, service.command("revoke", ANNA))
             assert await mailbox.get() == []
             assert "revoked" in mailbox.reason
 
@@ -258,13 +299,13 @@ def test_a_restarted_service_answers_readers_at_once_and_orders_in_time(tmp_path
     async def scenario() -> None:
         await earlier_run(tmp_path, num_commits=1)
         async with serving(tmp_path) as service:
-            await asyncio.wait_for(service.join(BEN, Role.OBSERVER, "p", "pull", None, 1), 0.1)
+            await asyncio.wait_for(join(service, BEN, Role.OBSERVER), 0.1)
+            stopping = asyncio.wait_for(service.command("stop", "enough"), rpc.WRITE_S)
+            await asyncio.gather(stopping, connect(service, HOST))
             with pytest.raises(Unreachable, match="loads its weights"):
                 await service.command("rollback", "1")
-            await asyncio.wait_for(service.command("stop", "enough"), rpc.WRITE_S)
         async with serving(tmp_path) as service:
-            _, summary = await service.status()
-            assert summary.reason == "the run is over"
+            assert service.signed_log.state.stop_reason == "enough"
 
     run(scenario())
 
@@ -277,20 +318,20 @@ def test_entries_that_do_not_follow_leave_an_older_copy_as_it_is(tmp_path: Path)
 
     async def scenario() -> None:
         entries = await earlier_run(tmp_path, num_commits=4)
-        first, second, third = entries[-3:]
-        async with serving(tmp_path, num_kept=len(entries) - 3) as service:
-            with pytest.raises(IntegrityError):
-                await service.restore([first, second[:-1] + b"?"])
-            with pytest.raises(IntegrityError):
-                await service.restore([first, third])
-            assert await service.restore([first, second, third]) == len(entries)
+        *older, first, second, third = entries
+        async with serving(tmp_path, num_kept=len(older)) as service:
+            for rest in ([first, bytes(1) + second[1:-1] + b" }"], [first, third]):
+                with pytest.raises(IntegrityError):
+                    await service.take_log(older + rest)
+                assert stored_entries(service) == older
+            await service.take_log(entries)
+            assert stored_entries(service) == entries
 
-            await attend(service, ANNA, position=len(entries))
-            await commit(service, [4])
-            with pytest.raises(Refused, match="its own log"):
-                await service.restore([first, second, third])
+            await connect_both(service, position_after(entries))
+            await commit(service, [5])
+            await service.take_log(entries)
         async with serving(tmp_path) as service:
-            assert service.coordinator.fragment_states[DENSE].num_updates == 5
+            assert service.signed_log.state.fragment_states[DENSE].num_updates == 5
 
     run(scenario())
 
@@ -300,53 +341,87 @@ def test_a_service_with_an_older_copy_waits_for_its_peers(num_kept: int, tmp_pat
     async def scenario() -> None:
         entries = await earlier_run(tmp_path, num_commits=4)
         async with serving(tmp_path, num_kept=num_kept) as service:
+            host_connects = asyncio.create_task(connect(service, HOST))
             await asyncio.sleep(5)
-            with pytest.raises(LogBehind) as caught:
-                await attend(service, ANNA, position=len(entries))
-            assert caught.value.number == num_kept
+            with pytest.raises(LogBehind):
+                await connect(service, ANNA, position_after(entries))
+            await host_connects
 
     run(scenario())
 
 
-@pytest.mark.parametrize("late_s", [0, 100])
 def test_a_service_with_an_older_copy_and_a_full_disk_waits_for_space(
-    late_s: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If it went on from the older copy, all later commits would be lost."""
 
     async def scenario() -> None:
         entries = await earlier_run(tmp_path, num_commits=4)
-        async with serving(tmp_path, num_kept=2) as service:
-            await asyncio.sleep(late_s)
+        async with serving(tmp_path, num_kept=4) as service:
+            host_connects = asyncio.create_task(connect(service, HOST))
             with monkeypatch.context() as patch:
                 patch.setattr(service.store, "append", raise_disk_full)
-                for _ in range(3):
+                for _ in range(5):
                     await asyncio.sleep(7)
                     with pytest.raises(Unreachable, match="free some space"):
-                        await service.restore(entries)
-            joining = asyncio.create_task(join(service, BEN))
+                        await service.take_log(entries)
             await asyncio.sleep(7)
-            assert await service.restore(entries) == len(entries)
-            await joining
+            await service.take_log(entries)
+            await host_connects
+            assert service.signed_log.state.num_commits == 4
 
     run(scenario())
 
 
-def test_a_peer_that_cannot_hand_over_its_later_entries_goes_on_without_them(
-    tmp_path: Path,
-) -> None:
+def test_a_late_peer_takes_the_new_term_and_its_revocations_hold(tmp_path: Path) -> None:
     async def scenario() -> None:
-        entries = await earlier_run(tmp_path, num_commits=4)
-        async with serving(tmp_path, num_kept=4) as service:
+        async with serving(tmp_path) as service:
+            await join(service, ANNA)
+            await join(service, BEN)
+            await connect_both(service)
+            await commit(service, (1, 2))
+            await service.command("revoke", BEN)
+            entries = stored_entries(service)
+        async with serving(tmp_path, num_kept=3) as service:
             await asyncio.sleep(3600)
-            for _ in range(MAX_REQUESTS):
-                with pytest.raises(LogBehind):
-                    await attend(service, ANNA, position=len(entries))
-            mailbox = await attend(service, ANNA, position=len(entries))
-            assert isinstance(await next_message(mailbox), log.Head)
+            position = position_after(entries)
+            with pytest.raises(LogBehind):
+                await connect(service, ANNA, position, revoked=(BEN,))
+            await service.take_log(entries)
 
-            # The peer may now consider a delta void that the lost entries merge.
-            with pytest.raises(Refused, match="its own log"):
-                await service.restore(entries)
+            mailbox = await connect(service, ANNA, position, revoked=(BEN,))
+            missed = await next_message(mailbox)
+            assert position_after(missed.entries) > position
+            assert service.signed_log.state.num_commits == 0
+            with pytest.raises(Revoked):
+                await connect(service, BEN)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("is_starting", [True, False])
+def test_a_host_that_was_replaced_stops_for_good(is_starting: bool, tmp_path: Path) -> None:
+    old_folder = tmp_path / "old"
+    old_folder.mkdir()
+
+    async def show_to_old_host(entries: list[bytes]) -> None:
+        async with serving(old_folder) as service:
+            if not is_starting:
+                await connect_both(service)
+            with pytest.raises(LogBehind):
+                await connect(service, ANNA, position_after(entries))
+            await service.take_log(entries)
+            await asyncio.sleep(2 * timing.RETRY_S)
+
+    async def scenario() -> None:
+        await earlier_run(old_folder, num_commits=1)
+        async with serving(tmp_path, generation=1) as service:
+            await join(service, ANNA)
+            entries = stored_entries(service)
+        with pytest.raises(Superseded, match="was replaced"):
+            await show_to_old_host(entries)
+        with pytest.raises(Superseded, match="was replaced"):
+            async with serving(old_folder):
+                pass
 
     run(scenario())

@@ -20,13 +20,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentra.errors import ConfigError, IntegrityError, VersionMismatch
-from decentra.ids import RunId
 from decentra.protocol import log
+from decentra.protocol.messages import NO_PEER, NO_TERM
 from decentra.storage.log_store import LogStore
 
 ROOT = Path(__file__).parents[3]
 ALL = 1 << 30
-CHECKPOINT = log.Checkpoint(RunId("a" * 64), (), 0)
+SNAPSHOT = log.Snapshot(NO_TERM, b"", NO_PEER, ())
 STOP = log.Stopping("")
 SYNCHRONOUS_FULL = 2
 
@@ -68,47 +68,37 @@ def test_entries_are_read_in_the_order_of_their_appends(batches: list[list[bytes
                 assert store.read(1, 2) == expected[1:3]
 
 
-def test_newest_starts_at_the_newest_checkpoint(store: LogStore) -> None:
+def test_newest_starts_at_the_newest_snapshot(store: LogStore) -> None:
     assert store.newest() == (1, [])
-    entries = signed(log.Started(RunId("a" * 64), ()), STOP, CHECKPOINT, STOP, CHECKPOINT, STOP)
+    entries = signed(SNAPSHOT, STOP, SNAPSHOT, STOP, SNAPSHOT, STOP)
     for index, first in enumerate((1, 1, 3, 3, 5, 5)):
-        store.append([entries[index]], {"anna": bytes([index])})
+        store.append([entries[index]])
         assert store.newest() == (first, entries[first - 1 : index + 1])
-        assert store.peer_row("anna") == bytes([index])
-    assert store.peer_row("ben") is None
 
 
-def test_a_copy_may_have_gaps_and_follows_a_different_log(path: Path) -> None:
-    with closing(LogStore(path, is_copy=True)) as copy:
-        copy.append([b"a", b"b", b"c"], first=1)
-        after_gap = signed(CHECKPOINT, STOP, first=9)
-        copy.append(after_gap, first=9)
-        assert copy.read(0, ALL) == [b"a", b"b", b"c"], "reading stops at the gap"
-        assert copy.newest() == (9, after_gap)
+def test_a_log_from_a_peer_may_leave_a_gap_or_replace_entries(path: Path) -> None:
+    with closing(LogStore(path)) as store:
+        store.append([b"a", b"b", b"c"], first=1)
+        after_gap = signed(SNAPSHOT, STOP, first=9)
+        store.append(after_gap, first=9)
+        assert store.read(0, ALL) == [b"a", b"b", b"c", *after_gap]
+        assert store.newest() == (9, after_gap)
 
-        copy.append([b"d"], first=3)
-        assert copy.read(0, ALL) == [b"a", b"b", b"d"], "later entries belonged to the old log"
-
-        much_later = signed(CHECKPOINT, first=100_003)
-        copy.append(much_later, first=100_003)
-        assert copy.read(0, ALL) == [], "the oldest entries are dropped"
-        assert copy.read(2, ALL) == [b"d"]
-        assert copy.newest() == (100_003, much_later)
+        store.append([b"d"], first=3)
+        assert store.read(0, ALL) == [b"a", b"b", b"d"], "later entries belonged to the old log"
 
 
 def test_a_full_disk_stores_nothing_and_loses_nothing(store: LogStore) -> None:
-    store.append([b"a"], {"anna": b"1"})
+    store.append([b"a"])
     store._db.execute("PRAGMA max_page_count = 1")  # SQLite raises this to the current size
     with pytest.raises(OSError, match="cannot be written") as caught:
-        store.append([b"b", os.urandom(100_000)], {"anna": b"2"})
+        store.append([b"b", os.urandom(100_000)])
     assert caught.value.errno == errno.ENOSPC
     assert store.read(0, ALL) == [b"a"]
-    assert store.peer_row("anna") == b"1"
 
     store._db.execute("PRAGMA max_page_count = 1000000")
-    store.append([b"b"], {"anna": b"2"})
+    store.append([b"b"])
     assert store.read(0, ALL) == [b"a", b"b"]
-    assert store.peer_row("anna") == b"2"
 
 
 def test_every_commit_is_synced(store: LogStore) -> None:

@@ -6,15 +6,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentra.averaging.mailbox import MAX_WAITING_ENTRIES, Mailbox
-from decentra.ids import FragmentId, PeerId
+from decentra.ids import PeerId
 from decentra.protocol import log
-from decentra.protocol.messages import PeerView, Plan, Role, SwarmView, UpdateRejected
-from tests.digests import fake_digest
+from decentra.protocol.messages import PeerView, Plan, Rejected, Role, SwarmView
+from tests.integration.averaging.local_service import ALICE, BOB
 from tests.sim.clock import run
 
-DENSE = FragmentId("dense/0")
-ANNA = PeerId("anna")
-BEN = PeerId("ben")
+ANNA = ALICE.peer_id
+BEN = BOB.peer_id
 
 
 @st.composite
@@ -58,31 +57,16 @@ def test_waiting_views_become_one_with_the_same_effect(
     assert state_after(earlier, merged) == state_after(earlier, *waiting)
 
 
-def test_a_reducer_gets_an_answer_for_each_of_many_fragments() -> None:
-    """After a restart, the service rejects all pending updates at once.
-
-    The reducer would never reduce a fragment again whose rejection was dropped.
-    """
-    mailbox = Mailbox(ANNA, "p")
-    rejections = [UpdateRejected(FragmentId(f"dense/{number}"), "stale") for number in range(300)]
-    for rejection in rejections:
-        mailbox.put(rejection)
-    assert run(mailbox.get()) == rejections
-
-
 def test_a_peer_gets_all_entries_but_only_the_newest_plan_and_rejection() -> None:
     mailbox = Mailbox(ANNA, "p")
-    head = log.Head(1, fake_digest("d"), ())
-    mailbox.put_entries(head)
     for label in ("1", "2"):
         mailbox.put_entries(label.encode())
-        mailbox.put(Plan(label))
-        mailbox.put(UpdateRejected(DENSE, label))
+        mailbox.put(Plan(current_trainers=(PeerId(label),)))
+        mailbox.put(Rejected("malformed", label))
     assert run(mailbox.get()) == [
-        head,
         log.SignedEntries((b"1", b"2")),
-        UpdateRejected(DENSE, "2"),
-        Plan("2"),
+        Rejected("malformed", "2"),
+        Plan(current_trainers=(PeerId("2"),)),
     ]
 
 

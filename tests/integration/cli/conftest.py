@@ -6,7 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from decentra.auth.keys import Keypair
+from decentra.protocol.auth.credentials import Token
+from decentra.protocol.auth.keys import Keypair
 from decentra.runs.run_dir import RunDir
 from tests.e2e.processes import LocalCluster
 from tests.integration.cli.bad_input import HostedRun, free_port
@@ -27,7 +28,9 @@ def offline(tmp_path_factory: pytest.TempPathFactory) -> RunDir:
     run = LocalCluster(tmp_path_factory.mktemp("offline")).init()
     bootstrap = f"/ip4/127.0.0.1/tcp/7410/p2p/{Keypair.generate().peer_id}"
     service = f"127.0.0.1:{free_port()}"
-    invite = run.make_invite(9, 1.0, bootstrap=(bootstrap,), services=(service,))
+    invite = run.make_invite(
+        Token(uses=9, expires_at_s=0), bootstrap=(bootstrap,), services=(service,)
+    )
     run.host.mkdir()
     (run.host / "invite").write_text(invite.encode())
     return run

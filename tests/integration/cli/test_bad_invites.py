@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from decentra.auth.invite import Invite, parse_invite
-from decentra.auth.keys import Keypair
+from decentra.protocol.auth.credentials import token_of
+from decentra.protocol.auth.invite import Invite, parse_invite
+from decentra.protocol.auth.keys import Keypair
 from decentra.runs.run_dir import RunDir
 from tests.e2e.processes import LocalCluster
 from tests.integration.cli.bad_input import (
@@ -70,8 +71,36 @@ def test_the_directory_of_a_hosted_run_serves_as_its_invite(hosted: HostedRun) -
     status = decentra("status", hosted.run.root, "--json").json
     assert status["run"] == hosted.run.manifest().run_id()
     description = decentra("show", hosted.run.root).out
-    assert f"decentra join {hosted.invite}" in description.splitlines()
+    shown = parse_invite(description)
+    assert f"decentra join {shown.encode()}" in description.splitlines()
+    assert token_of(shown).uses == 1
+    assert not token_of(shown).is_trusted
     assert (hosted.run.host / "invite").stat().st_mode & 0o777 == 0o600
+
+
+def test_invites_are_personal_and_one_for_many_can_be_closed(hosted: HostedRun) -> None:
+    root = hosted.run.root
+    named = decentra("invite", root, "anna,ben", "--trusted", "--json").json["invites"]
+    tokens = [token_of(parse_invite(invite)) for invite in named.values()]
+    assert [(token.name, token.uses, token.is_trusted) for token in tokens] == [
+        ("anna", 1, True),
+        ("ben", 1, True),
+    ]
+    replacing = decentra("invite", root, "--replace", "anna", "--json").json["invite"]
+    assert token_of(parse_invite(replacing)).is_replacement
+    decentra("invite", root, "anna", "--uses", "2").refused(USAGE, "names or --uses")
+
+    for_many = decentra("invite", root, "--uses", "5", "--json").json
+    assert "admits no more peers" in decentra("invite", root, "--close", for_many["token"]).out
+
+
+def test_a_take_over_needs_the_run_key_and_a_peers_state(hosted: HostedRun, tmp_path: Path) -> None:
+    new = tmp_path / "new"
+    decentra("host", new, "--take-over", tmp_path).refused(USAGE, "run.key")
+    new.mkdir()
+    (new / "run.key").write_bytes(hosted.run.run_key_file.read_bytes())
+    decentra("host", new, "--take-over", tmp_path).refused(USAGE, "has no weights")
+    assert [path.name for path in new.iterdir()] == ["run.key"]
 
 
 def test_a_directory_without_an_invite_says_what_to_do(tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from decentra.auth.invite import parse_invite
-from decentra.auth.keys import Keypair, save_key
+from decentra.protocol.auth.invite import parse_invite
+from decentra.protocol.auth.keys import Keypair, save_key
 from decentra.runs.run_dir import RunDir
 from tests.e2e.command_line import loopback_options
 from tests.e2e.in_process import CommandResult

@@ -56,7 +56,6 @@ def test_a_file_in_place_of_the_state_directory_is_named(hosted: HostedRun, tmp_
     [
         ("state", "truncated"),
         ("state", "empty"),
-        ("log.db", "truncated"),
         ("blobs", "flipped"),
         ("known-peers.json", "truncated"),
         ("manifest.json", "truncated"),

@@ -16,8 +16,10 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from decentra.host.interfaces import local_address
 from decentra.monitoring.history import RunCurves
 from decentra.monitoring.page import _gzipped_plotly, serve_page
+from decentra.runtime.transport.reach import Scope, scope_of
 
 CHROMIUM = (
     shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
@@ -55,9 +57,8 @@ STATUS: dict[str, Any] = {
     "headline": "1 peer trains. 96 rounds done.",
     "progress": 0.25,
     "time_left_s": 600.0,
-    "clipping": "",
-    "fork": "The host has signed two logs.",
-    "traffic": "The host passes on deltas and updates for 1 peer.",
+    "clipping": "Recent deltas were clipped.",
+    "traffic": "A relay carries traffic of 1 peer.",
     "is_over": False,
     "peers": [PEER],
     "shares": [{"peer": "12D3KooW", "name": "anna <b>", "experts": [0], "is_live": True}],
@@ -91,11 +92,11 @@ class HttpResponse:
 def serve(
     status: dict[str, Any] = STATUS, public_host: str = "127.0.0.1"
 ) -> AbstractAsyncContextManager[str]:
-    async def get_snapshot() -> Any:
+    async def get_status() -> Any:
         return status
 
     return serve_page(
-        get_snapshot,
+        get_status,
         lambda: CURVES,
         "secret",
         "127.0.0.1",
@@ -156,6 +157,24 @@ def test_only_the_organiser_sees_the_invite() -> None:
     assert for_organiser["picture"].startswith("data:image/svg+xml")
 
 
+def test_the_invite_does_not_leave_the_machine() -> None:
+    address = local_address()
+    if scope_of(address) is Scope.MACHINE:
+        pytest.skip("this machine has no address but loopback")
+
+    def request(port: int | None) -> bytes:
+        connection = HTTPConnection("127.0.0.1", port, timeout=20, source_address=(address, 0))
+        with closing(connection):
+            connection.request("GET", "/organiser/invite")
+            return connection.getresponse().read()
+
+    async def scenario() -> bytes:
+        async with serve() as url:
+            return await asyncio.to_thread(request, urlsplit(url).port)
+
+    assert json.loads(asyncio.run(scenario()))["invite"] == ""
+
+
 def test_plotly_is_served_compressed_and_is_compressed_only_once() -> None:
     assert fetch("/secret/plotly.js").headers["content-encoding"] == "gzip"
     assert b"plotly.js" in gzip.decompress(_gzipped_plotly())[:400]
@@ -184,7 +203,7 @@ def test_a_phone_draws_the_page_and_follows_the_run() -> None:
     async def check_tab(tab: Any) -> None:
         await tab.get_by_text(STATUS["headline"]).wait_for()
         await tab.get_by_role("progressbar", name="25%, 10 min left").wait_for()
-        await tab.get_by_text(STATUS["fork"]).wait_for()
+        await tab.get_by_text(STATUS["clipping"]).wait_for()
         await tab.get_by_text(STATUS["traffic"]).wait_for()
         await tab.get_by_role("cell", name=PEER["route"]).wait_for()
         await tab.get_by_role("cell", name="anna <b>", exact=True).wait_for()  # not read as HTML

@@ -14,18 +14,20 @@ from typing import Any, TypeVar
 import pytest
 import torch
 
-from decentra.auth.invite import Invite, parse_invite
-from decentra.auth.keys import Keypair, save_key
 from decentra.averaging.tls import TLS_NAME, create_tls
 from decentra.cli.doctor import state_dir_to_check
 from decentra.config import Manifest, PeerConfig
-from decentra.doctor import network
-from decentra.doctor.examine import examine
-from decentra.doctor.finding import Finding, Level, exit_code
 from decentra.errors import ExitCode
 from decentra.gossip.node import MAX_CLOCK_SKEW_S, GossipNode
 from decentra.host.service import averaging_service
+from decentra.monitoring.doctor import network
+from decentra.monitoring.doctor.examine import examine
+from decentra.monitoring.doctor.finding import Finding, Level, exit_code
+from decentra.protocol.auth.credentials import Token
+from decentra.protocol.auth.invite import Invite, parse_invite
+from decentra.protocol.auth.keys import Keypair, save_key
 from decentra.runs.peer_state import state_dir
+from decentra.runs.run_dir import expiry_after
 from tests.e2e.in_process import decentra
 from tests.runs import scratch_run
 
@@ -75,7 +77,8 @@ async def serve_run(
     events = network.DiscardedEvents()
     async with averaging_service(run, manifest, "127.0.0.1:0", events) as running:
         service = f"127.0.0.1:{running.port}"
-        invite = run.make_invite(3, invite_days, bootstrap=(bootstrap,), services=(service,))
+        token = Token(uses=3, expires_at_s=expiry_after(invite_days))
+        invite = run.make_invite(token, bootstrap=(bootstrap,), services=(service,))
         yield ServedRun(manifest, service, invite)
 
 

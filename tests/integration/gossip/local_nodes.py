@@ -9,16 +9,26 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from decentra.auth.keys import load_or_create_key
+from decentra.gossip import records
 from decentra.gossip.node import GossipNode, Timing
 from decentra.ids import PeerId, RunId
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.auth.keys import load_or_create_key
 from tests.recorder import Recorder
 
 ANY_LOOPBACK_PORT = ("/ip4/127.0.0.1/tcp/0",)
-FAST_TIMING = Timing(
-    ping_s=0.5, connect_s=3.0, sparse_refresh_s=0.5, refresh_s=2.0, retry_s=0.2, retry_max_s=1.0
-)
+FAST_TIMING = Timing(ping_s=0.5, connect_s=3.0, refresh_s=2.0, retry_s=0.2, retry_max_s=1.0)
 RUN = RunId("5e" * 32)
+INVITE = Invite(RUN, bytes(32))
+
+
+async def publish(node: GossipNode, position: int) -> None:
+    """Publishes a node's record, which `position` tells apart from others."""
+    assert await records.publish_contact(node, INVITE, node.addresses, position)
+
+
+async def positions_in_dht(node: GossipNode, invite: Invite = INVITE) -> list[int]:
+    return [contact.position for contact in await records.lookup_contacts(node, invite)]
 
 
 class EventWaiter(Recorder):

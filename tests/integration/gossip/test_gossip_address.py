@@ -7,9 +7,9 @@ from hivemind.utils.multiaddr import Multiaddr
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from decentra.auth.keys import Keypair
 from decentra.errors import ConfigError
 from decentra.gossip.address import MAX_ADDRESSES, dialable, parse_multiaddr
+from decentra.protocol.auth.keys import Keypair
 
 PEER = Keypair.from_seed(b"\x01" * 32).peer_id
 OTHER = Keypair.from_seed(b"\x02" * 32).peer_id

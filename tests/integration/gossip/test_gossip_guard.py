@@ -18,7 +18,13 @@ from hivemind.utils.serializer import MSGPackSerializer
 from decentra.errors import RejectedPayload
 from decentra.gossip import records
 from decentra.gossip.guard import MAX_EXT_DEPTH, MAX_STORED_BYTES, MAX_SUBKEYS, install_guard
-from tests.integration.gossip.local_nodes import RUN, eventually, local_nodes
+from tests.integration.gossip.local_nodes import (
+    INVITE,
+    eventually,
+    local_nodes,
+    positions_in_dht,
+    publish,
+)
 
 # Type bytes of msgpack, and hivemind's extension type for tuples.
 EMPTY_ARRAY = b"\x90"
@@ -109,10 +115,10 @@ def test_hostile_records_do_not_crash_running_nodes(tmp_path: Path) -> None:
         async with local_nodes(tmp_path) as nodes:
             reader = await nodes.start("reader")
             hostile = await nodes.start("hostile", initial_peers=reader.addresses)
-            await records.publish(reader, RUN, b"true", ttl_s=60)
+            await publish(reader, position=7)
             protocol = hostile.dht.protocol
             reader_id = PeerID.from_base58(reader.peer_id)
-            key = DHTID.generate(records.KEY_PREFIX + RUN)
+            key = DHTID.generate(records.contacts_key(INVITE))
             value = nested_tuples(FATAL_DEPTH)
             expires_at_s = time.time() + 60
 
@@ -135,7 +141,7 @@ def test_hostile_records_do_not_crash_running_nodes(tmp_path: Path) -> None:
 
             # The value waits in the hostile node until the reader looks the key up.
             protocol.storage.store_subkey(key, hostile.peer_id, value, expires_at_s)
-            assert await records.lookup(reader, RUN) == [b"true"]
+            assert await positions_in_dht(reader) == [7]
             await eventually(lambda: reader.is_attached, 5, "the reader is attached")
 
     asyncio.run(scenario())

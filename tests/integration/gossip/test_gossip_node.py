@@ -17,16 +17,16 @@ import pytest
 import uvloop
 
 from decentra.errors import ConfigError, PortTaken, Unreachable
-from decentra.gossip import records
 from decentra.gossip.address import claim_ports, parse_multiaddr
 from decentra.gossip.daemon import Stream
 from decentra.gossip.node import GossipNode
 from tests.integration.gossip.local_nodes import (
     ANY_LOOPBACK_PORT,
-    RUN,
     EventWaiter,
     eventually,
     local_nodes,
+    positions_in_dht,
+    publish,
 )
 
 
@@ -84,8 +84,8 @@ def test_a_peer_without_listen_addresses_is_a_dht_client(tmp_path: Path) -> None
             connections = psutil.Process(client.daemon.pid).net_connections("inet")
             assert all(connection.status != psutil.CONN_LISTEN for connection in connections)
 
-            await records.publish(client, RUN, b"from behind a router", ttl_s=60)
-            assert await records.lookup(first, RUN) == [b"from behind a router"]
+            await publish(client, position=7)
+            assert await positions_in_dht(first) == [7]
 
     asyncio.run(scenario())
 
@@ -113,7 +113,7 @@ def test_a_killed_daemon_comes_back_with_its_port_handlers_and_records(tmp_path:
             first = await nodes.start("first", events=events)
             second = await nodes.start("second", initial_peers=first.addresses)
             await first.serve("echo", echo)
-            await records.publish(first, RUN, b"here", ttl_s=60)
+            await publish(first, position=7)
             old_addresses = first.addresses
             old_pid = first.daemon.pid
 
@@ -125,7 +125,7 @@ def test_a_killed_daemon_comes_back_with_its_port_handlers_and_records(tmp_path:
             assert first.daemon.pid != old_pid
             assert first.addresses == old_addresses
             await eventually(lambda: gets_echo(second, first), 20, "streams are served again")
-            assert await records.lookup(second, RUN) == [b"here"]
+            assert await positions_in_dht(second) == [7]
 
     asyncio.run(scenario())
 
@@ -162,8 +162,8 @@ def test_a_node_reports_a_missing_bootstrap_node_and_attaches_later(tmp_path: Pa
             bootstrap = await nodes.start("bootstrap", listen=[listen])
             await eventually(lambda: node.is_attached, 20, "the node is attached")
             await events.wait_for("bootstrap-attached")
-            await records.publish(bootstrap, RUN, b"up", ttl_s=60)
-            assert await records.lookup(node, RUN) == [b"up"]
+            await publish(bootstrap, position=7)
+            assert await positions_in_dht(node) == [7]
 
             await bootstrap.close()
             num_reports = len(events.named("bootstrap-waiting"))

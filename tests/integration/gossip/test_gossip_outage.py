@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from decentra.gossip.address import claim_ports, parse_multiaddr
-from decentra.transport.hostnames import LOOPBACK
+from decentra.runtime.transport.hostnames import LOOPBACK
 from tests.integration.gossip.local_nodes import (
     ANY_LOOPBACK_PORT,
     FAST_TIMING,

@@ -11,13 +11,13 @@ from typing import Any
 from hivemind.dht.validation import DHTRecord
 from hivemind.utils.serializer import MSGPackSerializer
 
-from decentra.auth.invite import Invite
-from decentra.auth.keys import Keypair
 from decentra.gossip import records
 from decentra.gossip.guard import MAX_RECORD_BYTES, MAX_TTL_S, RecordValidator
 from decentra.ids import RunId
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.auth.keys import Keypair
 from decentra.storage.contacts import Contact
-from tests.integration.gossip.local_nodes import RUN, local_nodes
+from tests.integration.gossip.local_nodes import INVITE, RUN, local_nodes, positions_in_dht, publish
 
 pack = MSGPackSerializer.dumps
 
@@ -65,11 +65,11 @@ def test_all_nodes_see_the_newest_record(tmp_path: Path) -> None:
         async with local_nodes(tmp_path) as nodes:
             first = await nodes.start("first")
             second = await nodes.start("second", initial_peers=first.addresses)
-            await records.publish(first, RUN, b"old", ttl_s=30)
-            await records.publish(first, RUN, b"new", ttl_s=60)
+            await publish(first, position=1)
+            await publish(first, position=7)
             for node in (first, second):
-                assert await records.lookup(node, RUN) == [b"new"]
-                assert await records.lookup(node, RunId("0" * 64)) == []
+                assert await positions_in_dht(node) == [7]
+                assert await positions_in_dht(node, replace(INVITE, run_id=RunId("0" * 64))) == []
 
     asyncio.run(scenario())
 

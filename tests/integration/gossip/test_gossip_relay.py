@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from decentra.errors import Unreachable
-from decentra.gossip import records
 from decentra.gossip.address import parse_multiaddr
 from decentra.gossip.daemon import Stream
 from decentra.gossip.dialer import CALL_BACK_PROTOCOL
@@ -18,14 +17,15 @@ from decentra.gossip.node import GossipNode
 from decentra.ids import PeerId
 from decentra.protocol.addresses import is_hidden
 from decentra.protocol.messages import Route
-from decentra.transport.relay_limits import RelayLimits
-from decentra.transport.streams import CHUNK_BYTES
+from decentra.runtime.transport.relay_limits import RelayLimits
+from decentra.runtime.transport.streams import CHUNK_BYTES
 from tests.integration.gossip.local_nodes import (
-    RUN,
     EventWaiter,
     LocalNodes,
     eventually,
     local_nodes,
+    positions_in_dht,
+    publish,
 )
 
 ECHO = "/test/echo"
@@ -34,7 +34,7 @@ MEGABYTE = 10**6  # more than the relay lets through that p2pd starts by default
 
 
 async def start_user(nodes: LocalNodes, name: str, relay: GossipNode, **options: Any) -> GossipNode:
-    """Starts a node that has a slot at the relay, and echoes."""
+    """Starts a node that has a reservation at the relay, and echoes."""
     relays = relay.addresses[:1]
     node = await nodes.start(name, initial_peers=relays, relays=relays, **options)
 
@@ -67,7 +67,7 @@ async def echoes(caller: GossipNode, callee: GossipNode, num_bytes: int = MEGABY
 def test_only_two_hidden_nodes_need_the_relay(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with local_nodes(tmp_path) as nodes:
-            relay = await nodes.start("relay", relay_limits=RelayLimits(num_slots=3))
+            relay = await nodes.start("relay", relay_limits=RelayLimits(num_reservations=3))
             anna = await start_user(nodes, "anna", relay, listen=())
             ben = await start_user(nodes, "ben", relay, listen=())
             public = await start_user(nodes, "public", relay)
@@ -85,14 +85,14 @@ def test_only_two_hidden_nodes_need_the_relay(tmp_path: Path) -> None:
                 assert await echoes(caller, callee)
                 assert await caller.route_to(callee.peer_id) is Route.DIRECT
 
-            await records.publish(anna, RUN, b"from anna", 60.0)
-            assert await records.lookup(ben, RUN) == [b"from anna"]
+            await publish(anna, position=7)
+            assert await positions_in_dht(ben) == [7]
             with pytest.raises(Unreachable, match="is not connected to it"):
                 await anna.connect(nodes.peer_id("absent"), (), TIMEOUT_S)
 
             late = EventWaiter()
             await start_user(nodes, "late", relay, listen=(), events=late)
-            assert "no free slot" in (await late.wait_for("relay-waiting"))["reason"]
+            assert "no free reservation" in (await late.wait_for("relay-waiting"))["reason"]
 
             # A node that was not started as a relay is none, although p2pd would be.
             events = EventWaiter()

@@ -12,15 +12,17 @@ from typing import Any
 
 import pytest
 
-from decentra.auth.credentials import TrustChain, token_of
-from decentra.auth.invite import Invite
-from decentra.auth.keys import Keypair
 from decentra.averaging.client import AveragingClient
-from decentra.errors import ConfigError, LogBehind, Refused
-from decentra.host.app import current_invite
+from decentra.errors import ConfigError, Refused, Superseded
+from decentra.host.app import make_invites
+from decentra.host.invites import Guests
 from decentra.host.service import RunningService, averaging_service, service_identity
+from decentra.protocol.auth.credentials import Token, TrustChain, token_of
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.messages import Hello, Role
-from decentra.runs.run_dir import DAY_S, RunDir
+from decentra.protocol.run_state import RunState
+from decentra.runs.run_dir import DAY_S, RunDir, expiry_after
 from tests.recorder import Recorder
 from tests.runs import scratch_run
 
@@ -51,7 +53,8 @@ def serve(run: RunDir) -> AbstractAsyncContextManager[RunningService]:
 
 
 def single_use_invite(run: RunDir, days: float | None = 1.0) -> Invite:
-    return run.make_invite(uses=1, days=days, bootstrap=(), services=())
+    token = Token(uses=1, expires_at_s=0 if days is None else expiry_after(days))
+    return run.make_invite(token, bootstrap=(), services=())
 
 
 def connect(server: RunningService, invite: Invite, key: Keypair) -> AveragingClient:
@@ -72,7 +75,7 @@ def test_an_admitted_peer_returns_years_after_its_invite_expired(run: RunDir) ->
             await alice.close()
 
             server.service.wall_clock = lambda: time.time() + 1000 * DAY_S
-            session = await alice.attend(trainer_hello(key, "alice"))
+            session = await alice.connect(trainer_hello(key, "alice"))
             await alice.join(Role.TRAINER, PROCESS, "alice")
 
             # Newcomers need an invite that has not expired.
@@ -104,58 +107,35 @@ def test_an_observer_needs_an_invite_to_train_and_revocations_end_access(run: Ru
             invite = single_use_invite(run)
             trainer = connect(server, invite, trainer_key)
             await trainer.join(Role.TRAINER, PROCESS, "ben")
-            await trainer.command(run.run_key(), "revoke", token_of(invite).id)
+            await trainer.command(run.run_key(), "revoke", f"invite:{token_of(invite).id}")
             with pytest.raises(Refused, match="revoked"):
-                await trainer.attend(trainer_hello(trainer_key, "ben"))
+                await trainer.connect(trainer_hello(trainer_key, "ben"))
 
             await trainer.command(run.run_key(), "revoke", observer_key.peer_id)
             with pytest.raises(Refused, match="revoked"):
-                await observer.status()
+                await observer.status(run.manifest())
             await asyncio.gather(observer.close(), trainer.close())
 
     run_scenario(scenario())
 
 
-def test_a_restored_host_takes_a_returning_peers_log_before_it_admits_the_peer(
-    run: RunDir, tmp_path: Path
+def test_a_host_from_the_copy_made_at_init_stops_instead_of_beginning_the_run_anew(
+    run: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A new admission would be the host's first own entry, and the peer's would no longer fit."""
+    copy = RunDir(tmp_path / "copy")
+    shutil.copytree(run.root, copy.root)
 
     async def scenario() -> None:
-        key = Keypair.generate()
-        backup = RunDir(tmp_path / "backup")
-        async with serve(run):
-            pass
-        shutil.copytree(run.root, backup.root)
-
         async with serve(run) as server:
-            client = connect(server, single_use_invite(run), key)
-            await client.join(Role.TRAINER, "first", "alice")
-            entries = await client.log()
-            await client.close()
+            await server.service.command("stop", "so that the log has an entry")
+            entries = server.service.signed_log.tail
 
-        async with serve(backup) as server:
-            client.addresses = (f"127.0.0.1:{server.port}",)
-            await client.join(Role.TRAINER, "second", "alice", is_returning=True)
-            hello = Hello(key.peer_id, "second", Role.TRAINER, "alice", position=len(entries))
-            with pytest.raises(LogBehind):
-                await client.attend(hello)
-            assert await client.restore(entries) == len(entries)
-            await client.close()
-
-    run_scenario(scenario())
-
-
-def test_a_peer_that_a_restored_host_forgot_returns_with_its_used_invite(run: RunDir) -> None:
-    async def scenario() -> None:
-        key = Keypair.generate()
-        async with serve(run) as server:
-            client = connect(server, single_use_invite(run), key)
-            await client.join(Role.TRAINER, PROCESS, "alice")
-            # This happens after a checkpoint from a peer's copy of the log, which lists no peers.
-            del server.service.coordinator.peers[key.peer_id]
-            session = await client.attend(trainer_hello(key, "alice"))
-            await asyncio.gather(session.close(), client.close())
+        an_hour_later_s = time.time() + 3600
+        monkeypatch.setattr(time, "time", lambda: an_hour_later_s)
+        async with serve(copy) as server:
+            await server.service.take_log(entries)
+            with pytest.raises(Superseded, match="--take-over"):
+                await server.service_task
 
     run_scenario(scenario())
 
@@ -184,15 +164,30 @@ def test_a_host_needs_the_run_key_only_to_sign_a_new_certificate(
     service_identity(run, manifest).check()
 
 
-def test_a_restarted_host_prints_the_same_invite_unless_something_changed(run: RunDir) -> None:
-    service_identity(run, run.manifest())  # creates the host's folder
-    bootstrap = ("/ip4/127.0.0.1/tcp/1",)
-    service = ("127.0.0.1:2",)
-    first = current_invite(run, 3, bootstrap, service)
-    assert current_invite(run, 3, bootstrap, service) == first
-    assert run.invite() == first
-    assert current_invite(run, 3, bootstrap, ("127.0.0.1:3",)) != first
+def test_a_restarted_host_prints_the_same_invites_while_they_work(run: RunDir) -> None:
+    state = RunState(run.manifest())
 
-    second = current_invite(run, 5, bootstrap, service)
-    assert token_of(second).uses == 5
-    assert current_invite(run, 5, bootstrap, service, revoked={token_of(second).id}) != second
+    def printed(guests: Guests) -> dict[str, Invite]:
+        return make_invites(run, guests, state, ("/ip4/127.0.0.1/tcp/1",), ("127.0.0.1:2",))
+
+    named = printed(Guests(("anna", "ben")))
+    tokens = [token_of(invite) for invite in named.values()]
+    assert [(token.name, token.uses) for token in tokens] == [("anna", 1), ("ben", 1)]
+    state.invite_uses[tokens[0].id] += 1
+    assert printed(Guests(("anna", "ben"))) == named
+    state.revoked.add(tokens[0].id)
+    assert printed(Guests(("anna",)))["anna"] != named["anna"]
+
+    unnamed = printed(Guests())
+    assert token_of(unnamed[""]).uses == 1
+    assert printed(Guests()) == unnamed
+    state.invite_uses[token_of(unnamed[""]).id] += 1
+    assert printed(Guests()) != unnamed
+
+
+@pytest.mark.parametrize(
+    ("names", "uses"), [(("anna", "anna"), 1), (("anna", ""), 1), (("../x",), 1), (("anna",), 2)]
+)
+def test_an_invite_has_a_proper_name_or_is_for_many(names: tuple[str, ...], uses: int) -> None:
+    with pytest.raises(ConfigError):
+        Guests(names, uses)

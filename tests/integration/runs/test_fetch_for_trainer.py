@@ -7,9 +7,9 @@ import socket
 
 import pytest
 
-from decentra.auth.invite import Invite
 from decentra.errors import DecentraError
 from decentra.ids import RunId
+from decentra.protocol.auth.invite import Invite
 from decentra.runs.fetch import fetch_for_trainer
 
 

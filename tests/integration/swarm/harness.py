@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from decentra.fragments.layout import Layout, Transfer
+from decentra.deltas.fragments.layout import Layout, Transfer
 from decentra.ids import FragmentId, PeerId
 from decentra.ipc.shared_memory import create_memory
 from decentra.ipc.sidecar import SidecarProcess

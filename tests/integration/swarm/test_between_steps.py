@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from decentra.fragments.flatten import flatten, slot_views
+from decentra.deltas.fragments.flatten import flatten, slot_views
 from decentra.ids import FragmentId, experts_of
 from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.runs.run_dir import RunDir
@@ -257,7 +257,7 @@ async def test_an_update_just_before_an_evaluation_is_not_taken_for_a_checkpoint
 async def test_the_runs_weights_may_arrive_while_a_large_model_is_on_hold(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("decentra.fragments.layout.LARGE_MODEL_ELEMENTS", 0)
+    monkeypatch.setattr("decentra.deltas.fragments.layout.LARGE_MODEL_ELEMENTS", 0)
     model = one_weight()
     async with paired(model, layout_of(model, tmp_path)) as pair, asyncio.timeout(DEADLINE_S):
         assert pair.proxy.holds_steps

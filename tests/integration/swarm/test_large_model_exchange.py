@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from decentra.fragments import layout as layout_module
+from decentra.deltas.fragments import layout as layout_module
 from decentra.ipc.memory_policy import GIB, RESERVE_BYTES, must_hold_steps
 from decentra.swarm import session
 from tests.integration.swarm.harness import (

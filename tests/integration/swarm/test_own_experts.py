@@ -11,14 +11,14 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentra.fragments.flatten import slot_views
-from decentra.fragments.layout import build_layout
-from decentra.hf.pretrained import build_skeleton
+from decentra.deltas.fragments.flatten import slot_views
+from decentra.deltas.fragments.layout import build_layout
 from decentra.ids import FragmentId, is_trained
 from decentra.models.building import build_empty
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.experts import Projection, named_projections
 from decentra.models.frozen import FrozenMatrix, FrozenStorage
+from decentra.models.hf.pretrained import build_skeleton
 from decentra.models.packing import pack_fragment
 from decentra.models.scratch import make_config
 from decentra.models.size import assign_modules

@@ -11,7 +11,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from decentra.hf.gate import ADAPTER_WEIGHTS
+from decentra.models.hf.gate import ADAPTER_WEIGHTS
 from decentra.tools.adapter_routing import ADAPTERS_FOLDER, CARD_FILE, STATES_FILE
 from tests.e2e.in_process import decentra
 from tests.unit.pretrained import pretrained

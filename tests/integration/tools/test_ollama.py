@@ -18,8 +18,8 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from decentra.errors import ConfigError
-from decentra.hf.files import CONFIG_FILE, README_FILE, read_json
-from decentra.hf.hub import resolve_model
+from decentra.models.hf.files import CONFIG_FILE, README_FILE, read_json
+from decentra.models.hf.hub import resolve_model
 from tests import smollm2
 from tests.integration.gossip.local_nodes import eventually
 from tests.unit.runs.without_host import finetuning_run, merge, random_state

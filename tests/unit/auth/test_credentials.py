@@ -10,7 +10,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentra.auth.credentials import (
+from decentra.config import Manifest
+from decentra.errors import Refused
+from decentra.ids import RunId, digest_of
+from decentra.pb import averaging_pb2 as pb
+from decentra.protocol.auth.credentials import (
     Admission,
     Certificate,
     Command,
@@ -23,13 +27,9 @@ from decentra.auth.credentials import (
     sign_token,
     verify_bytes,
 )
-from decentra.auth.keys import SIGNATURE_BYTES, Keypair
-from decentra.config import Manifest
-from decentra.errors import Refused
-from decentra.ids import RunId, digest_of
-from decentra.pb import averaging_pb2 as pb
+from decentra.protocol.auth.keys import SIGNATURE_BYTES, Keypair
 from decentra.protocol.messages import Hello, Role
-from decentra.transport.protobuf import dump
+from decentra.runtime.transport.protobuf import dump
 
 MANIFEST = Manifest(name="test")
 RUN = MANIFEST.run_id()
@@ -125,7 +125,7 @@ def test_one_changed_byte_never_verifies_as_other_content(data: st.DataObject) -
 
 
 def test_a_hello_is_valid_only_for_its_signer_and_for_a_few_minutes() -> None:
-    hello = Hello(ALICE.peer_id, "p", Role.TRAINER, "alice", position=3, entry_hash="ab")
+    hello = Hello(ALICE.peer_id, "p", Role.TRAINER, "alice", has_weights=True)
     signed = sign_statement(ALICE, RUN, hello, NOW_S + 60)
     assert TRUST.verify(Hello, signed, ALICE.peer_id, NOW_S) == (hello, ALICE.peer_id)
     with pytest.raises(Refused):

@@ -13,10 +13,10 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from decentra.auth.invite import PREFIX, Invite, parse_invite
-from decentra.auth.keys import Keypair
 from decentra.errors import InviteError
 from decentra.ids import RunId
+from decentra.protocol.auth.invite import PREFIX, Invite, parse_invite
+from decentra.protocol.auth.keys import Keypair
 
 KEY = Keypair.from_seed(bytes(range(32)))
 INVITE = Invite(

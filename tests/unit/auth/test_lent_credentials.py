@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from decentra.auth.credentials import (
+from decentra.errors import Refused, Revoked
+from decentra.ids import RunId
+from decentra.protocol.auth.credentials import (
     Admission,
     Certificate,
     TrustChain,
@@ -12,14 +14,13 @@ from decentra.auth.credentials import (
     pack_credentials,
     sign_statement,
 )
-from decentra.auth.keys import Keypair
-from decentra.errors import Refused, Revoked
-from decentra.ids import RunId
+from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.log import Rights
 from decentra.protocol.messages import Role
 
 RUN = RunId("5e" * 32)
 RUN_KEY, SERVICE_KEY, ANNA, READER, THIEF = (Keypair.generate() for _ in range(5))
-ADMISSION = Admission(ANNA.peer_id, Role.TRAINER, "invite")
+ADMISSION = Admission(ANNA.peer_id, Role.TRAINER, Rights("invite"))
 CREDENTIALS = pack_credentials(
     sign_statement(RUN_KEY, RUN, Certificate(SERVICE_KEY.public, bytes(32))),
     sign_statement(SERVICE_KEY, RUN, ADMISSION),

@@ -10,8 +10,8 @@ import resource
 import struct
 from pathlib import Path
 
-from decentra.compression.codec import CODECS
-from decentra.compression.packet import decode_packet, encode_packet
+from decentra.deltas.compression.codec import CODECS
+from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.errors import RejectedPayload
 from tests.unit.compression.helpers import fragment_of, vector
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from decentra.compression.decoded import DecodedPacket
-from decentra.compression.packet import decode_packet, encode_packet
-from decentra.fragments.layout import Fragment, build_layout
-from decentra.fragments.vectors import as_bytes
+from decentra.deltas.compression.decoded import DecodedPacket
+from decentra.deltas.compression.packet import decode_packet, encode_packet
+from decentra.deltas.fragments.layout import Fragment, build_layout
+from decentra.deltas.fragments.vectors import as_bytes
 
 torch.set_num_threads(1)
 

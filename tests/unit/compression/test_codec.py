@@ -10,9 +10,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from decentra.compression.codec import CODECS, codec_by_code
-from decentra.compression.codec.block import BLOCK_ELEMENTS, BlockCodec, QuantizedValues
-from decentra.compression.decoded import DecodedPacket
+from decentra.deltas.compression.codec import CODECS, codec_by_code
+from decentra.deltas.compression.codec.block import BLOCK_ELEMENTS, BlockCodec, QuantizedValues
+from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.errors import RejectedPayload
 from tests.unit.compression.helpers import CODEC_NAMES, DENSE_NAMES, same_bits, vector
 

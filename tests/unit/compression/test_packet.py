@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from decentra.compression.codec.support import CHUNK_ELEMENTS
-from decentra.compression.packet import decode_packet, encode_packet, max_packet_bytes
+from decentra.deltas.compression.codec.support import CHUNK_ELEMENTS
+from decentra.deltas.compression.packet import decode_packet, encode_packet, max_packet_bytes
+from decentra.deltas.fragments.flatten import slot_views
+from decentra.deltas.fragments.layout import Fragment, build_layout
 from decentra.errors import RejectedPayload, TrainingError
-from decentra.fragments.flatten import slot_views
-from decentra.fragments.layout import Fragment, build_layout
 from tests.unit.compression.helpers import (
     CODEC_NAMES,
     DENSE_NAMES,

@@ -10,16 +10,16 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decentra.compression.codec import CODECS
-from decentra.compression.codec.support import (
+from decentra.deltas.compression.codec import CODECS
+from decentra.deltas.compression.codec.support import (
     CHUNK_ELEMENTS,
     decode_support,
     encode_support,
     max_support_bytes,
 )
-from decentra.compression.codec.topk import top_k_columns
+from decentra.deltas.compression.codec.topk import top_k_columns
+from decentra.deltas.fragments.vectors import Floats, Ints, Spans
 from decentra.errors import RejectedPayload
-from decentra.fragments.vectors import Floats, Ints, Spans
 from tests.unit.compression.helpers import vector
 
 NUM_CHUNKS = 500

@@ -6,10 +6,10 @@ import pytest
 
 from decentra.config import Manifest, ModelSize, ModelSpec
 from decentra.config.manifest import ADAPTER
-from decentra.doctor.finding import GIB
-from decentra.doctor.forecast import peer_memory
-from decentra.doctor.plan import Machine, PlanRequest, plan_device
 from decentra.errors import ConfigError
+from decentra.monitoring.doctor.finding import GIB
+from decentra.monitoring.doctor.forecast import peer_memory
+from decentra.monitoring.doctor.plan import Machine, PlanRequest, plan_device
 from decentra.runtime.devices import Accelerator, narrowed_visibility
 
 

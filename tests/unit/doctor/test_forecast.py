@@ -11,9 +11,10 @@ from decentra.config import (
     PlacementSpec,
     RoundSpec,
 )
-from decentra.doctor.forecast import (
+from decentra.monitoring.doctor.forecast import (
     forecast_resources,
     lr_warning,
+    up_bytes_per_round,
 )
 from tests.bench.lab import describe_run
 
@@ -35,13 +36,9 @@ def test_a_peer_with_fewer_experts_needs_less_memory_and_upload() -> None:
 
 def test_a_peer_sends_only_its_delta_if_the_host_reduces() -> None:
     size = ModelSize(dense_delta_bytes=130_000)
-    sent_bytes = {}
-    for reducers in ("host", "peers"):
-        rounds = RoundSpec(reducers=reducers)
-        manifest = Manifest(name="a", model=ModelSpec(size=size), rounds=rounds)
-        sent_bytes[reducers] = forecast_resources(manifest)["up_bytes_per_round"]
-    assert sent_bytes["host"] == 130_000
-    assert sent_bytes["peers"] >= 2 * 130_000
+    manifest = Manifest(name="a", model=ModelSpec(size=size))
+    assert forecast_resources(manifest)["up_bytes_per_round"] == 130_000
+    assert up_bytes_per_round(manifest) >= 2 * 130_000, "as a reducer it also sends updates"
 
 
 def test_a_learning_rate_that_is_too_high_for_a_pretrained_model_gives_a_warning() -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from decentra.config import ModelSize
-from decentra.doctor.inference_plan import InferencePlan, plan_inference
-from decentra.doctor.plan import Machine
 from decentra.errors import ConfigError
+from decentra.monitoring.doctor.inference_plan import InferencePlan, plan_inference
+from decentra.monitoring.doctor.plan import Machine
 from decentra.runtime.devices import Accelerator
 
 GB = 10**9

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from decentra.doctor.finding import Level
+from decentra.monitoring.doctor.finding import Level
 from decentra.tools.training_check import compare_peers
 
 REFERENCE = {"num_steps": 12, "initial_held_out_loss": 5.5, "held_out_loss": 4.0, "weights": "ab"}

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
+from decentra.deltas.fragments.flatten import flatten, rows_of_slot, slot_views
+from decentra.deltas.fragments.layout import MIN_ELEMENTS, build_layout
 from decentra.errors import ConfigError
-from decentra.fragments.flatten import flatten, rows_of_slot, slot_views
-from decentra.fragments.layout import MIN_ELEMENTS, build_layout
 from tests.unit.compression.helpers import small_fragment, vector
 
 FRAGMENT = small_fragment()

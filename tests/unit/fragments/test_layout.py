@@ -10,8 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decentra.config import Manifest, ModelSize, ModelSpec
-from decentra.errors import IntegrityError
-from decentra.fragments.layout import (
+from decentra.deltas.fragments.layout import (
     MAX_ELEMENTS,
     MAX_FRAGMENTS,
     MIN_ELEMENTS,
@@ -22,6 +21,7 @@ from decentra.fragments.layout import (
     pack_layout,
     unpack_layout,
 )
+from decentra.errors import IntegrityError
 from decentra.ids import DENSE, STATISTICS, ModuleId, expert_module, experts_of, is_trained
 
 Parameters = list[tuple[str, tuple[int, ...]]]

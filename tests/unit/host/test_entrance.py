@@ -7,9 +7,9 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from decentra.doctor.network import DiscardedEvents
 from decentra.errors import ConfigError
 from decentra.host.entrance import Entrance, choose_address, open_entrance
+from decentra.monitoring.doctor.network import DiscardedEvents
 
 
 def entrance_for(address: str) -> Entrance:

@@ -8,8 +8,8 @@ import socket
 
 import pytest
 
+from decentra.deltas.fragments.layout import build_layout
 from decentra.errors import ExitCode
-from decentra.fragments.layout import build_layout
 from decentra.ids import FragmentId
 from decentra.ipc import messages
 from decentra.ipc.shared_memory import create_memory

@@ -15,12 +15,12 @@ from torch import Tensor
 from transformers import AutoModelForCausalLM
 
 from decentra.errors import IntegrityError
-from decentra.hf.pretrained import build_skeleton
 from decentra.models import adapters
 from decentra.models.building import build_empty, load_tensors, replace_experts
 from decentra.models.checkpoints import CheckpointReader, write_model
 from decentra.models.experts import named_projections, unfreeze_experts
 from decentra.models.frozen import FrozenMatrix, FrozenStorage
+from decentra.models.hf.pretrained import build_skeleton
 from tests.unit.mixtures import FAMILIES, save_mixture
 
 TOKENS_BT = torch.randint(1, 300, (2, 12), generator=torch.Generator().manual_seed(0))

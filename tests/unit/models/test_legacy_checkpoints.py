@@ -13,11 +13,11 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from decentra.errors import ConfigError
-from decentra.hf.files import CONFIG_FILE, WEIGHTS_FILE, read_json, save_tensors
-from decentra.hf.tokenizer import load_tokenizer
 from decentra.models.checkpoints import StateDict
 from decentra.models.evaluate import evaluate
 from decentra.models.folder import open_checkpoint
+from decentra.models.hf.files import CONFIG_FILE, WEIGHTS_FILE, read_json, save_tensors
+from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.tools.merge import merge
 from decentra.tools.merge_methods import MergeConfig
 from tests.unit.tiny import model_with

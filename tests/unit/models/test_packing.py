@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from decentra.fragments.layout import build_layout
+from decentra.deltas.fragments.layout import build_layout
 from decentra.models.experts import Projection
 from decentra.models.frozen import FrozenStorage
 from decentra.models.packing import pack_fragment

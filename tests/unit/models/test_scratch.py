@@ -8,15 +8,15 @@ import pytest
 import torch
 import torch.nn.functional as F
 
+from decentra.deltas.outer.aggregation import is_router
 from decentra.errors import ConfigError
-from decentra.hf.pretrained import build_skeleton
 from decentra.models.building import read_tensor
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.evaluate import evaluate
 from decentra.models.experts import fused_modules
+from decentra.models.hf.pretrained import build_skeleton
 from decentra.models.scratch import EARLY_EXIT_WEIGHT, Z_LOSS_WEIGHT, make_config, training_loss
 from decentra.models.slicing import slice_config
-from decentra.outer.aggregation import is_router
 from tests.training import WindowSampler, as_batch, train
 from tests.unit.mixtures import FAMILIES, NUM_EXPERTS
 from tests.unit.pretrained import SHAPE

@@ -8,26 +8,28 @@ from typing import Any
 
 import pytest
 
-from decentra.config import Manifest, ModelSpec, RunKind
+from decentra.config import AdmissionSpec, Manifest, ModelSpec, RunKind
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.monitoring.evaluation_log import EVALUATIONS_FILE, MAX_POINTS_PER_PEER, EvaluationLog
 from decentra.monitoring.evaluations import loss_unit, summarise_evaluations
 from decentra.monitoring.history import run_curves, to_csv
 from decentra.monitoring.page import public_status
 from decentra.monitoring.reader import History, describe_history, summarise_history
-from decentra.monitoring.snapshot import RunSnapshot, build_snapshot
-from decentra.protocol.admission import Applicant
-from decentra.protocol.coordinator import Coordinator
+from decentra.monitoring.status import RunReport, build_status
+from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
-from decentra.protocol.log import RunSummary
-from decentra.protocol.messages import Counters, Heartbeat, Hello, Role
+from decentra.protocol.messages import Counters, Diagnostics, Heartbeat
 from decentra.storage.files import Folder
 from tests.recorder import Recorder
 from tests.unit.monitoring.test_status import rendered
+from tests.unit.protocol.coordinating import started
 
 DENSE = FragmentId("dense/0")
 DENSE_RUN = Manifest(
-    name="dense", model=ModelSpec(num_experts=1), genesis={DENSE: Digest("0" * 64)}
+    name="dense",
+    admission=AdmissionSpec(mode="open"),
+    model=ModelSpec(num_experts=1),
+    genesis={DENSE: Digest("0" * 64)},
 )
 STATS = TrainingStats(
     num_rows=236,
@@ -45,13 +47,7 @@ class EvaluatingRun:
 
     def __init__(self, folder: Path) -> None:
         self.folder = Folder(folder)
-        self.coordinator = Coordinator(DENSE_RUN, 0.0)
-        self.coordinator.start()
-        for name in ("dora", "fred", "gus"):
-            peer = PeerId(name)
-            self.coordinator.admit(Applicant(peer, Role.TRAINER, "p", name, "t", 9), 0.0)
-            self.coordinator.handle(peer, Hello(peer, "p", Role.TRAINER, name, position=1), 1.0)
-        self.coordinator.commit(1.0)
+        self.coordinator, _ = started(DENSE_RUN, "dora", "fred", "gus")
         self.log = self.open_log()
 
     def open_log(self) -> EvaluationLog:
@@ -60,7 +56,7 @@ class EvaluatingRun:
         return log
 
     def advance_to(self, num_rounds: int) -> None:
-        states: Any = self.coordinator.fragment_states
+        states: Any = self.coordinator.state.fragment_states
         states[DENSE] = replace(states[DENSE], num_updates=num_rounds)
 
     def report(
@@ -77,10 +73,10 @@ class EvaluatingRun:
         self.coordinator.handle(PeerId(name), Heartbeat(1, counters), 2.0)
         self.log.sample()
 
-    def status(self) -> RunSnapshot:
-        states = tuple(self.coordinator.fragment_states.values())
-        summary = RunSummary(0, 1, states, evaluations=self.log.newest())
-        return build_snapshot(DENSE_RUN, self.coordinator.swarm_view(), summary)
+    def status(self) -> RunReport:
+        swarm = self.coordinator.views.complete()
+        diagnostics = Diagnostics(evaluations=self.log.newest())
+        return build_status(RunStatus(self.coordinator.state, swarm, diagnostics))
 
     def history(self) -> str:
         history = History(DENSE_RUN, [], self.log.read())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from decentra.errors import ConfigError
-from decentra.ids import Digest, FragmentId, PeerId, RunId
+from decentra.ids import Digest, FragmentId, PeerId
 from decentra.monitoring.history import (
     CommitRecord,
     commit_records,
@@ -18,7 +18,7 @@ from decentra.monitoring.history import (
 )
 from decentra.protocol import log
 from decentra.protocol.evaluation import PeerEvaluation
-from decentra.protocol.messages import Role
+from decentra.protocol.messages import Role, Term
 
 ANNA = PeerId("12D3KooA")
 BEN = PeerId("12D3KooB")
@@ -37,9 +37,10 @@ def numbered(entries: list[log.Entry]) -> list[log.NumberedEntry]:
 
 def four_rounds() -> list[log.Entry]:
     """Returns a log whose weights are d1 and r1, d2 and r2, and so on. Ben trains the last two."""
+    initial = (log.FragmentState(DENSE, Digest("d0")), log.FragmentState(ROUTER, Digest("r0")))
     entries: list[log.Entry] = [
-        log.Started(RunId("run"), ((DENSE, Digest("d0")), (ROUTER, Digest("r0")))),
-        log.Admitted(BEN, Role.TRAINER, "ben", ""),
+        log.Snapshot(Term(), b"", PeerId("host"), initial),
+        log.Admitted(BEN, Role.TRAINER, "ben"),
     ]
     for number, peer in enumerate((ANNA, ANNA, BEN, BEN), start=1):
         updates = (update(DENSE, 1, weights=f"d{number}"), update(ROUTER, 1, weights=f"r{number}"))
@@ -105,8 +106,9 @@ def test_rollbacks_are_described_in_rounds() -> None:
 
 def test_weights_of_an_unfinished_round_are_not_called_the_initial_ones() -> None:
     lagging = FragmentId("dense/1")
+    initial = (log.FragmentState(DENSE, Digest("d0")), log.FragmentState(lagging, Digest("l0")))
     entries: list[log.Entry] = [
-        log.Started(RunId("run"), ((DENSE, Digest("d0")), (lagging, Digest("l0")))),
+        log.Snapshot(Term(), b"", PeerId("host"), initial),
         log.Commit((log.CommittedDelta(ANNA, "p", 1, 1),), (update(DENSE, 1, weights="d1"),)),
         log.Commit((log.CommittedDelta(ANNA, "p", 2, 1),), (update(DENSE, 1, weights="d2"),)),
         log.Rollback(((DENSE, Digest("d1")),), "reason"),

@@ -1,9 +1,10 @@
-"""The snapshot, its tables and the loss plot, from views of the real coordinator."""
+"""The status, its tables and the loss plot, from views of the real coordinator."""
 
 from __future__ import annotations
 
 import io
 import json
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -14,26 +15,24 @@ from decentra.ids import Digest, FragmentId, PeerId
 from decentra.monitoring.history import RunCurves
 from decentra.monitoring.page import public_status
 from decentra.monitoring.plot import plot_curves
-from decentra.monitoring.snapshot import RunSnapshot, build_snapshot, headline
+from decentra.monitoring.status import RunReport, build_status, headline
 from decentra.monitoring.terminal import format_bytes, format_count, render_status
-from decentra.protocol.admission import Applicant
-from decentra.protocol.coordinator import Coordinator
-from decentra.protocol.log import FragmentState, RunSummary
+from decentra.protocol.coordination.admission import Applicant
+from decentra.protocol.coordination.coordinator import Coordinator
+from decentra.protocol.coordination.views import RunStatus
+from decentra.protocol.log import FragmentState, Rights
 from decentra.protocol.messages import (
     Counters,
+    Diagnostics,
     Goodbye,
     Heartbeat,
-    Hello,
-    IncludedDelta,
     Role,
-    Stamp,
     SwarmView,
-    UpdateReport,
 )
-from tests.unit.protocol.coordinating import started, with_shares
+from decentra.protocol.run_state import RunState
+from tests.unit.protocol.coordinating import greet, report, started, submit, with_shares
 
 TRAINER = PeerId("12D3KooWTrainer1")
-STORAGE = PeerId("12D3KooWStorage1")
 DENSE = FragmentId("dense/0")
 EXPERT_0 = FragmentId("expert.0/0")
 FRAGMENTS = (DENSE, FragmentId("router/0"), EXPERT_0, FragmentId("expert.1/0"))
@@ -41,8 +40,8 @@ INITIAL_WEIGHTS = Digest("0" * 64)
 EVALUATED = {"evaluation": "Held-out loss: 1.934."}
 
 
-def small_run(*, has_trained: bool) -> RunSnapshot:
-    """Returns the status of a run with a storage peer, which reduces, and a trainer of expert 0.
+def small_run(*, has_trained: bool) -> RunReport:
+    """Returns the status of a run with a host and a trainer of expert 0.
 
     Args:
         has_trained: One delta of the trainer is committed. Otherwise it still gets the weights.
@@ -52,48 +51,25 @@ def small_run(*, has_trained: bool) -> RunSnapshot:
         model=ModelSpec(num_experts=2),
         genesis=dict.fromkeys(FRAGMENTS, INITIAL_WEIGHTS),
     )
-    coordinator = Coordinator(manifest, 0.0)
-    coordinator.start()
-    for peer, role, experts in ((STORAGE, Role.STORAGE, None), (TRAINER, Role.TRAINER, (0,))):
-        coordinator.admit(Applicant(peer, role, "p", role.value, "t", 9), 0.0)
-        hello = Hello(
-            peer,
-            "p",
-            role,
-            role.value,
-            experts=experts,
-            position=1,
-            may_reduce=role is Role.STORAGE,
-            has_weights=role is Role.STORAGE or has_trained,
-        )
-        coordinator.handle(peer, hello, 1.0)
+    coordinator, _ = started(manifest)
+    coordinator.admit(Applicant(TRAINER, Role.TRAINER, "p", "trainer", Rights("t")), 0.0)
+    greet(coordinator, TRAINER, 1.0, experts=(0,), has_weights=has_trained)
     coordinator.commit(1.0)
-
     if has_trained:
-        update = Digest("b" * 64)
-        weights = Digest("1" * 64)
-        deltas = (IncludedDelta(TRAINER, Stamp("p", 1), 500),)
-        report = UpdateReport(EXPERT_0, INITIAL_WEIGHTS, update, 10, weights, deltas, (500,))
-        coordinator.handle(STORAGE, report, 3.0)
-        coordinator.commit(3.0)
+        update = report(coordinator, 1, TRAINER, fragment=EXPERT_0, tokens=(500,))
+        included = (replace(update.included[0], num_tokens=500),)
+        submit(coordinator, replace(update, included=included), 3.0)
     counters = Counters(num_steps=12, num_tokens=900, loss=2.5, state="training")
     coordinator.handle(TRAINER, Heartbeat(5 if has_trained else 0, counters), 5.0)
-    return snapshot_of(manifest, coordinator, now_s=5.0)
+    return status_of(coordinator, now_s=5.0)
 
 
-def snapshot_of(manifest: Manifest, coordinator: Coordinator, now_s: float) -> RunSnapshot:
-    contributors = [peer for peer in coordinator.peers.values() if peer.contributed]
-    summary = RunSummary(
-        num_commits=coordinator.num_commits,
-        position=coordinator.number,
-        fragment_states=tuple(coordinator.fragment_states.values()),
-        contributed=tuple((peer.peer, peer.contributed) for peer in contributors),
-        reason=coordinator.waits_for(now_s),
-    )
-    return build_snapshot(manifest, coordinator.swarm_view(), summary)
+def status_of(coordinator: Coordinator, now_s: float) -> RunReport:
+    diagnostics = Diagnostics(coordinator.waits_for(now_s))
+    return build_status(RunStatus(coordinator.state, coordinator.views.complete(), diagnostics))
 
 
-def rendered(status: RunSnapshot, width: int = 200, *, with_modules: bool = False) -> str:
+def rendered(status: RunReport, width: int = 200, *, with_modules: bool = False) -> str:
     output = io.StringIO()
     Console(file=output, width=width).print(render_status(status, with_modules=with_modules))
     return output.getvalue()
@@ -101,7 +77,8 @@ def rendered(status: RunSnapshot, width: int = 200, *, with_modules: bool = Fals
 
 def test_tokens_come_from_the_log_when_a_restarted_host_has_no_counters() -> None:
     dense = FragmentState(DENSE, INITIAL_WEIGHTS, tokens=(700,))
-    status = build_snapshot(Manifest(name="restarted"), SwarmView(), RunSummary(1, 2, (dense,)))
+    state = RunState(Manifest(name="restarted"), fragment_states={DENSE: dense})
+    status = build_status(RunStatus(state, SwarmView()))
     assert status["num_tokens"] == 700
 
 
@@ -125,10 +102,11 @@ def test_a_delta_of_one_expert_counts_but_completes_no_round() -> None:
     assert status["experts_without_peers"] == [1]
 
 
-def test_the_snapshot_is_json_and_says_who_trains_what() -> None:
+def test_the_status_is_json_and_says_who_trains_what() -> None:
     status = json.loads(json.dumps(small_run(has_trained=True)))
     roles = {peer["name"]: peer["role"] for peer in status["peers"]}
-    assert roles == {"storage": "storage", "trainer": "trainer"}
+    assert roles == {"host": "storage", "trainer": "trainer"}
+    assert [peer["name"] for peer in status["peers"] if peer["is_trusted"]] == ["host"]
     trained_by = {module["module"]: module["trained_by"] for module in status["modules"]}
     assert trained_by == {
         "dense": ["trainer"],
@@ -138,7 +116,7 @@ def test_the_snapshot_is_json_and_says_who_trains_what() -> None:
     }
 
 
-def test_the_snapshot_says_what_the_run_waits_for_with_names_instead_of_ids() -> None:
+def test_the_status_says_what_the_run_waits_for_with_names_instead_of_ids() -> None:
     waiting = small_run(has_trained=False)
     training = small_run(has_trained=True)
     assert waiting["waits_for"] == "waits for trainer to get the weights"
@@ -168,7 +146,7 @@ def test_fixed_shares_name_all_owners_and_raise_no_alarm() -> None:
     manifest = with_shares(32, 4)
     coordinator, _ = started(manifest, "anna", "ben")
     coordinator.handle(PeerId("ben"), Goodbye("bye"), 0.0)
-    status = snapshot_of(manifest, coordinator, now_s=0.0)
+    status = status_of(coordinator, now_s=0.0)
     assert status["shares"] == [
         {"peer": "anna", "name": "anna", "experts": list(range(8)), "is_live": True},
         {"peer": "ben", "name": "ben", "experts": list(range(8, 16)), "is_live": False},

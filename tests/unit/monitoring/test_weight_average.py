@@ -6,8 +6,8 @@ from itertools import accumulate
 
 import torch
 
-from decentra.compression.packet import encode_packet
-from decentra.fragments.layout import build_layout
+from decentra.deltas.compression.packet import encode_packet
+from decentra.deltas.fragments.layout import build_layout
 from decentra.ids import FragmentId
 from decentra.protocol import log
 from decentra.runs.weight_average import mean_of_last, num_averaged_rounds, updates_before

@@ -8,14 +8,14 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentra.compression.decoded import DecodedPacket
-from decentra.compression.packet import decode_packet
 from decentra.config import Manifest, parse_config
-from decentra.fragments.flatten import slot_views
+from decentra.deltas.compression.decoded import DecodedPacket
+from decentra.deltas.compression.packet import decode_packet
+from decentra.deltas.fragments.flatten import slot_views
+from decentra.deltas.outer.aggregation import HIDDEN_STEP
+from decentra.deltas.outer.clipping import WeightedDelta
+from decentra.deltas.outer.step import codec_of_deltas, make_update
 from decentra.ids import PeerId
-from decentra.outer.aggregation import HIDDEN_STEP
-from decentra.outer.clipping import WeightedDelta
-from decentra.outer.step import codec_of_deltas, make_update
 from tests.unit.compression.helpers import fragment_of, large_fragment, through_packet, vector
 
 ANNA = PeerId("anna")

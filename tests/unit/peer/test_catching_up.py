@@ -9,7 +9,7 @@ from tests.sim.world import World
 
 def test_a_peer_fetches_the_updates_that_it_missed_without_waiting_for_their_reducers() -> None:
     # The dense module is so large that a few updates are fewer bytes than its weights.
-    world = World(shapes=[("embed.weight", (128, 128)), *expert_shapes(2)], codec={"name": "int2"})
+    world = World(shapes=[("embed.weight", (256, 128)), *expert_shapes(2)], codec={"name": "int2"})
 
     async def scenario() -> None:
         world.start_host()

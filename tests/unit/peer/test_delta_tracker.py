@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from decentra.config import Manifest, parse_config
-from decentra.fragments.layout import build_layout
+from decentra.deltas.fragments.layout import build_layout
 from decentra.ids import Digest, FragmentId
 from decentra.ipc.trainer_proxy import TrainerProgress
-from decentra.peer.delta_tracker import DeltaTracker
+from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.protocol import log
 from decentra.protocol.messages import Stamp
 
@@ -40,7 +40,7 @@ def test_a_finished_peer_sends_what_its_last_coarse_delta_left_out(codec: str) -
         delta = tracker.encode(live_N, weights_N, PROGRESS, Stamp("p", serial), is_last=is_last)
         assert delta is not None
         weights_N += delta.decoded(FRAGMENT).dense()
-        assert tracker.settle(MOVED, log.MergedDelta(FRAGMENT.id, "p", serial)) is delta
+        assert tracker.settle(MOVED, log.MergedDelta("p", serial)) is delta
         assert tracker.is_complete == is_last
     assert (live_N - weights_N).norm() < 0.15 * live_N.norm()
     assert tracker.counted_tokens == PROGRESS.tokens
@@ -55,7 +55,7 @@ def test_a_finished_peer_sends_the_rest_of_a_shortened_delta() -> None:
         delta = tracker.encode(live_N, weights_N, PROGRESS, Stamp("p", serial), is_last=True)
         assert delta is not None
         weights_N += step_fraction * delta.decoded(FRAGMENT).dense()
-        tracker.settle(MOVED, log.MergedDelta(FRAGMENT.id, "p", serial, step_fraction))
+        tracker.settle(MOVED, log.MergedDelta("p", serial, step_fraction))
     assert tracker.is_complete
     torch.testing.assert_close(weights_N, live_N)
 
@@ -63,10 +63,10 @@ def test_a_finished_peer_sends_the_rest_of_a_shortened_delta() -> None:
 @pytest.mark.parametrize(
     ("newest", "num_rollbacks", "is_in_flight", "counted"),
     [
-        pytest.param(log.MergedDelta(FRAGMENT.id, "p", 3), 0, False, (1000,), id="merged"),
-        pytest.param(log.MergedDelta(FRAGMENT.id, "p", 2), 0, True, (), id="not in the update"),
-        pytest.param(log.MergedDelta(FRAGMENT.id, "old", 3), 0, False, (), id="earlier process"),
-        pytest.param(None, 1, False, (), id="rollback"),
+        pytest.param(log.MergedDelta("p", 3), 0, False, (1000,), id="merged"),
+        pytest.param(log.MergedDelta("p", 2), 0, True, (), id="not in the update"),
+        pytest.param(log.MergedDelta("old", 3), 0, True, (), id="earlier process"),
+        pytest.param(None, 1, True, (), id="rollback"),
     ],
 )
 def test_the_tokens_of_a_delta_count_once_the_log_has_it(
@@ -76,5 +76,6 @@ def test_the_tokens_of_a_delta_count_once_the_log_has_it(
     live_N = torch.ones(FRAGMENT.num_elements)
     delta = tracker.encode(live_N, torch.zeros_like(live_N), PROGRESS, Stamp("p", 3), is_last=False)
     tracker.settle(replace(MOVED, num_rollbacks=num_rollbacks), newest)
-    assert tracker.delta is (delta if is_in_flight else None)
+    offered = replace(delta, stamp=Stamp("p", 3, num_rollbacks))
+    assert tracker.delta == (offered if is_in_flight else None)
     assert tracker.counted_tokens == counted

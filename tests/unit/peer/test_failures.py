@@ -13,9 +13,9 @@ from itertools import islice
 import pytest
 
 from decentra.errors import Unreachable, is_raised_by_decentra
-from decentra.gossip.messages import FetchRequest
 from decentra.ids import PeerId, digest_of
 from decentra.protocol.messages import Role
+from decentra.protocol.requests import GetBlob
 from decentra.runtime.event_loop import run_optional_task
 from decentra.runtime.system import backoff
 from tests.sim.clock import run
@@ -46,10 +46,10 @@ def test_a_reset_of_a_new_stream_makes_a_fetch_try_the_next_source() -> None:
             return stream, True
 
         agent.ports.network.open = open_and_reset
-        request = FetchRequest(digest_of(b"file"))
+        request = GetBlob(digest_of(b"file"))
         with pytest.raises(Unreachable, match="broke off"):
-            await agent.exchange.fetch(request, 4, [RESETTING])
-        assert await agent.exchange.fetch(request, 4, [RESETTING, ANSWERING]) == b"file"
+            await agent.links.downloader.download(request, 4, [RESETTING])
+        assert await agent.links.downloader.download(request, 4, [RESETTING, ANSWERING]) == b"file"
 
     run(scenario())
 

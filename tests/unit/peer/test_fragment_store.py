@@ -1,4 +1,4 @@
-"""A fragment's weights in memory, in a mapped file, and in snapshots for rollbacks."""
+"""A fragment's weights in memory, in a mapped file, and in checkpoints for rollbacks."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from pathlib import Path
 import psutil
 import torch
 
-from decentra.compression.packet import decode_packet, encode_packet
-from decentra.fragments.layout import build_layout
+from decentra.deltas.compression.packet import decode_packet, encode_packet
+from decentra.deltas.fragments.layout import build_layout
 from decentra.ids import Digest, digest_of
 from decentra.storage.files import BlobStore
 from decentra.storage.fragment_store import (
-    NUM_OLDER_SNAPSHOTS,
+    NUM_OLDER_CHECKPOINTS,
     AppliedUpdate,
+    Checkpoint,
     FragmentStore,
-    Snapshot,
     StoreOptions,
     digest_of_weights,
-    thin_snapshots,
+    thin_checkpoints,
 )
 
 (FRAGMENT,) = build_layout([("layers.0.mlp.experts.0.w", (64, 64))]).fragments
@@ -59,12 +59,12 @@ def test_weights_that_are_damaged_in_memory_are_recomputed_from_disk(tmp_path: P
     assert torch.equal(store.verify().values_N, expected_N)
 
 
-def test_older_snapshots_reach_back_by_factors() -> None:
-    kept: tuple[Snapshot, ...] = ()
+def test_older_checkpoints_reach_back_by_factors() -> None:
+    kept: tuple[Checkpoint, ...] = ()
     for newest_entry in range(10, 5000, 10):
         retired = (newest_entry - 10, Digest(str(newest_entry)))
-        kept = thin_snapshots((*kept, retired), newest_entry, NUM_OLDER_SNAPSHOTS)
+        kept = thin_checkpoints((*kept, retired), newest_entry, NUM_OLDER_CHECKPOINTS)
         ages = [newest_entry - entry for entry, _ in kept]
-        assert len(kept) <= NUM_OLDER_SNAPSHOTS
-        assert ages[0] == newest_entry, "the first snapshot stays"
+        assert len(kept) <= NUM_OLDER_CHECKPOINTS
+        assert ages[0] == newest_entry, "the first checkpoint stays"
         assert all(older <= 25 * newer for older, newer in pairwise(ages)), ages

@@ -13,17 +13,16 @@ from typing import Any
 import pytest
 import torch
 
-from decentra.compression.packet import decode_packet, encode_packet
 from decentra.config import Manifest, parse_config
-from decentra.gossip.messages import DeltaHeader
+from decentra.deltas.compression.packet import decode_packet, encode_packet
+from decentra.deltas.outer.clipping import Clipper
 from decentra.ids import PeerId
-from decentra.peer.merge import merge
-from decentra.peer.reducer import Reducer
-from decentra.protocol.log import CommittedDelta
+from decentra.peer.reducing.merge import ReceivedDelta, merge_all
 from decentra.protocol.messages import Stamp
+from decentra.protocol.requests import DeltaHeader
 from decentra.storage.files import BlobStore
-from decentra.storage.fragment_store import FragmentStore, digest_of_weights
 from tests.unit.compression.helpers import fragment_of
+from tests.unit.peer.merging import job_of
 
 BLOCK = 64
 MAX_PEERS = 16
@@ -63,31 +62,32 @@ class Rounds:
             **sections,
             "outer": {"rule": "average", "lr": 2, **sections.get("outer", {})},
         }
-        self.reducer = Reducer(parse_config(Manifest, settings, "test"))
-        zeros_N = torch.zeros(FRAGMENT.num_elements)
-        empty = FragmentStore.empty(FRAGMENT, BlobStore(folder))
-        self.store = empty.overwrite(1, digest_of_weights(zeros_N), zeros_N)
+        self.manifest = parse_config(Manifest, settings, "test")
+        self.blobs = BlobStore(folder)
+        self.clipper = Clipper(FRAGMENT, self.manifest.outer.max_weight)
+        self.places: dict[PeerId, float] = {}
         self.trainers: set[PeerId] = set()
         self.serial = 0
 
     def applied(self, *deltas: Sent, is_stopping: bool = False) -> list[float]:
         """Merges a round, and returns the fraction of each delta that the update has."""
         self.serial += 1
-        for delta in deltas:
-            self._offer(delta)
-        job = self.reducer.start_merge(self.store, trainers=self.trainers, is_stopping=is_stopping)
-        result = merge(job)
-        self.reducer.finish_merge(job, result)
-        inbox = self.reducer.inbox(FRAGMENT.id)
-        inbox.deltas.clear()
-        inbox.note_merged(
-            CommittedDelta(delta.peer, "p", self.serial, 1, epochs=delta.stamp.epochs)
-            for delta in result.report.included
+        received = {PeerId(f"peer-{delta.row}"): self._encode(delta) for delta in deltas}
+        self.trainers.update(received)
+        job = replace(
+            job_of(self.manifest, FRAGMENT, received),
+            trainers=self.trainers,
+            clipper=self.clipper,
+            places=self.places,
+            is_stopping=is_stopping,
         )
-        update_N = decode_packet(result.update.packet, FRAGMENT).dense()
+        (result,) = merge_all([job], self.blobs)
+        for delta in result.report.included:
+            self.places[delta.peer] = max(delta.stamp.epochs, self.places.get(delta.peer, 0.0))
+        update_N = decode_packet(result.packet, FRAGMENT).dense()
         return [float(update_N[delta.row * BLOCK]) / (delta.value or 1) for delta in deltas]
 
-    def _offer(self, delta: Sent) -> None:
+    def _encode(self, delta: Sent) -> ReceivedDelta:
         values = torch.zeros(MAX_PEERS, BLOCK)
         values[delta.row] = delta.value
         packet = encode_packet(FRAGMENT, values.flatten(), "fp32")
@@ -99,9 +99,7 @@ class Rounds:
             num_steps=delta.num_steps,
             steps_per_epoch=delta.steps_per_epoch,
         )
-        peer = PeerId(f"peer-{delta.row}")
-        self.trainers.add(peer)
-        self.reducer.receive(peer, header, packet, now=0.0)
+        return ReceivedDelta(header, packet, arrived_at=0.0)
 
 
 def test_each_delta_counts_once_whoever_else_is_in_its_round(tmp_path: Path) -> None:

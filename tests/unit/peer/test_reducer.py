@@ -5,97 +5,51 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-import torch
 
-from decentra.compression.packet import encode_packet
 from decentra.config import Manifest, parse_config
-from decentra.gossip.messages import DeltaHeader
-from decentra.ids import PeerId
-from decentra.peer.merge import merge
-from decentra.peer.reducer import Reducer
-from decentra.protocol.messages import IncludedDelta, Stamp
+from decentra.deltas.compression.packet import encode_packet
+from decentra.peer.reducing.merge import MergeResult, ReceivedDelta, merge_all
+from decentra.peer.reducing.reducer import DeltaInbox
+from decentra.protocol.messages import Stamp
+from decentra.protocol.requests import DeltaHeader
+from decentra.protocol.validation import MAX_LAST_DELTAS
 from decentra.storage.files import BlobStore
-from decentra.storage.fragment_store import FragmentStore, digest_of_weights
 from tests.unit.compression.helpers import large_fragment, vector
+from tests.unit.peer.merging import job_of
+from tests.unit.protocol.coordinating import ANNA, BEN, manifest
 
-ANNA = PeerId("anna")
-MALLORY = PeerId("mallory")
 FRAGMENT = large_fragment()
-NUM_TOKENS = 100
+SIGNS_N = vector(FRAGMENT.num_elements, 1).sign()
 
 
-@pytest.fixture
-def store(tmp_path: Path) -> FragmentStore:
-    zeros_N = torch.zeros(FRAGMENT.num_elements)
-    empty = FragmentStore.empty(FRAGMENT, BlobStore(tmp_path))
-    return empty.overwrite(1, digest_of_weights(zeros_N), zeros_N)
+def received(packet: bytes, now: float = 0.0) -> ReceivedDelta:
+    return ReceivedDelta(DeltaHeader(FRAGMENT.id, Stamp("p", 1), (100,), len(packet)), packet, now)
 
 
-def new_reducer(**sections: object) -> Reducer:
-    return Reducer(parse_config(Manifest, {"name": "m", **sections}, "test"))
-
-
-def offer(reducer: Reducer, sender: PeerId, stamp: Stamp, packet: bytes) -> None:
-    header = DeltaHeader(FRAGMENT.id, stamp, (NUM_TOKENS,), len(packet))
-    reducer.receive(sender, header, packet, now=0.0)
-
-
-def merged_senders(reducer: Reducer, store: FragmentStore) -> list[PeerId]:
-    """Merges the deltas that wait, and returns the senders of those in the update."""
-    job = reducer.start_merge(store)
-    result = merge(job)
-    reducer.finish_merge(job, result)
-    assert (result.update is not None) == bool(result.report.included)
-    return [delta.peer for delta in result.report.included]
+def merged(folder: Path, codec: str, annas: bytes, bens: bytes) -> MergeResult:
+    rules = parse_config(Manifest, {"name": "m", "codec": {"name": codec}}, "test")
+    job = job_of(rules, FRAGMENT, {ANNA: received(annas), BEN: received(bens)})
+    (result,) = merge_all([job], BlobStore(folder))
+    return result
 
 
 @pytest.mark.parametrize("codec", ["fp32", "int2", "topk256"])
-def test_a_delta_with_huge_values_is_left_out(store: FragmentStore, codec: str) -> None:
-    reducer = new_reducer(codec={"name": codec})
-    signs_N = vector(FRAGMENT.num_elements, 1).sign()
-    for peer, size in ((ANNA, 1e-3), (MALLORY, 3.4e38)):
-        offer(reducer, peer, Stamp(peer, 1), encode_packet(FRAGMENT, signs_N * size, codec))
-    assert merged_senders(reducer, store) == [ANNA]
+def test_a_damaged_delta_or_one_with_huge_values_is_left_out(tmp_path: Path, codec: str) -> None:
+    honest = encode_packet(FRAGMENT, SIGNS_N * 1e-3, codec)
+    for forged in (b"junk", encode_packet(FRAGMENT, SIGNS_N * 3.4e38, codec)):
+        result = merged(tmp_path, codec, honest, forged)
+        assert [delta.peer for delta in result.report.included] == [ANNA]
+        assert result.damaged == [BEN]
 
 
-def test_damaged_deltas_do_not_keep_out_a_peer_that_was_refused_before(
-    store: FragmentStore,
-) -> None:
-    reducer = new_reducer()
-    for _ in range(2):
-        reducer.inbox(FRAGMENT.id).drop_stale([IncludedDelta(ANNA, Stamp("old", 1), NUM_TOKENS)])
-    packet = encode_packet(FRAGMENT, vector(FRAGMENT.num_elements, 1), "fp32")
-    offer(reducer, ANNA, Stamp(ANNA, 1), packet)
-    senders = []
-    for serial in range(3):
-        offer(reducer, MALLORY, Stamp(MALLORY, serial), b"junk")
-        senders += merged_senders(reducer, store)
-    assert senders == [ANNA]
+def test_damaged_deltas_alone_give_no_update(tmp_path: Path) -> None:
+    assert merged(tmp_path, "fp32", b"junk", b"junk") == MergeResult([ANNA, BEN])
 
 
-def test_a_damaged_delta_does_not_take_its_successor_with_it(store: FragmentStore) -> None:
-    reducer = new_reducer()
-    offer(reducer, ANNA, Stamp(ANNA, 1), b"junk")
-    job = reducer.start_merge(store)
-    packet = encode_packet(FRAGMENT, vector(FRAGMENT.num_elements, 1), "fp32")
-    offer(reducer, ANNA, Stamp(ANNA, 2), packet)  # while the worker runs the job
-    reducer.finish_merge(job, merge(job))
-    assert merged_senders(reducer, store) == [ANNA]
-
-
-def test_a_refusal_spares_a_delta_that_was_offered_again_meanwhile() -> None:
-    """After a restart of the service, the refusal and the new offer come at about the same time."""
-    reducer = new_reducer()
-    old_stamp = Stamp("p", 1, service_process="old")
-    new_stamp = Stamp("p", 1, service_process="new")
-    offer(reducer, ANNA, new_stamp, b"1")
-    offer(reducer, MALLORY, old_stamp, b"1")
-    inbox = reducer.inbox(FRAGMENT.id)
-    inbox.drop_stale(
-        [
-            IncludedDelta(ANNA, old_stamp, NUM_TOKENS),
-            IncludedDelta(MALLORY, old_stamp, NUM_TOKENS),
-            IncludedDelta(MALLORY, new_stamp, NUM_TOKENS),
-        ]
-    )
-    assert list(inbox.deltas) == [ANNA]
+def test_a_sender_causes_one_round_in_each_interval() -> None:
+    inbox = DeltaInbox(manifest(min_interval_s=10), start=1)
+    num_rounds = 0
+    for now in range(95):
+        inbox.add(ANNA, received(b"packet", now))
+        num_rounds += bool(inbox.select([ANNA], now))
+    assert num_rounds == 10 + MAX_LAST_DELTAS

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from decentra.config import Manifest
 from decentra.ids import FragmentId, PeerId
 from decentra.monitoring.page import public_status
-from decentra.monitoring.snapshot import RunSnapshot, build_snapshot
-from decentra.peer.routes import route_of
+from decentra.monitoring.status import RunReport, build_status
+from decentra.peer.network.routes import route_of
 from decentra.peer.view import RunView
-from decentra.protocol.log import RunSummary
-from decentra.protocol.messages import Assignment, Counters, PeerView, Plan, Role, Route, SwarmView
+from decentra.protocol.auth.credentials import TrustChain
+from decentra.protocol.auth.signed_log import SignedLog
+from decentra.protocol.coordination.views import RunStatus
+from decentra.protocol.messages import Counters, PeerView, Plan, Role, Route, SwarmView
 from tests.unit.monitoring.test_status import rendered
+from tests.unit.protocol.coordinating import ANNA, BEN, CLEO, HOST, manifest, started
 
-HOST = PeerId("host")
-ANNA = PeerId("anna")
-BEN = PeerId("ben")
 GONE = PeerId("gone")
 
 
@@ -27,26 +26,25 @@ def peer_view(peer: PeerId, route: Route | None = None, num_reduced: int = 0) ->
 
 
 def view_with(*reducers: PeerId) -> RunView:
-    view = RunView(ANNA)
-    view.update(SwarmView(tuple(map(peer_view, (HOST, ANNA, BEN, GONE))), host=HOST))
-    assignments = [Assignment(FragmentId(f"{reducer}/0"), reducer) for reducer in reducers]
-    view.update(Plan(assignments=tuple(assignments)))
+    rules = manifest()
+    view = RunView(ANNA, SignedLog(rules, TrustChain(rules.run_id(), bytes(32))))
+    view.update(Plan(tuple((FragmentId(f"{reducer}/0"), reducer) for reducer in reducers)))
     return view
 
 
-def test_the_least_direct_way_to_a_present_reducer_counts() -> None:
-    to_host = {HOST: Route.DIRECT}
-    assert route_of(view_with(HOST, GONE), to_host) is Route.DIRECT
-    assert route_of(view_with(HOST, BEN), to_host) is Route.THROUGH_HOST
-    assert route_of(view_with(HOST, BEN), to_host | {BEN: Route.RELAYED}) is Route.RELAYED
-    assert route_of(view_with(HOST), to_host | {BEN: Route.RELAYED}) is Route.DIRECT
-    assert route_of(view_with(ANNA), {}) is Route.THROUGH_HOST
-    assert route_of(replace(view_with(BEN), me=HOST), {}) is None
-    assert route_of(RunView(ANNA), {}) is None
+def test_the_least_direct_way_to_a_reducer_counts() -> None:
+    connections = {HOST: Route.RELAYED, BEN: Route.DIRECT, CLEO: Route.RELAYED}
+    assert route_of(view_with(BEN, GONE), connections) is Route.DIRECT
+    assert route_of(view_with(BEN, CLEO), connections) is Route.RELAYED
+    assert route_of(view_with(), connections) is Route.THROUGH_HOST
+    assert route_of(view_with(ANNA), connections) is Route.THROUGH_HOST
+    assert route_of(view_with(BEN), {}) is None
+    assert route_of(replace(view_with(BEN), is_host=True), connections) is None
 
 
-def status_of(*peers: PeerView) -> RunSnapshot:
-    return build_snapshot(Manifest(name="run"), SwarmView(peers, host=HOST), RunSummary(0, 0, ()))
+def status_of(*peers: PeerView) -> RunReport:
+    coordinator, _ = started(manifest())
+    return build_status(RunStatus(coordinator.state, SwarmView(peers, host=HOST)))
 
 
 def test_the_terminal_and_the_page_say_who_carries_the_traffic() -> None:
@@ -56,7 +54,7 @@ def test_the_terminal_and_the_page_say_who_carries_the_traffic() -> None:
         peer_view(BEN, Route.THROUGH_HOST),
         peer_view(GONE, Route.DIRECT),
     )
-    traffic = "The host passes on deltas and updates for 1 peer. A relay carries traffic of 1 peer."
+    traffic = "A relay carries traffic of 1 peer."
     for shown in (status, public_status(status)):
         routes = {peer["name"]: peer["route"] for peer in shown["peers"]}
         assert routes == {HOST: None, ANNA: "relayed", BEN: "through host", GONE: None}

@@ -9,21 +9,11 @@ from typing import Any
 from decentra.config import AdmissionSpec, Manifest, ModelSpec, PlacementSpec, RoundSpec
 from decentra.ids import FragmentId, PeerId, expert_module
 from decentra.protocol import log
-from decentra.protocol.admission import Applicant
-from decentra.protocol.coordinator import Coordinator
-from decentra.protocol.effects import Effect, Send, Write
-from decentra.protocol.messages import (
-    NO_PEER,
-    Assignment,
-    Hello,
-    IncludedDelta,
-    Role,
-    Stamp,
-    UpdateRejected,
-    UpdateReport,
-    WitnessReport,
-)
-from decentra.protocol.roster import PeerRow
+from decentra.protocol.coordination.admission import Applicant
+from decentra.protocol.coordination.coordinator import Coordinator
+from decentra.protocol.coordination.effects import Effect, Write
+from decentra.protocol.messages import Hello, IncludedDelta, Role, Stamp, Term, UpdateReport
+from decentra.protocol.run_state import RunState
 from tests.digests import fake_digest
 
 DENSE = FragmentId("dense/0")
@@ -33,6 +23,7 @@ BEN = PeerId("ben")
 CLEO = PeerId("cleo")
 DORA = PeerId("dora")
 INITIAL_WEIGHTS = fake_digest("0")
+TRUSTED = log.Rights(is_trusted=True)
 
 
 def manifest(
@@ -68,13 +59,19 @@ def with_shares(
     return rules.model_copy(update={"genesis": genesis})
 
 
-def started(rules: Manifest, *trainers: str, **options: Any) -> tuple[Coordinator, list[Effect]]:
-    """Starts a run at time 0 with present trainers. `options` go to the `Coordinator`."""
-    coordinator = Coordinator(rules, 0.0, **options)
-    effects = coordinator.start()
+def started(rules: Manifest, *trainers: str) -> tuple[Coordinator, list[Effect]]:
+    """Starts a run at time 0. Its host and these trainers are present."""
+    coordinator = Coordinator(rules, 0.0)
+    effects = begin_term(coordinator, 1)
     for name in trainers:
         effects += greet(coordinator, PeerId(name))
     return coordinator, effects + coordinator.commit(0.0)
+
+
+def begin_term(coordinator: Coordinator, start: int, now: float = 0.0) -> list[Effect]:
+    """Begins a term, and connects the host's peer."""
+    effects = coordinator.begin_term(Term(start=start, id=str(start)), b"", HOST, now)
+    return effects + greet(coordinator, HOST, now, Role.STORAGE)
 
 
 def admit(
@@ -82,11 +79,10 @@ def admit(
     peer: PeerId,
     now: float = 0.0,
     role: Role = Role.TRAINER,
-    token: str | None = None,
+    rights: log.Rights = log.NO_RIGHTS,
 ) -> list[Effect]:
     """Admits a peer under its id as its name."""
-    applicant = Applicant(peer, role, process="p", name=peer, token=token, max_uses=1)
-    return coordinator.admit(applicant, now)
+    return coordinator.admit(Applicant(peer, role, process="p", name=peer, rights=rights), now)
 
 
 def greet(
@@ -94,21 +90,20 @@ def greet(
     peer: PeerId,
     now: float = 0.0,
     role: Role = Role.TRAINER,
+    rights: log.Rights = log.NO_RIGHTS,
     **changes: Any,
 ) -> list[Effect]:
     """Admits and connects a peer that has the weights. `changes` are fields of its hello."""
-    effects = admit(coordinator, peer, now, role)
-    hello = Hello(peer, process="p", role=role, name=peer, position=1, has_weights=True)
-    hello = replace(hello, **changes)
-    coordinator.check_hello(hello, now)
-    return effects + coordinator.handle(peer, hello, now)
+    effects = []
+    if peer not in coordinator.state.members:
+        effects = admit(coordinator, peer, now, role, rights)
+    hello = Hello(peer, process="p", role=role, name=peer, has_weights=True)
+    return effects + coordinator.handle(peer, replace(hello, **changes), now)
 
 
-def task_of(coordinator: Coordinator, fragment: FragmentId = DENSE) -> Assignment:
-    """Returns the assignment of a fragment that has one."""
-    assignment = coordinator.scheduler.assignment_of(fragment)
-    assert assignment is not None
-    return assignment
+def reducer_of(coordinator: Coordinator, fragment: FragmentId = DENSE) -> PeerId:
+    """Returns the peer that the plan gives a fragment to."""
+    return dict(coordinator.plan.reducers).get(fragment, HOST)
 
 
 def report(
@@ -118,12 +113,13 @@ def report(
     fragment: FragmentId = DENSE,
     **changes: Any,
 ) -> UpdateReport:
-    """Returns the report of an update that starts from the newest weights."""
-    fragment_state = coordinator.fragment_states[fragment]
-    stamp = Stamp("p", serial, fragment_state.num_rollbacks)
+    """Returns the report of an update that the host has made from the newest weights."""
+    fragment_state = coordinator.state.fragment_states[fragment]
+    stamp = Stamp("p", serial, fragment_state.num_rollbacks, coordinator.state.term.id)
     update = UpdateReport(
         fragment,
-        start=fragment_state.weights,
+        start=fragment_state.entry,
+        reducer=HOST,
         update=fake_digest(f"u{serial}"),
         num_bytes=9,
         weights=fake_digest(f"{fragment_state.weights}+{serial}"),
@@ -133,25 +129,9 @@ def report(
     return replace(update, **changes)
 
 
-def check_of(update: UpdateReport) -> WitnessReport:
-    """Returns what an honest witness reports about an honest update."""
-    return WitnessReport(
-        fragment=update.fragment,
-        start=update.start,
-        update=update.update,
-        weights=update.weights,
-        num_bytes=update.num_bytes,
-        magnitude=update.magnitude,
-    )
-
-
 def submit(coordinator: Coordinator, update: UpdateReport, now: float = 0.0) -> list[Effect]:
-    """Lets the fragment's reducer report an update and its witness confirm it, and commits."""
-    assignment = task_of(coordinator, update.fragment)
-    effects = coordinator.handle(assignment.reducer, update, now)
-    if assignment.witness != NO_PEER:
-        effects += coordinator.handle(assignment.witness, check_of(update), now)
-    return effects + coordinator.commit(now)
+    """Lets the host report an update, and commits."""
+    return coordinator.handle(HOST, update, now) + coordinator.commit(now)
 
 
 def merge(
@@ -165,38 +145,37 @@ def merge(
     return submit(coordinator, report(coordinator, serial, *senders, fragment=fragment), now)
 
 
-def rejection_in(effects: list[Effect]) -> UpdateRejected:
-    """Checks that the only effect is the rejection of an update, and returns it."""
-    (effect,) = effects
-    assert isinstance(effect, Send)
-    assert isinstance(effect.message, UpdateRejected)
-    return effect.message
+def entries_in(effects: Iterable[Effect]) -> list[log.Entry]:
+    """Returns the entries that the effects write."""
+    return [effect.entry for effect in effects if isinstance(effect, Write)]
+
+
+def folded(rules: Manifest, entries: Iterable[log.Entry], first_number: int = 1) -> RunState:
+    """Returns the state after consecutive entries that begin with a snapshot."""
+    state = RunState(rules)
+    for number, entry in enumerate(entries, first_number):
+        state.apply(number, entry)
+    return state
 
 
 class Disk:
-    """The log and the rows beside it, in memory."""
+    """The log, in memory."""
 
     def __init__(self) -> None:
         self.entries: list[log.Entry] = []
-        self.rows: dict[str, PeerRow] = {}
 
     def store(self, effects: Iterable[Effect]) -> None:
-        for effect in effects:
-            if isinstance(effect, Write):
-                self.entries.append(effect.entry)
-                self.rows.update({row.peer: row for row in effect.rows})
+        self.entries += entries_in(effects)
 
-    def newest_beginning(self) -> int:
-        """Returns the index of the newest checkpoint, or else of the first entry."""
-        indices = []
-        for index, entry in enumerate(self.entries):
-            if isinstance(entry, log.Started | log.Checkpoint):
-                indices.append(index)
-        return indices[-1]
+    def read(self, rules: Manifest) -> RunState:
+        """Returns the state that follows from the newest snapshot and the entries after it."""
+        entries = self.entries
+        first = max(index for index, entry in enumerate(entries) if isinstance(entry, log.Snapshot))
+        return folded(rules, entries[first:], first + 1)
 
-    def restart(self, rules: Manifest, now: float, *, from_start: bool = False) -> Coordinator:
-        """Returns a coordinator that has read the log from its newest checkpoint, or all of it."""
-        first = 0 if from_start else self.newest_beginning()
-        coordinator = Coordinator(rules, now, load_row=self.rows.get)
-        coordinator.resume(enumerate(self.entries[first:], first + 1), now)
+    def restart(self, rules: Manifest, now: float) -> Coordinator:
+        """Returns the coordinator of a new term on this log. Only the host is present."""
+        coordinator = Coordinator(rules, now)
+        coordinator.load(self.read(rules))
+        self.store(begin_term(coordinator, coordinator.state.term.start + 1, now))
         return coordinator

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from decentra.config import StopSpec
 from decentra.protocol import log
-from decentra.protocol.coordinator import Coordinator
-from decentra.protocol.ending import DATE_GRACE_S
-from decentra.protocol.messages import Counters, Heartbeat, ResumePoint, Role
+from decentra.protocol.coordination.coordinator import Coordinator
+from decentra.protocol.coordination.ending import DATE_GRACE_S
+from decentra.protocol.messages import Counters, Heartbeat, ResumePoint
 from tests.unit.protocol.coordinating import (
     ANNA,
     BEN,
-    DENSE,
     HOST,
-    greet,
     manifest,
     merge,
     started,
@@ -23,9 +21,11 @@ NOT_DONE = Heartbeat(1, Counters())
 
 
 def is_over_at(coordinator: Coordinator, now: float) -> bool:
+    """The host has the newest weights."""
+    coordinator.handle(HOST, Heartbeat(coordinator.state.number, Counters()), now)
     coordinator.tick(0.0, now)
     coordinator.commit(now)
-    return coordinator.is_over
+    return coordinator.state.is_over
 
 
 def test_a_wall_clock_that_is_wrong_for_a_moment_does_not_stop_a_run() -> None:
@@ -51,8 +51,9 @@ def test_a_run_ends_when_all_trainers_are_done() -> None:
 
 
 def test_a_run_ends_without_a_trainer_that_is_never_done() -> None:
-    """The trainer gets `witness_timeout_s`, counted from the stop and not from the last commit."""
-    coordinator, _ = started(manifest(witness_timeout_s=30, lease_s=20), ANNA, BEN)
+    """The trainer gets the patience, counted from the stop and not from the last commit."""
+    rules = manifest(lease_s=20)
+    coordinator, _ = started(rules, ANNA, BEN)
     merge(coordinator, 1, ANNA, BEN, now=5.0)
 
     def send_heartbeats(now: float) -> None:
@@ -62,34 +63,33 @@ def test_a_run_ends_without_a_trainer_that_is_never_done() -> None:
     send_heartbeats(1000.0)
     coordinator.command(log.Stopping("enough"), 1000.0)
     assert not is_over_at(coordinator, 1000.0)
-    send_heartbeats(1015.0)
-    assert not is_over_at(coordinator, 1029.0)
-    send_heartbeats(1030.0)
-    assert is_over_at(coordinator, 1030.0)
+    deadline = 1000.0 + rules.patience_s
+    send_heartbeats(deadline - 1)
+    assert not is_over_at(coordinator, deadline - 1)
+    assert is_over_at(coordinator, deadline)
 
 
 def test_a_trainer_that_sends_on_after_a_stop_has_two_deltas_and_a_deadline() -> None:
     coordinator, _ = started(manifest(), ANNA, BEN)
     coordinator.command(log.Stopping("enough"), 0.0)
-    for serial in range(1, 30):
+    deadline = 2 + int(coordinator.state.manifest.patience_s)
+    for serial in range(1, deadline):
         coordinator.handle(ANNA, DONE, serial)
+        coordinator.handle(BEN, NOT_DONE, serial)
         merge(coordinator, serial, BEN, now=serial)
-    assert coordinator.num_rounds == 2
-    assert coordinator.is_over
+        assert not is_over_at(coordinator, serial)
+    assert coordinator.state.num_rounds == 2
+    assert is_over_at(coordinator, deadline)
 
 
 def test_a_run_ends_only_when_the_host_has_the_last_weights() -> None:
-    coordinator, _ = started(manifest(), ANNA, BEN, host=HOST)
-    greet(coordinator, HOST, role=Role.STORAGE)
-    coordinator.commit(0.0)
+    coordinator, _ = started(manifest(), ANNA, BEN)
     merge(coordinator, 1, ANNA)
     coordinator.command(log.Stopping("enough"), 0.0)
     coordinator.handle(ANNA, DONE, 0.0)
     coordinator.handle(BEN, DONE, 0.0)
-    assert not is_over_at(coordinator, 1.0)
-
-    last_entry = coordinator.fragment_states[DENSE].entry
-    coordinator.handle(HOST, Heartbeat(last_entry, Counters()), 1.0)
+    coordinator.commit(1.0)
+    assert not coordinator.state.is_over
     assert is_over_at(coordinator, 1.0)
 
 

@@ -14,10 +14,11 @@ import pytest
 
 from decentra.config import StopSpec
 from decentra.ids import PeerId
-from decentra.protocol import clock, log
+from decentra.protocol import log
+from decentra.protocol.coordination import clock
+from decentra.protocol.coordination.membership import Membership, PeerRecord
 from decentra.protocol.messages import ClockView, Role
 from decentra.protocol.pace import Pace
-from decentra.protocol.roster import PeerRecord, Roster
 from decentra.protocol.run_state import RunState
 from tests.unit.protocol.coordinating import ANNA, BEN, CLEO, manifest
 
@@ -43,23 +44,24 @@ class History:
         return self.clock.state
 
     def key(self) -> object:
-        records = self.state.roster.peers.values()
-        peers = tuple((record.is_live, record.epochs) for record in records)
+        members = self.state.members
+        peers = tuple((self.is_present(peer), members[peer].epochs) for peer in members)
         return peers, self.state.epochs, self.view.waits_for, self.num_crawls
 
     def copy(self) -> History:
-        state = replace(self.state, roster=Roster(peers=dict(self.state.roster.peers)))
-        return replace(self, clock=replace(self.clock, state=state))
+        state = replace(self.state, members=dict(self.state.members))
+        membership = Membership(state, dict(self.clock.membership.peers))
+        return replace(self, clock=replace(self.clock, membership=membership))
 
     def place(self, peer: PeerId) -> float:
-        return self.state.roster.peers[peer].epochs or 0.0
+        return self.state.members[peer].epochs or 0.0
 
     def is_present(self, peer: PeerId) -> bool:
-        return self.state.roster.peers[peer].is_live
+        return self.clock.membership.peers[peer].is_live
 
     def toggle(self, peer: PeerId) -> None:
-        record = self.state.roster.peers[peer]
-        self.state.roster.put(replace(record, is_live=not record.is_live))
+        records = self.clock.membership.peers
+        records[peer] = replace(records[peer], is_live=not records[peer].is_live)
         self.wait(0.0)
 
     def train(self, peer: PeerId) -> bool:
@@ -68,7 +70,7 @@ class History:
         if not self.is_present(peer) or pace.max_steps(STEPS_PER_EPOCH[peer]) < 1:
             return False
         epochs = min(1.0, pace.epochs_after(1, STEPS_PER_EPOCH[peer]))
-        self.state.apply(log.Commit((log.CommittedDelta(peer, "p", 1, 1, epochs=epochs),), ()))
+        self.state.apply(0, log.Commit((log.CommittedDelta(peer, "p", 1, 1, epochs=epochs),), ()))
         self.num_crawls += peer == CLEO
         self.wait(0.0)
         return True
@@ -78,7 +80,7 @@ class History:
         entry = self.clock.due_advance(self.now)
         if entry is not None:
             self._check_advance(entry.epochs, has_waited=duration_s > 0)
-            self.state.apply(entry)
+            self.state.apply(0, entry)
         self.view = self.clock.observe(self.now)
         for peer in HONEST:
             lead = self.place(peer) - self.state.epochs
@@ -123,10 +125,11 @@ def check_that_it_ends(history: History) -> None:
 
 def search() -> int:
     """Checks every state that can be reached, and returns their number."""
-    state = RunState(RULES)
+    membership = Membership(RunState(RULES))
     for peer in STEPS_PER_EPOCH:
-        state.roster.put(PeerRecord(peer, peer, Role.TRAINER, is_live=False, position=1))
-    first = History(clock.Clock(state), ClockView())
+        membership.state.apply(0, log.Admitted(peer, Role.TRAINER, peer))
+        membership.peers[peer] = PeerRecord(peer, peer, Role.TRAINER, is_live=False, position=1)
+    first = History(clock.Clock(membership), ClockView())
     seen = {first.key()}
     pending = [first]
     while pending:

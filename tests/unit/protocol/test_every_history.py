@@ -1,5 +1,7 @@
 """In every history of a small run, no training step is lost and none is counted twice.
 
+A step that a rollback has dropped does not come back either.
+
 The search drives the real `Coordinator` and one real `DeltaTracker` for each of two trainers, on a
 single fragment. It explores every order of these events:
 
@@ -30,16 +32,26 @@ import pytest
 import torch
 
 from decentra.config import CodecSpec
-from decentra.fragments.layout import build_layout
+from decentra.deltas.fragments.layout import build_layout
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.ipc.trainer_proxy import TrainerProgress
-from decentra.peer.delta_tracker import Delta, DeltaTracker
+from decentra.peer.sending.delta_tracker import Delta, DeltaTracker
 from decentra.protocol import log, validation
-from decentra.protocol.coordinator import Coordinator
-from decentra.protocol.effects import Effect, Write
-from decentra.protocol.messages import IncludedDelta, Role, Stamp, UpdateReport
+from decentra.protocol.coordination.coordinator import Coordinator
+from decentra.protocol.coordination.effects import Effect
+from decentra.protocol.messages import IncludedDelta, Stamp, UpdateReport
 from decentra.protocol.run_state import RunState
-from tests.unit.protocol.coordinating import ANNA, BEN, DENSE, HOST, greet, manifest
+from tests.unit.protocol.coordinating import (
+    ANNA,
+    BEN,
+    DENSE,
+    HOST,
+    begin_term,
+    entries_in,
+    folded,
+    greet,
+    manifest,
+)
 
 MAX_ENTRIES = 3  # commits and rollbacks
 MAX_STEPS = {ANNA: 2, BEN: 1}  # of each process
@@ -85,19 +97,19 @@ class LogPosition:
     """The log up to one entry. Equal logs are the same object, and together they form a tree.
 
     Attributes:
-        entries: All entries.
-        heads: What the coordinator sends to each trainer at this point.
+        entries: All entries, without the snapshots of later terms.
+        state: The state after them.
         earlier: The positions before the earlier commits and rollbacks, oldest first.
     """
 
     entries: list[log.Entry]
-    heads: dict[PeerId, log.Head]
+    state: RunState
     earlier: tuple[LogPosition, ...] = ()
     children: dict[log.Entry, LogPosition] = field(default_factory=dict, repr=False)
 
     @property
     def fragment_state(self) -> log.FragmentState:
-        return self.heads[ANNA].fragment_states[0]
+        return self.state.fragment_states[DENSE]
 
     @property
     def weights(self) -> Weights:
@@ -108,17 +120,17 @@ class LogPosition:
         return (*self.earlier, self)
 
     def newest_delta(self, peer: PeerId) -> log.MergedDelta | None:
-        return next(iter(self.heads[peer].merged_deltas), None)
+        return self.state.newest_delta(peer, DENSE)
 
     def __repr__(self) -> str:
         return f"<log {[position.weights for position in self.path]}>"
 
 
 class Service(NamedTuple):
-    """Identifies a coordinator: its log, its process, and the newest process of each trainer."""
+    """Identifies a coordinator: its log, its term, and the newest process of each trainer."""
 
     position: LogPosition
-    process: int = 0
+    term: int = 0
     trainer_processes: tuple[int, ...] = (0, 0)
 
 
@@ -175,9 +187,9 @@ class Services:
         self.restart_trainer = cache(self._restart_trainer)
         self.restore = cache(self._restore)
 
-        coordinator = Coordinator(MANIFEST, 0.0, host=HOST, service_process="0")
-        effects = coordinator.start() + connect_all(coordinator, (0, 0))
-        self.first = Service(LogPosition(entries_in(effects), heads_of(coordinator)))
+        coordinator = Coordinator(MANIFEST, 0.0)
+        entries = entries_in(begin_term(coordinator, 0) + connect_all(coordinator, (0, 0)))
+        self.first = Service(LogPosition(entries, folded(MANIFEST, entries)))
         self._pickled = {self.first: pickle.dumps(coordinator)}
 
     def _commit(
@@ -189,7 +201,8 @@ class Services:
             weights = add(weights, offer.values)
         report = UpdateReport(
             DENSE,
-            start=digest_of(start.weights),
+            start=start.fragment_state.entry,
+            reducer=HOST,
             update=Digest("update"),
             num_bytes=1,
             weights=digest_of(weights),
@@ -212,11 +225,14 @@ class Services:
         return self._keep(service._replace(trainer_processes=tuple(processes)), coordinator)
 
     def _restore(self, service: Service, position: LogPosition) -> Service:
-        process = service.process + 1
-        coordinator = Coordinator(MANIFEST, 0.0, host=HOST, service_process=str(process))
-        coordinator.resume(enumerate(position.entries, 1), 0.0)
+        term = service.term + 1
+        state = folded(MANIFEST, position.entries)
+        state.number -= 1  # the term's snapshot takes no number, so all terms share their positions
+        coordinator = Coordinator(MANIFEST, 0.0)
+        coordinator.load(state)
+        begin_term(coordinator, term)
         assert not connect_all(coordinator, service.trainer_processes)
-        return self._keep(service._replace(position=position, process=process), coordinator)
+        return self._keep(service._replace(position=position, term=term), coordinator)
 
     def _append(
         self, service: Service, event: Callable[[Coordinator], list[Effect]]
@@ -228,8 +244,8 @@ class Services:
         (entry,) = entries
         parent = service.position
         if entry not in parent.children:
-            heads = heads_of(coordinator)
-            parent.children[entry] = LogPosition([*parent.entries, entry], heads, parent.path)
+            entries = [*parent.entries, entry]
+            parent.children[entry] = LogPosition(entries, coordinator.state, parent.path)
         return self._keep(service._replace(position=parent.children[entry]), coordinator)
 
     def _keep(self, service: Service, coordinator: Coordinator) -> Service:
@@ -239,26 +255,15 @@ class Services:
 
 
 def connect(coordinator: Coordinator, peer: PeerId, process: int) -> list[Effect]:
-    effects = greet(coordinator, peer, process=str(process), may_reduce=False)
+    effects = greet(coordinator, peer, process=str(process))
     return effects + coordinator.commit(0.0)
 
 
 def connect_all(coordinator: Coordinator, processes: tuple[int, ...]) -> list[Effect]:
-    """Connects the trainers, and the host as a reducer that needs no witness."""
-    effects = greet(coordinator, HOST, role=Role.STORAGE)
+    effects = []
     for peer, process in zip(MAX_STEPS, processes, strict=True):
         effects += connect(coordinator, peer, process)
     return effects
-
-
-def entries_in(effects: list[Effect]) -> list[log.Entry]:
-    return [effect.entry for effect in effects if isinstance(effect, Write)]
-
-
-def heads_of(coordinator: Coordinator) -> dict[PeerId, log.Head]:
-    # Asking for a head brings the next checkpoint forward, so a copy is asked.
-    copy = pickle.loads(pickle.dumps(coordinator))
-    return {peer: copy.head(peer, Digest("")) for peer in MAX_STEPS}
 
 
 class Trainers:
@@ -275,10 +280,7 @@ class Trainers:
         return Trainer(peer, position, position.weights, tracker, process)
 
     def _encode(self, trainer: Trainer) -> Trainer:
-        newest = trainer.position.newest_delta(trainer.peer)
-        serial = 1 + max(trainer.serial, 0 if newest is None else newest.serial)
-        if self._without == "serials grow":
-            serial = 1
+        serial = 1 if self._without == "serials grow" else trainer.serial + 1
         stamp = Stamp(str(trainer.process), serial, trainer.position.fragment_state.num_rollbacks)
 
         tracker = self._thaw(trainer.tracker)
@@ -368,15 +370,18 @@ class Search:
                     stepped = self._trainers.catch_up(stepped, position)
                 if stepped.live != skipped.live or stepped.tracker.stamp != skipped.tracker.stamp:
                     return f"applying each entry gives {stepped}, skipping gives {skipped}"
+            is_dropped = trainer.position.fragment_state.num_resets < head.fragment_state.num_resets
             for step in range(trainer.num_steps):
                 element = element_of(trainer.peer, trainer.process, step)
+                if is_dropped and head.weights[element]:
+                    return f"step {step} of {trainer.peer} counts after a rollback dropped it"
                 allowed = (0, 1) if element in state.forfeited else (1,)
                 if skipped.live[element] not in allowed:
                     return f"step {step} of {trainer.peer} counts {skipped.live[element]} times"
         return None
 
     def _with_offers(self, state: State) -> State:
-        """Lets the trainers offer their deltas to the current process of the service."""
+        """Lets the trainers offer their deltas in the current term."""
         offers = set(state.offers)
         for trainer in state.trainers:
             stamp = trainer.tracker.stamp
@@ -385,7 +390,7 @@ class Search:
                 continue
             is_on_the_log = trainer.position in state.service.position.path
             if is_on_the_log or self._without == "no offers from weights of lost entries":
-                stamp = replace(stamp, service_process=str(state.service.process))
+                stamp = replace(stamp, term_id=str(state.service.term))
                 offers.add(Offer(trainer.peer, stamp, values))
         return state._replace(offers=frozenset(offers))
 
@@ -468,6 +473,7 @@ def steps_in(weights: Weights) -> set[int]:
 # ---------------------------------------------------------------- tests
 
 ROLLBACK_AND_RESTORE = Faults(rollbacks=1, restores=1)
+TWO_ROLLBACKS = Faults(rollbacks=2, restores=1)
 KILL_AND_RESTORE = Faults(kills=1, restores=1)
 
 
@@ -482,7 +488,7 @@ def test_every_history(faults: Faults) -> None:
 @pytest.mark.trial
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
-    "faults", [Faults(kills=1, rollbacks=1, restores=1), Faults(rollbacks=2, restores=1)], ids=str
+    "faults", [Faults(kills=1, rollbacks=1, restores=1), TWO_ROLLBACKS], ids=str
 )
 def test_every_history_with_three_faults(faults: Faults) -> None:
     assert Search().find_violation(faults) is None
@@ -496,10 +502,11 @@ def never_merged(*_: Any) -> None:
     """Stands in for `DeltaTracker.settle`."""
 
 
-def is_unmerged(state: RunState, fragment: FragmentId, delta: IncludedDelta) -> bool:
+def is_unmerged(
+    _state: RunState, _fragment: FragmentId, stamp: Stamp, newest: log.MergedDelta | None
+) -> bool:
     """Stands in for `validation.is_open`, and overlooks rollbacks."""
-    newest = state.roster.newest_delta(delta.peer, fragment)
-    return newest is None or newest.serial < delta.stamp.serial
+    return newest is None or newest.process != stamp.process or newest.serial < stamp.serial
 
 
 @pytest.mark.parametrize(
@@ -508,7 +515,7 @@ def is_unmerged(state: RunState, fragment: FragmentId, delta: IncludedDelta) -> 
         pytest.param(validation, "starts_from_newest_weights", always, Faults(), id="start"),
         pytest.param(validation, "is_open", always, Faults(), id="fate"),
         pytest.param(validation, "is_open", is_unmerged, Faults(rollbacks=1), id="rollbacks"),
-        pytest.param(validation, "is_for_this_service", always, ROLLBACK_AND_RESTORE, id="service"),
+        pytest.param(validation, "is_for_this_term", always, TWO_ROLLBACKS, id="term"),
         pytest.param(validation, "is_from_newest_process", always, KILL_AND_RESTORE, id="process"),
         pytest.param(DeltaTracker, "settle", never_merged, Faults(), id="settle"),
     ],
@@ -524,7 +531,7 @@ def test_each_rule_is_needed(
     ("rule", "faults"),
     [
         ("serials grow", Faults(restores=1)),
-        ("no offers from weights of lost entries", Faults(rollbacks=2, restores=1)),
+        ("no offers from weights of lost entries", TWO_ROLLBACKS),
     ],
 )
 def test_each_rule_of_the_sender_is_needed(rule: str, faults: Faults) -> None:

@@ -17,17 +17,27 @@ import pytest
 
 from decentra.config import DatasetFile, DatasetSpec, Manifest
 from decentra.ids import PeerId
-from decentra.protocol import dealer, log
+from decentra.protocol import log
 from decentra.protocol.bounds import MAX_COUNT
-from decentra.protocol.effects import Effect, Send, Write
+from decentra.protocol.coordination import shard_assigner
+from decentra.protocol.coordination.effects import Send
 from decentra.protocol.messages import NO_PEER, Goodbye, Hello, Role
 from decentra.protocol.shards import ShardCursor, ShardGrant, ShardPosition, ShardReport
-from tests.unit.protocol.coordinating import ANNA, BEN, CLEO, Disk, greet, manifest, started
+from tests.unit.protocol.coordinating import (
+    ANNA,
+    BEN,
+    CLEO,
+    Disk,
+    entries_in,
+    greet,
+    manifest,
+    started,
+)
 
 SHARD_ROWS = 2
 PEERS = (ANNA, BEN)
 PEER_EVENTS = ("read", "read and report", "finish, lose the grant", "report", "lie", "die")
-OTHER_EVENTS = ("time out", "stall", "restart", "checkpoint and restart")
+OTHER_EVENTS = ("time out", "stall", "restart", "snapshot and restart")
 
 Event = tuple[str, PeerId]
 Row = tuple[int, int]  # a shard's number, and an index into its rows
@@ -62,7 +72,7 @@ class ShardHistory:
         self.read: set[Row] = set()
         self.known: set[Row] = set()
         self.is_overdue = False
-        self.coordinator, effects = started(rules, load_row=self.disk.rows.get)
+        self.coordinator, effects = started(rules)
         self.disk.store(effects)
         for peer in PEERS:
             self.report(peer)
@@ -79,10 +89,10 @@ class ShardHistory:
 
     def state(self) -> Hashable:
         """Returns what later events depend on, so that equal states are expanded only once."""
-        dealer_state = replace(self.coordinator.dealer, state=None)
+        assigner = replace(self.coordinator.shard_assigner, membership=None)
         return repr(
             (
-                dealer_state,
+                assigner,
                 int(self.now // 100),
                 self.coordinator.state.shards,
                 [(peer, cursor.num_read) for peer, cursor in sorted(self.cursors.items())],
@@ -162,9 +172,9 @@ class ShardHistory:
             case "time out":
                 self._wait(self.rules.placement.adoption_timeout_s)
             case "stall":
-                self._wait(dealer.STALLED_S)
+                self._wait(shard_assigner.STALLED_S)
             case _:
-                self._restart(has_checkpoint=kind != "restart")
+                self._restart(has_snapshot=kind != "restart")
 
     def _read(self, peer: PeerId) -> None:
         cursor = self.cursors[peer]
@@ -191,18 +201,18 @@ class ShardHistory:
                 self.coordinator.membership.renew_lease(peer, self.now)
         self.disk.store(self.coordinator.tick(0.0, self.now))
 
-    def _restart(self, *, has_checkpoint: bool) -> None:
-        if has_checkpoint:
-            self.coordinator.state.checkpoint_at = 0  # it follows the next entry
-            unused_invite = log.Revocation(str(len(self.disk.entries)), "")
-            self.disk.store(self.coordinator.command(unused_invite, self.now))
+    def _restart(self, *, has_snapshot: bool) -> None:
+        if has_snapshot:
+            self.disk.store(self.coordinator.take_snapshot(self.now))
         readers = self._readers()
         self.known -= {row for row in self.known if readers.get(row[0]) in self.cursors}
         self.coordinator = self.disk.restart(self.rules, self.now)
 
     def _check_nothing_is_skipped(self) -> None:
         assert self.rules.dataset is not None
-        num_counted = self.coordinator.dealer.num_passes() * self.rules.dataset.num_training_rows
+        num_counted = (
+            self.coordinator.shard_assigner.num_passes() * self.rules.dataset.num_training_rows
+        )
         assert len(self.known) <= round(num_counted) <= len(self.read), self.events
 
 
@@ -236,10 +246,6 @@ def test_no_row_is_skipped_or_read_twice(num_shards: int, max_events: int) -> No
 # ---------------------------------------------------------------- single histories
 
 
-def entries_in(effects: list[Effect]) -> list[log.Entry]:
-    return [effect.entry for effect in effects if isinstance(effect, Write)]
-
-
 def test_a_restarted_peer_goes_on_where_it_was() -> None:
     events = (("read and report", ANNA), ("die", ANNA), ("restart", NO_PEER), ("report", ANNA))
     assert ShardHistory(with_dataset(100), events).cursors[ANNA].num_read == {0: 1, 1: 0}
@@ -269,16 +275,16 @@ def test_a_liar_gets_rows_at_a_limited_pace() -> None:
         report = ShardReport(tuple(ShardPosition(number, MAX_COUNT) for number in held))
         num_entries += len(entries_in(coordinator.handle(ANNA, report, tick / 100)))
     newest_deal_rows = 2 * 10_000  # a reader waits after a deal, not before it
-    max_rows = duration_s * dealer.MAX_ROWS_PER_S + newest_deal_rows
-    assert 0 < coordinator.dealer.num_passes() * 1e7 <= max_rows
-    assert num_entries <= duration_s / dealer.MIN_DEAL_INTERVAL_S
+    max_rows = duration_s * shard_assigner.MAX_ROWS_PER_S + newest_deal_rows
+    assert 0 < coordinator.shard_assigner.num_passes() * 1e7 <= max_rows
+    assert num_entries <= duration_s / shard_assigner.MIN_DEAL_INTERVAL_S
 
 
 def test_peers_that_come_and_go_leave_few_shards_behind() -> None:
     coordinator, _ = started(with_dataset(1000, max_peers=2))
     for number in range(20):
         peer = PeerId(f"peer{number}")
-        coordinator.state.apply(log.Admitted(peer, Role.TRAINER, peer))
+        coordinator.state.apply(number + 2, log.Admitted(peer, Role.TRAINER, peer))
         coordinator.membership.on_hello(Hello(peer, "p", Role.TRAINER, peer), 0.0)
         coordinator.handle(peer, ShardReport(), 0.0)
         coordinator.handle(peer, Goodbye("bye"), 0.0)

@@ -1,7 +1,7 @@
 """In every short history of a run with fixed shares, no share shrinks or moves.
 
 The search drives the real coordinator. Peers join with and without requests, leave, are evicted and
-are revoked. The service writes checkpoints, and restarts from its whole log or from a checkpoint.
+are revoked. The service writes snapshots, and restarts.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ import pytest
 
 from decentra.errors import Revoked
 from decentra.ids import PeerId
-from decentra.protocol import log, roster
-from decentra.protocol.effects import Effect
+from decentra.protocol import log
+from decentra.protocol.coordination import membership
+from decentra.protocol.coordination.effects import Effect
 from decentra.protocol.messages import NO_PEER, Goodbye
 from tests.unit.protocol.coordinating import ANNA, BEN, CLEO, Disk, greet, started, with_shares
 
@@ -22,6 +23,7 @@ NUM_EXPERTS = 5
 NUM_SHARES = 2
 RULES = with_shares(NUM_EXPERTS, NUM_SHARES)
 PEERS = (ANNA, BEN, CLEO)
+FREE_CHOICE = log.Rights(max_experts=NUM_EXPERTS)
 REQUESTS: dict[str, dict[str, Any]] = {
     "join": {},
     "join with fewer": {"num_experts": 1},
@@ -45,7 +47,7 @@ class History:
         self.disk = Disk()
         self.promised: dict[PeerId, frozenset[int]] = {}  # oldest owner first
         self.has_requests = False
-        self.coordinator, effects = started(RULES, load_row=self.disk.rows.get)
+        self.coordinator, effects = started(RULES)
         self.disk.store(effects)
         for event in events:
             self.disk.store(self._play(event))
@@ -60,7 +62,7 @@ class History:
         for peer in self.promised:
             yield Event("leave", peer)
             yield Event("revoke", peer)
-        for kind in ("evict", "checkpoint", "restart", "restart from the checkpoint"):
+        for kind in ("evict", "snapshot", "restart"):
             yield Event(kind)
 
     def state(self) -> Hashable:
@@ -70,9 +72,8 @@ class History:
             tuple(self.promised.items()),
             self.has_requests,
             frozenset((record.peer, record.is_live, record.experts) for record in records),
-            frozenset(self.coordinator.revoked),
-            frozenset(self.disk.rows.values()),
-            tuple(self.disk.entries[self.disk.newest_beginning() :]),
+            frozenset(self.coordinator.state.revoked),
+            tuple(type(entry) for entry in self.disk.entries[-2:]),
         )
 
     def _play(self, event: Event) -> list[Effect]:
@@ -85,19 +86,16 @@ class History:
             case "evict":
                 self.now += 1e4
                 return coordinator.tick(0.0, self.now)
-            case "checkpoint":
-                coordinator.state.checkpoint_at = 0  # it follows the next entry
-                unused_invite = str(len(self.disk.entries))
-                return coordinator.command(log.Revocation(unused_invite, ""), self.now)
-            case "restart" | "restart from the checkpoint":
-                from_start = event.kind == "restart"
-                self.coordinator = self.disk.restart(RULES, self.now, from_start=from_start)
+            case "snapshot":
+                return coordinator.take_snapshot(self.now)
+            case "restart":
+                self.coordinator = self.disk.restart(RULES, self.now)
                 return []
         return self._join(event.peer, REQUESTS[event.kind])
 
     def _join(self, peer: PeerId, request: dict[str, Any]) -> list[Effect]:
         try:
-            effects = greet(self.coordinator, peer, self.now, **request)
+            effects = greet(self.coordinator, peer, self.now, rights=FREE_CHOICE, **request)
         except Revoked:
             return []
         experts = frozenset(self.coordinator.peers[peer].experts)
@@ -114,10 +112,10 @@ class History:
         return effects
 
     def _check(self) -> None:
-        shown = [(share.peer, set(share.experts)) for share in self.coordinator.swarm_view().shares]
+        shown = [(share.peer, set(share.experts)) for share in self.coordinator.state.shares()]
         assert shown == list(self.promised.items()), self.events
         for record in self.coordinator.peers.values():
-            assert set(record.experts) == self.promised[record.peer], self.events
+            assert set(record.experts) == self.promised.get(record.peer, set()), self.events
 
         # Without requests, the first shares partition the experts.
         first_shares = list(self.promised.values())[:NUM_SHARES]
@@ -127,7 +125,7 @@ class History:
 
 
 def test_shares_never_shrink_or_move(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(roster, "MAX_ABSENT", 0)
+    monkeypatch.setattr(membership, "MAX_ABSENT", 1)
     seen: set[Hashable] = set()
     frontier = [History(())]
     for _ in range(MAX_EVENTS):

@@ -7,17 +7,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decentra.errors import IntegrityError, RejectedPayload
-from decentra.ids import Digest, FragmentId, PeerId, RunId
+from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol import log
-from decentra.protocol.messages import Role
+from decentra.protocol.messages import Role, Term
 from tests.digests import fake_digest
 
-RUN = RunId("a" * 64)
 ANNA = PeerId("a")
 DENSE = FragmentId("dense/0")
 EXPERT = FragmentId("expert.0/0")
+INITIAL = (
+    log.FragmentState(DENSE, fake_digest("d0")),
+    log.FragmentState(EXPERT, fake_digest("e0")),
+)
+SNAPSHOT = log.Snapshot(Term(), b"", PeerId("host"), INITIAL)
 ENTRIES: list[log.Entry] = [
-    log.Started(RUN, ((DENSE, fake_digest("d0")), (EXPERT, fake_digest("e0")))),
+    SNAPSHOT,
     log.Admitted(ANNA, Role.TRAINER, "anna"),
     log.Commit(
         (log.CommittedDelta(ANNA, "p", serial=1, num_tokens=9),),
@@ -68,31 +72,31 @@ def test_a_changed_byte_breaks_the_chain(index: int, offset: int, flipped_bits: 
     assert entries[-1].digest != read(encoded_entries())[-1].digest
 
 
-def test_a_reader_may_skip_to_a_later_checkpoint_and_to_nothing_else() -> None:
+def test_a_reader_may_skip_to_a_later_snapshot_and_to_nothing_else() -> None:
     writer = log.HashChain(998, Digest("b" * 64))
     stopping = writer.append(log.Stopping("enough"))
-    checkpoint = writer.append(log.Checkpoint(RUN, (), num_commits=7))
+    snapshot = writer.append(SNAPSHOT)
     ended = writer.append(log.Ended("enough"))
 
     reader = log.HashChain()
-    assert reader.accept(checkpoint, may_skip=True).number == 1000
+    assert reader.accept(snapshot, may_skip=True).number == 1000
     assert reader.accept(ended).number == 1001
     with pytest.raises(IntegrityError, match="expected entry 1002 after"):
-        reader.accept(checkpoint, may_skip=True)
+        reader.accept(snapshot, may_skip=True)
     with pytest.raises(IntegrityError, match="expected entry 1 after"):
-        log.HashChain().accept(checkpoint)
+        log.HashChain().accept(snapshot)
     with pytest.raises(IntegrityError, match="expected entry 1 after"):
         log.HashChain().accept(stopping, may_skip=True)
 
 
-@pytest.mark.parametrize("entry", [*ENTRIES, log.Checkpoint(RUN, (), num_commits=7)])
-def test_only_the_first_entry_and_checkpoints_are_beginnings(entry: log.Entry) -> None:
+@pytest.mark.parametrize("entry", ENTRIES)
+def test_a_snapshot_is_recognised_without_parsing_it(entry: log.Entry) -> None:
     signed = bytes(log.SIGNATURE_BYTES) + log.HashChain(998).append(entry)
-    assert log.is_start_or_checkpoint(signed) == isinstance(entry, log.Started | log.Checkpoint)
+    assert log.is_snapshot(signed) == (entry is SNAPSHOT)
 
 
 def test_weights_are_a_fold_of_the_log() -> None:
-    states: dict[FragmentId, log.FragmentState] = {}
+    states = {state.fragment: state for state in INITIAL}
     for number, entry in enumerate(ENTRIES, 1):
         states.update(log.fragment_states_after(states, number, entry))
 
@@ -109,3 +113,9 @@ def test_weights_are_a_fold_of_the_log() -> None:
     assert states[EXPERT] == log.FragmentState(
         EXPERT, weights=fake_digest("e1"), entry=4, num_updates=1, tokens=(4,), num_bytes=5
     )
+
+
+def test_an_entry_with_an_unknown_field_is_refused() -> None:
+    encoded = log.HashChain().append(log.Stopping("enough"))
+    with pytest.raises(RejectedPayload, match="newer"):
+        log.HashChain().accept(encoded.replace(b"{", b'{"newer":1,'))

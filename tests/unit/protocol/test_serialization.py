@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from decentra.errors import RejectedPayload
 from decentra.ids import FragmentId
 from decentra.protocol import log
-from decentra.protocol.messages import Plan, Role
+from decentra.protocol.messages import Counters, Heartbeat, Plan, Role
 from decentra.protocol.serialization import classes_by_tag, from_bytes, pack, to_bytes, unpack
 from tests.digests import fake_digest
 
@@ -161,3 +161,9 @@ def test_only_the_expected_tags_are_unpacked() -> None:
     assert unpack(pack(ROLLBACK), classes_by_tag(log.Rollback, log.Ended)) == ROLLBACK
     with pytest.raises(RejectedPayload, match="expected one of ended"):
         unpack(pack(ROLLBACK), classes_by_tag(log.Ended))
+
+
+def test_unknown_fields_of_a_passing_message_are_ignored() -> None:
+    heartbeat = Heartbeat(7, Counters(loss=2.5))
+    newer = pack(heartbeat).replace(b"{", b'{"newer":[1],')
+    assert unpack(newer, classes_by_tag(Heartbeat)) == heartbeat

@@ -4,42 +4,42 @@ from __future__ import annotations
 
 import math
 from itertools import chain
+from typing import Any
 
 import pytest
 
 from decentra.errors import Refused
 from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log
-from decentra.protocol.coordinator import Coordinator
-from decentra.protocol.effects import Effect
-from decentra.protocol.messages import Counters, Heartbeat, Hello, IncludedDelta, Role, Stamp
+from decentra.protocol.coordination.coordinator import Coordinator
+from decentra.protocol.coordination.effects import Effect
+from decentra.protocol.messages import Counters, Heartbeat, IncludedDelta, Stamp
 from decentra.protocol.validation import num_parts
-from decentra.protocol.views import merge_views
 from tests.unit.protocol.coordinating import (
     ANNA,
     BEN,
     CLEO,
-    HOST,
+    DORA,
     INITIAL_WEIGHTS,
     greet,
-    rejection_in,
     report,
     started,
     submit,
-    task_of,
     with_shares,
 )
 
+FREE_CHOICE = log.Rights(max_experts=128)
+
 
 def experts_of_owners(coordinator: Coordinator) -> list[tuple[int, ...]]:
-    return [share.experts for share in coordinator.swarm_view().shares]
+    return [share.experts for share in coordinator.state.shares()]
 
 
 def update_fragment(coordinator: Coordinator, name: str, *senders: PeerId) -> list[Effect]:
     """Submits an update with a delta of 10 trained tokens from each sender."""
     fragment = FragmentId(name)
     num_experts = num_parts(fragment)
-    stamp = Stamp("p", serial=coordinator.number)
+    stamp = Stamp("p", serial=coordinator.state.number, term_id=coordinator.state.term.id)
     included = tuple(IncludedDelta(peer, stamp, 10 * num_experts) for peer in senders)
     tokens = (10 * len(senders),) * num_experts
     update = report(coordinator, stamp.serial, fragment=fragment, included=included, tokens=tokens)
@@ -80,7 +80,7 @@ def test_a_number_of_experts_per_peer_lets_shares_overlap() -> None:
 
 def test_a_share_is_whole_groups_and_only_grows() -> None:
     coordinator, _ = started(with_shares(128, 4))
-    greet(coordinator, ANNA, num_experts=5)
+    greet(coordinator, ANNA, rights=FREE_CHOICE, num_experts=5)
     greet(coordinator, BEN, experts=(9,))
     greet(coordinator, ANNA, num_experts=1)
     greet(coordinator, BEN)
@@ -98,46 +98,43 @@ def test_a_peer_without_experts_is_refused() -> None:
 
 
 def test_owners_are_bounded_also_when_they_have_left() -> None:
-    coordinator, _ = started(with_shares(8, 2, max_peers=2), ANNA, BEN)
+    coordinator, _ = started(with_shares(8, 2, max_peers=3), ANNA, BEN)
+    coordinator.tick(0.0, 1e3)
+    greet(coordinator, DORA, 1e3)
     coordinator.tick(0.0, 1e4)
-    with pytest.raises(Refused, match="2 peers own experts"):
+    with pytest.raises(Refused, match="3 peers own experts"):
         greet(coordinator, CLEO, 1e4)
-    # A hello is checked again when it leaves the queue.
-    with pytest.raises(Refused, match="2 peers own experts"):
-        coordinator.handle(CLEO, Hello(CLEO, "p", Role.TRAINER, CLEO), 1e4)
     greet(coordinator, ANNA, 1e4)
 
 
-def test_changes_carry_the_shares_only_when_these_changed() -> None:
-    coordinator, _ = started(with_shares(8, 2), ANNA, BEN)
-    first = coordinator.views.take_change()
-    greet(coordinator, ANNA)
-    second = coordinator.views.take_change()
-    assert first is not None
-    assert second is not None
-    assert [share.name for share in first.shares] == [ANNA, BEN]
-    assert second.shares == ()
-    assert merge_views([first, second]).shares == first.shares
+@pytest.mark.parametrize("request_", [{"num_experts": 8}, {"experts": (0, 2)}, {"experts": (0,)}])
+def test_a_peer_gets_no_experts_of_others_unless_its_invite_allows_it(
+    request_: dict[str, Any],
+) -> None:
+    """Otherwise `pull --without` that peer would reset what the others have trained."""
+    coordinator, _ = started(with_shares(8, 4), ANNA, BEN, CLEO)
+    with pytest.raises(Refused, match="--max-experts"):
+        greet(coordinator, PeerId("mallory"), **request_)
+    assert experts_of_owners(coordinator) == [(0, 1), (2, 3), (4, 5)]
+
+    greet(coordinator, DORA, rights=log.Rights(max_experts=8), **request_)
+    assert 0 in coordinator.peers[DORA].experts
+
+
+def test_a_share_does_not_grow_by_asking_again_and_again() -> None:
+    coordinator, _ = started(with_shares(8, 4))
+    greet(coordinator, ANNA, experts=(4, 5))
+    for request in ({"experts": (6, 7)}, {"num_experts": 3}):
+        with pytest.raises(Refused, match="only the usual share"):
+            greet(coordinator, ANNA, **request)
+    greet(coordinator, ANNA, experts=(4, 5))
+    assert experts_of_owners(coordinator) == [(4, 5)]
 
 
 def test_a_delta_counts_only_in_its_senders_experts() -> None:
     coordinator, _ = started(with_shares(2, 2), ANNA, BEN)
-    rejection = rejection_in(update_fragment(coordinator, "expert.0/0", ANNA, BEN))
-    assert [delta.peer for delta in rejection.stale] == [BEN]
-    assert coordinator.num_commits == 0
-
-
-def test_an_owner_reduces_unless_it_cannot_or_is_slow() -> None:
-    coordinator, _ = started(with_shares(3, 3), ANNA, BEN)
-    greet(coordinator, HOST, role=Role.STORAGE)
-    greet(coordinator, CLEO, may_reduce=False)
-    coordinator.commit(0.0)
-    tasks = [task_of(coordinator, FragmentId(f"expert.{expert}/0")) for expert in range(3)]
-    assert [(task.reducer, task.witness) for task in tasks[:2]] == [(ANNA, HOST), (BEN, HOST)]
-    assert tasks[2].reducer != CLEO
-    coordinator.handle(BEN, Heartbeat(1, Counters(), is_slow=True), 0.0)
-    coordinator.commit(0.0)
-    assert task_of(coordinator, FragmentId("expert.1/0")).reducer != BEN
+    assert not update_fragment(coordinator, "expert.0/0", ANNA, BEN)
+    assert update_fragment(coordinator, "expert.0/0", ANNA)
 
 
 def test_rounds_follow_the_fastest_trainer_and_never_fall() -> None:
@@ -157,23 +154,23 @@ def test_rounds_follow_the_fastest_trainer_and_never_fall() -> None:
         ("expert.1/0", BEN),
     ]:
         update_fragment(coordinator, fragment, sender)
-        rounds.append(coordinator.num_rounds)
+        rounds.append(coordinator.state.num_rounds)
     assert rounds == [1, 1, 1, 1, 2, 3, 3, 4]
     initial_weights = tuple(rules.genesis.items())
     coordinator.command(log.Rollback(initial_weights, "back"), 0.0)
-    assert coordinator.num_rounds == 4
+    assert coordinator.state.num_rounds == 4
 
 
 def test_a_trained_token_counts_once() -> None:
     coordinator, _ = started(with_shares(128, 2))
     greet(coordinator, ANNA, experts=(0, 4))
-    greet(coordinator, BEN, experts=(4, 8))
+    greet(coordinator, BEN, rights=FREE_CHOICE, experts=(4, 8))
     coordinator.commit(0.0)
     for index in range(2):
         update_fragment(coordinator, f"expert.0.3/{index}", ANNA)
         update_fragment(coordinator, f"expert.4.7/{index}", ANNA, BEN)
         update_fragment(coordinator, f"expert.8.11/{index}", BEN)
-    assert (coordinator.num_commits, coordinator.num_tokens) == (6, 20)
+    assert (coordinator.state.num_commits, coordinator.state.num_tokens) == (6, 20)
 
 
 def test_peers_that_are_done_give_up_their_turn() -> None:

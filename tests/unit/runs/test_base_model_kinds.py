@@ -16,10 +16,10 @@ import trl
 from datasets import Dataset
 
 from decentra.cli.needs import describe_needs
-from decentra.doctor.forecast import default_workload
 from decentra.errors import ConfigError, IntegrityError
-from decentra.recipes import Run
+from decentra.monitoring.doctor.forecast import default_workload
 from decentra.runs.run_dir import RunDir
+from decentra.train import Run
 from tests.unit.pretrained import SHAPE, pretrained
 from tests.unit.runs.test_pretrained_runs import change_config, check_against_layout, logits
 from tests.unit.runs.without_host import fetch, finetuning_run

@@ -13,9 +13,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from decentra.errors import ConfigError
 from decentra.models.shared import shared_tensors
-from decentra.recipes import Lora, Sharing, create_run
 from decentra.runs.run_dir import RunDir
 from decentra.tools.convert import upcycle_model
+from decentra.train import Lora, Sharing, create_run
 from tests.e2e.in_process import decentra
 from tests.runs import scratch_run
 from tests.unit.pretrained import TEMPLATE, pretrained

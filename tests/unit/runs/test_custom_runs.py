@@ -15,8 +15,8 @@ from torch import nn
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer
 
 import decentra
+from decentra.deltas.fragments.layout import unwrapped_name
 from decentra.errors import ConfigError
-from decentra.fragments.layout import unwrapped_name
 from decentra.runs.run_dir import RunDir
 from tests.unit.pretrained import pretrained
 from tests.unit.runs.without_host import export, initial_state

@@ -18,10 +18,10 @@ import yaml
 from torch import Tensor
 
 from decentra.errors import ConfigError
-from decentra.hf.card import ModelCard, PeerResult, TrainingRecord, write_card
-from decentra.hf.export import with_older_rope_keys
-from decentra.hf.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json, save_tensors
-from decentra.hf.pretrained import count_parameters, load_model
+from decentra.models.hf.card import ModelCard, PeerResult, TrainingRecord, write_card
+from decentra.models.hf.export import with_older_rope_keys
+from decentra.models.hf.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json, save_tensors
+from decentra.models.hf.pretrained import count_parameters, load_model
 from decentra.models.shared import shared_tensors
 from decentra.runs.run_dir import RunDir
 from tests.unit.mixtures import save_mixture

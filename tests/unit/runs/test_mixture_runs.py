@@ -16,18 +16,23 @@ import transformers
 from torch import Tensor
 
 from decentra.config import Manifest, PeerConfig
-from decentra.doctor.forecast import (
+from decentra.errors import ConfigError
+from decentra.models.hf.pretrained import load_model
+from decentra.monitoring.doctor.forecast import (
     Workload,
     default_workload,
     forecast_resources,
     peer_memory,
 )
-from decentra.doctor.plan import USABLE_DEVICE_FRACTION, Machine, PlanRequest, plan_device
-from decentra.errors import ConfigError
-from decentra.hf.pretrained import load_model
-from decentra.recipes import Sharing, create_run
+from decentra.monitoring.doctor.plan import (
+    USABLE_DEVICE_FRACTION,
+    Machine,
+    PlanRequest,
+    plan_device,
+)
 from decentra.runs.peer_state import expected_share_size, save_share_size
 from decentra.runtime.devices import Accelerator
+from decentra.train import Sharing, create_run
 from tests.runs import scratch_run
 from tests.unit.mixtures import save_mixture
 from tests.unit.pretrained import SHAPE, pretrained

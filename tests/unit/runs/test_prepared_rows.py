@@ -18,11 +18,11 @@ from decentra.data.normalize import normalize_row
 from decentra.data.readers import PASSAGE_CHARACTERS
 from decentra.data.splits import count_held_out_rows
 from decentra.errors import DataError
-from decentra.hf.tokenizer import PLAIN_TEMPLATE
-from decentra.recipes import PreparedRows, Run
-from decentra.recipes.encoding import IGNORED_LABEL, EncodedRow, RowEncoder
-from decentra.recipes.preparation import prepare_rows
-from decentra.recipes.rows import decode_parts
+from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
+from decentra.train import PreparedRows, Run
+from decentra.train.encoding import IGNORED_LABEL, EncodedRow, RowEncoder
+from decentra.train.preparation import prepare_rows
+from decentra.train.rows import decode_parts
 from tests.unit.pretrained import pretrained
 from tests.unit.runs.without_host import fetch, finetuning_run
 from tests.unit.tokenizer import train_tokenizer

@@ -16,15 +16,15 @@ from huggingface_hub import constants
 from torch import Tensor, nn
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from decentra.deltas.fragments.layout import Layout
 from decentra.errors import ConfigError, ManifestMismatch
-from decentra.fragments.layout import Layout
-from decentra.hf.pretrained import load_model, precision_arguments
 from decentra.ipc.model_check import check_parameters
 from decentra.models.building import load_tensors
+from decentra.models.hf.pretrained import load_model, precision_arguments
 from decentra.models.shared import frozen_samples, shared_tensors
-from decentra.recipes import Run, Sharing, create_run
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.callback import _without_adapter
+from decentra.train import Run, Sharing, create_run
 from tests.unit.pretrained import pretrained
 from tests.unit.runs.without_host import (
     export,

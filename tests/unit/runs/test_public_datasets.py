@@ -17,10 +17,10 @@ from decentra.data.remote_file import RemoteFile
 from decentra.data.report import RowReport
 from decentra.data.rows import read_rows
 from decentra.errors import ConfigError, DataError
-from decentra.recipes import Run
-from decentra.recipes.public_rows import PublicRows
 from decentra.runs.dataset_listing import list_dataset
 from decentra.runs.run_dir import RunDir
+from decentra.train import Run
+from decentra.train.public_rows import PublicRows
 from tests.e2e.in_process import decentra
 from tests.public_data import COMMIT, FileServer, numbered_text, serve_files, write_parquet
 from tests.unit.cli_lines import commands_in_comments

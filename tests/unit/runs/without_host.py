@@ -8,12 +8,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentra.hf.export import FROZEN_WEIGHTS_FILE
-from decentra.recipes import Run, create_run
+from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.runs.run_dir import RunDir
 from decentra.runs.trained_model import TrainedModel, write_merged, write_result
 from decentra.runs.weight_average import to_state_dict
 from decentra.storage.fragment_store import decode_weights
+from decentra.train import Run, create_run
 
 
 def finetuning_run(root: Path, model: Path | str, **options: Any) -> RunDir:

@@ -1,0 +1,1 @@
+"""Fragments, codecs and the outer step. No network, no clock."""

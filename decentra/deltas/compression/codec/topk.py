@@ -1,0 +1,185 @@
+"""The sparse codecs: the k largest of every 4096 values, each as a sign times the chunk's scale.
+
+This is the chunk-wise top-k of SparseLoCo (arXiv 2508.15706), with one bit for a value instead of
+two. The scale is the mean magnitude of the kept values. Error feedback is the caller's job.
+
+A section has, in this order:
+
+    2 bytes for each chunk      the upper half of its fp32 scale, little-endian
+    1 bit for each kept value   1 if it is negative
+    the kept positions          see `support`
+
+No chunk crosses the edge of a tensor. A tensor's last, shorter chunk keeps its share of k, and at
+least one value.
+
+Shapes: N elements of a fragment, M chunks, C elements of a chunk, K kept values of all chunks.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import NamedTuple
+
+import numpy as np
+from torch import Tensor
+
+from decentra.deltas.compression.codec.support import (
+    CHUNK_ELEMENTS,
+    decode_support,
+    encode_support,
+    max_support_bytes,
+)
+from decentra.deltas.fragments.vectors import Floats, Ints, Spans, merge_adjacent
+from decentra.errors import RejectedPayload
+from decentra.ids import Buffer
+
+_SCALE_BYTES = 2
+_ROWS_AT_ONCE = 256  # sorting all rows at once would need more memory than the values have
+
+
+class SparseValues(NamedTuple):
+    """The values of a fragment that are not zero.
+
+    Attributes:
+        positions_K: Indices into the fragment's vector, each at most once, in any order.
+        values_K: The values at these indices.
+    """
+
+    positions_K: Ints
+    values_K: Floats
+
+
+@dataclass(frozen=True, eq=False)
+class _Chunks:
+    """The chunks of a section: first all full ones, then the shorter ends of the tensors."""
+
+    starts_M: Ints
+    lengths_M: Ints
+    kept_M: Ints
+
+    @property
+    def scale_bytes(self) -> int:
+        return _SCALE_BYTES * len(self.kept_M)
+
+    @property
+    def num_kept(self) -> int:
+        return int(self.kept_M.sum())
+
+    @property
+    def sign_bytes(self) -> int:
+        return (self.num_kept + 7) // 8
+
+    def for_each_kept(self, values_M: np.ndarray) -> np.ndarray:
+        """Repeats each chunk's value for all its kept positions, [K]."""
+        return np.repeat(values_M, self.kept_M)
+
+
+@dataclass(frozen=True)
+class TopK:
+    """Keeps k of 4096 values, at about k / 4096 * (log2(4096 e / k) + 1) bits per element.
+
+    Attributes:
+        kept_per_chunk: k.
+        code: Its number in packets.
+    """
+
+    kept_per_chunk: int
+    code: int
+
+    @property
+    def name(self) -> str:
+        """Its name in the manifest."""
+        return f"topk{self.kept_per_chunk}"
+
+    def max_size(self, spans: Spans) -> int:
+        """Returns an upper bound on the bytes of a section."""
+        chunks = _chunks_of(spans, self.kept_per_chunk)
+        return chunks.scale_bytes + chunks.sign_bytes + max_support_bytes(chunks.kept_M)
+
+    def encode(self, values_N: Tensor, spans: Spans) -> bytes:
+        """Returns the section for the values in these spans."""
+        chunks = _chunks_of(spans, self.kept_per_chunk)
+        values = values_N.numpy()
+        positions_K = self._select(values, spans, chunks)
+        kept_K = values[chunks.for_each_kept(chunks.starts_M) + positions_K]
+
+        first_M = np.cumsum(chunks.kept_M) - chunks.kept_M
+        means_M = np.add.reduceat(np.abs(kept_K, dtype=np.float64), first_M) / chunks.kept_M
+        scales_M = (means_M.astype("<f4").view("<u4") >> 16).astype("<u2")
+        signs = np.packbits(kept_K < 0)
+        support = encode_support(positions_K, chunks.kept_M)
+        return b"".join((scales_M.tobytes(), signs.tobytes(), support))
+
+    def decode(self, data: Buffer, spans: Spans) -> SparseValues:
+        """Returns the kept values and their positions in the fragment."""
+        chunks = _chunks_of(spans, self.kept_per_chunk)
+        num_chunks = len(chunks.kept_M)
+        signs_at = chunks.scale_bytes
+        support_at = signs_at + chunks.sign_bytes
+        if len(data) < support_at:
+            raise RejectedPayload(
+                "malformed", f"{len(data)} bytes are too few for {num_chunks} {self.name} chunks"
+            )
+
+        upper_halves_M = np.frombuffer(data, "<u2", num_chunks)
+        scales_M = (upper_halves_M.astype("<u4") << 16).view("<f4")
+        if not np.isfinite(scales_M).all():
+            raise RejectedPayload("not-finite", f"a {self.name} chunk holds infinite or NaN values")
+
+        positions_K = decode_support(memoryview(data)[support_at:], chunks.kept_M)
+        has_short_chunk = chunks.lengths_M.min() < CHUNK_ELEMENTS
+        if has_short_chunk and (positions_K >= chunks.for_each_kept(chunks.lengths_M)).any():
+            raise RejectedPayload("malformed", "a kept position lies beyond the end of its tensor")
+
+        signs = np.frombuffer(data, np.uint8, count=support_at - signs_at, offset=signs_at)
+        is_negative_K = np.unpackbits(signs, count=chunks.num_kept).view(bool)
+        scales_K = chunks.for_each_kept(scales_M)
+        return SparseValues(
+            positions_K + chunks.for_each_kept(chunks.starts_M),
+            np.where(is_negative_K, -scales_K, scales_K),
+        )
+
+    def _select(self, values_N: Floats, spans: Spans, chunks: _Chunks) -> Ints:
+        """Returns the positions of the kept values within their chunks, [K]."""
+        full_spans = []
+        for start, length in spans:
+            if length >= CHUNK_ELEMENTS:
+                full_spans.append((start, length - length % CHUNK_ELEMENTS))
+
+        positions = []
+        for start, length in merge_adjacent(tuple(full_spans)):
+            values_MC = values_N[start : start + length].reshape(-1, CHUNK_ELEMENTS)
+            positions.append(top_k_columns(values_MC, self.kept_per_chunk))
+        for index in np.flatnonzero(chunks.lengths_M < CHUNK_ELEMENTS):
+            start = chunks.starts_M[index]
+            values_1C = values_N[None, start : start + chunks.lengths_M[index]]
+            positions.append(top_k_columns(values_1C, int(chunks.kept_M[index])))
+        return np.concatenate(positions)
+
+
+def top_k_columns(values_MC: Floats, k: int) -> Ints:
+    """Returns the columns of each row's k largest magnitudes, [M * k], ascending within a row."""
+    num_dropped = values_MC.shape[1] - k
+    columns = []
+    for start in range(0, len(values_MC), _ROWS_AT_ONCE):
+        magnitudes_MC = np.abs(values_MC[start : start + _ROWS_AT_ONCE])
+        largest_Mk = np.argpartition(magnitudes_MC, num_dropped, axis=1)[:, num_dropped:]
+        columns.append(np.sort(largest_Mk, axis=1).reshape(-1))
+    return np.concatenate(columns)
+
+
+@lru_cache(maxsize=64)
+def _chunks_of(spans: Spans, kept_per_chunk: int) -> _Chunks:
+    full_chunks = []
+    short_chunks = []
+    for start, length in spans:
+        short_length = length % CHUNK_ELEMENTS
+        short_start = start + length - short_length
+        for chunk_start in range(start, short_start, CHUNK_ELEMENTS):
+            full_chunks.append((chunk_start, CHUNK_ELEMENTS, kept_per_chunk))
+        if short_length:
+            num_kept = max(1, kept_per_chunk * short_length // CHUNK_ELEMENTS)
+            short_chunks.append((short_start, short_length, num_kept))
+    starts_M, lengths_M, kept_M = np.array(full_chunks + short_chunks, np.int64).T
+    return _Chunks(starts_M, lengths_M, kept_M)

@@ -1,0 +1,98 @@
+"""Helpers for flat fp32 vectors: spans of them, their bytes, and checks.
+
+Nothing here knows a file or packet format, so callers check lengths first.
+
+Shapes: N elements of a vector.
+"""
+
+from __future__ import annotations
+
+import math
+from functools import lru_cache
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from decentra.deltas.fragments.layout import Fragment
+from decentra.ids import Buffer, digest_of
+
+Ints = npt.NDArray[np.int64]
+Floats = npt.NDArray[np.float32]
+Spans = tuple[tuple[int, int], ...]  # the start and the length of several tensors in a vector
+
+FLOAT_BYTES = 4
+FINGERPRINT_BYTES = 8
+# Elements that are processed at a time. More do not fit the CPU's cache; with fewer, the calls cost
+# more than the arithmetic.
+PIECE_ELEMENTS = 1 << 19
+
+
+@lru_cache(maxsize=1024)
+def fingerprint(fragment: Fragment) -> bytes:
+    """Returns a short digest of a fragment's id, parameter names and shapes."""
+    slots = [(slot.name, slot.shape, *(slot.rows or ())) for slot in fragment.slots]
+    description = repr((fragment.id, slots))
+    return bytes.fromhex(digest_of(description.encode()))[:FINGERPRINT_BYTES]
+
+
+def total_length(spans: Spans) -> int:
+    """Returns the number of elements in all spans."""
+    return sum(length for _, length in spans)
+
+
+@lru_cache(maxsize=1024)
+def merge_adjacent(spans: Spans) -> Spans:
+    """Joins each span with the next one if there is no gap between them."""
+    merged: list[tuple[int, int]] = []
+    for start, length in spans:
+        if merged:
+            last_start, last_length = merged[-1]
+            if last_start + last_length == start:
+                merged[-1] = (last_start, last_length + length)
+                continue
+        merged.append((start, length))
+    return tuple(merged)
+
+
+def concatenate_spans(values_N: Tensor, spans: Spans) -> Tensor:
+    """Returns the values in the spans as one vector. It is a view if the spans are adjacent."""
+    parts = [values_N[start : start + length] for start, length in merge_adjacent(spans)]
+    if not parts:
+        return values_N[:0]
+    if len(parts) == 1:
+        return parts[0].contiguous()
+    return torch.cat(parts)
+
+
+def as_bytes(values_N: Tensor) -> memoryview:
+    """Returns the little-endian bytes of an fp32 vector.
+
+    On a little-endian machine they are not copied, so they change when the tensor does.
+    """
+    array = values_N.contiguous().numpy().astype("<f4", copy=False)
+    return array.data.cast("B")
+
+
+def read_floats(data: Buffer, offset_bytes: int, num_elements: int) -> Tensor:
+    """Copies little-endian fp32 values into a new tensor. The caller has checked the length."""
+    array = np.frombuffer(data, "<f4", count=num_elements, offset=offset_bytes)
+    return torch.from_numpy(array.astype(np.float32))
+
+
+def assert_fits(values_N: Tensor, fragment: Fragment) -> None:
+    """Asserts that a tensor is an fp32 vector of the fragment's length."""
+    actual = (values_N.dtype, *values_N.shape)
+    expected = (torch.float32, fragment.num_elements)
+    assert actual == expected, f"fragment {fragment.id} is a vector of {expected}, got {actual}"
+
+
+def is_finite(values_N: Tensor) -> bool:
+    """Returns whether no element is infinite or NaN."""
+    values_N = values_N.detach()
+    if math.isfinite(values_N.sum().item()):  # the fastest pass over the values
+        return True
+    # The sum of finite values may have overflowed.
+    smallest, largest = torch.aminmax(values_N)
+    return math.isfinite(smallest.item()) and math.isfinite(largest.item())

@@ -1,0 +1,388 @@
+"""Bounds the influence of each peer on an outer step. No I/O, no clock, no randomness.
+
+Everything is measured in units of the median trainer. What a peer claims to have trained counts up
+to `outer.max_weight`. Then the delta's weight is lowered until its *influence* is at most
+
+    2      if the delta agrees with the others about as well as they agree with each other,
+    1      if it is unrelated to theirs,
+    1 / 2  if it opposes them.
+
+Where peers count by tokens, influence is weight times length. Bounding each factor by itself is
+not enough: twice the weight and twice the length outweigh three honest peers. Where peers keep
+pace, one with more rows makes more steps, so the length is taken per step.
+
+An honest peer with unusual data still counts. A median needs three trainers; with fewer, only
+`protocol.limits` bounds the update. Trials: tests/bench/LOG.md, 26 and 27 December 2026.
+
+Shapes: N elements of a fragment, n of a part of it, T tensors of that part, P peers.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import chain
+from statistics import median_high, median_low
+
+import torch
+from torch import Tensor
+
+from decentra.deltas.compression.decoded import DecodedPacket
+from decentra.deltas.fragments.layout import Fragment
+from decentra.deltas.fragments.magnitude import MAX_RMS, Magnitude
+from decentra.ids import PeerId
+
+MAX_INFLUENCE = 2.0
+MIN_VOTERS = 3
+# One tensor's length varies more between honest peers than that of a whole delta.
+TENSOR_SLACK = 1.5
+# Honest deltas have cosines of 0.04 to 0.1. Differences below this are noise.
+COSINE_NOISE = 0.02
+NUM_REMEMBERED = 3  # deltas of each trainer
+# A delta that keeps more of its weight than this is not reported as clipped.
+NOTABLE_FRACTION = 0.6
+# A delta's length grows with this power of its steps: between a random walk and a straight line.
+STEPS_EXPONENT = 0.75
+TINY = 1e-30
+
+
+@dataclass(frozen=True)
+class WeightedDelta:
+    """One peer's delta in an outer step.
+
+    Attributes:
+        delta: The peer's live weights minus the run's.
+        tokens: The tokens behind the delta, for each of the fragment's parts.
+        num_steps: The optimizer steps behind it; None in a round whose peers count by tokens.
+        steps_per_epoch: The amount of data that the peer claims; 0 if it counts no epochs.
+        weights: The weight of each part, in the unit of `claim`. Default: the claim.
+        is_clipped: Whether it weighs notably less than the peer claims.
+        packet: The delta as its peer encoded it.
+    """
+
+    delta: DecodedPacket
+    tokens: tuple[int, ...]
+    num_steps: int | None = None
+    steps_per_epoch: float = 0.0
+    weights: tuple[float, ...] = ()
+    is_clipped: bool = False
+    packet: bytes = field(default=b"", repr=False)
+
+    def claim(self, part: int) -> int:
+        """Returns the steps, or else the tokens, that trained the part with this index."""
+        if self.num_steps is None or not self.tokens[part]:
+            return self.tokens[part]
+        return self.num_steps
+
+    def weight(self, part: int) -> float:
+        """Returns how much of a part's claim counts."""
+        return self.weights[part] if self.weights else self.claim(part)
+
+    def kept_fraction(self, part: int) -> float:
+        """Returns the fraction of a trained part that clipping has left."""
+        return self.weight(part) / self.claim(part)
+
+
+@dataclass(frozen=True)
+class ClippedDeltas:
+    """The deltas of a round with their bounded weights.
+
+    Attributes:
+        deltas: The deltas, by sender.
+        step_fraction: A factor for the outer step, below 1 if all deltas of the round are too long.
+            Weights are relative, so only a shorter step can bound those.
+    """
+
+    deltas: dict[PeerId, WeightedDelta]
+    step_fraction: float = 1.0
+
+
+@dataclass(frozen=True)
+class _Measured:
+    """A peer's delta in one part of a fragment."""
+
+    num_tokens: int
+    norms_T: Tensor
+    num_steps: int
+    steps_per_epoch: float
+
+    @property
+    def norm(self) -> float:
+        return float(self.norms_T.norm())
+
+    @property
+    def has_trained(self) -> bool:
+        return self.num_tokens > 0 and self.norm > TINY
+
+    @property
+    def norms_per_step_T(self) -> Tensor:
+        return self.norms_T / math.pow(max(1, self.num_steps), STEPS_EXPONENT)
+
+
+@dataclass(frozen=True)
+class _PartWeights:
+    """The outcome of clipping one part of a fragment.
+
+    Attributes:
+        tokens: The tokens that count for each peer.
+        weights: Each peer's weight, in tokens or steps.
+        step_fraction: See `ClippedDeltas`.
+    """
+
+    tokens: dict[PeerId, int]
+    weights: dict[PeerId, float]
+    step_fraction: float = 1.0
+
+
+def tensor_norms(values_N: Tensor, fragment: Fragment) -> Tensor:
+    """Returns the L2 norm of each tensor of a fragment, float64 [T]."""
+    tensors = torch.split(values_N, [slot.size for slot in fragment.slots])
+    return torch.stack([torch.dot(values, values) for values in tensors]).double().sqrt()
+
+
+def magnitude_of(values_N: Tensor, fragment: Fragment) -> Magnitude:
+    """Returns the magnitude of an update or a delta, fp32 [N]."""
+    norms_T = tensor_norms(values_N, fragment)
+    rms = float(norms_T.norm()) / math.sqrt(max(1, fragment.num_elements))
+    peak = float((norms_T / _sizes(fragment).sqrt()).max())
+    return Magnitude(min(rms, MAX_RMS), min(peak, MAX_RMS))
+
+
+def _sizes(fragment: Fragment) -> Tensor:
+    return torch.tensor([max(1, slot.size) for slot in fragment.slots], dtype=torch.float64)
+
+
+@dataclass(frozen=True)
+class _UsualLength:
+    """The median length of the trainers' deltas in one part, and that of each tensor."""
+
+    norm: float
+    norms_T: Tensor
+
+    @staticmethod
+    def of(part: Fragment, votes: Sequence[Tensor], min_rms: float = 0.0) -> _UsualLength:
+        norms_PT = torch.stack(list(votes))
+        median_norm = float(norms_PT.norm(dim=1).median())
+        norm = max(median_norm, min_rms * math.sqrt(part.num_elements))
+        # A sparse codec leaves some tensors out, so each may have at least its share of the length.
+        even_norms_T = norm * (_sizes(part) / part.num_elements).sqrt()
+        norms_T = torch.maximum(norms_PT.median(dim=0).values, even_norms_T)
+        return _UsualLength(norm, TENSOR_SLACK * norms_T)
+
+    def ratio(self, norms_T: Tensor) -> float:
+        """Returns how many times longer a delta is, as a whole or in its longest tensor."""
+        longest_tensor = float((norms_T / self.norms_T).max())
+        return max(float(norms_T.norm()) / self.norm, longest_tensor, TINY)
+
+
+@dataclass
+class Clipper:
+    """Weighs the deltas of one fragment, round after round.
+
+    It remembers each trainer's last deltas, so the median is that of all trainers even in a round
+    that only some of them are in.
+
+    Attributes:
+        fragment: The fragment.
+        max_weight: The manifest's `outer.max_weight`.
+    """
+
+    fragment: Fragment
+    max_weight: float = MAX_INFLUENCE
+    # The parts of each trainer's last deltas, newest last.
+    _history: dict[PeerId, deque[list[_Measured]]] = field(default_factory=dict)
+
+    def keep_only(self, trainers: Collection[PeerId]) -> None:
+        """Forgets all other peers, so that they no longer vote on the median."""
+        for peer in self._history.keys() - set(trainers):
+            del self._history[peer]
+
+    def clip(
+        self, deltas: Mapping[PeerId, WeightedDelta], min_step_rms: float = 0.0
+    ) -> ClippedDeltas:
+        """Returns the deltas with bounded weights and tokens.
+
+        Args:
+            deltas: The deltas of this round, with what their senders claim.
+            min_step_rms: The median step counts as at least this long. Peers that know their few
+                rows by heart hardly move, and are no measure of one that still learns.
+        """
+        measured, directions_N = self._measure(deltas)
+        for peer, measured_parts in measured.items():
+            self._history.setdefault(peer, deque(maxlen=NUM_REMEMBERED)).append(measured_parts)
+        cosine_sums = self._cosine_sums(deltas, measured, directions_N)
+        counts_steps = any(delta.num_steps is not None for delta in deltas.values())
+
+        parts = []
+        for index in range(len(self.fragment.parts)):
+            in_part = {peer: measured[peer][index] for peer in deltas}
+            caps = _influence_caps(deltas, cosine_sums[index])
+            if counts_steps:
+                parts.append(self._weigh_steps(index, in_part, caps, min_step_rms))
+            else:
+                parts.append(self._weigh_tokens(index, in_part, caps))
+
+        clipped = {}
+        for peer, delta in deltas.items():
+            weights = tuple(part.weights[peer] for part in parts)
+            claims = [delta.claim(index) for index, part in enumerate(measured[peer]) if part.norm]
+            clipped[peer] = replace(
+                delta,
+                tokens=tuple(part.tokens[peer] for part in parts),
+                weights=weights,
+                is_clipped=sum(weights) < NOTABLE_FRACTION * sum(claims),
+            )
+        return ClippedDeltas(clipped, step_fraction=min(part.step_fraction for part in parts))
+
+    def _weigh_steps(
+        self,
+        index: int,
+        deltas: Mapping[PeerId, _Measured],
+        caps: Mapping[PeerId, float],
+        min_step_rms: float,
+    ) -> _PartWeights:
+        """Weighs one part of the deltas of peers that keep pace."""
+        tokens = {peer: delta.num_tokens for peer, delta in deltas.items()}
+        weights = {}
+        for peer, delta in deltas.items():
+            weights[peer] = delta.num_steps if delta.has_trained else 0.0
+        histories = self._votes(index)
+        if len(histories) < MIN_VOTERS:
+            return _PartWeights(tokens, weights)
+
+        votes = [history[-1] for history in histories]
+        step_norms = [vote.norms_per_step_T for vote in votes]
+        usual = _UsualLength.of(self.fragment.parts[index], step_norms, min_step_rms)
+        # A trainer's last delta before it waits may have only a few steps.
+        most_steps = [max(vote.num_steps for vote in history) for history in histories]
+        max_steps = self.max_weight * max(1, median_high(most_steps))
+        max_steps_per_epoch = self.max_weight * median_high(vote.steps_per_epoch for vote in votes)
+        for peer, delta in deltas.items():
+            counted = min(weights[peer], max_steps)
+            if 0 < max_steps_per_epoch < delta.steps_per_epoch:
+                num_epochs = delta.num_steps / delta.steps_per_epoch
+                counted = min(counted, num_epochs * max_steps_per_epoch)
+            weights[peer] = counted * min(1.0, caps[peer] / usual.ratio(delta.norms_per_step_T))
+        return _PartWeights(tokens, weights)
+
+    def _weigh_tokens(
+        self, index: int, deltas: Mapping[PeerId, _Measured], caps: Mapping[PeerId, float]
+    ) -> _PartWeights:
+        """Weighs one part of the deltas of peers that train as fast as they can."""
+        histories = self._votes(index)
+        if len(histories) >= MIN_VOTERS:
+            votes = [history[-1] for history in histories]
+            return _clip_tokens(self.fragment.parts[index], deltas, votes, caps, self.max_weight)
+
+        # Without a median, tokens are the weights. But a peer that has trained alone for a long
+        # time must not take over.
+        counts = [vote.num_tokens for vote in chain.from_iterable(histories)]
+        max_tokens = self.max_weight * median_high(counts or [0])
+        tokens = {peer: delta.num_tokens for peer, delta in deltas.items()}
+        weights = {}
+        for peer, delta in deltas.items():
+            weights[peer] = min(delta.num_tokens, max_tokens) if delta.has_trained else 0.0
+        return _PartWeights(tokens, weights)
+
+    def _votes(self, index: int) -> list[list[_Measured]]:
+        """Returns each trainer's last deltas that moved a part, if it has any; newest last."""
+        histories = []
+        for history in self._history.values():
+            histories.append([parts[index] for parts in history if parts[index].has_trained])
+        return [history for history in histories if history]
+
+    def _measure(
+        self, deltas: Mapping[PeerId, WeightedDelta]
+    ) -> tuple[dict[PeerId, list[_Measured]], Tensor]:
+        """Returns each delta's parts, and the sum of their directions, fp32 [N].
+
+        One delta at a time is decoded, so memory does not grow with the number of peers.
+        """
+        measured: dict[PeerId, list[_Measured]] = {}
+        directions_N = torch.zeros(self.fragment.num_elements)
+        for peer, delta in deltas.items():
+            measured[peer] = []
+            pairs = zip(self._split(delta.delta.dense()), self._split(directions_N), strict=True)
+            for index, (values_n, directions_n) in enumerate(pairs):
+                norms_T = tensor_norms(values_n, self.fragment.parts[index])
+                num_steps = delta.num_steps or 0
+                part = _Measured(delta.tokens[index], norms_T, num_steps, delta.steps_per_epoch)
+                measured[peer].append(part)
+                if part.has_trained:
+                    directions_n.add_(values_n, alpha=1 / part.norm)
+        return measured, directions_N
+
+    def _cosine_sums(
+        self,
+        deltas: Mapping[PeerId, WeightedDelta],
+        measured: Mapping[PeerId, list[_Measured]],
+        directions_N: Tensor,
+    ) -> list[dict[PeerId, float]]:
+        """Returns for each part the sum of each delta's cosines with the other deltas."""
+        sums: list[dict[PeerId, float]] = [{} for _ in self.fragment.parts]
+        if len(self._history) < MIN_VOTERS:
+            return sums
+        for peer, delta in deltas.items():
+            pairs = zip(self._split(delta.delta.dense()), self._split(directions_N), strict=True)
+            for index, (values_n, directions_n) in enumerate(pairs):
+                part = measured[peer][index]
+                if part.has_trained:
+                    with_itself = 1.0
+                    sums[index][peer] = float(values_n @ directions_n) / part.norm - with_itself
+        return sums
+
+    def _split(self, values_N: Tensor) -> tuple[Tensor, ...]:
+        return torch.split(values_N, [part.num_elements for part in self.fragment.parts])
+
+
+def _influence_caps(
+    peers: Collection[PeerId], cosine_sums: Mapping[PeerId, float]
+) -> dict[PeerId, float]:
+    """Returns the largest influence that each delta may have, by its agreement with the others."""
+    caps = dict.fromkeys(peers, MAX_INFLUENCE)
+    num_others = len(cosine_sums) - 1
+    if num_others < 1:
+        return caps
+    total = sum(cosine_sums.values())
+    for peer, own_sum in cosine_sums.items():
+        with_others = own_sum / num_others
+        among_others = (total - 2 * own_sum) / max(1, num_others * (num_others - 1))
+        # Near an optimum, peers with different data all oppose each other; none stands out then.
+        advantage = with_others - min(among_others, 0.0)
+        agreement = advantage / max(abs(among_others), COSINE_NOISE)
+        caps[peer] = MAX_INFLUENCE ** min(max(2 * agreement, -1.0), 1.0)
+    return caps
+
+
+def _clip_tokens(
+    part: Fragment,
+    deltas: Mapping[PeerId, _Measured],
+    votes: Collection[_Measured],
+    caps: Mapping[PeerId, float],
+    max_weight: float,
+) -> _PartWeights:
+    """Lowers each weight until the delta's influence is within its cap."""
+    usual_tokens = median_low(vote.num_tokens for vote in votes)
+    usual = _UsualLength.of(part, [vote.norms_T for vote in votes])
+    counted = {}
+    for peer, delta in deltas.items():
+        counted[peer] = min(delta.num_tokens, int(max_weight * usual_tokens))
+
+    trained = [peer for peer, delta in deltas.items() if delta.has_trained]
+    weights = dict.fromkeys(deltas, 0.0)
+    total_influence = 0.0
+    for peer in trained:
+        length = usual.ratio(deltas[peer].norms_T)
+        # The second term is the larger one only if the organiser has raised `max_weight`.
+        max_influence = caps[peer] * max(usual_tokens, counted[peer] / MAX_INFLUENCE)
+        weights[peer] = min(counted[peer], max_influence / length)
+        total_influence += weights[peer] * length
+
+    # A mean divides by the sum of its weights, which would undo the clipping of a lone delta.
+    min_weight: float = min(usual_tokens, sum(counted[peer] for peer in trained))
+    # A claim of very few tokens must not make room for a very long delta.
+    min_weight = max(min_weight, total_influence / (MAX_INFLUENCE * len(deltas)))
+    step_fraction = min(1.0, sum(weights.values()) / min_weight) if min_weight else 1.0
+    return _PartWeights(counted, weights, step_fraction)

@@ -1,0 +1,102 @@
+"""Prepares a run's folder for a host that continues the run from a peer's state. No network.
+
+The peer's folder may be hostile. Its log is verified against the run key, and its blobs against
+their digests. What it lacks, the new host gets from the running peers.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from contextlib import closing
+from pathlib import Path
+
+from decentra.config import Manifest, manifest_from_bytes
+from decentra.errors import ConfigError
+from decentra.host.service import service_identity
+from decentra.ids import Digest
+from decentra.protocol import serialization
+from decentra.protocol.auth.credentials import TrustChain
+from decentra.protocol.auth.signed_log import SignedLog
+from decentra.protocol.messages import next_number
+from decentra.runs import peer_state
+from decentra.runs.access import KNOWN_PEERS_FILE
+from decentra.runs.run_dir import LOG_FILE, MANIFEST_FILE, RunDir
+from decentra.runtime.event_loop import locked_dir
+from decentra.storage.contacts import CONTACTS_FILE
+from decentra.storage.files import BlobStore, Folder
+from decentra.storage.log_store import LogStore
+from decentra.storage.replica_state import STATE_FILE, ReplicaState, read_replica_state
+
+
+def take_over(run: RunDir, source: Path) -> None:
+    """Gives a folder the run's newest state, and a certificate that replaces all earlier hosts.
+
+    Args:
+        run: Has the run key. It may be a backup, or the folder of a host that was replaced.
+        source: The state directory of a trainer or a storage peer, which may be running.
+
+    Raises:
+        ConfigError: The run key or the peer's state is missing, or they are of different runs.
+        IntegrityError: The peer's log is forged.
+    """
+    if not run.run_key_file.is_file():
+        raise ConfigError(
+            f"a take-over needs the run's key; copy run.key from your backup to {run.run_key_file}"
+        )
+    peer = Folder(source) if (source / STATE_FILE).is_file() else None
+    state = None if peer is None else read_replica_state(peer)
+    if peer is None or state is None:
+        raise ConfigError(
+            f"{source} has no weights of a run; give the state directory of a trainer or a "
+            "storage peer, which 'decentra join --json' prints as state_dir"
+        )
+    manifest = _manifest_of(run, peer)
+    trust = TrustChain(manifest.run_id(), run.run_key().public)
+    SignedLog(manifest, trust).extend(state.entries)  # before anything is written
+
+    Folder(run.root).replace(MANIFEST_FILE, manifest.canonical_bytes())
+    with locked_dir(run.host, "stop the host that runs in this folder first"):
+        signed_log = SignedLog(manifest, trust)
+        with closing(LogStore(run.host / LOG_FILE)) as store:
+            signed_log.extend(store.newest()[1])
+            news = signed_log.extend(state.entries).entries
+            if news or not (run.host / STATE_FILE).is_file():
+                _copy_state(peer, state, run, manifest)
+            if news:
+                store.append([entry.signed for entry in news], first=news[0].position.number)
+        for name in (CONTACTS_FILE, KNOWN_PEERS_FILE):
+            Folder(run.host).replace(name, peer.read(name) or b"")
+        service_identity(run, manifest, next_number(signed_log.state.term.generation, time.time()))
+
+
+def _manifest_of(run: RunDir, peer: Folder) -> Manifest:
+    content = peer.read(peer_state.MANIFEST_FILE) or b""
+    manifest = manifest_from_bytes(content, str(peer.root / peer_state.MANIFEST_FILE))
+    has_manifest = (run.root / MANIFEST_FILE).exists()
+    is_other_run = has_manifest and run.manifest().run_id() != manifest.run_id()
+    if is_other_run or peer.read(peer_state.RUN_KEY_FILE) != run.run_key().public:
+        raise ConfigError(
+            f"{peer.root} is a peer of another run than that of {run.run_key_file}; "
+            "give the folder of one of this run's peers"
+        )
+    return manifest
+
+
+def _copy_state(peer: Folder, state: ReplicaState, run: RunDir, manifest: Manifest) -> None:
+    stored = BlobStore(peer.root / peer_state.BLOBS_DIR, also=(peer.root / peer_state.FILES_DIR,))
+    model_files = [digest for parts in manifest.files.values() for digest in parts]
+    _copy_blobs(stored, BlobStore(run.genesis), [manifest.layout_digest, *model_files])
+    weights = [digest for files in state.files for digest in files.digests]
+    weights += [change.digest for change in state.pending]
+    _copy_blobs(stored, BlobStore(run.host / peer_state.BLOBS_DIR), weights)
+    Folder(run.host).replace(STATE_FILE, serialization.to_bytes(state))
+
+
+def _copy_blobs(source: BlobStore, target: BlobStore, digests: Iterable[Digest]) -> None:
+    """Copies those blobs that the source has undamaged."""
+    for digest in digests:
+        blob = source.read(digest)
+        if blob is not None:
+            target.put(digest, blob)
+            target.sync(digest)

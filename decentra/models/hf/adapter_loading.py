@@ -1,0 +1,182 @@
+"""Loads adapters with PEFT so that each has exactly the effect that it was trained to have.
+
+By itself PEFT only warns of a tensor that has no place in the model, and the base model then
+answers in the adapter's name. It also lets an adapter write into the base model.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentra.errors import ConfigError
+from decentra.models.hf.files import TensorFiles
+from decentra.models.hf.gate import ADAPTER_WEIGHTS
+from decentra.models.hf.pretrained import adapter_view, load_adapter_config
+
+# With other values of `init_lora_weights`, such as "pissa", PEFT rewrites the base weights.
+_HARMLESS_INITS = (True, False, "gaussian", "eva", "orthogonal")
+_WRAPPERS = re.compile(r"^base_model\.model\.|\.(base_layer|original_module|token_adapter)(?=\.)")
+_LORA_TENSOR = re.compile(r"\.(lora_\w+|trainable_tokens_delta)(\.weight|\.bias)?$")
+# PEFT saves a resized embedding that is in `modules_to_save` a second time, and never reads that.
+_SPARE_COPY = re.compile(r"\.modules_to_save\.(weight|bias)$")
+
+
+def load_single_adapter(model: Any, folder: Path) -> Any:
+    """Returns a `PeftModel` with one adapter. The vocabulary grows if the adapter added tokens.
+
+    Args:
+        model: The base model, which is changed.
+        folder: The adapter's folder.
+
+    Raises:
+        ConfigError: A tensor of the adapter has no place in the model, or one is missing.
+        IntegrityError: The adapter does not pass the gate.
+    """
+    with adapter_view(folder, model.config) as view:
+        with TensorFiles(folder, ADAPTER_WEIGHTS) as tensors:
+            num_tokens = _count_tokens(model, tensors)
+        if num_tokens != len(model.get_input_embeddings().weight):
+            model.resize_token_embeddings(num_tokens, mean_resizing=False)
+        return _load_strictly(model, view, "default", folder)
+
+
+def add_isolated_adapter(model: Any, folder: Path, name: str) -> Any:
+    """Adds an adapter that changes nothing while it is not active, and returns the `PeftModel`.
+
+    Args:
+        model: The base model, or the result of an earlier call.
+        folder: The folder of a LoRA adapter.
+        name: Its name in PEFT. PEFT confuses two names if one is a part of the other.
+
+    Raises:
+        ConfigError: The adapter would change the base model, or a tensor has no place or is
+            missing.
+        IntegrityError: The adapter does not pass the gate.
+    """
+    with adapter_view(folder, model.config) as view:
+        with TensorFiles(folder, ADAPTER_WEIGHTS) as tensors:
+            change = _describe_change_of_base(model, load_adapter_config(folder), tensors)
+        if change is not None:
+            raise ConfigError(
+                f"{folder} {change}. That would change the base model for the other adapters too. "
+                "Use it alone, with 'decentra generate', or train a plain LoRA adapter"
+            )
+        return _load_strictly(model, view, name, folder)
+
+
+def check_tensors_fit(
+    found: Mapping[str, tuple[int, ...]],
+    expected: Mapping[str, tuple[int, ...]],
+    origin: str,
+) -> None:
+    """Checks that an adapter's tensors are exactly those that its model has places for.
+
+    Args:
+        found: The shapes of the adapter's tensors, by name.
+        expected: The shapes of the places, by name.
+        origin: Names the adapter in errors.
+
+    Raises:
+        ConfigError: A tensor has no place, is missing, or has another shape.
+    """
+    _check_names(found.keys() - expected.keys(), expected.keys() - found.keys(), origin)
+    for name, shape in found.items():
+        if shape != expected[name]:
+            raise ConfigError(
+                f"{origin} is an adapter of another model: "
+                f"expected {name} of shape {expected[name]}, got {shape}"
+            )
+
+
+def _check_names(unplaced: Collection[str], missing: Collection[str], origin: str) -> None:
+    if unplaced:
+        raise ConfigError(
+            f"{origin}: {len(unplaced)} of its tensors have no place in the base model, such as "
+            f"{min(unplaced)!r:.120}, and would have no effect. It was trained on another model, "
+            "or with another class than the one that the base model's config.json names"
+        )
+    if missing:
+        raise ConfigError(
+            f"{origin} lacks {len(missing)} tensors that its configuration asks for, such as "
+            f"{min(missing)!r:.120}; get a complete copy of the adapter"
+        )
+
+
+def _load_strictly(model: Any, view: str, name: str, folder: Path) -> Any:
+    from peft import PeftModel
+
+    try:
+        if not isinstance(model, PeftModel):
+            model = PeftModel.from_pretrained(model, view, name, strict_adapter_check="ignore")
+        # Only this method returns what did not fit, so a first adapter is read twice.
+        result = model.load_adapter(
+            view,
+            name,
+            key_mapping=getattr(model, "_checkpoint_conversion_mapping", None),
+            strict_adapter_check="ignore",
+        )
+    except (OSError, ValueError, KeyError, TypeError, RuntimeError) as error:
+        reason = " ".join(str(error).split())[:400]
+        raise ConfigError(
+            f"{folder} may be an adapter of another model; PEFT cannot load it: {reason}"
+        ) from None
+    unplaced = [key for key in result.unexpected_keys if not _SPARE_COPY.search(key)]
+    _check_names(unplaced, result.missing_keys, str(folder))
+    return model
+
+
+def _plain_name(name: str) -> str:
+    """Returns a tensor's name without what PEFT's wrappers add to it."""
+    return _WRAPPERS.sub("", name)
+
+
+def _base_tensors(model: Any) -> dict[str, Tensor]:
+    return {_plain_name(name): tensor for name, tensor in model.state_dict(keep_vars=True).items()}
+
+
+def _count_tokens(model: Any, tensors: TensorFiles) -> int:
+    """Returns the size of the adapter's vocabulary. PEFT saves embeddings that were resized."""
+    embedding_VD = model.get_input_embeddings().weight
+    base_tensors = _base_tensors(model)
+    for name in tensors:
+        shape = tensors.shape(name)
+        is_embedding = base_tensors.get(_plain_name(name)) is embedding_VD
+        if is_embedding and shape[1:] == embedding_VD.shape[1:]:
+            return shape[0]
+    return len(embedding_VD)
+
+
+def _describe_change_of_base(model: Any, config: Any, tensors: TensorFiles) -> str | None:
+    """Returns how loading an adapter would change the base model, or None if it would not."""
+    if config.init_lora_weights not in _HARMLESS_INITS:
+        return f"rewrites the base weights (init_lora_weights={config.init_lora_weights!r:.40})"
+    if config.layer_replication:
+        return "repeats layers (layer_replication)"
+    num_tokens = _count_tokens(model, tensors)
+    num_base_tokens = len(model.get_input_embeddings().weight)
+    if num_tokens != num_base_tokens:
+        return f"has added or removed tokens: it has {num_tokens}, the base model {num_base_tokens}"
+
+    base_tensors = _base_tensors(model)
+    for name in tensors:
+        if _belongs_to_adapter(name, config):
+            continue
+        base = base_tensors.get(_plain_name(name))
+        if base is None or not torch.equal(tensors(name).to(base), base):
+            return f"has its own values for {_plain_name(name)!r:.120}"
+    return None
+
+
+def _belongs_to_adapter(name: str, config: Any) -> bool:
+    """Returns whether PEFT loads a tensor into a place that only this adapter uses."""
+    if _LORA_TENSOR.search(name) or _SPARE_COPY.search(name):
+        return True
+    if ".original_module." in name or ".modules_to_save." in name:
+        return False
+    return any(f".{module}." in name for module in config.modules_to_save or ())

@@ -1,0 +1,199 @@
+"""Writes model cards, the README.md that the Hugging Face Hub shows, and reads their licence.
+
+Names and descriptions come from a run, so they are escaped: they add no markup, metadata or code.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from decentra.models.hf.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json
+from decentra.models.hf.gate import ADAPTER_CONFIG, TOKENIZER_CONFIG
+
+UNKNOWN_LICENCE = "unknown"  # the Hub's identifier
+MAX_FRONT_MATTER_CHARS = 1 << 16
+
+_LICENCE_ID = re.compile(r"[a-z0-9][a-z0-9.+_-]{0,63}")
+_LICENCE_ENTRY = re.compile(r"""^license:\s*(?:-\s+)?["']?([\w.+-]{1,64})""", re.M | re.ASCII)
+_HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}", re.ASCII)
+# Markdown, HTML, and what a renderer would turn into a link.
+_MARKUP = re.compile(r"[\\`*_{}\[\]<>#|~&!$@:]|^[-+=]|(?<=www)\.", re.IGNORECASE)
+
+
+@dataclass(frozen=True)
+class PeerResult:
+    """One peer's row in a card. The figures are its own account.
+
+    Attributes:
+        name: The peer's name.
+        initial_loss: The loss of the initial weights on its held-out data, in nats per token.
+        loss: The same for the run's weights, at its evaluation nearest to the exported ones.
+        evaluated_round: The round of those weights.
+    """
+
+    name: str
+    initial_loss: float | None = None
+    loss: float | None = None
+    evaluated_round: int | None = None
+
+
+@dataclass(frozen=True)
+class TrainingRecord:
+    """The peers that trained a model, and its round."""
+
+    num_rounds: int = 0
+    peers: Sequence[PeerResult] = ()
+
+
+@dataclass(frozen=True)
+class ModelCard:
+    """The facts for a card that the model's folder does not contain.
+
+    Attributes:
+        name: The run's name.
+        description: The run's description.
+        licence: The run's licence.
+        base_model: The model that the run began with, as `owner/name[@commit]` on the Hub.
+        model_class: The class of transformers that was trained; default: the one in config.json.
+        training: The rounds and the peers.
+    """
+
+    name: str = "model"
+    description: str = ""
+    licence: str = UNKNOWN_LICENCE
+    base_model: str | None = None
+    model_class: str | None = None
+    training: TrainingRecord = TrainingRecord()
+
+
+def write_card(folder: Path, card: ModelCard) -> None:
+    """Writes README.md into a folder that already has the other files of a model or an adapter."""
+    base_model = card.base_model
+    if (folder / ADAPTER_CONFIG).is_file():
+        adapter = read_json(folder / ADAPTER_CONFIG)
+        library = "peft"
+        code = _peft_example(adapter)
+        if adapter.get("revision"):  # only a base model on the Hub has one
+            base_model = adapter["base_model_name_or_path"]
+    else:
+        library, code = _model_example(card.model_class or _configured_class(folder))
+    if (folder / TOKENIZER_CONFIG).is_file():
+        code = f"from transformers import AutoTokenizer\n{code}"
+        code += "\ntokenizer = AutoTokenizer.from_pretrained(FOLDER)"
+
+    sections = [
+        front_matter(library, card.licence, base_model),
+        f"# {escape(card.name)}",
+        escape(card.description),
+        *_training_sections(card.training),
+        "## Use",
+        "`FOLDER` is the path of this folder, or its name on the Hugging Face Hub.",
+        f"```python\n{code}\n```",
+    ]
+    text = "\n\n".join(section for section in sections if section)
+    (folder / README_FILE).write_text(f"{text}\n", encoding="utf-8")
+
+
+def front_matter(library: str, licence: str, base_model: str | None = None) -> str:
+    """Returns the metadata at the top of a card.
+
+    Args:
+        library: The library that loads the model.
+        licence: Becomes "other" unless it has the form of the Hub's identifiers.
+        base_model: Is left out unless it is `owner/name[@commit]`.
+    """
+    licence_id = licence.lower() if _LICENCE_ID.fullmatch(licence.lower()) else "other"
+    lines = [f"library_name: {library}", f"license: {_yaml_string(licence_id)}"]
+    base_name = (base_model or "").partition("@")[0]
+    if _HUB_NAME.fullmatch(base_name):
+        lines.append(f"base_model: {base_name}")
+    return "\n".join(["---", *lines, "tags: [decentra]", "---"])
+
+
+def escape(text: str) -> str:
+    """Returns Markdown that shows a text as it is, on one line."""
+    printable = "".join(char if char.isprintable() else " " for char in text)
+    return _MARKUP.sub(lambda match: f"&#{ord(match[0])};", printable.strip())
+
+
+def read_licence(folder: Path) -> str | None:
+    """Returns the licence in the front matter of a folder's card, or None if it names none."""
+    if not (folder / README_FILE).is_file():
+        return None
+    with (folder / README_FILE).open(encoding="utf-8-sig", errors="replace") as file:
+        start = file.read(MAX_FRONT_MATTER_CHARS)
+    metadata = start.lstrip().partition("\n---")[0]
+    match = _LICENCE_ENTRY.search(metadata)
+    return match[1] if match else None
+
+
+def _yaml_string(word: str) -> str:
+    """YAML would parse a bare "1.0" or "no" as a number or a boolean."""
+    is_other_type = word[0].isdigit() or word in ("null", "true", "false", "yes", "no", "on", "off")
+    return json.dumps(word) if is_other_type else word
+
+
+def _training_sections(training: TrainingRecord) -> list[str]:
+    summary = f"Trained together with decentra, up to round {training.num_rounds}."
+    if not training.peers:
+        return ["## Training", summary]
+    rows = [
+        "| peer | held-out loss before | held-out loss after | measured at round |",
+        "|---|---|---|---|",
+    ]
+    for peer in training.peers:
+        cells = [
+            escape(peer.name),
+            _format_figure(peer.initial_loss, ".3f"),
+            _format_figure(peer.loss, ".3f"),
+            _format_figure(peer.evaluated_round, "d"),
+        ]
+        rows.append(f"| {' | '.join(cells)} |")
+    remark = (
+        "Each peer measured the losses of the shared weights on its own held-out data, "
+        "in nats per token."
+    )
+    return ["## Training", summary, "\n".join(rows), remark]
+
+
+def _format_figure(value: float | None, spec: str) -> str:
+    return "-" if value is None else format(value, spec)
+
+
+def _configured_class(folder: Path) -> str:
+    if not (folder / CONFIG_FILE).is_file():
+        return ""
+    match read_json(folder / CONFIG_FILE).get("architectures"):
+        case [str(name), *_] if name.isidentifier():
+            return name
+    return ""
+
+
+def _model_example(class_name: str) -> tuple[str, str]:
+    """Returns the library that loads a whole model, and the code for it."""
+    import transformers
+
+    if not class_name:
+        load = f'model.load_state_dict(safetensors.torch.load_file(f"{{FOLDER}}/{WEIGHTS_FILE}"))'
+        return "pytorch", f"import safetensors.torch\n\n{load}"
+    load = f"model = {class_name}.from_pretrained(FOLDER)"
+    if not hasattr(transformers, class_name):  # the peers defined this class themselves
+        return "transformers", load
+    return "transformers", f"from transformers import {class_name}\n\n{load}"
+
+
+def _peft_example(config: Mapping[str, Any]) -> str:
+    def example(class_name: str, arguments: str) -> str:
+        return f"from peft import {class_name}\n\nmodel = {class_name}.from_pretrained({arguments})"
+
+    names_base = bool(config["base_model_name_or_path"])
+    if names_base and config.get("task_type") == "CAUSAL_LM":
+        return example("AutoPeftModelForCausalLM", "FOLDER")
+    if names_base and config.get("auto_mapping"):
+        return example("AutoPeftModel", "FOLDER")
+    return example("PeftModel", "BASE_MODEL, FOLDER")

@@ -1,0 +1,315 @@
+"""Exports the model of a run whose peers brought a model of their own.
+
+When the run is created, `list_saved_tensors` and `collect_model_files` record how the model saves
+itself. `write_listed_tensors` then writes the trained tensors under those names. It builds no
+model, so it also exports an architecture that no library knows.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from copy import deepcopy
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import safetensors
+import torch
+from torch import Tensor, nn
+
+from decentra.config import ADAPTER
+from decentra.data.files import is_hub_name
+from decentra.errors import ConfigError, IntegrityError
+from decentra.models.hf import gate
+from decentra.models.hf.files import (
+    CONFIG_FILE,
+    INDEX_FILE,
+    TensorFiles,
+    save_tensors,
+    write_weights,
+)
+from decentra.models.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS, EXPORTED_TENSORS_FILE
+from decentra.models.hf.pretrained import (
+    peft_loader_settings,
+    serialize_adapter_config,
+)
+
+FROZEN_WEIGHTS_FILE = (
+    "frozen.safetensors"  # the tensors of the exported model that peers do not train
+)
+# An exported model has tied tensors several times, and an A for each B of an adapter.
+MAX_EXPORT_FACTOR = 16
+_NOT_EXPORTED = (EXPORTED_TENSORS_FILE, gate.CHECKPOINT_FORMAT_FILE)
+
+
+class ExportedTensor(NamedTuple):
+    """How one tensor of the exported model is made: a list in `EXPORTED_TENSORS_FILE`.
+
+    Attributes:
+        run_name: Its name in the run.
+        dtype: The name of its dtype in torch.
+        shape: Its shape.
+    """
+
+    run_name: str
+    dtype: str
+    shape: Sequence[int]
+
+
+# ---------------------------------------------------------------- when a run is created
+
+
+def list_saved_tensors(
+    model: nn.Module,
+    shared: Mapping[str, Tensor],
+) -> tuple[dict[str, ExportedTensor], dict[str, Tensor]]:
+    """Returns the tensors that the model's `save_pretrained` would write.
+
+    Args:
+        model: Any model. It may be compiled, distributed, or adapted by PEFT.
+        shared: The model's tensors that peers train, by their names in the run.
+
+    Returns:
+        The contents of `EXPORTED_TENSORS_FILE`, and those of `FROZEN_WEIGHTS_FILE`. Both use the
+        names in the saved files.
+
+    Raises:
+        ConfigError: PEFT saves a tensor that it computes from the trained ones.
+    """
+    model = _unwrap(model)
+    state = model.state_dict(keep_vars=True)
+    model_tensor_ids = {id(tensor) for tensor in state.values()}
+    run_name_by_id = {id(tensor): name for name, tensor in shared.items()}
+    tied_to: Mapping[str, str] = {}
+    if _is_peft_model(model):
+        from peft import get_peft_model_state_dict
+
+        state = get_peft_model_state_dict(model, state, save_embedding_layers=False)
+    else:
+        tied_to = getattr(model, "all_tied_weights_keys", None) or {}
+
+    exported = {}
+    frozen = {}
+    for saved_name, value in state.items():
+        run_name = run_name_by_id.get(id(value))
+        if id(value) not in model_tensor_ids:  # PEFT saves a copy of a trained prompt
+            run_name = _find_original(saved_name, value, shared)
+
+        if run_name is not None:
+            dtype = _dtype_name(value.dtype)
+            exported[saved_name] = ExportedTensor(run_name, dtype, tuple(value.shape))
+        elif tied_to.get(saved_name) not in state and isinstance(value, Tensor):
+            frozen[saved_name] = value.detach()
+    return exported, frozen
+
+
+def collect_model_files(model: nn.Module, tokenizer: Any = None) -> dict[str, bytes]:
+    """Returns the configuration files of a model and the files of its tokenizer, by name.
+
+    Args:
+        model: Only a model of transformers or PEFT has configuration files.
+        tokenizer: A tokenizer of transformers, if the model has one.
+    """
+    model = _unwrap(model)
+    peft_model: Any = model if _is_peft_model(model) else None
+    base: Any = model if peft_model is None else peft_model.get_base_model()
+
+    config: Any = deepcopy(getattr(base, "config", None))
+    if hasattr(config, "save_pretrained"):
+        # The model's own `save_pretrained` sets these two as well.
+        config.architectures = [type(base).__name__]
+        config.dtype = _dtype_name(base.dtype)
+    components: list[Any] = [config, getattr(base, "generation_config", None), tokenizer]
+    with tempfile.TemporaryDirectory() as temporary:
+        for component in components:
+            if hasattr(component, "save_pretrained"):
+                component.save_pretrained(Path(temporary))
+        files = gate.read_companions(Path(temporary))
+
+    if peft_model is not None:
+        files[ADAPTER] = _serialize_adapter(peft_model.peft_config["default"], base)
+    return files
+
+
+def _unwrap(model: Any) -> Any:
+    """Removes the wrappers of `torch.compile` and of data parallelism."""
+    if hasattr(model, "_orig_mod"):
+        return _unwrap(model._orig_mod)
+    if isinstance(model, nn.DataParallel | nn.parallel.DistributedDataParallel):
+        return _unwrap(model.module)
+    return model
+
+
+def _is_peft_model(model: object) -> bool:
+    return hasattr(model, "peft_config") and hasattr(model, "get_base_model")
+
+
+def _dtype_name(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
+def _find_original(saved_name: str, copy: Tensor, shared: Mapping[str, Tensor]) -> str:
+    """Returns the name of the trained tensor that has the same values as `copy`."""
+    for run_name, tensor in shared.items():
+        if tensor.shape == copy.shape and torch.equal(tensor.detach().cpu(), copy.cpu()):
+            return run_name
+    raise ConfigError(
+        f"PEFT saves {saved_name}, which it computes from what is trained: "
+        "choose an adapter without a projection"
+    )
+
+
+def _serialize_adapter(adapter: Any, base: Any) -> bytes:
+    """The result names the base model only if that is on the Hub, where other peers can get it."""
+    name = adapter.base_model_name_or_path or getattr(base, "name_or_path", "") or ""
+    base_config = getattr(base, "config", None)
+    revision = adapter.revision or getattr(base_config, "_commit_hash", None)
+    may_be_on_hub = is_hub_name(name) or revision is not None
+    if may_be_on_hub and not Path(name).exists():
+        return serialize_adapter_config(adapter, name, revision)
+    return serialize_adapter_config(adapter)
+
+
+# ---------------------------------------------------------------- when its model is pulled
+
+
+def write_listed_tensors(
+    folder: Path,
+    files: Mapping[str, bytes],
+    state: Mapping[str, Tensor],
+    frozen: Path | None,
+) -> None:
+    """Writes the weights of a run's model or adapter into a folder.
+
+    Args:
+        folder: An empty folder.
+        files: The run's small files by name, with `EXPORTED_TENSORS_FILE` among them.
+        state: The tensors that peers trained, by their names in the run.
+        frozen: The run's file `FROZEN_WEIGHTS_FILE`, if it has one.
+
+    Raises:
+        IntegrityError: `EXPORTED_TENSORS_FILE` lists tensors that the run lacks, or far more than
+            it has.
+    """
+    entries = json.loads(files[EXPORTED_TENSORS_FILE])
+    exported = {saved_name: ExportedTensor(*entry) for saved_name, entry in entries.items()}
+    _check_exported(exported, state)
+
+    tensors = _export_tensors(exported, state, frozen)
+    if ADAPTER in files:
+        contiguous = {name: tensor.contiguous() for name, tensor in tensors}
+        save_tensors(folder / ADAPTER_WEIGHTS, contiguous)
+    else:
+        write_weights(folder, tensors)
+
+
+def write_small_files(folder: Path, files: Mapping[str, bytes], base: str | None) -> str | None:
+    """Writes a run's small files beside its weights.
+
+    Args:
+        folder: The folder with the weights.
+        files: The run's small files by name. With `ADAPTER` among them, the result is an adapter.
+        base: The adapter's base model, as an absolute path or as `owner/name@commit` on the Hub.
+            None keeps the one that the adapter names.
+
+    Returns:
+        The name of the adapter's base model, which is empty if it is unknown. None for a model that
+        is not an adapter.
+    """
+    files = {name: data for name, data in files.items() if name not in _NOT_EXPORTED}
+    model_config = json.loads(files.get(CONFIG_FILE, b"{}"))
+    if ADAPTER not in files:
+        readable_config = with_older_rope_keys(model_config)
+        if readable_config != model_config:
+            files[CONFIG_FILE] = json.dumps(readable_config, indent=2).encode()
+        gate.write(folder, files)
+        return None
+
+    adapter_config = _export_adapter_config(files.pop(ADAPTER), model_config, base)
+    files[ADAPTER_CONFIG] = json.dumps(adapter_config, indent=2).encode()
+    files.pop(CONFIG_FILE, None)  # transformers would take the folder for a whole model
+    gate.write(folder, files)
+    return adapter_config["base_model_name_or_path"] or ""
+
+
+def with_older_rope_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a config.json that has its `rope_parameters` also under the keys of transformers 4.
+
+    Ollama reads only `rope_theta` and `rope_scaling`, and silently takes defaults without them.
+    """
+    result = dict(settings)
+    if isinstance(settings.get("text_config"), dict):
+        result["text_config"] = with_older_rope_keys(settings["text_config"])
+    rope = settings.get("rope_parameters")
+    if not isinstance(rope, dict) or "rope_theta" not in rope:
+        return result
+    result["rope_theta"] = rope["rope_theta"]
+    if rope.get("rope_type", "default") != "default" and not settings.get("rope_scaling"):
+        result["rope_scaling"] = rope  # transformers takes it instead, so it must be complete
+    return result
+
+
+def copy_model(source: Path, target: Path) -> None:
+    """Copies a model's folder. Its weights become hard links where the file system allows it."""
+    gate.write(target, gate.read_companions(source))
+    if (source / INDEX_FILE).is_file():
+        gate.write(target, {INDEX_FILE: gate.read(source, INDEX_FILE)})
+    with TensorFiles(source) as weights:
+        file_names = weights.files
+    for name in file_names:
+        try:
+            os.link((source / name).resolve(), target / name)
+        except OSError:
+            shutil.copyfile(source / name, target / name)
+
+
+def _check_exported(exported: Mapping[str, ExportedTensor], state: Mapping[str, Tensor]) -> None:
+    num_exported = 0
+    for tensor in exported.values():
+        if tensor.run_name not in state:
+            raise IntegrityError(
+                f"the run's {EXPORTED_TENSORS_FILE} lists {tensor.run_name!r:.80}, "
+                "which the run lacks"
+            )
+        num_exported += state[tensor.run_name].numel()
+    num_trained = sum(values.numel() for values in state.values())
+    if num_exported > MAX_EXPORT_FACTOR * num_trained:
+        raise IntegrityError(
+            f"the run's {EXPORTED_TENSORS_FILE} lists far more than the {num_trained} values "
+            "that were trained; tell its organiser"
+        )
+
+
+def _export_tensors(
+    exported: Mapping[str, ExportedTensor],
+    state: Mapping[str, Tensor],
+    frozen: Path | None,
+) -> Iterator[tuple[str, Tensor]]:
+    for saved_name, tensor in exported.items():
+        yield saved_name, state[tensor.run_name].to(getattr(torch, tensor.dtype))
+    if frozen is None:
+        return
+    with safetensors.safe_open(frozen, framework="pt") as file:
+        saved_names = file.keys()
+        for saved_name in saved_names:
+            yield saved_name, file.get_tensor(saved_name)
+
+
+def _export_adapter_config(
+    run_adapter: bytes,
+    model_config: Mapping[str, Any],
+    base: str | None,
+) -> dict[str, Any]:
+    config: dict[str, Any] = json.loads(run_adapter)
+    if config.get("task_type") == "CAUSAL_LM":
+        config |= peft_loader_settings(model_config)
+    if base is None:
+        config.setdefault("base_model_name_or_path", None)
+        return config
+    if Path(base).is_absolute():  # a path may hold "@"
+        return config | {"base_model_name_or_path": base, "revision": None}
+    name, _, revision = base.partition("@")
+    return config | {"base_model_name_or_path": name, "revision": revision or None}

@@ -1,0 +1,89 @@
+"""Makes the tokenizer of a model that is trained from scratch. It always has an EOS token."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from decentra.errors import ConfigError
+from decentra.models.hf import gate
+from decentra.models.hf.files import read_json
+from decentra.models.hf.hub import resolve_model
+from decentra.models.hf.tokenizer import load_tokenizer
+
+EOS_TOKEN = "<|endoftext|>"
+BYTE_EOS_ID = 0xFF  # UTF-8 never has this byte
+MAX_BYTE_VOCAB = 512  # a model with more tokens was meant for a real tokenizer
+
+
+def make_byte_tokenizer() -> Any:
+    """Returns a tokenizer of transformers with 256 tokens, whose ids are the bytes of UTF-8."""
+    from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+    from transformers.convert_slow_tokenizer import bytes_to_unicode
+
+    tokens = bytes_to_unicode() | {BYTE_EOS_ID: EOS_TOKEN}  # type: ignore[no-untyped-call]
+    backend = Tokenizer(models.BPE({token: byte for byte, token in tokens.items()}, []))
+    backend.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+    backend.decoder = decoders.ByteLevel()
+    return PreTrainedTokenizerFast(tokenizer_object=backend, eos_token=EOS_TOKEN)  # type: ignore[no-untyped-call]
+
+
+def open_tokenizer(source: str | Path, eos_token_id: Any = None) -> Any:
+    """Returns an existing tokenizer for a new model.
+
+    Args:
+        source: A tokenizer.json, a model's folder, or its name on the Hugging Face Hub.
+        eos_token_id: The id in the model's configuration, or a list that begins with it. Default:
+            the tokenizer's own EOS token, or else `EOS_TOKEN`, which is added if it is missing.
+
+    Raises:
+        ConfigError: There is no such tokenizer, or it has no special token with that id.
+        IntegrityError: Its files do not pass the gate.
+    """
+    tokenizer = _load(source)
+    if isinstance(eos_token_id, list):
+        eos_token_id = next(iter(eos_token_id), None)
+    if eos_token_id is None:
+        tokenizer.add_special_tokens({"eos_token": tokenizer.eos_token or EOS_TOKEN})
+        return tokenizer
+
+    special = {number: token.content for number, token in tokenizer.added_tokens_decoder.items()}
+    if not isinstance(eos_token_id, int) or eos_token_id not in special:
+        raise ConfigError(
+            f"the model's eos_token_id is {eos_token_id!r:.40}, but the special tokens of {source} "
+            f"are {special!r:.200}. Name one with --set model.config.eos_token_id=ID"
+        )
+    tokenizer.add_special_tokens({"eos_token": special[eos_token_id]})
+    return tokenizer
+
+
+def _load(source: str | Path) -> Any:
+    path = Path(source).expanduser()
+    if not path.is_file():
+        if path.suffix == ".json":
+            raise ConfigError(f"--tokenizer {source}: no such file")
+        folder, _ = resolve_model(str(source), with_weights=False)
+        return load_tokenizer(folder)
+    files = {
+        gate.TOKENIZER_FILE: json.dumps(read_json(path), ensure_ascii=False).encode(),
+        gate.TOKENIZER_CONFIG: b'{"tokenizer_class": "PreTrainedTokenizerFast"}',
+    }
+    with gate.view(files) as folder:
+        return load_tokenizer(folder)
+
+
+def check_vocabulary(tokenizer: Any, vocab_size: int, *, reads_bytes: bool) -> None:
+    """Raises ConfigError unless a new model with `vocab_size` embeddings fits its tokenizer."""
+    num_tokens = 1 + max(tokenizer.get_vocab().values())
+    if num_tokens > vocab_size:
+        raise ConfigError(
+            f"the tokenizer has {num_tokens} tokens with its EOS {tokenizer.eos_token!r:.40}, "
+            f"and the model only {vocab_size}; give --set model.config.vocab_size={num_tokens}"
+        )
+    if reads_bytes and vocab_size > MAX_BYTE_VOCAB:
+        raise ConfigError(
+            f"the model has {vocab_size} tokens and no tokenizer. Give --tokenizer, "
+            f"or --set model.config.vocab_size={num_tokens} to make bytes the tokens"
+        )

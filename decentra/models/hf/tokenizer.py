@@ -1,0 +1,239 @@
+"""Loads tokenizers through the gate, and tries them and their chat templates under limits.
+
+A chat template is a program. Jinja's sandbox keeps it from files and modules, but not from taking
+all time or memory. A tokenizer's normalizers and padding can do the same.
+"""
+
+from __future__ import annotations
+
+import json
+import tempfile
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from decentra.errors import ConfigError, IntegrityError
+from decentra.models.hf import gate
+from decentra.models.hf.files import CONFIG_FILE
+from decentra.models.hf.limits import is_out_of_memory, run_with_limits
+from decentra.models.hf.pretrained import config_from_bytes
+
+Chat = list[dict[str, Any]]
+
+# The chat template for models without one. It has no special tokens, which would be new to them.
+PLAIN_TEMPLATE = (
+    "{% for message in messages %}{{ message['role'].capitalize() }}: {{ message['content'] }}"
+    "{{ eos_token if message['role'] == 'assistant' else '' }}\n{% endfor %}"
+    "{% if add_generation_prompt %}Assistant:{% endif %}"
+)
+TEMPLATE_CPU_S = 3
+TEMPLATE_MEMORY_BYTES = 256 << 20
+TOKENIZER_CPU_S = 30
+TOKENIZER_MEMORY_BYTES = 2 << 30
+# A template or a tokenizer may make a text this many times as long, and add a system prompt.
+MAX_GROWTH_FACTOR = 16
+MAX_ADDED_LENGTH = 1 << 15
+
+_SAMPLE_TEXT = "".join(map(chr, [9, 10, *range(32, 0x250)])) + " The answer is 42."
+_QUESTION = {"role": "user", "content": "What is the answer?"}
+_ANSWER = {"role": "assistant", "content": "The answer is 42."}
+_SAMPLE_SPECIAL_TOKENS = {"bos_token": "<s>", "eos_token": "</s>"}
+_SAMPLE_CHATS: list[Chat] = [
+    [_QUESTION],
+    [_QUESTION, _ANSWER],
+    [{"role": "system", "content": "Be brief."}, *[_QUESTION, _ANSWER] * 16],
+]
+
+
+def load_tokenizer(folder: Path) -> Any:
+    """Returns the tokenizer of transformers in a folder, with its chat template.
+
+    Raises:
+        ConfigError: transformers cannot load it.
+        IntegrityError: Its files do not pass the gate, or it exceeds the limits.
+    """
+    from transformers import AutoTokenizer, PreTrainedConfig
+
+    files = gate.read_companions(folder, _is_needed_by_tokenizer)
+    if files.keys() <= {CONFIG_FILE}:  # transformers would make one with an empty vocabulary
+        raise ConfigError(f"{folder} has no tokenizer; put the model's {gate.TOKENIZER_FILE} there")
+    config = (
+        config_from_bytes(files.pop(CONFIG_FILE)) if CONFIG_FILE in files else PreTrainedConfig()
+    )
+    with ExitStack() as stack:
+        view = stack.enter_context(gate.view(files))
+
+        def load() -> Any:
+            return AutoTokenizer.from_pretrained(
+                view, config=config, local_files_only=True, trust_remote_code=False
+            )
+
+        _check_encoding_limits(lambda text: load()(text, verbose=False).input_ids)
+        try:
+            tokenizer = load()
+        except Exception as error:  # the tokenizers library raises plain Exception
+            reason = str(error).strip()[:500]
+            raise ConfigError(
+                f"{folder}: transformers cannot load this model's tokenizer: {reason}"
+            ) from None
+        # Some tokenizers copy their vocabulary's file when they are saved.
+        weakref.finalize(tokenizer, stack.pop_all().close)
+    tokenizer.name_or_path = str(folder)
+    check_chat_template(tokenizer)
+    return tokenizer
+
+
+def tokenizer_files(tokenizer: Any) -> dict[str, bytes]:
+    """Returns the files from which `load_tokenizer` loads this tokenizer again, by name."""
+    with tempfile.TemporaryDirectory() as folder:
+        tokenizer.save_pretrained(folder)
+        return gate.read_companions(Path(folder))
+
+
+def _is_needed_by_tokenizer(name: str) -> bool:
+    return name == CONFIG_FILE or gate.is_tokenizer_file(name)
+
+
+def _max_output_length(input_length: int) -> int:
+    return MAX_GROWTH_FACTOR * input_length + MAX_ADDED_LENGTH
+
+
+def check_growth(description: str, input_length: int, output_length: int) -> None:
+    """Raises IntegrityError if a template or a tokenizer made far too much of its input."""
+    if output_length > _max_output_length(input_length):
+        raise IntegrityError(
+            f"{description} makes a text more than {MAX_GROWTH_FACTOR} times as long; "
+            "ask whoever gave you this model"
+        )
+
+
+def _check_encoding_limits(encode: Callable[[str], list[int]]) -> None:
+    num_tokens = run_with_limits(
+        "the tokenizer",
+        lambda: len(encode(_SAMPLE_TEXT)),
+        cpu_s=TOKENIZER_CPU_S,
+        memory_bytes=TOKENIZER_MEMORY_BYTES,
+    )
+    if num_tokens is not None and num_tokens > _max_output_length(len(_SAMPLE_TEXT)):
+        raise IntegrityError(
+            f"the tokenizer makes {num_tokens} tokens of {len(_SAMPLE_TEXT)} characters; "
+            "ask whoever gave you this model"
+        )
+
+
+def check_chat_template(
+    tokenizer: Any,
+    chats: Iterable[Chat] = _SAMPLE_CHATS,
+) -> None:
+    """Renders chats with each of a tokenizer's templates, under limits.
+
+    Args:
+        tokenizer: A tokenizer of transformers.
+        chats: A template may behave well on samples only, so callers also try their real ones.
+
+    Raises:
+        IntegrityError: A template exceeds the limits.
+    """
+    templates = tokenizer.chat_template or {}
+    texts = list(templates.values()) if isinstance(templates, dict) else [templates]
+    _check_template_limits(texts, chats, tokenizer.special_tokens_map)
+
+
+def check_chat_template_files(files: Mapping[str, bytes]) -> None:
+    """Renders sample chats with each template in a model's files, under limits.
+
+    Args:
+        files: Files that have passed the gate, by name. They are written but never loaded.
+
+    Raises:
+        IntegrityError: A template exceeds the limits.
+    """
+    templates = []
+    for name, data in files.items():
+        if gate.is_template_file(name):
+            templates.append(data.decode(errors="replace"))
+    for name in (gate.TOKENIZER_CONFIG, "chat_template.json"):
+        setting = json.loads(files.get(name, b"{}")).get("chat_template") or []
+        if isinstance(setting, str):
+            templates.append(setting)
+        else:
+            templates += [named["template"] for named in setting]
+    _check_template_limits(templates, _SAMPLE_CHATS, _SAMPLE_SPECIAL_TOKENS)
+
+
+def _check_template_limits(
+    templates: list[str],
+    chats: Iterable[Chat],
+    special_tokens: Mapping[str, Any],
+) -> None:
+    from transformers.utils.chat_template_utils import render_jinja_template
+
+    render: Any = render_jinja_template  # its annotation is that of an older version
+
+    def rendered_length(template: str, chat: Chat) -> int:
+        try:
+            texts, _ = render(
+                [chat],
+                chat_template=template,
+                add_generation_prompt=chat[-1].get("role") != "assistant",
+                **special_tokens,
+            )
+        except Exception as error:  # templates refuse chats, such as those with a system prompt
+            if is_out_of_memory(error):
+                raise
+            return 0
+        return len(texts[0])
+
+    def is_too_long() -> bool:
+        for chat in chats:
+            max_length = _max_output_length(len(str(chat)))
+            if any(rendered_length(template, chat) > max_length for template in templates):
+                return True
+        return False
+
+    if not templates:
+        return
+    exceeds_length = run_with_limits(
+        "the chat template",
+        is_too_long,
+        cpu_s=TEMPLATE_CPU_S,
+        memory_bytes=TEMPLATE_MEMORY_BYTES,
+    )
+    if exceeds_length:
+        raise IntegrityError(
+            f"the chat template makes a chat more than {MAX_GROWTH_FACTOR} times as long; "
+            "ask whoever gave you this model"
+        )
+
+
+def find_tokenizer_differences(folder: Path, original: Path) -> list[str]:
+    """Returns the files in which a run's tokenizer differs from that of the original model.
+
+    Files that the run lacks do not count, nor does what `init` adds: the name of the class, and
+    `PLAIN_TEMPLATE`.
+
+    Args:
+        folder: The folder with the run's files.
+        original: The folder of the model that the run names.
+
+    Raises:
+        IntegrityError: A file does not pass the gate.
+    """
+    run_files = gate.read_companions(folder, gate.is_tokenizer_file)
+    original_files = gate.read_companions(original, gate.is_tokenizer_file)
+    has_plain_template = run_files.get(gate.TEMPLATE_FILE) == PLAIN_TEMPLATE.encode()
+    if has_plain_template and gate.TEMPLATE_FILE not in original_files:
+        del run_files[gate.TEMPLATE_FILE]
+
+    def comparable(files: Mapping[str, bytes], name: str) -> Any:
+        if name != gate.TOKENIZER_CONFIG:
+            return files.get(name)
+        return json.loads(files.get(name, b"{}")) | {"tokenizer_class": None}
+
+    differing = []
+    for name in run_files:
+        if comparable(run_files, name) != comparable(original_files, name):
+            differing.append(name)
+    return differing

@@ -1,0 +1,447 @@
+"""Builds the report on a run that `decentra status --json` prints, and describes it. No I/O.
+
+New keys may be added at any time. Removing or renaming one raises `SCHEMA_VERSION`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from statistics import median
+from typing import TypedDict
+
+from decentra.config import Manifest
+from decentra.ids import (
+    Digest,
+    FragmentId,
+    ModuleId,
+    PeerId,
+    RunId,
+    experts_of,
+    format_experts,
+    is_trained,
+    module_of_fragment,
+    short,
+)
+from decentra.monitoring.evaluations import loss_unit, summarise_evaluations
+from decentra.protocol import log
+from decentra.protocol.coordination.views import RunStatus
+from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
+from decentra.protocol.log import FragmentState
+from decentra.protocol.messages import PeerView, Role, Route, Share, SwarmView
+
+SCHEMA_VERSION = 7
+NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it
+MAX_NAMED_PEERS = 16  # in one sentence
+OFTEN_CLIPPED_FRACTION = 0.5  # honest peers are clipped now and then, but less often
+
+
+class PeerReport(TypedDict):
+    """One peer. It reports its counters itself."""
+
+    peer: PeerId
+    name: str
+    role: str
+    is_live: bool
+    is_participating: bool
+    is_trusted: bool  # it may reduce
+    experts: list[int]
+    state: str  # for people: "training", "fetching weights", ...
+    num_steps: int
+    num_tokens: int
+    tokens_per_s: float
+    loss: float | None  # training loss on its own data
+    sent_bytes: int
+    received_bytes: int
+    max_up: float  # its upload limit in bytes per second; 0 if it has none
+    position: int  # the newest entry whose weights it has; 0 before it has any
+    addresses: list[str]
+    route: str | None  # "direct", "relayed" or "through host"; None for the host and absent peers
+    num_reduced_fragments: int  # the fragments that it is the reducer of
+    clipped_share: float  # the fraction of its recent deltas that were clipped
+    num_rows: int | None  # the rows that it trains on
+    num_held_out_rows: int | None
+    epochs: float | None
+    learning_rate: float | None
+    held_out_loss: float | None  # the shared model's loss on its held-out data
+    initial_held_out_loss: float | None
+    held_out_round: int | None  # the round of the weights that it evaluated last
+    forgetting: float | None  # their loss on a general text, less that of the base model
+    is_overfitting: bool
+
+
+class FragmentReport(TypedDict):
+    """One fragment of a module."""
+
+    fragment: FragmentId
+    rounds: int
+    weights: Digest
+    num_tokens: int
+
+
+class ModuleReport(TypedDict):
+    """The dense parameters, the router, or a group of experts."""
+
+    module: ModuleId
+    trained_by: list[str]  # names of connected trainers
+    fragments: list[FragmentReport]
+
+
+class ShareReport(TypedDict):
+    """The experts that a peer owns, in a run with fixed shares."""
+
+    peer: PeerId
+    name: str
+    experts: list[int]
+    is_live: bool
+
+
+class RunReport(TypedDict):
+    """The state of a run at one moment."""
+
+    ok: bool
+    schema: int
+    run: RunId
+    name: str
+    is_stopping: bool
+    is_over: bool
+    reason: str  # why the run stops
+    num_live: int
+    num_participating: int
+    num_commits: int  # log entries with updates; a round may take several
+    waits_for: str
+    progress: float | None  # the fraction of the budget that is done, if the run has one
+    time_left_s: float | None
+    peers: list[PeerReport]
+    modules: list[ModuleReport]
+    contributed: dict[str, int]  # by peer name: the newest commit that has a delta of it
+    experts_without_peers: list[int]
+    has_fixed_shares: bool
+    shares: list[ShareReport]
+    experts_without_owner: list[int]
+    tokens_per_expert: list[int]
+    num_rounds: int
+    num_passes: float | None  # how often the run's public data set has been read, if it has one
+    min_expert_rounds: int  # the rounds of the expert that has the fewest
+    loss: float | None  # the median training loss of the connected trainers
+    held_out_loss: float | None  # the shared model's loss, as the median over the peers
+    initial_held_out_loss: float | None  # the loss of the initial weights
+    forgetting: float | None  # the median over the peers
+    loss_unit: str  # see `evaluations.loss_unit`
+    evaluation: str  # these figures in words, with the peers whose data they cover
+    overfitting: str  # a warning, or ""
+    num_tokens: int
+    sent_bytes: int
+    received_bytes: int
+    log_entries: int
+    headline: str  # see `headline`
+    clipping: str  # see `describe_clipping`
+    term: list[int]  # the generation and the start of the host's term; a later one is greater
+    is_host_away: bool
+    view_of: str  # while the host is away, the name of the peer whose log this shows
+    traffic: str  # see `describe_traffic`
+
+
+def build_status(run: RunStatus, *, view_of: str | None = None) -> RunReport:
+    """Reports on a run as the averaging service sees it, or the peer with the name `view_of`."""
+    state = run.state
+    swarm = run.swarm
+    diagnostics = run.diagnostics
+    manifest = state.manifest
+    states = list(state.fragment_states.values())
+    shares = state.shares()
+    names = {peer.peer: peer.name or peer.peer for peer in swarm.peers}
+    peers = _peer_reports(run)
+    live = [peer for peer in peers if peer["is_live"]]
+    trainers = [peer for peer in swarm.peers if peer.is_live and peer.role is Role.TRAINER]
+    losses = [peer.counters.loss for peer in trainers if peer.counters.loss is not None]
+    unit = loss_unit(manifest)
+    have_trained = [peer["name"] for peer in peers if peer["num_steps"]]
+    evaluation = summarise_evaluations(diagnostics.evaluations, unit, have_trained)
+    experts = _trainable_experts(manifest, states)
+    has_fixed_shares = manifest.placement.has_fixed_shares
+    # A peer's counters restart with its process, so the log may know of more tokens.
+    num_tokens = max(log.num_tokens(states), sum(peer["num_tokens"] for peer in peers))
+
+    status = RunReport(
+        ok=True,
+        schema=SCHEMA_VERSION,
+        run=manifest.run_id(),
+        name=manifest.name,
+        is_stopping=swarm.is_stopping,
+        is_over=swarm.is_over,
+        reason=swarm.reason,
+        num_live=len(live),
+        num_participating=sum(peer["is_participating"] for peer in live),
+        num_commits=state.num_commits,
+        waits_for=_with_names(diagnostics.reason, names),
+        progress=swarm.clock.progress,
+        time_left_s=swarm.clock.time_left_s,
+        peers=peers,
+        modules=_module_reports(states, trainers),
+        contributed={names[peer]: commit for peer, commit in _contributions(run).items()},
+        experts_without_peers=_without_trainer(experts, trainers),
+        has_fixed_shares=has_fixed_shares,
+        shares=_share_reports(shares, swarm),
+        experts_without_owner=_without_owner(experts, shares) if has_fixed_shares else [],
+        tokens_per_expert=_tokens_per_expert(manifest, states),
+        num_rounds=log.num_rounds(states),
+        num_passes=diagnostics.num_passes,
+        min_expert_rounds=_min_rounds(experts, states),
+        loss=round(median(losses), 4) if losses else None,
+        held_out_loss=evaluation.held_out_loss,
+        initial_held_out_loss=evaluation.initial_held_out_loss,
+        forgetting=evaluation.forgetting,
+        loss_unit=unit,
+        evaluation=evaluation.description or _announce_evaluation(trainers),
+        overfitting=evaluation.warning,
+        num_tokens=num_tokens,
+        sent_bytes=sum(peer["sent_bytes"] for peer in peers),
+        received_bytes=sum(peer["received_bytes"] for peer in peers),
+        log_entries=state.number,
+        headline="",
+        clipping=describe_clipping(peers),
+        term=[state.term.generation, state.term.start],
+        is_host_away=view_of is not None,
+        view_of=view_of or "",
+        traffic="" if swarm.is_over or view_of else describe_traffic(live, swarm.host),
+    )
+    status["headline"] = headline(status)
+    return status
+
+
+def _contributions(run: RunStatus) -> dict[PeerId, int]:
+    """Returns the newest commit with a delta of each peer that is shown and has one."""
+    members = [run.state.members.get(peer.peer) for peer in run.swarm.peers]
+    return {member.peer: member.contributed for member in members if member and member.contributed}
+
+
+def _peer_reports(run: RunStatus) -> list[PeerReport]:
+    # A round has at most one commit for each fragment.
+    last_old_commit = run.state.num_commits - NUM_RECENT_ROUNDS * len(run.state.fragment_states)
+    contributions = _contributions(run).items()
+    participating = {peer for peer, commit in contributions if commit > last_old_commit}
+    clipped = dict(run.diagnostics.clipped)
+    evaluations = {evaluation.peer: evaluation for evaluation in run.diagnostics.evaluations}
+    return [
+        _peer_report(
+            peer,
+            evaluations.get(peer.peer),
+            is_participating=peer.peer in participating,
+            clipped_share=clipped.get(peer.peer, 0.0),
+        )
+        for peer in sorted(run.swarm.peers, key=lambda peer: (peer.role, peer.name))
+    ]
+
+
+def _peer_report(
+    peer: PeerView,
+    evaluation: PeerEvaluation | None,
+    *,
+    is_participating: bool,
+    clipped_share: float,
+) -> PeerReport:
+    counters = peer.counters
+    evaluated = TrainingStats() if evaluation is None else evaluation.stats
+    # A restarted host has no counters of the peers that are gone, but it has their evaluations.
+    stats = counters.stats if counters.num_steps else evaluated
+    return PeerReport(
+        peer=peer.peer,
+        name=peer.name,
+        role=str(peer.role),
+        is_live=peer.is_live,
+        is_participating=is_participating,
+        is_trusted=peer.is_trusted,
+        experts=list(peer.experts),
+        state=counters.state,
+        num_steps=counters.num_steps,
+        num_tokens=counters.num_tokens,
+        tokens_per_s=round(counters.tokens_per_s, 1),
+        loss=counters.loss,
+        sent_bytes=counters.sent_bytes,
+        received_bytes=counters.received_bytes,
+        max_up=counters.max_upload_bytes_per_s,
+        position=peer.position,
+        addresses=list(peer.addresses),
+        route=str(counters.route) if counters.route and peer.is_live else None,
+        num_reduced_fragments=counters.num_reduced_fragments if peer.is_live else 0,
+        clipped_share=clipped_share,
+        num_rows=stats.num_rows,
+        num_held_out_rows=stats.num_held_out_rows,
+        epochs=stats.epochs,
+        learning_rate=stats.learning_rate,
+        held_out_loss=None if evaluation is None else evaluation.held_out_loss,
+        initial_held_out_loss=None if evaluation is None else evaluation.initial_held_out_loss,
+        held_out_round=None if evaluation is None else evaluation.round,
+        forgetting=evaluated.forgetting,
+        is_overfitting=evaluated.is_overfitting,
+    )
+
+
+def _announce_evaluation(trainers: Sequence[PeerView]) -> str:
+    if any(peer.counters.initial_held_out_loss is not None for peer in trainers):
+        return "The first held-out loss comes after the next round."
+    return ""
+
+
+def _module_reports(
+    states: Sequence[FragmentState],
+    trainers: Sequence[PeerView],
+) -> list[ModuleReport]:
+    modules: dict[ModuleId, ModuleReport] = {}
+    for state in states:
+        module = module_of_fragment(state.fragment)
+        if module not in modules:
+            trained_by = [peer.name for peer in trainers if is_trained(module, peer.experts)]
+            modules[module] = ModuleReport(module=module, trained_by=trained_by, fragments=[])
+        fragment = FragmentReport(
+            fragment=state.fragment,
+            rounds=state.num_updates,
+            weights=state.weights,
+            num_tokens=state.num_tokens,
+        )
+        modules[module]["fragments"].append(fragment)
+    return list(modules.values())
+
+
+def _share_reports(shares: Sequence[Share], swarm: SwarmView) -> list[ShareReport]:
+    live = {peer.peer for peer in swarm.peers if peer.is_live}
+    return [
+        ShareReport(
+            peer=share.peer,
+            name=share.name,
+            experts=list(share.experts),
+            is_live=share.peer in live,
+        )
+        for share in shares
+    ]
+
+
+def _experts_in(state: FragmentState) -> tuple[int, ...]:
+    return experts_of(module_of_fragment(state.fragment))
+
+
+def _trainable_experts(manifest: Manifest, states: Sequence[FragmentState]) -> set[int]:
+    experts: set[int] = set()
+    for state in states:
+        experts.update(_experts_in(state))
+    experts &= set(range(manifest.model.num_experts))
+    return experts - set(manifest.placement.frozen_experts)
+
+
+def _without_trainer(experts: set[int], trainers: Sequence[PeerView]) -> list[int]:
+    return sorted(experts.difference(*(peer.experts for peer in trainers)))
+
+
+def _without_owner(experts: set[int], shares: Sequence[Share]) -> list[int]:
+    return sorted(experts.difference(*(share.experts for share in shares)))
+
+
+def _min_rounds(experts: set[int], states: Sequence[FragmentState]) -> int:
+    rounds = [state.num_updates for state in states if experts.intersection(_experts_in(state))]
+    return min(rounds, default=0)
+
+
+def _tokens_per_expert(manifest: Manifest, states: Sequence[FragmentState]) -> list[int]:
+    tokens = [0] * manifest.model.num_experts
+    for state in states:
+        for expert, num_tokens in zip(_experts_in(state), state.tokens, strict=False):
+            tokens[expert] = max(tokens[expert], num_tokens)
+    return tokens
+
+
+def _with_names(reason: str, names: Mapping[PeerId, str]) -> str:
+    """Replaces the short peer ids in a message of the service by the peers' names."""
+    names_by_id = {short(peer): name for peer, name in names.items()}
+    # One pass only, because a name may contain the id of another peer.
+    return re.sub(r"[\w-]+", lambda word: names_by_id.get(word[0], word[0]), reason)
+
+
+# ---------------------------------------------------------------- sentences for people
+
+
+def headline(status: RunReport) -> str:
+    """Returns the state of the run and the results of its newest evaluations."""
+    sentences = [_describe_state(status), _describe_pass(status), status["evaluation"]]
+    return " ".join(sentence for sentence in sentences if sentence)
+
+
+def _describe_pass(status: RunReport) -> str:
+    if status["num_passes"] is None:
+        return ""
+    num_complete, thousandths = divmod(int(1000 * status["num_passes"]), 1000)
+    return f"Pass {num_complete + 1} over the data set: {thousandths / 10:.1f}% read."
+
+
+def _describe_state(status: RunReport) -> str:
+    num_rounds = status["num_rounds"]
+    rounds_done = "1 round done" if num_rounds == 1 else f"{num_rounds} rounds done"
+    if status["is_host_away"]:
+        return f"The host is away; this is the view of {status['view_of']}. {rounds_done}."
+    if status["is_over"]:
+        return f"The run is finished, with {rounds_done}. 'decentra pull' gets the model."
+    if status["is_stopping"]:
+        return f"The run is ending: its peers send their last deltas. {rounds_done}."
+
+    trainers = [peer for peer in status["peers"] if peer["role"] == "trainer" and peer["is_live"]]
+    num_training = sum(peer["position"] > 0 and peer["state"] != "done" for peer in trainers)
+    num_downloading = sum(peer["position"] == 0 for peer in trainers)
+    if num_training:
+        subject = "1 peer trains" if num_training == 1 else f"{num_training} peers train"
+        return f"{subject}. {rounds_done}."
+    if num_downloading == 1:
+        return f"1 peer downloads the model. {rounds_done}."
+    if num_downloading:
+        return f"{num_downloading} peers download the model. {rounds_done}."
+    return f"No peer trains now. {rounds_done}; training continues when a peer joins."
+
+
+def describe_clipping(peers: Sequence[PeerReport]) -> str:
+    """Returns a warning that names the peers whose deltas are often clipped, or "" for none."""
+    clipped = [
+        f"{peer['name']} ({peer['clipped_share']:.0%})"
+        for peer in peers
+        if peer["clipped_share"] >= OFTEN_CLIPPED_FRACTION
+    ]
+    if not clipped:
+        return ""
+    return (
+        f"Recent deltas were clipped: {', '.join(clipped[:MAX_NAMED_PEERS])}. "
+        "Such a peer trains much more than the others, pulls against them, or sends false deltas. "
+        "In a new run, outer.max_weight raises the bound, and outer.merge = 'mean' clips nothing."
+    )
+
+
+def describe_traffic(live_peers: Sequence[PeerReport], host: PeerId) -> str:
+    """Returns whose links carry the traffic of other peers, or "" if the peers carry their own."""
+    routes = [peer["route"] for peer in live_peers]
+    reducers = [peer["peer"] for peer in live_peers if peer["num_reduced_fragments"]]
+    sentences = []
+    if reducers == [host]:
+        sentences.append("The host is the only reducer, so all deltas pass its link.")
+    if Route.RELAYED in routes:
+        sentences.append(f"A relay carries traffic of {_count_peers(routes.count(Route.RELAYED))}.")
+    return " ".join(sentences)
+
+
+def _count_peers(num_peers: int) -> str:
+    return "1 peer" if num_peers == 1 else f"{num_peers} peers"
+
+
+def describe_shares(status: RunReport) -> str:
+    """Returns who owns which experts, or "" in a run without fixed shares."""
+    owners = [
+        f"{share['name']} {format_experts(share['experts'])}"
+        for share in status["shares"][:MAX_NAMED_PEERS]
+    ]
+    num_unnamed = len(status["shares"]) - len(owners)
+    if num_unnamed:
+        owners.append(f"{num_unnamed} more")
+
+    sentences = []
+    if owners:
+        sentences.append(f"Owners of experts: {'; '.join(owners)}.")
+    if status["experts_without_owner"]:
+        ownerless = format_experts(status["experts_without_owner"])
+        sentences.append(f"Experts without an owner stay the base model's: {ownerless}.")
+    return " ".join(sentences)

@@ -1,0 +1,66 @@
+"""Keeps this peer's record in the DHT, and reads the records of the run's other peers.
+
+A lookup asks many nodes, so both happen rarely. The service names the peers anyway. The records
+find those that have moved while the host is away, and those that a host has kept quiet about.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from decentra.errors import Unreachable
+from decentra.gossip import records
+from decentra.gossip.guard import MAX_TTL_S
+from decentra.gossip.node import GossipNode
+from decentra.peer.agent import Agent
+from decentra.peer.tasks import loop_time
+from decentra.protocol import timing
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.bounds import valid_addresses
+from decentra.runtime.system import backoff
+
+PUBLISH_EVERY_S = 0.75 * MAX_TTL_S
+
+
+async def publish_own_record(agent: Agent, node: GossipNode, invite: Invite) -> None:
+    """Publishes before the record expires, and at once if the addresses change."""
+    published: tuple[str, ...] = ()
+    due_at = 0.0
+    pauses_s = backoff(timing.GOSSIP_S, PUBLISH_EVERY_S)
+    while True:
+        await asyncio.sleep(timing.FLUSH_S)
+        addresses = valid_addresses(node.addresses)
+        if not addresses or (addresses == published and loop_time() < due_at):
+            continue
+        is_stored = False
+        with suppress(Unreachable):  # the node reports its own failures
+            position = agent.view.state.number
+            is_stored = await records.publish_contact(node, invite, addresses, position)
+        published = addresses
+        due_at = loop_time() + (PUBLISH_EVERY_S if is_stored else next(pauses_s))
+
+
+async def read_records(agent: Agent, node: GossipNode, invite: Invite) -> None:
+    """Looks for peers at the start and then rarely; more often while this peer is alone.
+
+    The rare lookups are not thorough, which would cost a crowd more than all its other gossip.
+    """
+    is_first = True
+    due_at = 0.0
+    due_if_alone_at = 0.0
+    pauses_s = backoff(timing.GOSSIP_S, timing.EXPIRY_S)
+    while True:
+        await asyncio.sleep(timing.FLUSH_S)
+        is_alone = not agent.session.is_open and not agent.view.holders
+        if not is_alone:
+            pauses_s = backoff(timing.GOSSIP_S, timing.EXPIRY_S)
+        if loop_time() < (due_if_alone_at if is_alone else due_at):
+            continue
+        is_thorough = is_first or not agent.session.is_open
+        with suppress(Unreachable):
+            contacts = await records.lookup_contacts(node, invite, is_thorough=is_thorough)
+            agent.neighbours.set_records(contacts)
+            is_first = False
+        due_at = loop_time() + timing.EXPIRY_S
+        due_if_alone_at = loop_time() + next(pauses_s)

@@ -1,0 +1,133 @@
+"""Tells the averaging service that this peer is alive, how far it is, and who has failed it."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from decentra.ipc.trainer_proxy import TrainerProxy, TrainerTotals
+from decentra.peer.disk_watch import DiskWatch
+from decentra.peer.network.links import Traffic
+from decentra.peer.network.routes import RouteWatch
+from decentra.peer.network.session import ServiceSession
+from decentra.peer.sending.delta_sender import DeltaSender
+from decentra.peer.weights.replica import Replica
+from decentra.protocol.bounds import clamp_count, clamp_rate, loss_or_none
+from decentra.protocol.messages import Counters, Heartbeat, Hello, PeerView
+
+
+class HeartbeatSender:
+    """Builds and sends this peer's heartbeats.
+
+    `trainer` and `sender` are None at storage peers, and `routes` on a simulated network.
+    """
+
+    def __init__(
+        self,
+        *,
+        session: ServiceSession,
+        replica: Replica,
+        traffic: Traffic,
+        trainer: TrainerProxy | None,
+        sender: DeltaSender | None,
+        disk_watch: DiskWatch,
+        routes: RouteWatch | None = None,
+    ) -> None:
+        self._session = session
+        self._replica = replica
+        self._traffic = traffic
+        self._trainer = trainer
+        self._sender = sender
+        self._disk_watch = disk_watch
+        self._routes = routes
+
+    def send(self) -> None:
+        """Sends a heartbeat now."""
+        self._session.is_heartbeat_due.clear()
+        view = self._session.view
+        failed_peers = view.avoided_peers() | ({view.me} if self._disk_watch.is_full else set())
+        heartbeat = Heartbeat(
+            position=self._replica.position,
+            counters=self.counters(),
+            is_done=self._sender is not None and self._sender.has_sent_all,
+            failed_peers=tuple(sorted(filter(view.state.is_trusted, failed_peers))),
+            stuck_weights=self._replica.stuck_weights() if view.is_host else (),
+            is_leaving=self._is_leaving,
+        )
+        self._session.send(heartbeat)
+
+    async def send_regularly(self, interval_s: float) -> None:
+        """Sends heartbeats until the task is cancelled."""
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(interval_s):
+                    await self._session.is_heartbeat_due.wait()
+            self.send()
+
+    async def send_evaluations(self) -> None:
+        """Sends each evaluation at once. A fast trainer makes several between two heartbeats."""
+        assert self._trainer is not None
+        while True:
+            await self._trainer.has_evaluated.wait()
+            self._trainer.has_evaluated.clear()
+            self.send()
+
+    def describe(self, hello: Hello) -> PeerView:
+        """Returns this peer as `status` is to show it while the host is away."""
+        named = self._session.view.peer(hello.peer)
+        return PeerView(
+            peer=hello.peer,
+            name=named.name or hello.name,
+            role=hello.role,
+            is_live=True,
+            addresses=hello.addresses,
+            experts=named.experts,
+            counters=self.counters(),
+            position=self._replica.position,
+        )
+
+    def counters(self) -> Counters:
+        """Returns this peer's work so far, within the bounds of the protocol."""
+        totals = TrainerTotals() if self._trainer is None else self._trainer.totals
+        expert_tokens = sorted(totals.expert_tokens.items())
+        held_out_loss, initial_held_out_loss = totals.held_out_losses
+        view = self._session.view
+        return Counters(
+            num_steps=clamp_count(totals.num_steps),
+            num_tokens=clamp_count(totals.num_tokens),
+            sent_bytes=self._traffic.sent_bytes,
+            received_bytes=self._traffic.received_bytes,
+            loss=loss_or_none(totals.loss),
+            tokens_per_s=clamp_rate(totals.tokens_per_s),
+            state=self._describe_state(),
+            expert_tokens=tuple((expert, clamp_count(tokens)) for expert, tokens in expert_tokens),
+            max_upload_bytes_per_s=self._traffic.max_bytes_per_s,
+            held_out_loss=loss_or_none(held_out_loss),
+            initial_held_out_loss=loss_or_none(initial_held_out_loss),
+            held_out_round=clamp_count(totals.held_out_round),
+            stats=totals.stats,
+            route=None if self._routes is None else self._routes.route(view),
+            num_reduced_fragments=len(view.fragments_to_reduce()),
+        )
+
+    @property
+    def _is_leaving(self) -> bool:
+        trainer = self._trainer
+        return trainer is not None and trainer.is_finished and not trainer.waits_for_others
+
+    def _describe_state(self) -> str:
+        if self._disk_watch.is_full:
+            return "disk full; its work waits"
+        if not self._replica.position:
+            return "fetching weights"
+        if self._sender is None:
+            state = "stores the model"
+        elif self._sender.has_sent_all:
+            state = "done"
+        elif self._sender.schedule.is_ahead:
+            state = "ahead, waits"
+        else:
+            state = "training"
+        if not self._session.is_open:
+            state += "; the host is away, rounds wait"
+        return state

@@ -1,0 +1,110 @@
+"""A peer's transfers: over gRPC with the host, and over libp2p with other peers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+
+from decentra.gossip.download import Downloader
+from decentra.gossip.exchange import Exchange
+from decentra.ids import Buffer, PeerId
+from decentra.peer.ports import AveragingService
+from decentra.peer.tasks import loop_time
+from decentra.peer.view import RunView
+from decentra.protocol import timing
+from decentra.protocol.messages import NO_PEER
+from decentra.protocol.requests import CHUNK_BYTES, GetBlob, PutDeltas, PutUpdates, TakeChunk
+from decentra.protocol.sources import higher_ranks
+
+# With a limit, chunks are small, so that no stream is silent for long while it waits.
+PACED_CHUNK_BYTES = 8 << 10
+
+
+@dataclass
+class Traffic:
+    """Counts a peer's packets and blobs, and limits all its uploads together.
+
+    Attributes:
+        max_bytes_per_s: The limit on uploads; 0 if there is none.
+        sent_bytes: The bytes sent so far.
+        received_bytes: The bytes received so far.
+    """
+
+    max_bytes_per_s: float = 0.0
+    sent_bytes: int = 0
+    received_bytes: int = 0
+    _free_at: float = 0.0
+
+    async def chunks(self, packets: Sequence[Buffer]) -> AsyncIterator[Buffer]:
+        """Yields the packets in chunks, each when it may be sent: first come, first served."""
+        chunk_bytes = PACED_CHUNK_BYTES if self.max_bytes_per_s else CHUNK_BYTES
+        for packet in packets:
+            for start in range(0, len(packet), chunk_bytes):
+                chunk = memoryview(packet)[start : start + chunk_bytes]
+                if self.max_bytes_per_s:
+                    await self._wait_for_turn(len(chunk))
+                self.sent_bytes += len(chunk)
+                yield chunk
+
+    async def _wait_for_turn(self, num_bytes: int) -> None:
+        starts_at = max(self._free_at, loop_time() - timing.TICK_S)  # allows for a short burst
+        self._free_at = starts_at + num_bytes / self.max_bytes_per_s
+        await asyncio.sleep(max(0.0, self._free_at - loop_time()))
+
+
+class Links:
+    """Sends a request by the one way that leads to its callee.
+
+    Attributes:
+        exchange: Makes requests over libp2p.
+        traffic: Counts and limits the transfers.
+        downloader: Resumes and verifies downloads.
+    """
+
+    def __init__(
+        self, view: RunView, service: AveragingService, exchange: Exchange, traffic: Traffic
+    ) -> None:
+        self.exchange = exchange
+        self.traffic = traffic
+        self.downloader = Downloader(self._get_blob, view.backoff)
+        self._view = view
+        self._service = service
+
+    async def upload(
+        self, peer: PeerId, request: PutDeltas | PutUpdates, packets: Sequence[Buffer]
+    ) -> None:
+        """Sends packets, and returns once the callee has accepted them."""
+        chunks = self.traffic.chunks(packets)
+        if peer == self._view.host:
+            await self._service.upload(request, chunks)
+        else:
+            await self.exchange.request(peer, request, lambda _chunk: None, chunks)
+
+    async def download(self, request: GetBlob, max_bytes: int, origin: PeerId = NO_PEER) -> bytes:
+        """Returns a blob from the peers of higher rank, else the host, else any other peer.
+
+        Args:
+            request: The blob.
+            max_bytes: Its size, or a bound on it.
+            origin: The reducer that made it, if it is an update.
+
+        Raises:
+            DecentraError: See `Downloader.download`.
+        """
+        view = self._view
+        higher = higher_ranks(request.digest, view.me, view.reachable_peers(), origin)
+        higher = [peer for peer in higher if peer not in view.avoided_peers()]
+        host = [view.host] if view.host and not view.is_host else []
+        sources = list(dict.fromkeys(higher + host + view.other_sources()))
+        return await self.downloader.download(request, max_bytes, sources, len(higher))
+
+    async def _get_blob(self, peer: PeerId, request: GetBlob, take: TakeChunk) -> None:
+        def count_and_take(chunk: bytes) -> None:
+            self.traffic.received_bytes += len(chunk)
+            take(chunk)
+
+        if peer == self._view.host and not self._view.is_host:
+            await self._service.get_blob(request, count_and_take)
+        else:
+            await self.exchange.request(peer, request, count_and_take)

@@ -1,0 +1,135 @@
+"""Asks a few neighbours for newer entries of the log, again and again.
+
+So a peer catches up while the host is away, finds a host that has moved or taken over, and notices
+a host that signs two logs. A peer that is asked by one with a later log asks back, so news spreads
+in both directions. Each visit has a task and a deadline of its own, so a slow one delays no other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from decentra.errors import LogForked, Refused
+from decentra.gossip.exchange import Exchange
+from decentra.ids import PeerId, short
+from decentra.peer.network.neighbours import Neighbours
+from decentra.peer.ports import Ports
+from decentra.peer.tasks import TRANSIENT_ERRORS, describe_error, loop_time, report_failure
+from decentra.peer.view import RunView
+from decentra.protocol import log, timing
+from decentra.protocol.auth.signed_log import Continuation
+from decentra.protocol.requests import GetLog
+from decentra.storage.contacts import Contact, read_contacts, write_contacts
+
+MAX_VISITS = 12
+# One party can make any number of leads and stall them, so they leave room for the neighbours.
+MAX_VISITS_WITH_LEADS = 8
+
+Follow = Callable[[Continuation], None]
+
+
+class LogGossip:
+    """The task that visits neighbours.
+
+    Args:
+        view: Has this peer's log.
+        addresses: This peer's own, for `pull` on the same machine.
+        neighbours: Chooses whom to visit.
+        exchange: Asks them.
+        ports: The disk, the worker and the events.
+    """
+
+    def __init__(
+        self,
+        view: RunView,
+        addresses: tuple[str, ...],
+        neighbours: Neighbours,
+        exchange: Exchange,
+        ports: Ports,
+    ) -> None:
+        self._view = view
+        self._me = Contact(view.me, addresses)
+        self._neighbours = neighbours
+        self._exchange = exchange
+        self._ports = ports
+        self._visiting: set[PeerId] = set()
+        self._saved_contacts: list[Contact] = []
+
+    async def run(self, follow: Follow) -> None:
+        """Visits neighbours until the task is cancelled, and gives what is new to `follow`."""
+        contacts = await self._ports.compute(read_contacts, self._ports.disk)
+        self._neighbours.add_contacts(reversed(contacts))
+        async with asyncio.TaskGroup() as visits:
+
+            def start_visits(peers: Sequence[PeerId], limit: int) -> None:
+                for peer in peers:
+                    if peer not in self._visiting and len(self._visiting) < limit:
+                        self._visiting.add(peer)
+                        visits.create_task(self._visit(peer, follow))
+
+            if self._view.is_host:  # its term is to start from the newest log that it can reach
+                start_visits([contact.peer for contact in self._neighbours.contacts()], MAX_VISITS)
+            next_round_at = 0.0
+            while True:
+                await asyncio.sleep(timing.RETRY_S)
+                if loop_time() + timing.RETRY_S > next_round_at:
+                    next_round_at = loop_time() + timing.GOSSIP_S
+                    start_visits(self._neighbours.choose(loop_time(), self._visiting), MAX_VISITS)
+                    await self._save_contacts()
+                start_visits(self._neighbours.take_leads(loop_time()), MAX_VISITS_WITH_LEADS)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(next_round_at - timing.RETRY_S):
+                        await self._neighbours.has_leads.wait()
+
+    async def _visit(self, peer: PeerId, follow: Follow) -> None:
+        has_log = False
+        try:
+            await self._compare(peer, follow)
+            has_log = True
+        except Refused:
+            pass  # it is behind, and asks back; or it has just started
+        except LogForked as error:
+            self._ports.events.emit("log-forked", reason=str(error))
+        except Exception as error:  # task boundary: no neighbour may end this peer
+            if not isinstance(error, TRANSIENT_ERRORS):
+                report_failure(self._ports.events, f"visiting {short(peer)}", repr(error))
+            self._view.backoff.add(peer, loop_time())
+            reason = describe_error(error)
+            self._ports.events.emit("gossip-failed", neighbour=short(peer), reason=reason)
+        finally:
+            self._visiting.discard(peer)
+        self._view.note_visit(peer, has_log=has_log)
+
+    async def _compare(self, peer: PeerId, follow: Follow) -> None:
+        signed_log = self._view.signed_log
+        entries = await self._exchange.ask(peer, GetLog(signed_log.position))
+        continuation = signed_log.verify(entries)
+        if not continuation.entries:
+            return
+        first = continuation.entries[0].entry
+        if isinstance(first, log.Snapshot) and not signed_log.state.revoked <= set(first.revoked):
+            # This peer keeps its log as the proof, and looks for the service that lacks them.
+            self._view.later_addresses = first.addresses
+            for verified in continuation.entries:
+                if isinstance(verified.entry, log.Advertised):
+                    self._view.later_addresses = verified.entry.addresses
+            return
+        follow(continuation)
+        if not self._view.is_current:
+            name = self._view.peer(peer).name or short(peer)
+            number = signed_log.position.number
+            reason = f"has the log up to entry {number} from {name}"
+            self._ports.events.emit("caught-up", reason=reason, entry=number)
+
+    async def _save_contacts(self) -> None:
+        contacts = self._neighbours.contacts()
+        if set(contacts) == set(self._saved_contacts):
+            return
+        self._neighbours.add_contacts(reversed(contacts))
+        try:
+            await self._ports.compute(write_contacts, self._ports.disk, (self._me, *contacts))
+            self._saved_contacts = contacts
+        except OSError as error:
+            report_failure(self._ports.events, "saving the addresses of other peers", error)

@@ -1,0 +1,51 @@
+"""Watches by which way this peer's deltas and updates travel."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+
+from decentra.errors import Unreachable
+from decentra.ids import PeerId
+from decentra.peer.view import RunView
+from decentra.protocol import timing
+from decentra.protocol.messages import Route
+
+Connections = Callable[[], Awaitable[Mapping[PeerId, Route]]]
+
+
+class RouteWatch:
+    """Keeps a recent list of this peer's p2p connections, for its heartbeats."""
+
+    def __init__(self, get_connections: Connections) -> None:
+        self._get_connections = get_connections
+        self._connections: Mapping[PeerId, Route] | None = None
+
+    async def run(self) -> None:
+        """Refreshes the list until it is cancelled."""
+        while True:
+            with suppress(Unreachable):  # p2pd is being restarted
+                self._connections = await self._get_connections()
+            await asyncio.sleep(timing.FLUSH_S)
+
+    def route(self, view: RunView) -> Route | None:
+        """Returns this peer's route, or None while it is unknown."""
+        if self._connections is None:
+            return None
+        return route_of(view, self._connections)
+
+
+def route_of(view: RunView, connections: Mapping[PeerId, Route]) -> Route | None:
+    """Returns the least direct way between a peer and the other peers that reduce.
+
+    Returns:
+        None for the host itself, and while a peer has no connection to any of those reducers.
+    """
+    reducers = {reducer for _, reducer in view.plan.reducers} - {view.me}
+    if view.is_host:
+        return None
+    if not reducers:
+        return Route.THROUGH_HOST
+    routes = {connections.get(reducer) for reducer in reducers}
+    return next((route for route in (Route.RELAYED, Route.DIRECT) if route in routes), None)

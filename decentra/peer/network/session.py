@@ -1,0 +1,191 @@
+"""A peer's stream to the averaging service, which reconnects by itself.
+
+Messages that are sent while no stream is open are dropped. The service sends its whole state on
+each new stream, and the peer then repeats whatever that state still asks for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from decentra.errors import (
+    DecentraError,
+    Expired,
+    LogBehind,
+    LogForked,
+    Refused,
+    Revoked,
+    RunOver,
+    StillStarting,
+    Unreachable,
+)
+from decentra.peer.network.links import Traffic
+from decentra.peer.ports import AveragingService, ServiceStream
+from decentra.peer.tasks import Signal
+from decentra.peer.view import RunView
+from decentra.protocol import timing
+from decentra.protocol.messages import Hello, PeerMessage, Plan, SwarmView
+from decentra.protocol.requests import PutLog
+from decentra.runtime.system import EventSink, backoff
+
+MAX_MESSAGES_PER_FRAME = 64  # the size of a frame is limited
+
+Dispatch = Callable[[Any], None]
+
+
+class ServiceSession:
+    """Keeps a stream to the service open, and keeps `view` up to date.
+
+    Args:
+        view: Gets the service's plans and views.
+        service: Opens the streams.
+        events: Gets an event when the service comes and goes.
+        was_admitted: An earlier process of this peer took part in the run. Another service at
+            the run's address is then taken for a temporary fault.
+
+    Attributes:
+        changed: Is set after each message, and when a stream begins or ends.
+        is_heartbeat_due: Set it if the service should hear of this peer's state at once.
+        has_failed: An attempt to reach the service has failed in this process.
+    """
+
+    def __init__(
+        self,
+        view: RunView,
+        service: AveragingService,
+        events: EventSink,
+        *,
+        was_admitted: bool = False,
+    ) -> None:
+        self.view = view
+        self.changed = Signal()
+        self.is_heartbeat_due = asyncio.Event()
+        self.has_failed = False
+        self._service = service
+        self._events = events
+        self._was_admitted = was_admitted
+        self._has_been_answered = False
+        self._outbox: asyncio.Queue[PeerMessage] | None = None  # None without an open stream
+        self._stream_deadline: asyncio.Timeout | None = None
+
+    @property
+    def is_open(self) -> bool:
+        return self._outbox is not None
+
+    def send(self, message: PeerMessage) -> None:
+        """Queues a message for the service, or drops it if no stream is open."""
+        if self._outbox is not None:
+            self._outbox.put_nowait(message)
+
+    async def flush(self) -> None:
+        """Waits a moment for the queued messages to leave."""
+        if self._outbox is None:
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timing.FLUSH_S):
+                await self._outbox.join()
+
+    def reconnect(self) -> None:
+        """Ends the stream, because gossip has brought a later term than that of its service."""
+        if self._stream_deadline is not None and not self._stream_deadline.expired():
+            self._stream_deadline.reschedule(0)
+
+    async def run(self, make_hello: Callable[[], Hello], dispatch: Dispatch) -> None:
+        """Connects and reconnects until the task is cancelled.
+
+        Args:
+            make_hello: Returns the first message for a new stream.
+            dispatch: Receives each message of the service, before `view` shows it.
+
+        Raises:
+            Revoked: The organiser revoked this peer.
+            RunOver: The run has ended.
+            DecentraError: Something else keeps out a peer that the run has never let in.
+        """
+        jitter = random.Random(self.view.me)
+        pauses_s = backoff(timing.RETRY_S, timing.MAX_RECONNECT_PAUSE_S, jitter)
+        while True:
+            try:
+                stream = await self._connect(make_hello)
+                self._events.emit("service-connected")
+                pauses_s = backoff(timing.RETRY_S, timing.MAX_RECONNECT_PAUSE_S, jitter)
+                await self._use(stream, dispatch)
+                reason = "the service closed the stream"
+            except LogForked as error:
+                reason = str(error)
+                self._events.emit("log-forked", reason=reason)
+            except DecentraError as error:
+                if not self._is_temporary(error):
+                    raise
+                reason = str(error)
+            self.has_failed = True
+            pause_s = next(pauses_s)
+            self._events.emit("service-away", reason=reason, retry_s=round(pause_s, 1))
+            await asyncio.sleep(pause_s)
+
+    async def _connect(self, make_hello: Callable[[], Hello]) -> ServiceStream:
+        """Opens a stream. A service that asks for this peer's log gets it first."""
+        signed_log = self.view.signed_log
+        while True:
+            # The host's own peer stays with the service beside it.
+            addresses = self.view.later_addresses + signed_log.state.addresses
+            try:
+                return await self._service.connect(
+                    make_hello(), () if self.view.is_host else addresses
+                )
+            except StillStarting:
+                pass
+            except LogBehind:
+                entries = signed_log.entries_after(None)
+                request = PutLog(tuple(map(len, entries)))
+                await self._service.upload(request, Traffic().chunks(entries))
+            await asyncio.sleep(timing.TICK_S)
+
+    def _is_temporary(self, error: DecentraError) -> bool:
+        if isinstance(error, Unreachable):
+            return True
+        if isinstance(error, Revoked | RunOver):
+            return False
+        if self._has_been_answered:
+            return True
+        is_final_refusal = isinstance(error, Refused) and not isinstance(error, Expired)
+        return self._was_admitted and not is_final_refusal
+
+    async def _use(self, stream: ServiceStream, dispatch: Dispatch) -> None:
+        """Sends and receives on a stream until it ends."""
+        self._outbox = asyncio.Queue()
+        self.view.is_current = True
+        self.changed.set()
+        sending = asyncio.create_task(_send_queued(self._outbox, stream))
+        try:
+            async with asyncio.timeout(None) as self._stream_deadline:
+                async for message in stream.messages():
+                    self._has_been_answered = True
+                    dispatch(message)
+                    if isinstance(message, Plan | SwarmView):
+                        self.view.update(message)
+                    self.changed.set()
+        except TimeoutError:
+            raise Unreachable("a later term has begun") from None
+        finally:
+            self._stream_deadline = None
+            self._outbox = None
+            self.view.is_current = False
+            self.changed.set()
+            sending.cancel()
+            await asyncio.gather(sending, return_exceptions=True)
+            await stream.close()
+
+
+async def _send_queued(outbox: asyncio.Queue[PeerMessage], stream: ServiceStream) -> None:
+    while True:
+        messages = [await outbox.get()]
+        while not outbox.empty() and len(messages) < MAX_MESSAGES_PER_FRAME:
+            messages.append(outbox.get_nowait())
+        await stream.send(*messages)
+        for _ in messages:
+            outbox.task_done()

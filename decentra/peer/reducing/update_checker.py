@@ -1,0 +1,102 @@
+"""The host's part in a round: an update counts once the host has checked and stored it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from decentra.deltas.compression.packet import decode_packet
+from decentra.deltas.outer.clipping import magnitude_of
+from decentra.errors import RejectedPayload, Unreachable
+from decentra.ids import FragmentId
+from decentra.peer.network.session import ServiceSession
+from decentra.peer.ports import Ports
+from decentra.peer.weights.replica import Replica
+from decentra.protocol import timing, validation
+from decentra.protocol.messages import UpdateReport
+from decentra.storage.files import BlobStore
+from decentra.storage.fragment_store import CheckedUpdate, FragmentStore
+
+ProposedUpdate = tuple[UpdateReport, bytes]  # with its packet
+
+
+@dataclass(frozen=True)
+class _CheckJob:
+    store: FragmentStore
+    report: UpdateReport
+    packet: bytes
+
+
+class UpdateChecker:
+    """Checks the updates of all reducers, the host's own too, and reports them to the service."""
+
+    def __init__(self, session: ServiceSession, replica: Replica, ports: Ports) -> None:
+        self._session = session
+        self._view = session.view
+        self._replica = replica
+        self._ports = ports
+        self._reports: dict[FragmentId, UpdateReport] = {}  # the newest of each fragment
+
+    async def accept(self, updates: Sequence[ProposedUpdate]) -> None:
+        """Stores and reports updates. Those that other updates have overtaken are dropped.
+
+        Raises:
+            RejectedPayload: An update is damaged, not finite, or over its limit.
+            Unreachable: The host lacks the weights that they start from.
+            OSError: The disk is full.
+        """
+        await self._wait_for_weights([report for report, _ in updates])
+        weights = self._replica.weights
+        async with weights.lock:
+            jobs = []
+            for report, packet in updates:
+                store = weights.get(report.fragment)
+                if store is not None and store.entry == report.start and store.digest:
+                    jobs.append(_CheckJob(store, report, packet))
+            results = await self._ports.compute(_check_and_store, jobs, self._ports.blobs)
+            for report, checked in results:
+                weights.remember_check(report.fragment, checked)
+
+        state = self._view.state
+        for report, _ in results:
+            defect = validation.find_defect(state, report)
+            if defect is not None and validation.starts_from_newest_weights(state, report):
+                raise RejectedPayload("norm", f"the update of {report.fragment}: {defect}")
+            self._reports[report.fragment] = report
+            self._session.send(report)
+
+    def resend(self) -> None:
+        """Repeats on a new stream the reports that may still count."""
+        for report in self._reports.values():
+            if validation.starts_from_newest_weights(self._view.state, report):
+                self._session.send(report)
+
+    async def _wait_for_weights(self, reports: Sequence[UpdateReport]) -> None:
+        """A reducer may have heard of the previous update before the host has applied it."""
+
+        def is_behind(report: UpdateReport) -> bool:
+            has_entry = report.start <= self._view.state.number
+            return not has_entry or not self._replica.is_newest(report.fragment)
+
+        try:
+            async with asyncio.timeout(timing.IDLE_S):
+                while any(map(is_behind, reports)):
+                    await self._replica.changed.next().wait()
+        except TimeoutError:
+            raise Unreachable("the host does not have the newest weights yet") from None
+
+
+def _check_and_store(
+    jobs: Sequence[_CheckJob], blobs: BlobStore
+) -> list[tuple[UpdateReport, CheckedUpdate]]:
+    """Measures each update, computes the weights after it, and syncs it to disk. Blocks."""
+    results = []
+    for job in jobs:
+        update_N = decode_packet(job.packet, job.store.fragment).dense()
+        magnitude = magnitude_of(update_N, job.store.fragment)
+        checked = job.store.check(job.report.update, update_N)
+        blobs.put(job.report.update, job.packet)
+        results.append((replace(job.report, magnitude=magnitude, weights=checked.weights), checked))
+    blobs.sync(*(job.report.update for job in jobs))
+    return results

@@ -1,0 +1,170 @@
+"""Delivers this peer's deltas to their reducers.
+
+A delta is offered until this peer has applied its update, always with the same bytes. So nothing is
+lost when a reducer or the service restarts, and nothing counts twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from decentra.errors import Refused
+from decentra.ids import FragmentId, PeerId
+from decentra.peer.network.links import Links
+from decentra.peer.network.session import ServiceSession
+from decentra.peer.reducing.reducer import Reducer
+from decentra.peer.sending.delta_tracker import Delta
+from decentra.peer.tasks import TRANSIENT_ERRORS, Signal, describe_error, loop_time, report_failure
+from decentra.peer.weights.trainer_sync import TrainerSync
+from decentra.protocol import timing, validation
+from decentra.protocol.messages import Stamp
+from decentra.protocol.requests import DeltaHeader, PutDeltas
+from decentra.runtime.system import EventSink
+
+MAX_CONCURRENT_PUSHES = 8  # a slow link carries only a few at a time
+PATIENCE_PER_UPLOAD = 4  # a reducer gets at least this many times as long as the upload took
+
+
+class OutgoingDelta(NamedTuple):
+    """A delta as it is sent. An empty packet says that this peer trained nothing."""
+
+    header: DeltaHeader
+    packet: bytes
+
+
+@dataclass(frozen=True)
+class _Receipt:
+    """One process of a reducer has received the delta with this stamp."""
+
+    stamp: Stamp
+    reducer: PeerId
+    reducer_process: str
+    expires_at: float  # after this, the reducer seems to have forgotten the delta
+
+
+class DeltaPusher:
+    """Sends each reducer the deltas that it lacks, in one request at a time.
+
+    Attributes:
+        changed: Is set when a request has ended or a receipt has expired.
+    """
+
+    def __init__(
+        self,
+        session: ServiceSession,
+        trainer_sync: TrainerSync,
+        links: Links,
+        own_reducer: Reducer,
+        events: EventSink,
+    ) -> None:
+        self.changed = Signal()
+        self._session = session
+        self._view = session.view
+        self._trainer_sync = trainer_sync
+        self._links = links
+        self._own_reducer = own_reducer
+        self._events = events
+        self._busy_reducers: set[PeerId] = set()
+        self._receipts: dict[FragmentId, _Receipt] = {}
+        self._untrained: dict[FragmentId, Stamp] = {}  # which their reducers do not know yet
+
+    def announce_untrained(self, fragment: FragmentId, stamp: Stamp) -> None:
+        """Queues a note for a fragment's reducer that no delta comes, so that it does not wait."""
+        self._untrained[fragment] = stamp
+
+    def push(self, fragments: Iterable[FragmentId], tasks: asyncio.TaskGroup) -> None:
+        """Starts requests to the idle reducers of these fragments, with all that they lack."""
+        by_reducer: dict[PeerId, list[OutgoingDelta]] = {}
+        for fragment in fragments:
+            reducer = self._view.reducer_of(fragment)
+            outgoing = None if reducer in self._busy_reducers else self._next_for(fragment, reducer)
+            if outgoing is not None:
+                by_reducer.setdefault(reducer, []).append(outgoing)
+        for reducer, deltas in by_reducer.items():
+            if len(self._busy_reducers) < MAX_CONCURRENT_PUSHES:
+                self._busy_reducers.add(reducer)
+                tasks.create_task(self._request(reducer, deltas))
+
+    def outgoing(self, fragment: FragmentId, delta: Delta) -> OutgoingDelta:
+        """Returns a delta as it is offered in the current term."""
+        stamp = replace(delta.stamp, term_id=self._view.state.term.id)
+        header = DeltaHeader(
+            fragment,
+            stamp,
+            delta.tokens,
+            num_bytes=len(delta.packet),
+            num_steps=delta.num_new_steps,
+            steps_per_epoch=math.ceil(self._trainer_sync.trainer.totals.steps_per_epoch or 0),
+        )
+        return OutgoingDelta(header, delta.packet)
+
+    def _next_for(self, fragment: FragmentId, reducer: PeerId) -> OutgoingDelta | None:
+        """Returns what a fragment's reducer lacks, and notices if it sits on a delta."""
+        delta = self._trainer_sync.trackers[fragment].delta
+        if delta is None:
+            if fragment not in self._untrained:
+                return None
+            return OutgoingDelta(DeltaHeader(fragment, self._untrained[fragment]), b"")
+
+        outgoing = self.outgoing(fragment, delta)
+        state = self._view.state
+        newest = state.newest_delta(self._view.me, fragment)
+        if not validation.is_open(state, fragment, delta.stamp, newest):
+            return None  # its update is on the way here
+        receipt = self._receipts.get(fragment)
+        if receipt is None or not self._covers(receipt, outgoing, reducer):
+            return outgoing
+        if loop_time() < receipt.expires_at:
+            self.changed.set_at(receipt.expires_at)
+            return None
+        self._avoid(reducer)
+        return outgoing
+
+    def _covers(self, receipt: _Receipt, outgoing: OutgoingDelta, reducer: PeerId) -> bool:
+        return (
+            receipt.stamp == outgoing.header.stamp
+            and receipt.reducer == reducer
+            and receipt.reducer_process == self._view.peer(reducer).process
+        )
+
+    def _avoid(self, reducer: PeerId) -> None:
+        """Tells the service, which gives the reducer's fragments to the host."""
+        self._view.backoff.add(reducer, loop_time())
+        self._session.is_heartbeat_due.set()
+
+    async def _request(self, reducer: PeerId, deltas: Sequence[OutgoingDelta]) -> None:
+        process = self._view.peer(reducer).process
+        began = loop_time()
+        try:
+            await self._deliver(reducer, deltas)
+            usual_s = self._view.state.manifest.rounds.straggler_timeout_s + timing.IDLE_S
+            expires_at = loop_time() + max(usual_s, PATIENCE_PER_UPLOAD * (loop_time() - began))
+            for header, packet in deltas:
+                if packet:
+                    receipt = _Receipt(header.stamp, reducer, process, expires_at)
+                    self._receipts[header.fragment] = receipt
+                else:
+                    self._untrained.pop(header.fragment, None)
+        except Refused as error:  # its view of the run is a moment behind
+            self._events.emit("offer-refused", reason=describe_error(error))
+            await asyncio.sleep(timing.RETRY_S)
+        except TRANSIENT_ERRORS as error:
+            report_failure(self._events, "offer", error)
+            self._avoid(reducer)
+            await asyncio.sleep(timing.RETRY_S)
+        finally:
+            self._busy_reducers.discard(reducer)
+            self.changed.set()
+
+    async def _deliver(self, reducer: PeerId, deltas: Sequence[OutgoingDelta]) -> None:
+        if reducer != self._view.me:
+            request = PutDeltas(tuple(header for header, _ in deltas))
+            await self._links.upload(reducer, request, [packet for _, packet in deltas])
+            return
+        for header, packet in deltas:
+            if not self._own_reducer.receive(reducer, header, packet, loop_time()):
+                raise Refused(f"the delta of {header.fragment} does not count")

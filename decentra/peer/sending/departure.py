@@ -1,0 +1,113 @@
+"""Decides when a peer leaves after its trainer has made all its steps.
+
+It leaves once the log has all its progress. If the trainer asks for it, the peer also waits until
+the others are done, so that all end with the same weights.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from decentra.ipc.trainer_proxy import TrainerProxy
+from decentra.peer.network.session import ServiceSession
+from decentra.peer.sending.delta_sender import DeltaSender
+from decentra.peer.tasks import loop_time
+from decentra.peer.weights.replica import Replica
+from decentra.protocol import timing
+from decentra.protocol.messages import PeerView, Role
+from decentra.protocol.names import MAX_LISTED_PEERS
+from decentra.runtime.system import EventSink
+
+POLL_S = timing.RETRY_S / 2
+ABSENT_HOST_S = timing.DIAL_S  # how long a peer that wants to leave waits for a host that is away
+
+
+@dataclass(frozen=True)
+class Departure:
+    """Watches a trainer's peer until it may leave.
+
+    Attributes:
+        lease_s: The time after which the service takes a silent peer for gone.
+    """
+
+    session: ServiceSession
+    replica: Replica
+    trainer: TrainerProxy
+    sender: DeltaSender
+    events: EventSink
+    lease_s: float
+
+    async def wait(self) -> str:
+        """Returns the reason for leaving, once it is time."""
+        await self.sender.is_done.wait()
+        previous_situation = (0.0, 0)
+        unchanged_since = 0.0
+        announced = ""
+        while True:
+            unfinished = self._unfinished_trainers()
+            patience_s = self._patience_s(unfinished)
+            situation = (patience_s, self.replica.position)
+            if situation != previous_situation:
+                previous_situation = situation
+                unchanged_since = loop_time()
+                if self.sender.has_sent_all:
+                    self.session.is_heartbeat_due.set()
+            if loop_time() >= unchanged_since + patience_s:
+                return self._reason()
+
+            awaited = _list_names([peer.name for peer in unfinished if peer.is_live])
+            if not awaited and loop_time() > unchanged_since + ABSENT_HOST_S:
+                awaited = "the host"
+            if self.sender.has_sent_all and awaited and awaited != announced:
+                announced = awaited
+                self._announce(awaited)
+            await asyncio.sleep(POLL_S)
+
+    def _unfinished_trainers(self) -> list[PeerView]:
+        """Returns the other trainers that are not done. They matter only once this peer is."""
+        if not self.sender.has_sent_all:
+            return []
+        view = self.session.view
+        trainers = [peer for peer in view.peers.values() if peer.role is Role.TRAINER]
+        return [peer for peer in trainers if peer.peer != view.me and not peer.is_done]
+
+    def _patience_s(self, unfinished: Sequence[PeerView]) -> float:
+        """Returns how long this peer stays if nothing changes."""
+        is_connected = self.session.is_open
+        if not self.sender.has_sent_all:
+            wants_to_leave = self.trainer.is_finished and not self.trainer.waits_for_others
+            if wants_to_leave and not is_connected:
+                return ABSENT_HOST_S
+            return math.inf
+
+        is_last = is_connected and not any(peer.is_live for peer in unfinished)
+        if not self.trainer.waits_for_others:
+            return 0.0
+        if not is_last or not self.replica.is_up_to_date:
+            return timing.EXPIRY_S  # if the log does not grow
+        if unfinished:
+            return self.lease_s  # they are absent, and may come back
+        return POLL_S
+
+    def _reason(self) -> str:
+        if not self.sender.has_sent_all:
+            return "the host is away, so this peer's steps since its last round were not merged"
+        if self.trainer.waits_for_others:
+            return "all peers have done their steps"
+        return "it has done its steps"
+
+    def _announce(self, awaited: str) -> None:
+        reason = (
+            f"done; waits for {awaited}, so that all end with the same model; Ctrl-C stops waiting"
+        )
+        self.events.emit("still-serving", reason=reason)
+
+
+def _list_names(names: Sequence[str]) -> str:
+    """Names a few peers. A crowd's list would be long, and be printed anew whenever one is done."""
+    if len(names) > MAX_LISTED_PEERS:
+        return f"more than {MAX_LISTED_PEERS} other peers"
+    return ", ".join(sorted(names))

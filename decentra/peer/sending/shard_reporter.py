@@ -1,0 +1,34 @@
+"""Tells the averaging service how far this peer's trainer has read the run's data set."""
+
+from __future__ import annotations
+
+import asyncio
+
+from decentra.config import DatasetSpec
+from decentra.ipc.trainer_proxy import TrainerProxy
+from decentra.peer.network.session import ServiceSession
+from decentra.peer.tasks import loop_time
+from decentra.protocol.shards import SHARDS_PER_READER, ShardReport, unread_rows
+
+POLL_S = 0.25  # longer than `dealer.MIN_DEAL_INTERVAL_S`
+REPORT_INTERVAL_S = 1.0  # a machine that dies leaves the rows of this time to be read again
+
+
+async def report_shards(
+    dataset: DatasetSpec, trainer: TrainerProxy, session: ServiceSession
+) -> None:
+    """Sends reports until the task is cancelled, more often while the trainer needs a shard."""
+    sent_at = loop_time()
+    while True:
+        await asyncio.sleep(POLL_S)
+        report = trainer.shard_report
+        if report is None:  # the trainer has data of its own, or has not begun
+            continue
+        if _needs_shard(dataset, report) or loop_time() >= sent_at + REPORT_INTERVAL_S:
+            sent_at = loop_time()
+            session.send(report)
+
+
+def _needs_shard(dataset: DatasetSpec, report: ShardReport) -> bool:
+    unfinished = [position for position in report.positions if unread_rows(dataset, position)]
+    return len(unfinished) < SHARDS_PER_READER

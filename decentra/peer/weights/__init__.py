@@ -1,0 +1,1 @@
+"""Makes a peer's weights follow the log. Begin with `replica`."""

@@ -1,0 +1,210 @@
+"""The worker job that applies changes from the log to the committed and the live weights.
+
+The table in `delta_tracker` says how the live weights move. Shapes: N elements of a fragment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+import torch
+from torch import Tensor
+
+from decentra.deltas.compression.packet import decode_packet
+from decentra.errors import IntegrityError, RejectedPayload
+from decentra.ids import FragmentId
+from decentra.ipc.shared_memory import SharedMemory
+from decentra.ipc.trainer_proxy import TrainerProgress
+from decentra.models.packing import pack_fragment
+from decentra.peer.sending.delta_tracker import DeltaTracker
+from decentra.protocol import log
+from decentra.storage.fragment_store import AppliedUpdate, FragmentStore, decode_weights
+from decentra.storage.replica_state import PendingChange
+
+
+@dataclass(frozen=True)
+class LiveFragment:
+    """The trainer's side of one fragment.
+
+    Attributes:
+        memory: Takes the changes of the live weights. None before the trainer has started.
+        tracker: A copy of the fragment's tracker, which the job changes. None if this peer does
+            not train the fragment.
+        progress: The trainer's steps and tokens so far.
+        packed_bits: The bits of each matrix that the trainer wants to get packed, by name.
+    """
+
+    memory: SharedMemory | None
+    tracker: DeltaTracker | None
+    progress: TrainerProgress
+    packed_bits: Mapping[str, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class ApplyJob:
+    """One change of one fragment.
+
+    Attributes:
+        change: What the log says.
+        payload: The update's packet, or the complete weights.
+        store: The committed weights, whose tensor is lent to the job. Empty for a new fragment.
+        state_before: The state in the log that those weights belong to.
+        live: The trainer's side. None at a storage peer.
+    """
+
+    change: PendingChange
+    payload: bytes
+    store: FragmentStore
+    state_before: log.FragmentState | None
+    live: LiveFragment | None
+
+    @property
+    def tracker(self) -> DeltaTracker | None:
+        return None if self.live is None else self.live.tracker
+
+
+@dataclass(frozen=True)
+class AppliedChange:
+    """The result of an `ApplyJob`.
+
+    Attributes:
+        change: The change that was applied.
+        store: The new committed weights.
+        tracker: The new tracker, if this peer trains the fragment.
+        is_recovery: Complete weights replaced the earlier ones.
+        is_damaged: The weights do not match the log, and the disk could not repair them.
+    """
+
+    change: PendingChange
+    store: FragmentStore
+    tracker: DeltaTracker | None
+    is_recovery: bool
+    is_damaged: bool = False
+
+
+@dataclass
+class BatchResult:
+    """The results of `apply_batch`. A change that is not among the applied ones had no effect.
+
+    Attributes:
+        applied: The changes that were applied.
+        unreadable: The reason for each fragment whose payload was rejected.
+        disk_error: The error that ended the batch early.
+    """
+
+    applied: list[AppliedChange] = field(default_factory=list)
+    unreadable: dict[FragmentId, str] = field(default_factory=dict)
+    disk_error: OSError | None = None
+
+
+def apply_batch(jobs: Sequence[ApplyJob]) -> BatchResult:
+    """Applies one change to each of some fragments, and writes the due checkpoints. Blocks.
+
+    Errors are returned and not raised, because the stores before them have changed already.
+    """
+    result = BatchResult()
+    for job in jobs:
+        try:
+            result.applied.append(_apply(job))
+        except RejectedPayload as error:
+            result.unreadable[job.change.fragment] = str(error)
+        except OSError as error:
+            result.disk_error = error
+            return result
+    result.applied = [_checkpoint_if_due(applied) for applied in result.applied]
+    return result
+
+
+def _apply(job: ApplyJob) -> AppliedChange:
+    is_update = job.change.update is not None and not job.store.is_empty
+    if is_update:
+        store, difference_N = _add_update(job)
+    else:
+        store, difference_N = _replace_weights(job)
+
+    if job.live is not None:
+        if difference_N is None or _is_reset(job):
+            _reload_live(job.live, job.change, store, drops_progress=difference_N is not None)
+        else:
+            _shift_live(job.live, job.change, difference_N)
+    is_recovery = not is_update and not job.store.is_empty
+    return AppliedChange(job.change, store, job.tracker, is_recovery)
+
+
+def _add_update(job: ApplyJob) -> tuple[FragmentStore, Tensor | None]:
+    """Returns the new store, and the decoded update if this peer trains the fragment."""
+    assert job.change.update is not None
+    state = job.change.fragment_state
+    update_N = None
+    if job.tracker is not None:
+        update_N = decode_packet(job.payload, job.store.fragment).dense()
+    step = AppliedUpdate(state.entry, job.change.update, state.weights)
+    return job.store.apply(step, job.payload, update_N), update_N
+
+
+def _replace_weights(job: ApplyJob) -> tuple[FragmentStore, Tensor | None]:
+    """Returns the new store, and the difference to the old weights if it is needed and known."""
+    state = job.change.fragment_state
+    values_N = decode_weights(job.store.fragment, job.payload)
+    difference_N = None
+    if job.tracker is not None and not job.store.is_empty:
+        if job.store.digest:
+            difference_N = values_N - job.store.values_N
+        elif job.state_before is not None and job.state_before.weights == state.weights:
+            # The committed weights were damaged in memory, and the live ones were not.
+            difference_N = torch.zeros_like(values_N)
+    return job.store.overwrite(state.entry, state.weights, values_N), difference_N
+
+
+def _is_reset(job: ApplyJob) -> bool:
+    """Returns whether a rollback requires the peers to drop their progress."""
+    if job.state_before is None:
+        return False
+    return job.change.fragment_state.num_resets > job.state_before.num_resets
+
+
+def _reload_live(
+    live: LiveFragment, change: PendingChange, store: FragmentStore, *, drops_progress: bool
+) -> None:
+    """Replaces the live weights with the committed ones."""
+    if live.tracker is not None:
+        live.tracker.settle(change.fragment_state, change.own_delta)
+        live.tracker.forget(live.progress if drops_progress else None)
+    if live.memory is not None:
+        put_weights(live.memory, store, live.packed_bits)
+
+
+def put_weights(memory: SharedMemory, store: FragmentStore, packed_bits: Mapping[str, int]) -> None:
+    """Hands committed weights to the trainer, in the form in which it only has to copy them."""
+    fragment = store.fragment
+    if packed_bits:
+        memory.put("load-packed", fragment.id, pack_fragment(fragment, store.values_N, packed_bits))
+    else:
+        memory.put("load", fragment.id, store.values_N)
+
+
+def _shift_live(live: LiveFragment, change: PendingChange, difference_N: Tensor) -> None:
+    """Moves the live weights like the committed ones, less this peer's own part of the update."""
+    tracker = live.tracker
+    assert tracker is not None, "only trained fragments have a difference"
+    own_delta = tracker.settle(change.fragment_state, change.own_delta)
+    if own_delta is not None and change.own_delta is not None:
+        own_N = own_delta.decoded(tracker.fragment).dense()
+        difference_N.sub_(own_N, alpha=change.own_delta.step_fraction)
+    if live.memory is not None:
+        live.memory.put("shift", change.fragment, difference_N)
+
+
+def _checkpoint_if_due(applied: AppliedChange) -> AppliedChange:
+    store = applied.store
+    if not store.needs_checkpoint:
+        return applied
+    try:
+        store = store.verify()
+        store = store.take_checkpoint()
+    except IntegrityError:
+        return replace(applied, is_damaged=True)
+    except OSError:
+        pass  # the disk is full, so the checkpoint is tried again after the next update
+    return replace(applied, store=store)

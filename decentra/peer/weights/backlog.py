@@ -1,0 +1,84 @@
+"""The changes that the log has and a peer's weights still lack. No I/O, no clock."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+
+from decentra.ids import Digest, FragmentId
+from decentra.peer.view import RunView
+from decentra.storage.replica_state import PendingChange
+
+
+class Backlog:
+    """The pending changes of each fragment, oldest first.
+
+    A change stays here while the worker applies it, so a fragment without pending changes has the
+    newest weights.
+    """
+
+    def __init__(self, view: RunView) -> None:
+        self._view = view
+        self._queues: dict[FragmentId, deque[PendingChange]] = {}
+        self._unsettled: set[FragmentId] = set()
+
+    def newest_change(self, fragment: FragmentId, update: Digest | None = None) -> PendingChange:
+        """Returns the change to a fragment's newest weights: by an update, or else as a whole."""
+        state = self._view.state
+        own_delta = state.newest_delta(self._view.me, fragment)
+        return PendingChange(state.fragment_states[fragment], own_delta, update)
+
+    def has(self, fragment: FragmentId) -> bool:
+        """Returns whether a fragment has pending changes."""
+        return bool(self._queues.get(fragment))
+
+    def of(self, fragment: FragmentId) -> tuple[PendingChange, ...]:
+        """Returns a fragment's pending changes."""
+        return tuple(self._queues.get(fragment, ()))
+
+    def all(self) -> list[PendingChange]:
+        """Returns the pending changes of all fragments."""
+        return [change for queue in self._queues.values() for change in queue]
+
+    def next_changes(self) -> list[PendingChange]:
+        """Returns the oldest pending change of each fragment."""
+        return [queue[0] for queue in self._queues.values() if queue]
+
+    def is_next(self, change: PendingChange) -> bool:
+        """Returns whether a change is still the oldest pending one of its fragment."""
+        queue = self._queues.get(change.fragment)
+        return queue is not None and len(queue) > 0 and queue[0] == change
+
+    def is_unsettled(self, fragment: FragmentId) -> bool:
+        """Returns whether a fragment's weights may come from entries that the run has lost."""
+        return fragment in self._unsettled
+
+    def append(self, change: PendingChange) -> None:
+        """Adds a change after the others of its fragment."""
+        self._queues.setdefault(change.fragment, deque()).append(change)
+
+    def skip_to_newest(self, fragment: FragmentId, after: PendingChange | None = None) -> None:
+        """Replaces a fragment's pending changes with its newest complete weights.
+
+        Args:
+            fragment: The fragment's id. Other peers may no longer have its older weights.
+            after: A change that stays, and is applied first.
+        """
+        queue = deque([self.newest_change(fragment)])
+        if after is not None:
+            queue.appendleft(after)
+        self._queues[fragment] = queue
+
+    def restart(self, stale_fragments: Iterable[FragmentId]) -> None:
+        """Drops all changes after a jump in the log. The stale fragments are fetched anew."""
+        self._queues = {}
+        self._unsettled = set()
+        for fragment in stale_fragments:
+            self._unsettled.add(fragment)
+            self.skip_to_newest(fragment)
+
+    def complete(self, change: PendingChange) -> None:
+        """Removes a change that was applied. If it was replaced meanwhile, its successor stays."""
+        if self.is_next(change):
+            self._queues[change.fragment].popleft()
+            self._unsettled.discard(change.fragment)

@@ -1,0 +1,138 @@
+"""Gets the payloads of pending changes: from this peer's disk, or else from other peers."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+from decentra.deltas.fragments.vectors import FLOAT_BYTES
+from decentra.errors import Refused
+from decentra.ids import Digest, FragmentId
+from decentra.peer.network.links import Links
+from decentra.peer.tasks import TRANSIENT_ERRORS, Signal, describe_error
+from decentra.peer.view import RunView
+from decentra.peer.weights.backlog import Backlog
+from decentra.peer.weights.weight_table import WeightTable
+from decentra.protocol import timing
+from decentra.protocol.messages import NO_PEER
+from decentra.protocol.requests import GetBlob
+from decentra.runtime.system import EventSink
+from decentra.storage.replica_state import PendingChange
+
+MAX_FETCHES = 8
+MAX_FETCHED_BYTES = 32 << 20  # no further fetch begins while this much is under way
+
+
+@dataclass(frozen=True)
+class ReadyChange:
+    """A pending change with its payload: the update's packet, or the complete weights."""
+
+    change: PendingChange
+    payload: bytes
+
+
+class Fetcher:
+    """Fetches payloads in the background, for a few fragments at a time.
+
+    Attributes:
+        changed: Is set when a fetch has ended.
+    """
+
+    def __init__(
+        self, view: RunView, backlog: Backlog, weights: WeightTable, links: Links, events: EventSink
+    ) -> None:
+        self.changed = Signal()
+        self._view = view
+        self._backlog = backlog
+        self._weights = weights
+        self._links = links
+        self._events = events
+        self._fetching: dict[FragmentId, PendingChange] = {}
+        self._fetched: dict[FragmentId, ReadyChange] = {}
+        # The weights that no source has given, with the bytes of them that had come by then.
+        self._failed: dict[FragmentId, tuple[Digest, int]] = {}
+
+    def collect(self, tasks: asyncio.TaskGroup) -> list[ReadyChange]:
+        """Returns the next changes whose payloads are here, and starts to fetch the others.
+
+        All peers fetch in the same order, so a source is not busy with what its callers hold back.
+        """
+
+        def order(change: PendingChange) -> tuple[bool, int, FragmentId]:
+            return change.fragment in self._failed, change.fragment_state.entry, change.fragment
+
+        ready = []
+        for change in sorted(self._backlog.next_changes(), key=order):
+            fetched = self._fetched.get(change.fragment)
+            if fetched is not None and fetched.change == change:
+                ready.append(fetched)
+            elif change.fragment not in self._fetching and self._has_room():
+                self._fetching[change.fragment] = change
+                tasks.create_task(self._fetch(change))
+        return ready
+
+    def payload_of(self, request: GetBlob) -> bytes | None:
+        """Returns a blob that was fetched and waits to be applied."""
+        fetched = self._fetched.get(request.fragment)
+        if fetched is None or fetched.change.digest != request.digest:
+            return None
+        return fetched.payload
+
+    def has_started(self, fragment: FragmentId) -> bool:
+        """Returns whether a payload for a fragment is being fetched, or waits to be applied."""
+        return fragment in self._fetching or fragment in self._fetched
+
+    def stuck_fragments(self) -> list[FragmentId]:
+        """Returns those whose newest weights no source gave, and of which nothing came since."""
+        stuck = []
+        for fragment, (digest, num_bytes) in sorted(self._failed.items()):
+            is_wanted = any(change.digest == digest for change in self._backlog.of(fragment))
+            if is_wanted and self._links.downloader.num_received_bytes(digest) == num_bytes:
+                stuck.append(fragment)
+        return stuck
+
+    def discard(self, fragment: FragmentId) -> None:
+        """Drops a fragment's payload, after it was applied or turned out to be unreadable."""
+        self._fetched.pop(fragment, None)
+
+    def _has_room(self) -> bool:
+        num_bytes = sum(map(self._size_of, self._fetching.values()))
+        return len(self._fetching) < MAX_FETCHES and num_bytes < MAX_FETCHED_BYTES
+
+    def _size_of(self, change: PendingChange) -> int:
+        if change.update is not None:
+            return change.fragment_state.num_bytes
+        return FLOAT_BYTES * self._weights.layout[change.fragment].num_elements
+
+    async def _fetch(self, change: PendingChange) -> None:
+        fragment = change.fragment
+        try:
+            self._fetched[fragment] = ReadyChange(change, await self._get(change))
+            self._failed.pop(fragment, None)
+        except TRANSIENT_ERRORS as error:
+            self._note_failure(change, error)
+            await asyncio.sleep(timing.RETRY_S)
+        finally:
+            del self._fetching[fragment]
+            self.changed.set()
+
+    async def _get(self, change: PendingChange) -> bytes:
+        payload = await self._weights.read(change.fragment, change.digest)
+        if payload is not None:
+            return payload
+        state = change.fragment_state
+        request = GetBlob(change.digest, change.fragment, entry=state.entry)
+        origin = NO_PEER if change.update is None else state.reducer
+        return await self._links.download(request, self._size_of(change), origin)
+
+    def _note_failure(self, change: PendingChange, error: BaseException) -> None:
+        # A missing update is no failure yet, since the complete weights replace it.
+        event = "operation-failed" if change.update is None else "updates-late"
+        self._events.emit(event, what=f"fetching {change.fragment}", reason=describe_error(error))
+        num_bytes = self._links.downloader.num_received_bytes(change.digest)
+        if change.update is None:
+            self._failed[change.fragment] = (change.digest, num_bytes)
+        # A host that is present has every recent blob, unless it says that it has not.
+        has_host = self._view.is_current and not self._view.is_host
+        if isinstance(error, Refused) or not (has_host or num_bytes):
+            self._backlog.skip_to_newest(change.fragment)

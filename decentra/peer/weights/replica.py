@@ -1,0 +1,375 @@
+"""Makes this peer's weights follow the log.
+
+Each fragment follows by itself, update by update, or with its complete weights if those are fewer
+bytes. A change takes this way: it is read from an entry and waits in the `Backlog`,
+the `Fetcher` gets its payload, a job from `apply` computes the new weights and moves the trainer's
+along, and the result goes into the `WeightTable`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+
+from decentra.deltas.fragments.vectors import FLOAT_BYTES
+from decentra.errors import IntegrityError, RejectedPayload
+from decentra.ids import Digest, FragmentId
+from decentra.peer.network.links import Links
+from decentra.peer.network.session import ServiceSession
+from decentra.peer.ports import Ports
+from decentra.peer.tasks import Signal, loop_time, report_failure, uncancellable
+from decentra.peer.weights.apply import AppliedChange, ApplyJob, apply_batch
+from decentra.peer.weights.backlog import Backlog
+from decentra.peer.weights.fetcher import Fetcher, ReadyChange
+from decentra.peer.weights.trainer_sync import TrainerSync
+from decentra.peer.weights.weight_table import WeightTable
+from decentra.protocol import log, serialization, timing
+from decentra.protocol.auth.signed_log import Continuation
+from decentra.protocol.messages import NO_DIGEST
+from decentra.protocol.requests import GetBlob
+from decentra.storage.fragment_store import FragmentFiles
+from decentra.storage.replica_state import (
+    STATE_FILE,
+    PendingChange,
+    ReplicaState,
+    read_replica_state,
+)
+
+REQUEST_COST_BYTES = 16 << 10  # what could be sent in the time that one request takes
+
+
+class Replica:
+    """This peer's copy of the run's weights.
+
+    Args:
+        session: Has the log.
+        weights: The table that the weights go into.
+        links: Where updates and weights come from.
+        ports: The disk, the worker and the events.
+        trainer_sync: The trainer's side. None at a storage peer.
+
+    Attributes:
+        weights: The committed weights.
+        backlog: The changes that the log has and the weights lack.
+        fetcher: Gets the payloads of those changes.
+        loaded: Is set once `load` has pinned the files of the earlier process.
+        has_weights: This peer has had the weights of all fragments at least once.
+        progressed: Is set after a step that applied changes.
+        changed: Is also set when the log has moved, or a fetch has ended.
+    """
+
+    def __init__(
+        self,
+        session: ServiceSession,
+        weights: WeightTable,
+        links: Links,
+        ports: Ports,
+        trainer_sync: TrainerSync | None,
+    ) -> None:
+        self.weights = weights
+        self.backlog = Backlog(session.view)
+        self.fetcher = Fetcher(session.view, self.backlog, weights, links, ports.events)
+        self.loaded = asyncio.Event()
+        self.has_weights = False
+        self.progressed = Signal()
+        self.changed = Signal(session.changed, self.fetcher.changed, self.progressed)
+        self._view = session.view
+        self._state = session.view.state
+        self._ports = ports
+        self._trainer_sync = trainer_sync
+        self._to_verify: set[FragmentId] = set()
+        self._has_unsaved_news = False
+        self._saved_at = -timing.SAVE_S
+        self._saved_essentials: object = None
+
+    # ------------------------------------------------------------ how far the weights are
+
+    @property
+    def position(self) -> int:
+        """The number of the newest entry whose weights are here, or 0 before the first weights."""
+        if not self.has_weights:
+            return 0
+        pending = [change for change in self.backlog.all() if change.fragment in self.weights]
+        if not pending:
+            return self._state.number
+        return min(change.fragment_state.entry for change in pending) - 1
+
+    @property
+    def is_up_to_date(self) -> bool:
+        """Whether the weights of all fragments are those of the newest received entry."""
+        return 0 < self.position == self._state.number and self._has_all_fragments()
+
+    def is_newest(self, fragment: FragmentId) -> bool:
+        """Returns whether this peer has the newest weights of a fragment."""
+        return fragment in self.weights and not self.backlog.has(fragment)
+
+    def stuck_weights(self) -> tuple[tuple[FragmentId, Digest], ...]:
+        """See `Heartbeat`."""
+        digests = self.weights.digests()
+        stuck = self.fetcher.stuck_fragments()
+        return tuple((fragment, digests.get(fragment, NO_DIGEST)) for fragment in stuck)
+
+    def expects(self, request: GetBlob) -> bool:
+        """Returns whether this peer is about to get a blob that it does not have yet."""
+        if request.entry > self._state.number:
+            return True
+        if request.fragment in self._state.fragment_states and request.fragment not in self.weights:
+            # It fetches complete weights first, which may take long.
+            first = self.backlog.of(request.fragment) or [
+                self.backlog.newest_change(request.fragment)
+            ]
+            is_pending = first[0].digest == request.digest
+        else:
+            pending = self.backlog.of(request.fragment)
+            is_pending = any(change.digest == request.digest for change in pending)
+        return is_pending and self.fetcher.payload_of(request) is None
+
+    async def read(self, request: GetBlob) -> bytes | None:
+        """Returns a blob, or None if this peer does not have it."""
+        payload = self.fetcher.payload_of(request)
+        return payload or await self.weights.read(request.fragment, request.digest)
+
+    def weights_until(self, number: int) -> dict[FragmentId, Digest] | None:
+        """Returns the weights on disk for a rollback to entry `number`, or None while loading."""
+        if not self.has_weights:
+            return None
+        digests = {}
+        for fragment, store in self.weights.items():
+            digest = store.files.weights_until(number)
+            if digest is not None:
+                digests[fragment] = digest
+        return digests
+
+    def _has_all_fragments(self) -> bool:
+        return all(fragment in self.weights for fragment in self._state.fragment_states)
+
+    # ------------------------------------------------------------ receiving the log
+
+    def follow(self, continuation: Continuation) -> None:
+        """Appends new entries to the log, and queues the changes that they make."""
+        self._has_unsaved_news = True
+        for verified in continuation.entries:
+            moved = self._view.signed_log.append(verified)
+            if continuation.is_jump:
+                continue
+            updates = {
+                update.fragment: update.update for update, _ in log.updates_in(verified.entry)
+            }
+            for fragment in moved:
+                if fragment in self.weights or self.backlog.has(fragment):
+                    self._enqueue(self.backlog.newest_change(fragment, updates.get(fragment)))
+        if continuation.is_jump:
+            self.backlog.restart(list(filter(self._is_stale, self.weights)))
+
+    def _is_stale(self, fragment: FragmentId) -> bool:
+        has_newest = self.weights.state_of(fragment) == self._state.fragment_states[fragment]
+        # A pending change may be in the worker right now, and will then move the weights.
+        return self.backlog.has(fragment) or not has_newest
+
+    def _enqueue(self, change: PendingChange) -> None:
+        """Adds a change to the backlog, or skips to the complete weights if that is faster."""
+        if change.update is not None and self._ports.blobs.has(change.update):
+            change = replace(change, is_stored=True)
+        self.backlog.append(change)
+
+        fragment = change.fragment
+        pending = self.backlog.of(fragment)
+        downloads = [item for item in pending if not item.is_stored]
+        # A storage peer prefers updates, because it serves the recent ones to the others.
+        request_bytes = 0 if self._trainer_sync is None else REQUEST_COST_BYTES
+        update_bytes = sum(item.fragment_state.num_bytes + request_bytes for item in downloads)
+        weight_bytes = FLOAT_BYTES * self.weights.layout[fragment].num_elements + request_bytes
+        if len(downloads) <= 1 or update_bytes <= weight_bytes:
+            return
+        # A download of weights goes on. If it started anew, a slow link would never finish one.
+        is_downloading = pending[0].update is None and self.fetcher.has_started(fragment)
+        self.backlog.skip_to_newest(fragment, after=pending[0] if is_downloading else None)
+
+    # ------------------------------------------------------------ applying it
+
+    async def step(self, fetches: asyncio.TaskGroup) -> bool:
+        """Applies the changes whose payloads are here, and starts to fetch the others.
+
+        Args:
+            fetches: Owns the tasks that fetch.
+
+        Returns:
+            Whether any change was ready.
+
+        Raises:
+            OSError: The disk is full. What could not be applied is still pending.
+        """
+        while self._to_verify:
+            await self._verify(self._to_verify.pop())
+        me = self._view.peer(self._view.me)
+        if self._trainer_sync is not None and me.name:  # until then the trainer waits
+            await self._trainer_sync.follow_placement(me.experts)
+        self._queue_missing_fragments()
+
+        ready = self.fetcher.collect(fetches)
+        self._has_unsaved_news |= bool(ready)
+        try:
+            if ready:
+                await self._apply(ready)
+            await self._start_training_if_complete()
+            if self._is_save_due():
+                await self._save()
+        finally:
+            # Weights may have moved before a disk error, and the next step would not say so.
+            if ready:
+                self.progressed.set()
+        return bool(ready)
+
+    def _queue_missing_fragments(self) -> None:
+        for fragment in self._state.fragment_states:
+            if fragment not in self.weights and not self.backlog.has(fragment):
+                self.backlog.skip_to_newest(fragment)
+
+    async def _start_training_if_complete(self) -> None:
+        """Sets `has_weights` once all fragments are here, and then lets the trainer start."""
+        if self._state.fragment_states and self._has_all_fragments():
+            self.has_weights = True
+        if self.has_weights and self._trainer_sync is not None:
+            await self._trainer_sync.start_training()
+
+    async def verify_all(self) -> None:
+        """Compares the weights of all fragments with the log."""
+        for fragment in list(self.weights):  # a copy, since more fragments may arrive meanwhile
+            await self._verify(fragment)
+
+    async def _verify(self, fragment: FragmentId) -> None:
+        if fragment not in self.weights:
+            return
+        try:
+            await self.weights.verify(fragment)
+        except IntegrityError as error:
+            self._ports.events.emit("damaged-weights", reason=f"{error}; they are fetched again")
+            self.backlog.skip_to_newest(fragment)
+
+    async def _apply(self, ready: Sequence[ReadyChange]) -> None:
+        # A job changes tensors in place, so its results must arrive even if this task is cancelled.
+        if self._trainer_sync is None:
+            await uncancellable(self._apply_batch(ready))
+            return
+        by_fragment = {item.change.fragment: item for item in ready}
+        # Begin the exchange first and take the lock second, as the delta sender does.
+        async with self._trainer_sync.trainer.exchanging():
+            async for fragments in self._trainer_sync.batches(by_fragment):
+                batch = [by_fragment[fragment] for fragment in fragments]
+                await uncancellable(self._apply_batch(batch))
+
+    async def _apply_batch(self, batch: Sequence[ReadyChange]) -> None:
+        async with self.weights.lock:
+            # The backlog may have changed during the wait for the trainer and the lock.
+            jobs = [self._job_for(item) for item in batch if self.backlog.is_next(item.change)]
+            result = await self._ports.compute(apply_batch, jobs)
+            for applied in result.applied:
+                self._accept(applied)
+            if self._trainer_sync is not None:
+                self._trainer_sync.trainer.send_pending()
+        for fragment, reason in result.unreadable.items():
+            report_failure(self._ports.events, f"reading weights of {fragment}", reason)
+            self.fetcher.discard(fragment)
+        if result.disk_error is not None:
+            raise result.disk_error
+
+    def _job_for(self, ready: ReadyChange) -> ApplyJob:
+        fragment = ready.change.fragment
+        live = None
+        if self._trainer_sync is not None:
+            live = self._trainer_sync.live_fragment(fragment)
+        store = self.weights.get(fragment)
+        if store is None:
+            is_trained = live is not None and live.tracker is not None
+            store = self.weights.empty_store(fragment, is_trained=is_trained)
+        return ApplyJob(ready.change, ready.payload, store, self.weights.state_of(fragment), live)
+
+    def _accept(self, applied: AppliedChange) -> None:
+        state = applied.change.fragment_state
+        self.weights.put(applied.store, state)
+        self.backlog.complete(applied.change)
+        self.fetcher.discard(state.fragment)
+        if self._trainer_sync is not None and applied.tracker is not None:
+            self._trainer_sync.put_tracker(applied.tracker)
+        if applied.is_recovery:
+            self._ports.events.emit("weights-fetched", fragment=state.fragment, entry=state.entry)
+        if applied.is_damaged:
+            self._to_verify.add(state.fragment)
+
+    # ------------------------------------------------------------ from one process to the next
+
+    async def load(self) -> None:
+        """Continues from what an earlier process left on disk. Call it before the first step."""
+        try:
+            state = await self._ports.compute(read_replica_state, self._ports.disk)
+            if state is not None:
+                await self._continue_from(state)
+        except (RejectedPayload, IntegrityError) as error:
+            self._ports.events.emit("damaged-file", file=STATE_FILE, reason=str(error))
+        self.loaded.set()
+
+    async def _continue_from(self, state: ReplicaState) -> None:
+        self._view.signed_log.extend(state.entries)
+        for files in state.files:
+            if files.fragment in self._state.fragment_states:
+                pending = [change for change in state.pending if change.fragment == files.fragment]
+                await self._load_fragment(files, pending)
+        self.has_weights = bool(self.weights) and self._has_all_fragments()
+
+    async def _load_fragment(self, files: FragmentFiles, pending: Sequence[PendingChange]) -> None:
+        empty = self.weights.empty_store(files.fragment, is_trained=False)
+        store = await self._ports.compute(empty.load, files)
+        if store is None:
+            return
+        newest_state = self._state.fragment_states[files.fragment]
+        if store.digest == newest_state.weights:
+            self.weights.put(store, newest_state)
+            return
+        self.weights.put(store)
+        if pending and store.digest == files.newest_weights:
+            for change in pending:
+                self.backlog.append(change)
+        else:
+            # Files were lost, so the pending updates start from other weights than these.
+            self.backlog.skip_to_newest(files.fragment)
+
+    async def close(self) -> None:
+        """Saves the state."""
+        try:
+            async with self.weights.lock:
+                await self._save()
+        except OSError as error:  # the next process fetches what is missing
+            report_failure(self._ports.events, "saving this peer's state", error)
+
+    def _essentials(self) -> object:
+        """Returns what has to be saved at once when it changes.
+
+        A new checkpoint deletes files that the saved state names, and a revocation or a new term
+        has to hold after a restart without the host.
+        """
+        checkpoints = [store.files.checkpoints for store in self.weights.values()]
+        return checkpoints, len(self._state.revoked), self._state.term
+
+    def _is_save_due(self) -> bool:
+        if not self._has_unsaved_news or not self.has_weights:
+            return False
+        due_at = self._saved_at + timing.SAVE_S
+        self.changed.set_at(max(due_at, loop_time() + timing.RETRY_S))
+        return loop_time() >= due_at or self._essentials() != self._saved_essentials
+
+    async def _save(self) -> None:
+        if not self.has_weights:
+            return
+        files = tuple(store.files for store in self.weights.values())
+        state = ReplicaState(self._view.signed_log.tail, files, tuple(self.backlog.all()))
+        essentials = self._essentials()
+        self._has_unsaved_news = False
+        await self._ports.compute(_write_state, self._ports, state)
+        self._saved_at = loop_time()
+        self._saved_essentials = essentials
+
+
+def _write_state(ports: Ports, state: ReplicaState) -> None:
+    ports.blobs.flush()
+    ports.disk.replace(STATE_FILE, serialization.to_bytes(state))

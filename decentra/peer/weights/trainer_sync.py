@@ -1,0 +1,160 @@
+"""Hands committed weights to the trainer, and tracks which fragments it trains."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from copy import copy
+
+from torch import Tensor
+
+from decentra.config import Manifest
+from decentra.errors import DecentraError
+from decentra.ids import FragmentId, is_trained
+from decentra.ipc.shared_memory import SharedMemory
+from decentra.ipc.trainer_proxy import MAX_IN_FLIGHT_ELEMENTS, TrainerProxy
+from decentra.peer.ports import Ports
+from decentra.peer.sending.delta_tracker import DeltaTracker
+from decentra.peer.weights.apply import LiveFragment, put_weights
+from decentra.peer.weights.weight_table import WeightTable
+from decentra.storage.fragment_store import FragmentStore
+
+
+class TrainerSync:
+    """The replica's side of the trainer.
+
+    A job never gets a tracker itself. It changes a copy, which then replaces the original.
+
+    Attributes:
+        trainer: The training loop in the other process.
+    """
+
+    def __init__(
+        self, trainer: TrainerProxy, manifest: Manifest, weights: WeightTable, ports: Ports
+    ) -> None:
+        self.trainer = trainer
+        self._manifest = manifest
+        self._weights = weights
+        self._ports = ports
+        self._trackers: dict[FragmentId, DeltaTracker] = {}
+        self._experts: tuple[int, ...] | None = None
+
+    @property
+    def trackers(self) -> Mapping[FragmentId, DeltaTracker]:
+        """The tracker of each fragment that this peer trains."""
+        return self._trackers
+
+    def put_tracker(self, tracker: DeltaTracker) -> None:
+        """Takes the tracker that a job returned. Needs the lock of the weights."""
+        assert self._weights.lock.locked()
+        self._trackers[tracker.fragment.id] = tracker
+
+    def live_fragment(self, fragment: FragmentId) -> LiveFragment:
+        """Returns what a job needs to move a fragment's live weights."""
+        return LiveFragment(
+            memory=None if self.trainer.is_paused else self.trainer.memory,
+            tracker=copy(self._trackers.get(fragment)),
+            progress=self.trainer.progress_of(fragment),
+            packed_bits=self.trainer.packed_bits_of(fragment),
+        )
+
+    async def follow_placement(self, experts: tuple[int, ...]) -> None:
+        """Makes the trainer train these experts, and the fragments that all peers train."""
+        if experts == self._experts:
+            return
+        self._experts = experts
+        fragments = self._weights.layout.fragments
+        trained = frozenset(f.id for f in fragments if is_trained(f.module, experts))
+        if trained == self.trainer.trained:
+            return
+        await self.trainer.set_trained(trained)
+
+        lost = self._trackers.keys() - trained
+        gained = trained - self._trackers.keys()
+        async with self._weights.lock:  # else a job could bring a lost tracker back
+            for fragment in lost:
+                del self._trackers[fragment]  # its unsent progress reaches no other peer
+        moved = sorted(fragment for fragment in lost | gained if fragment in self._weights)
+        if not self.trainer.is_paused:
+            await self.load(moved)  # the trainer has only a frozen copy of a gained expert
+        for fragment in sorted(gained):
+            self._trackers[fragment] = self._new_tracker(fragment)
+        for fragment in moved:
+            await self._weights.relocate(fragment, is_trained=fragment in gained)
+
+    async def start_training(self) -> None:
+        """Gives a trainer that waits for its first weights all of them, and lets it train."""
+        trained = self.trainer.trained
+        if not self.trainer.is_paused or not trained or not trained <= self._weights.keys():
+            return
+        await self.load(self._weights)
+        await self.trainer.start_training()
+        self._ports.events.emit("training")
+
+    async def load(self, fragments: Iterable[FragmentId]) -> None:
+        """Replaces the live weights of these fragments with the committed ones."""
+        async for batch in self.batches(fragments):
+            async with self._weights.lock:
+                stores = [self._weights[fragment] for fragment in batch]
+                bits = [self.trainer.packed_bits_of(fragment) for fragment in batch]
+                await self._ports.compute(_load_weights, self.trainer.memory, stores, bits)
+            self.trainer.send_pending()
+
+    async def discard_progress(self, fragments: Collection[FragmentId]) -> None:
+        """Drops what was trained since the last merged delta, and reloads the weights."""
+        async with self._weights.lock:
+            for fragment in self._trackers.keys() & fragments:
+                self._trackers[fragment].forget(self.trainer.progress_of(fragment))
+        await self.load(fragments)
+
+    async def show_weights(self) -> None:
+        """Lends the committed weights to the trainer, which evaluates them."""
+        with suppress(DecentraError):  # the trainer is gone
+            await self.trainer.serve_evaluation(self._fill)
+
+    async def batches(self, fragments: Iterable[FragmentId]) -> AsyncIterator[list[FragmentId]]:
+        """Yields a few fragments at a time, each time there is room for them.
+
+        So a vector that is not kept in memory takes memory only while it is in flight.
+        """
+        batch: list[FragmentId] = []
+        num_elements = 0
+        for fragment in list(fragments):
+            if num_elements >= MAX_IN_FLIGHT_ELEMENTS:
+                await self.trainer.wait_for_room()
+                yield batch
+                batch = []
+                num_elements = 0
+            batch.append(fragment)
+            num_elements += self._weights.layout[fragment].num_elements
+        if batch:
+            await self.trainer.wait_for_room()
+            yield batch
+
+    async def _fill(self, fragments: Collection[FragmentId]) -> int:
+        """Copies committed weights for an evaluation, and returns their round."""
+        async with self._weights.lock:
+            values = {fragment: self._weights[fragment].values_N for fragment in fragments}
+            await self._ports.compute(_fill_weights, self.trainer.memory, values)
+            return self._weights.num_rounds()
+
+    def _new_tracker(self, fragment: FragmentId) -> DeltaTracker:
+        progress = self.trainer.progress_of(fragment)
+        return DeltaTracker(
+            self._weights.layout[fragment],
+            self._manifest,
+            counted_tokens=progress.tokens,
+            num_steps=progress.num_steps,
+        )
+
+
+def _load_weights(
+    memory: SharedMemory, stores: Sequence[FragmentStore], bits: Sequence[Mapping[str, int]]
+) -> None:
+    for store, packed_bits in zip(stores, bits, strict=True):
+        put_weights(memory, store, packed_bits)
+
+
+def _fill_weights(memory: SharedMemory, values: Mapping[FragmentId, Tensor]) -> None:
+    for fragment, values_N in values.items():
+        memory.fill(fragment, values_N)

@@ -1,0 +1,119 @@
+"""The committed weights of all fragments at this peer."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+
+from decentra.deltas.fragments.layout import Layout
+from decentra.errors import IntegrityError
+from decentra.ids import Digest, FragmentId, experts_of
+from decentra.peer.ports import Ports
+from decentra.protocol import log
+from decentra.protocol.messages import NO_DIGEST
+from decentra.storage.fragment_store import CheckedUpdate, FragmentStore, StoreOptions
+
+
+class WeightTable(Mapping[FragmentId, FragmentStore]):
+    """Maps each fragment that this peer has to its store.
+
+    Digests and entry numbers can be read at any time. The tensors are lent to one job at a time,
+    because updates are applied in place: hold `lock` from choosing the stores for a job until its
+    results are back in the table. The coroutines of this class take the lock themselves.
+
+    Attributes:
+        layout: The model's fragments.
+        lock: Guards the tensors, and the delta trackers that change together with them.
+        saves_memory: Memory is short, so values are recomputed or kept on disk.
+    """
+
+    def __init__(self, layout: Layout, ports: Ports, *, is_storage_peer: bool) -> None:
+        self.layout = layout
+        self.lock = asyncio.Lock()
+        self.saves_memory = layout.is_large
+        self._ports = ports
+        self._is_storage_peer = is_storage_peer
+        self._stores: dict[FragmentId, FragmentStore] = {}
+        self._states: dict[FragmentId, log.FragmentState] = {}
+
+    def __getitem__(self, fragment: FragmentId) -> FragmentStore:
+        return self._stores[fragment]
+
+    def __contains__(self, fragment: object) -> bool:
+        return fragment in self._stores
+
+    def __iter__(self) -> Iterator[FragmentId]:
+        return iter(self._stores)
+
+    def __len__(self) -> int:
+        return len(self._stores)
+
+    def digests(self) -> dict[FragmentId, Digest]:
+        """Returns the digest of each fragment's weights."""
+        return {fragment: store.digest for fragment, store in self._stores.items()}
+
+    def state_of(self, fragment: FragmentId) -> log.FragmentState | None:
+        """Returns the state in the log that a fragment's weights belong to, if it is known."""
+        return self._states.get(fragment)
+
+    def num_rounds(self) -> int:
+        """Returns the round of these weights, which may be behind that of the log."""
+        return log.num_rounds(self._states.values())
+
+    def empty_store(self, fragment: FragmentId, *, is_trained: bool) -> FragmentStore:
+        """Returns a store for a fragment that this peer does not have yet."""
+        options = StoreOptions(
+            is_storage_peer=self._is_storage_peer,
+            saves_memory=self.saves_memory,
+            folder=self._folder_for(fragment, is_trained=is_trained),
+        )
+        return FragmentStore.empty(self.layout[fragment], self._ports.blobs, options)
+
+    def put(self, store: FragmentStore, state: log.FragmentState | None = None) -> None:
+        """Takes the store that a job returned, and its state in the log if that has changed."""
+        self._stores[store.fragment.id] = store
+        if state is not None:
+            self._states[store.fragment.id] = state
+
+    def remember_check(self, fragment: FragmentId, checked: CheckedUpdate) -> None:
+        """Keeps the weights after an update, in case the log commits it. Needs the lock."""
+        assert self.lock.locked()
+        self.put(replace(self[fragment], checked=checked))
+
+    async def verify(self, fragment: FragmentId) -> None:
+        """Compares a fragment's weights with the log, and repairs them from disk if necessary.
+
+        Raises:
+            IntegrityError: They cannot be repaired, and are marked as damaged.
+        """
+        async with self.lock:
+            store = self[fragment]
+            try:
+                self.put(await self._ports.compute(store.verify))
+            except IntegrityError:
+                # With the right digest, this peer would fetch the damaged weights from itself.
+                self.put(replace(store, digest=NO_DIGEST, checked=None))
+                raise
+
+    async def relocate(self, fragment: FragmentId, *, is_trained: bool) -> None:
+        """Moves a fragment's values to memory or to a file, after it was gained or lost."""
+        folder = self._folder_for(fragment, is_trained=is_trained)
+        async with self.lock:
+            self.put(await self._ports.compute(self[fragment].move_to, folder))
+
+    async def read(self, fragment: FragmentId, digest: Digest) -> bytes | None:
+        """Returns the file with this digest, or else current or recent weights of a fragment."""
+        blob = await self._ports.compute(self._ports.blobs.read, digest)
+        if blob is not None or fragment not in self or not self[fragment].can_compute(digest):
+            return blob
+        async with self.lock:
+            return await self._ports.compute(self[fragment].read, digest)
+
+    def _folder_for(self, fragment: FragmentId, *, is_trained: bool) -> Path | None:
+        """Returns the folder for a large model's experts that this peer does not train."""
+        is_expert = bool(experts_of(self.layout[fragment].module))
+        if self.layout.is_large and is_expert and not is_trained:
+            return self._ports.blobs.root
+        return None

@@ -1,0 +1,428 @@
+"""Signed statements, and the chain of trust that leads from them to the run key. No I/O, no clock.
+
+    run key (may stay offline)  signs  manifest, `Certificate`, `Token`, `Command`
+    service key                 signs  `Admission`; the certificate names this key
+    a peer's key                signs  `Join`, its hello, `Ownership`
+
+A peer's credentials are the certificate and its admission. With them, any peer can verify any
+other without asking the service.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import astuple, dataclass, field, fields
+from functools import lru_cache
+from typing import Annotated, Any, ClassVar, TypeVar
+
+import msgpack
+from pydantic import Field
+
+from decentra.config import Manifest, manifest_from_bytes
+from decentra.errors import ConfigError, Expired, Refused, RejectedPayload, Revoked
+from decentra.ids import PeerId, RunId, digest_of, short
+from decentra.pb import averaging_pb2 as pb
+from decentra.protocol import serialization
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.auth.keys import KEY_BYTES, SIGNATURE_BYTES, Keypair, is_signed, peer_id_of
+from decentra.protocol.bounds import Count, Label, Signed
+from decentra.protocol.log import NO_RIGHTS, Rights
+from decentra.protocol.messages import Role
+from decentra.runtime.transport import limits
+from decentra.runtime.transport.protobuf import dump, parse
+
+T = TypeVar("T", bound=serialization.Tagged)
+Signer = bytes | PeerId | None  # the expected signer's public key or peer id; None accepts any
+Bytes32 = Annotated[bytes, Field(min_length=32, max_length=32)]
+
+MAX_CREDENTIALS_BYTES = 4096
+NUM_CACHED_ADMISSIONS = 1024  # credentials are checked with every request
+MANIFEST_KIND = "manifest"
+TOKEN_KIND = "token"
+LOAN_KIND = "loan"
+LOAN_PREFIX = b"lent:"  # no serialised `Credentials` begin like this
+
+
+# ---------------------------------------------------------------- statements
+
+
+@dataclass(frozen=True, slots=True)
+class Certificate:
+    """The run key's statement that a service is the run's own. It is valid as long as the run.
+
+    Attributes:
+        service_public: The key with which the service signs admissions and the log.
+        tls_fingerprint: The SHA-256 of the service's TLS certificate.
+        generation: See `Term`. A certificate with a higher one replaces this service.
+    """
+
+    TAG: ClassVar[str] = "certificate"
+
+    service_public: Bytes32
+    tls_fingerprint: Bytes32
+    generation: Count = 0
+
+    @property
+    def host(self) -> tuple[int, str]:
+        """See `Term.host`."""
+        return self.generation, self.service_public.hex()
+
+
+@dataclass(frozen=True, slots=True)
+class Admission:
+    """The service's statement that a peer may take part, until it or its invite is revoked.
+
+    Attributes:
+        peer: The admitted peer.
+        role: What the peer may do.
+        rights: What the invite allows that the peer joined with.
+    """
+
+    TAG: ClassVar[str] = "admission"
+
+    peer: PeerId
+    role: Role
+    rights: Rights = NO_RIGHTS
+
+
+@dataclass(frozen=True, slots=True)
+class Join:
+    """A peer's request to be admitted.
+
+    Attributes:
+        role: The role that it asks for.
+        process: An id that differs each time the peer starts.
+        name: The display name that it asks for.
+        token: The token of its invite. Empty if admission is open.
+    """
+
+    TAG: ClassVar[str] = "join"
+
+    role: Role
+    process: Label
+    name: Label
+    token: Signed = b""
+
+
+@dataclass(frozen=True, slots=True)
+class Ownership:
+    """A peer's proof that it has the key that its credentials name.
+
+    Credentials alone do not prove that, because every peer sees them. This statement is only shown
+    to the service.
+    """
+
+    TAG: ClassVar[str] = "ownership"
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """The organiser's command to the service, such as "stop" or "revoke"."""
+
+    TAG: ClassVar[str] = "command"
+
+    kind: Label
+    argument: Annotated[str, Field(max_length=limits.MAX_ARGUMENT_CHARS)]
+
+
+@dataclass(frozen=True, slots=True)
+class Token:
+    """The run key's permission to join, which an invite carries.
+
+    Attributes:
+        uses: How many peers may join with it.
+        expires_at_s: The Unix time at which it expires, or 0 for never.
+        role: The only role that it admits, or None for any.
+        id: Identifies the invite in admissions and revocations.
+        name: The name of the peer that joins with it. If it is empty, the peer chooses one.
+        is_trusted: See `Rights`.
+        max_experts: See `Rights`.
+        is_replacement: The peer takes the place of the one that has `name`, which is revoked.
+    """
+
+    uses: Count
+    expires_at_s: Count
+    role: Role | None = None
+    id: Label = field(default_factory=lambda: os.urandom(8).hex())
+    name: Label = ""
+    is_trusted: bool = False
+    max_experts: Count = 0
+    is_replacement: bool = False
+
+    @property
+    def rights(self) -> Rights:
+        """What a peer that joins with this token may do."""
+        return Rights(self.id, self.uses == 1, self.is_trusted, self.max_experts)
+
+
+# ---------------------------------------------------------------- signing and verifying
+
+
+def purpose_of(kind: str, run: RunId) -> str:
+    """Returns the purpose that ties a signature to one kind of statement in one run."""
+    return f"{kind}/{run}"
+
+
+def _signed_content(expires_at_s: int, body: bytes) -> bytes:
+    return expires_at_s.to_bytes(8, "big", signed=True) + body
+
+
+def sign_bytes(
+    key: Keypair, kind: str, run: RunId, body: bytes, *, not_after_s: float = 0
+) -> bytes:
+    """Returns a serialised `SignedStatement` over arbitrary bytes.
+
+    Args:
+        key: The signer.
+        kind: The kind of statement, which the verifier has to expect.
+        run: The only run in which it is valid.
+        body: The content.
+        not_after_s: The Unix time at which it expires, or 0 for never.
+    """
+    purpose = purpose_of(kind, run)
+    expires_at_s = int(not_after_s)
+    statement = pb.SignedStatement(
+        purpose=purpose,
+        body=body,
+        signer=key.public,
+        signature=key.sign(purpose, _signed_content(expires_at_s, body)),
+        not_after_s=expires_at_s,
+    )
+    return dump(statement)
+
+
+def verify_bytes(data: bytes, kind: str, run: RunId, signer: Signer) -> pb.SignedStatement:
+    """Verifies the result of `sign_bytes`, without checking its expiry.
+
+    Args:
+        data: The serialised statement.
+        kind: The kind of statement that is expected.
+        run: The run for which it has to be signed.
+        signer: The expected signer.
+
+    Raises:
+        Refused: It is malformed or forged, or has another purpose or signer.
+    """
+    try:
+        statement = parse(pb.SignedStatement, data)
+    except RejectedPayload as error:
+        raise Refused(f"{kind}: {error.detail}") from None
+    # This check comes first, because encoding the signer in base58 takes quadratic time.
+    if len(statement.signer) > KEY_BYTES:
+        raise Refused(
+            f"{kind}: expected a signer's key of {KEY_BYTES} bytes, got {len(statement.signer)}"
+        )
+    if statement.purpose != purpose_of(kind, run):
+        raise Refused(
+            f"expected a {kind} of run {run}, "
+            f"got a statement for another purpose: {statement.purpose[:200]!r}"
+        )
+
+    actual = peer_id_of(statement.signer)
+    expected = peer_id_of(signer) if isinstance(signer, bytes) else signer
+    if expected is not None and expected != actual:
+        # A full id contains the public key, and strangers must not learn that of the run.
+        raise Refused(f"expected a {kind} signed by {short(expected)}, it is signed by {actual}")
+    content = _signed_content(statement.not_after_s, statement.body)
+    if not is_signed(statement.signer, statement.purpose, content, statement.signature):
+        raise Refused(f"the signature of this {kind} is not {actual}'s")
+    return statement
+
+
+def sign_statement(key: Keypair, run: RunId, statement: Any, expires_at_s: float = 0) -> bytes:
+    """Signs a tagged dataclass.
+
+    Args:
+        key: The signer.
+        run: The only run in which the statement is valid.
+        statement: A dataclass with a `TAG`.
+        expires_at_s: The Unix time at which it expires, or 0 for never.
+    """
+    body = serialization.to_bytes(statement)
+    return sign_bytes(key, statement.TAG, run, body, not_after_s=expires_at_s)
+
+
+def verify_statement(
+    cls: type[T], signed: bytes, run: RunId, signer: Signer, now_s: float | None = None
+) -> tuple[T, PeerId]:
+    """Verifies and parses the result of `sign_statement`.
+
+    Args:
+        cls: The kind of statement that is expected.
+        signed: The signed statement.
+        run: The run for which it has to be signed.
+        signer: The expected signer.
+        now_s: The Unix time. Pass it for a statement that proves its signer's presence, and
+            therefore has to expire soon.
+
+    Returns:
+        The statement, and the peer that signed it.
+
+    Raises:
+        Refused: It is malformed, forged, from another signer or expired.
+    """
+    kind = cls.TAG
+    statement = verify_bytes(signed, kind, run, signer)
+    if now_s is not None and not now_s <= statement.not_after_s <= now_s + limits.MAX_FRESH_S:
+        raise Expired(
+            f"a {kind} has to expire within {limits.MAX_FRESH_S:.0f} s, "
+            "this one expired or lasts longer; check the clocks"
+        )
+    extra: serialization.Extra = "forbid" if now_s is None else "ignore"  # a request is passing
+    try:
+        return serialization.from_bytes(cls, statement.body, extra=extra), peer_id_of(
+            statement.signer
+        )
+    except RejectedPayload as error:
+        raise Refused(f"{kind}: {error.detail}") from None
+
+
+def sign_manifest(run_key: Keypair, manifest: Manifest) -> bytes:
+    """Returns the manifest as a statement that the run key has signed."""
+    return sign_bytes(run_key, MANIFEST_KIND, manifest.run_id(), manifest.canonical_bytes())
+
+
+def sign_token(run_key: Keypair, run: RunId, token: Token) -> bytes:
+    """Returns a signature followed by the token in msgpack, which keeps an invite short."""
+    body: bytes = msgpack.packb(astuple(token))
+    return run_key.sign(purpose_of(TOKEN_KIND, run), body) + body
+
+
+def _parse_token(body: bytes) -> Token:
+    try:
+        names = [token_field.name for token_field in fields(Token)]
+        values = dict(zip(names, msgpack.unpackb(body), strict=True))
+        return serialization.from_bytes(Token, json.dumps(values).encode())
+    except (ValueError, TypeError, RejectedPayload):
+        raise Refused("this invite is from another version of decentra; ask for another") from None
+
+
+def pack_credentials(certificate: bytes, admission: bytes) -> bytes:
+    """Combines the service's signed certificate and a peer's signed admission into credentials."""
+    return dump(pb.Credentials(certificate=certificate, admission=admission))
+
+
+def lend_credentials(key: Keypair, run: RunId, credentials: bytes, reader: PeerId) -> bytes:
+    """Returns credentials with which a temporary identity reads from peers in the name of `key`."""
+    return LOAN_PREFIX + sign_bytes(key, LOAN_KIND, run, f"{reader} ".encode() + credentials)
+
+
+def token_of(invite: Invite) -> Token:
+    """Returns the token of an invite, even if it has expired.
+
+    Raises:
+        Refused: The token is forged.
+    """
+    return TrustChain(invite.run_id, invite.run_public).check_token(invite.token, now_s=0.0)
+
+
+class TrustChain:
+    """Verifies the statements of one run against the run id and the run key from its invite.
+
+    Every check raises `Refused`, or one of its subclasses, with the reason.
+
+    Attributes:
+        run_id: The digest of the run's manifest.
+        run_public: The public run key.
+        revoked: The ids of revoked peers and invites. The chain's owner keeps it up to date.
+    """
+
+    def __init__(self, run_id: RunId, run_public: bytes) -> None:
+        self.run_id = run_id
+        self.run_public = run_public
+        self.revoked: set[str] = set()
+        self._cached_admission = lru_cache(NUM_CACHED_ADMISSIONS)(self._verify_admission)
+
+    def verify(
+        self, cls: type[T], signed: bytes, signer: Signer, now_s: float | None = None
+    ) -> tuple[T, PeerId]:
+        """Calls `verify_statement` for this run."""
+        return verify_statement(cls, signed, self.run_id, signer, now_s)
+
+    def check_certificate(self, signed: bytes) -> Certificate:
+        """Returns a service's certificate if the run key has signed it."""
+        certificate, _ = self.verify(Certificate, signed, self.run_public)
+        return certificate
+
+    def check_credentials(self, credentials: bytes, peer: PeerId | None = None) -> Admission:
+        """Returns the admission in valid credentials that are not revoked.
+
+        Args:
+            credentials: The result of `pack_credentials`.
+            peer: The authenticated peer that showed them. Without it, the caller still has to
+                check that they came from their owner.
+        """
+        admission = self._cached_admission(credentials)
+        if admission.peer in self.revoked:
+            raise Revoked(f"the organiser revoked {admission.peer}")
+        if admission.rights.invite in self.revoked:
+            raise Revoked("the organiser revoked the invite that this peer came with")
+        if peer not in (None, admission.peer):
+            raise Refused(f"these credentials belong to {admission.peer}, but {peer} showed them")
+        return admission
+
+    def check_caller(self, credentials: bytes, caller: PeerId) -> Admission:
+        """Like `check_credentials`, but also accepts those that their owner has lent to `caller`.
+
+        A borrower is no trainer of the run, so it can only read.
+        """
+        if not credentials.startswith(LOAN_PREFIX):
+            return self.check_credentials(credentials, caller)
+        loan = verify_bytes(credentials.removeprefix(LOAN_PREFIX), LOAN_KIND, self.run_id, None)
+        borrower, _, lent = loan.body.partition(b" ")
+        if borrower != caller.encode():
+            raise Refused(f"these credentials were not lent to {caller}")
+        if caller in self.revoked:
+            raise Revoked(f"the organiser revoked {caller}")
+        return self.check_credentials(lent, peer_id_of(loan.signer))
+
+    def earlier_admission(self, credentials: bytes, peer: PeerId) -> Admission | None:
+        """Returns the admission of `peer` in the credentials, even if it is revoked, or None."""
+        try:
+            admission = self._cached_admission(credentials)
+        except Refused:
+            return None
+        return admission if admission.peer == peer else None
+
+    def _verify_admission(self, credentials: bytes) -> Admission:
+        if not credentials:
+            raise Refused("no credentials were shown; join the run first")
+        try:
+            parts = parse(pb.Credentials, credentials, max_bytes=MAX_CREDENTIALS_BYTES)
+        except RejectedPayload as error:
+            raise Refused(f"credentials: {error.detail}") from None
+        certificate = self.check_certificate(parts.certificate)
+        admission, _ = self.verify(Admission, parts.admission, certificate.service_public)
+        return admission
+
+    def check_token(self, signed: bytes, now_s: float) -> Token:
+        """Returns an invite's token if it is genuine, not revoked, and valid at this Unix time."""
+        signature = signed[:SIGNATURE_BYTES]
+        body = signed[SIGNATURE_BYTES:]
+        if not is_signed(self.run_public, purpose_of(TOKEN_KIND, self.run_id), body, signature):
+            raise Refused(
+                "this token is forged or belongs to another run; "
+                "ask the organiser for an invite to this run"
+            )
+        token = _parse_token(body)
+        if 0 < token.expires_at_s < now_s:
+            raise Expired(
+                "the token of this invite has expired; ask the organiser for a new invite"
+            )
+        if token.id in self.revoked:
+            raise Revoked("the organiser revoked this invite; ask for a new one")
+        return token
+
+    def check_manifest(self, signed: bytes) -> Manifest:
+        """Returns the manifest if the run key has signed it and its digest is the run id."""
+        body = verify_bytes(signed, MANIFEST_KIND, self.run_id, self.run_public).body
+        digest = digest_of(body)
+        if RunId(digest) != self.run_id:
+            raise Refused(
+                f"expected the manifest of run {self.run_id}, got one with digest {digest}"
+            )
+        try:
+            return manifest_from_bytes(body, f"manifest of run {self.run_id[:8]}")
+        except ConfigError as error:
+            raise Refused(f"{error}; this run may need another version of decentra") from None

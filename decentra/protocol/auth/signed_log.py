@@ -1,0 +1,208 @@
+"""A verified copy of a run's log, and the one way to catch up. No I/O, no clock.
+
+The service, every peer and every reader have a `SignedLog`. Each shows another its `position`, gets
+that one's `entries_after`, and takes them with `extend`. It does not matter who sends them:
+
+1. Entries that continue the hash chain are taken.
+2. Otherwise a snapshot is taken with the entries after it, if they lead to a later position.
+
+The service key of its term signs each entry. A snapshot carries the run key's certificate of that
+key, so it needs nothing but the invite to be verified.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from decentra.config import Manifest
+from decentra.errors import IntegrityError, LogForked, Refused
+from decentra.ids import RunId, digest_of
+from decentra.protocol import log
+from decentra.protocol.auth.credentials import TrustChain, purpose_of
+from decentra.protocol.auth.keys import Keypair, is_signed
+from decentra.protocol.messages import LogPosition, Term
+from decentra.protocol.run_state import FragmentStates, RunState
+
+LOG_KIND = "log"
+# This many entries before the newest snapshot are kept. A peer that missed more gets weights.
+MAX_MISSED_ENTRIES = 512
+MAX_BATCH_BYTES = 4 * log.MAX_ENTRY_BYTES  # of the entries that another party sends at once
+# A snapshot is due when the entries after the last one are twice as large as it, and this large.
+MIN_BYTES_PER_SNAPSHOT = 64 << 10
+
+
+@dataclass(frozen=True, slots=True)
+class VerifiedEntry:
+    """An entry with its signed bytes as they were received, and the position that it leads to."""
+
+    signed: bytes
+    entry: log.Entry
+    position: LogPosition
+
+
+@dataclass(frozen=True, slots=True)
+class Continuation:
+    """The new entries among those that another party has sent.
+
+    Attributes:
+        entries: Consecutive entries; none if nothing is new.
+        is_jump: They begin with a snapshot that does not follow the receiver's newest entry.
+    """
+
+    entries: Sequence[VerifiedEntry] = ()
+    is_jump: bool = False
+
+
+class SignedLog:
+    """The recent entries of a log, and the state that they lead to.
+
+    Attributes:
+        state: The run after the newest entry.
+        position: That entry.
+    """
+
+    def __init__(self, manifest: Manifest, trust: TrustChain) -> None:
+        self.state = RunState(manifest)
+        self.position = LogPosition()
+        self._trust = trust
+        self._earlier: list[bytes] = []  # the entries before the newest snapshot
+        self._tail: list[bytes] = []
+
+    @property
+    def tail(self) -> tuple[bytes, ...]:
+        """The newest snapshot and the entries after it, from which the whole state follows."""
+        return tuple(self._tail)
+
+    @property
+    def snapshot_bytes(self) -> int:
+        """The size of the newest snapshot."""
+        return len(self._tail[0]) if self._tail else 0
+
+    @property
+    def is_snapshot_due(self) -> bool:
+        """Whether the service should write a snapshot. So they take a third of the log at most."""
+        later_bytes = sum(map(len, self._tail[1:]))
+        return later_bytes >= max(MIN_BYTES_PER_SNAPSHOT, 2 * self.snapshot_bytes)
+
+    def entries_after(self, position: LogPosition | None) -> list[bytes]:
+        """Returns what leads from another party's position to this one; nothing if that is later.
+
+        Args:
+            position: If it is not known, the answer has all entries that may be of use.
+        """
+        recent = self._earlier + self._tail
+        if position is None:
+            return recent
+        if position > self.position or position.digest == self.position.digest:
+            return []
+        num_missed = self.position.number - position.number
+        if 0 < num_missed <= len(recent):
+            _, previous_hash = log.link_of(log.without_signature(recent[-num_missed]))
+            if previous_hash == position.digest:
+                return recent[-num_missed:]
+        return list(self._tail)
+
+    def extend(self, signed_entries: Sequence[bytes]) -> Continuation:
+        """Takes what is new in another party's entries, and returns that. Raises like `verify`."""
+        continuation = self.verify(signed_entries)
+        for verified in continuation.entries:
+            self.append(verified)
+        return continuation
+
+    def verify(self, signed_entries: Sequence[bytes]) -> Continuation:
+        """Returns what is new in some consecutive entries. It changes nothing.
+
+        Raises:
+            LogForked: They are of this log's term, and contradict it.
+            IntegrityError: They are forged or out of order.
+            RejectedPayload: One of them is malformed.
+        """
+        next_link = (self.position.number + 1, self.position.digest)
+        snapshot_index = None
+        for index, signed in enumerate(signed_entries):
+            if log.link_of(log.without_signature(signed)) == next_link:
+                return Continuation(self._verify_from(self.position, signed_entries[index:]))
+            if log.is_snapshot(signed):
+                snapshot_index = index
+        if snapshot_index is None:
+            return Continuation()
+
+        entries = self._verify_from(LogPosition(), signed_entries[snapshot_index:])
+        for verified in entries:
+            position = verified.position
+            if position == self.position and position.digest != self.position.digest:
+                raise LogForked(
+                    f"the host has signed two different entries {position.number} in one term, so "
+                    "it shows its peers different logs. Ask the organiser before you use the model"
+                )
+        is_later = entries[-1].position > self.position
+        return Continuation(entries, is_jump=True) if is_later else Continuation()
+
+    def append(self, verified: VerifiedEntry) -> FragmentStates:
+        """Takes the next entry of a `Continuation`, and returns what `RunState.apply` does."""
+        if isinstance(verified.entry, log.Snapshot):
+            earlier = self._earlier + self._tail
+            self._tail = [verified.signed]
+            self.keep_earlier(earlier)
+        else:
+            self._tail.append(verified.signed)
+        self.position = verified.position
+        return self.state.apply(verified.position.number, verified.entry)
+
+    def keep_earlier(self, signed_entries: Sequence[bytes]) -> None:
+        """Keeps those entries that lead to the newest snapshot, for peers that are behind."""
+        self._earlier = []
+        _, expected_hash = log.link_of(log.without_signature(self._tail[0]))
+        num_bytes = 0
+        for signed in reversed(signed_entries):
+            encoded = log.without_signature(signed)
+            if digest_of(encoded) != expected_hash:
+                continue
+            num_bytes += len(signed)
+            if num_bytes > log.MAX_ENTRY_BYTES or len(self._earlier) == MAX_MISSED_ENTRIES:
+                break
+            _, expected_hash = log.link_of(encoded)
+            self._earlier.insert(0, signed)
+
+    def _verify_from(self, start: LogPosition, entries: Sequence[bytes]) -> list[VerifiedEntry]:
+        chain = log.HashChain(start.number, start.digest)
+        term = start.term
+        verified = []
+        for signed in entries:
+            accepted = chain.accept(log.without_signature(signed), may_skip=not chain.number)
+            if isinstance(accepted.entry, log.Snapshot):
+                term = self._term_of(accepted.entry, after=term)
+            key = bytes.fromhex(term.service_key)
+            purpose = purpose_of(LOG_KIND, self._trust.run_id)
+            signature = signed[: log.SIGNATURE_BYTES]
+            if not is_signed(key, purpose, accepted.digest.encode(), signature):
+                raise IntegrityError(
+                    f"entry {accepted.number} of the log is not signed by the run's service"
+                )
+            self.state.check(accepted.entry)
+            position = LogPosition(term, accepted.number, accepted.digest)
+            verified.append(VerifiedEntry(signed, accepted.entry, position))
+        return verified
+
+    def _term_of(self, snapshot: log.Snapshot, after: Term) -> Term:
+        try:
+            certificate = self._trust.check_certificate(snapshot.certificate)
+        except Refused as error:
+            raise IntegrityError(f"a snapshot is not of this run: {error}") from None
+        if snapshot.term.host != certificate.host or snapshot.term < after:
+            raise IntegrityError("a snapshot names a term that its certificate does not allow")
+        return snapshot.term
+
+
+def sign_entries(
+    key: Keypair, run: RunId, after: LogPosition, entries: Sequence[log.Entry]
+) -> list[bytes]:
+    """Returns new entries that follow a position, each preceded by the service's signature."""
+    chain = log.HashChain(after.number, after.digest)
+    signed_entries = []
+    for entry in entries:
+        encoded = chain.append(entry)
+        signature = key.sign(purpose_of(LOG_KIND, run), digest_of(encoded).encode())
+        signed_entries.append(signature + encoded)
+    return signed_entries

@@ -1,0 +1,1 @@
+"""The decisions of the averaging service. Begin with `coordinator`."""

@@ -1,0 +1,183 @@
+"""Decides which peers may join a run or open a stream. No I/O, clock, randomness or keys.
+
+The server has verified all signatures before these checks run.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from decentra.errors import ConfigError, DuplicateProcess, NotAdmitted, Refused, Revoked, RunOver
+from decentra.ids import PeerId, short
+from decentra.protocol import log, names, placement, timing
+from decentra.protocol.coordination.ending import describe_over
+from decentra.protocol.coordination.membership import Membership
+from decentra.protocol.messages import Hello, Role
+from decentra.protocol.run_state import RunState
+
+
+@dataclass(frozen=True, slots=True)
+class Applicant:
+    """A peer that asks to be admitted.
+
+    Attributes:
+        peer: Its id.
+        role: The role that it asks for.
+        process: Differs each time the peer starts.
+        name: The name on its invite, or else the one that it asks for.
+        rights: What its invite allows.
+        max_uses: How many peers that invite admits; None if the peer was admitted before.
+        is_replacement: Its invite gives it the place of the member that has this name.
+    """
+
+    peer: PeerId
+    role: Role
+    process: str
+    name: str
+    rights: log.Rights = log.NO_RIGHTS
+    max_uses: int | None = None
+    is_replacement: bool = False
+
+
+def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admitted | None:
+    """Decides whether a peer may join.
+
+    Returns:
+        The entry that admits a newcomer. If its name is taken, it gets one with a number. None
+        for an observer, of which no record is kept, and for a member, which keeps its name.
+
+    Raises:
+        Refused: The peer may not join.
+    """
+    state = membership.state
+    member = state.members.get(applicant.peer)
+    is_observer = applicant.role is Role.OBSERVER
+
+    # A member needs no valid invite. It stays in until it is revoked, or its own invite.
+    rights = applicant.rights if member is None else member.rights
+    _check_not_revoked(state, applicant.peer, rights)
+    if state.is_over and not is_observer:
+        raise RunOver(describe_over(state.stop_reason or ""))
+    if member is not None:
+        _check_single_process(membership, member, applicant.process, now)
+        if not is_observer:
+            _check_role(member, applicant.role)
+        return None
+
+    if state.manifest.admission.mode == "invited" and not rights.invite:
+        raise Refused("this run admits invited peers only; ask its organiser for an invite")
+    if is_observer:
+        return None
+    _check_invite_has_room(state, applicant)
+    former = state.member_named(applicant.name) if applicant.is_replacement else None
+    if former is not None and former.peer != state.host:
+        _check_role(former, applicant.role)
+        return log.Admitted(applicant.peer, former.role, former.name, rights, former.peer)
+    _check_not_full(membership, now)
+    return log.Admitted(applicant.peer, applicant.role, _free_name(state, applicant), rights)
+
+
+def check_hello(membership: Membership, hello: Hello, now: float) -> None:
+    """Checks that a peer may open a stream with this hello.
+
+    Raises:
+        Refused: It may not.
+    """
+    state = membership.state
+    member = state.members.get(hello.peer)
+    _check_not_revoked(state, hello.peer, log.NO_RIGHTS if member is None else member.rights)
+    if member is None:
+        raise NotAdmitted(f"{short(hello.peer)} is not a peer of this run; join with an invite")
+    _check_role(member, hello.role)
+    _check_single_process(membership, member, hello.process, now)
+    if hello.experts is not None:
+        groups = state.manifest.expert_groups()
+        try:
+            placement.check_experts(hello.experts, groups, state.manifest.placement.frozen_experts)
+        except ConfigError as error:
+            raise Refused(str(error)) from None
+    if hello.role is Role.TRAINER:
+        _check_share(state, member, hello)
+
+
+def _check_share(state: RunState, member: log.Member, hello: Hello) -> None:
+    """Raises `Refused` for a trainer that would train nothing, or be one owner too many."""
+    num_wanted = hello.num_experts if hello.experts is None else len(hello.experts)
+    if num_wanted is not None and num_wanted <= 0:
+        if log.has_dense_module(state.fragment_states):
+            return
+        raise Refused(
+            "this run trains experts only, so a peer with 0 experts would train nothing;"
+            " ask for at least one, or join as a storage peer"
+        )
+    max_owners = state.manifest.admission.max_peers
+    if not member.experts and len(state.shares()) >= max_owners:
+        raise Refused(
+            f"the run is full: {max_owners} peers own experts (admission.max_peers),"
+            " and a share stays with its owner after it has left"
+        )
+
+
+def _check_not_revoked(state: RunState, peer: PeerId, rights: log.Rights) -> None:
+    if peer in state.revoked:
+        raise Revoked(f"the organiser revoked {short(peer)}")
+    if rights.invite in state.revoked:
+        raise Revoked("the organiser revoked this invite; ask for a new one")
+
+
+def _check_invite_has_room(state: RunState, applicant: Applicant) -> None:
+    invite = applicant.rights.invite
+    max_uses = applicant.max_uses
+    if max_uses is None:
+        return
+    if invite in state.closed_invites:
+        raise Refused("the organiser has closed this invite; ask for a new one")
+    if state.invite_uses[invite] >= max_uses:
+        raise Refused(
+            f"this invite is used up ({max_uses} of {max_uses} peers); ask for a new one. If it "
+            "is yours and you have lost your key, ask for 'decentra invite --replace NAME'"
+        )
+
+
+def _check_not_full(membership: Membership, now: float) -> None:
+    state = membership.state
+    num_places = 0
+    for record in membership.peers.values():
+        keeps_place = record.is_live or now - record.last_seen_at < timing.EXPIRY_S
+        if keeps_place and record.peer not in state.revoked:
+            num_places += 1
+    max_peers = state.manifest.admission.max_peers
+    if num_places >= max_peers:
+        raise Refused(f"the run is full: {max_peers} peers")
+
+
+def _check_role(member: log.Member, role: Role) -> None:
+    if member.role is not role:
+        raise Refused(
+            f"{short(member.peer)} is {member.role.noun} of this run and asks to be {role.noun}; "
+            "use another --name or --dir"
+        )
+
+
+def _check_single_process(
+    membership: Membership, member: log.Member, process: str, now: float
+) -> None:
+    """Raises `DuplicateProcess` while another process with the same identity sends messages."""
+    if not membership.has_stream(member.peer):
+        return
+    record = membership.peers[member.peer]
+    timeout_s = 2 * membership.state.manifest.rounds.heartbeat_s
+    if record.is_live and record.process != process and now - record.last_seen_at < timeout_s:
+        raise DuplicateProcess(
+            f"identity {short(record.peer)} is in use by a running process ({record.name}); "
+            "every machine needs a state directory of its own (a copied key file shows like "
+            f"this). If the old process was killed, this clears by itself in {timeout_s:g} s"
+        )
+
+
+def _free_name(state: RunState, applicant: Applicant) -> str:
+    """Returns the name that a newcomer keeps for good. Raises `Refused` if none is free."""
+    for name in names.candidates(applicant.name, applicant.peer):
+        if state.member_named(name) is None:
+            return name
+    raise Refused(f"other peers have the name {applicant.name!r}; choose another one with --name")

@@ -1,0 +1,177 @@
+"""Turns updates that count into an entry of the log. No I/O, no clock, no randomness."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from decentra.deltas.fragments.magnitude import Magnitude
+from decentra.ids import PeerId, experts_of, module_of_fragment
+from decentra.protocol import limits, log
+from decentra.protocol.messages import IncludedDelta, UpdateReport
+from decentra.protocol.pace import has_reached
+from decentra.protocol.run_state import RunState
+from decentra.protocol.validation import num_parts
+
+MIN_SENDERS_TO_OUTVOTE = 3  # with fewer, clipping cannot hold back one of them
+
+
+class _DeltaKey(NamedTuple):
+    """Equal for the deltas of several fragments that a trainer encoded together."""
+
+    peer: PeerId
+    process: str
+    serial: int
+
+    @staticmethod
+    def of(delta: IncludedDelta) -> _DeltaKey:
+        return _DeltaKey(delta.peer, delta.stamp.process, delta.stamp.serial)
+
+
+def build_commit(
+    state: RunState, reports: Sequence[UpdateReport], trained_experts: Collection[int]
+) -> log.Commit:
+    """Returns the entry that commits updates.
+
+    Args:
+        state: The run before the entry.
+        reports: The updates, at most one for each fragment.
+        trained_experts: The experts that present peers train.
+    """
+    has_dense_module = log.has_dense_module(state.fragment_states)
+    reports = [_with_bounded_tokens(state, report) for report in reports]
+    if not has_dense_module:
+        reports = [_with_trained_tokens(report) for report in reports]
+
+    senders = _senders_of(state, reports)
+    index_of = {key: index for index, key in enumerate(senders)}
+    updates = []
+    for report in reports:
+        update = log.Update(
+            fragment=report.fragment,
+            update=report.update,
+            num_bytes=report.num_bytes,
+            weights=report.weights,
+            senders=tuple(index_of[_DeltaKey.of(delta)] for delta in report.included),
+            tokens=report.tokens,
+            num_credited_tokens=0 if has_dense_module else _credited_tokens(state, report),
+            reducer=report.reducer,
+            step_fraction=report.step_fraction,
+            limit=_next_limit(state, report, trained_experts),
+            residual=report.residual,
+        )
+        updates.append(update)
+    return log.Commit(tuple(senders.values()), tuple(updates))
+
+
+def _senders_of(
+    state: RunState, reports: Sequence[UpdateReport]
+) -> dict[_DeltaKey, log.CommittedDelta]:
+    deltas_by_key: dict[_DeltaKey, list[IncludedDelta]] = {}
+    for report in reports:
+        for delta in report.included:
+            deltas_by_key.setdefault(_DeltaKey.of(delta), []).append(delta)
+    senders = {}
+    for key, deltas in sorted(deltas_by_key.items()):
+        places = [delta.stamp.epochs for delta in deltas if delta.stamp.epochs is not None]
+        senders[key] = log.CommittedDelta(
+            peer=key.peer,
+            process=key.process,
+            serial=key.serial,
+            num_tokens=max(delta.num_tokens for delta in deltas),
+            is_clipped=any(delta.is_clipped for delta in deltas),
+            epochs=_bounded_epochs(state, max(places, default=None)),
+        )
+    return senders
+
+
+def _bounded_epochs(state: RunState, epochs: float | None) -> float | None:
+    """A delta that the run overtook on its way still lets its trainer keep pace."""
+    if epochs is None:
+        return None
+    if has_reached(epochs, state.end_epochs):
+        return state.end_epochs
+    return max(epochs, state.epochs)
+
+
+# ---------------------------------------------------------------- tokens
+
+
+def _with_bounded_tokens(state: RunState, report: UpdateReport) -> UpdateReport:
+    """Cuts claims of tokens that are far beyond what the fragment's past updates had."""
+    max_per_part = limits.max_tokens(state.manifest, state.fragment_states[report.fragment])
+    max_per_delta = len(report.tokens) * max_per_part
+    included = []
+    for delta in report.included:
+        included.append(replace(delta, num_tokens=min(delta.num_tokens, max_per_delta)))
+
+    # The update has no more tokens than its deltas together.
+    tokens = report.tokens
+    num_counted = sum(delta.num_tokens for delta in included)
+    num_claimed = sum(tokens)
+    if num_claimed > num_counted:
+        tokens = tuple(count * num_counted // num_claimed for count in tokens)
+    return replace(report, included=tuple(included), tokens=tokens)
+
+
+def _with_trained_tokens(report: UpdateReport) -> UpdateReport:
+    """Gives each delta the number of tokens that its sender trained.
+
+    In a run without a dense module, every expert of a delta carries all tokens of its trainer, and
+    the reducer reports their sum.
+    """
+    num_experts = num_parts(report.fragment)
+    included = tuple(
+        replace(delta, num_tokens=delta.num_tokens // num_experts) for delta in report.included
+    )
+    return replace(report, included=included)
+
+
+def _credited_tokens(state: RunState, report: UpdateReport) -> int:
+    """Returns the tokens that an update adds to a run without a dense module.
+
+    A sender's new tokens count once: with the first fragment of its lowest expert.
+    """
+    module = module_of_fragment(report.fragment)
+    if report.fragment != f"{module}/0":
+        return 0
+    num_tokens = 0
+    for delta in report.included:
+        sender = state.members.get(delta.peer)
+        if sender is None or not sender.experts:
+            continue
+        if sender.experts[0] in experts_of(module):
+            num_tokens += delta.num_tokens
+    return num_tokens
+
+
+# ---------------------------------------------------------------- limits
+
+
+def _next_limit(
+    state: RunState, report: UpdateReport, trained_experts: Collection[int]
+) -> Magnitude | None:
+    fragment_state = state.fragment_states[report.fragment]
+    if state.is_stopping and fragment_state.limit is not None:
+        return fragment_state.limit  # nobody trains any more, so no delta has a reason to grow
+    other_limits = []
+    is_expert = bool(experts_of(module_of_fragment(report.fragment)))
+    if is_expert and len(report.included) < MIN_SENDERS_TO_OUTVOTE:
+        other_limits = _limits_of_other_experts(state, report, trained_experts)
+    return limits.next_limit(state.manifest, fragment_state, report.magnitude, other_limits)
+
+
+def _limits_of_other_experts(
+    state: RunState, report: UpdateReport, trained_experts: Collection[int]
+) -> list[Magnitude]:
+    """Returns the limits of the experts that are being trained, but not by the update's senders."""
+    other_experts = set(trained_experts)
+    for delta in report.included:
+        other_experts.difference_update(state.members[delta.peer].experts)
+    other_limits = []
+    for fragment, fragment_state in state.fragment_states.items():
+        experts = experts_of(module_of_fragment(fragment))
+        if experts and experts[0] in other_experts and fragment_state.limit is not None:
+            other_limits.append(fragment_state.limit)
+    return other_limits

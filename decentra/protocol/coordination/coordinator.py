@@ -1,0 +1,312 @@
+"""The decisions of the averaging service, as a state machine. No I/O, clock, randomness or keys.
+
+The service feeds it a batch of events (`admit`, `handle`, `command`, `tick`), calls `commit`, and
+carries out the effects that these calls return. Only a peer that may not join or connect gets an
+exception.
+
+The coordinator itself only routes. Its parts decide, and return the entries that they want written:
+
+| part | decides |
+|---|---|
+| `RunState` | nothing: it is what follows from the log |
+| `admission`, `Membership`, `ExpertPlacer` | who may join, who is present, who trains what |
+| `ShardAssigner` | who reads which shard of a public data set |
+| `Scheduler` | who reduces each fragment, and whose turn it is |
+| `validation` | which updates count |
+| `Recovery` | when lost weights are given up |
+| `Clock` | how much of the budget is done, and who waits |
+| `Ending` | when the run stops and ends |
+
+There is no barrier between rounds. Each fragment moves as soon as the host has stored an update.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from decentra.config import Manifest
+from decentra.ids import FragmentId, PeerId
+from decentra.protocol import log, names, validation
+from decentra.protocol.coordination import admission
+from decentra.protocol.coordination.admission import Applicant
+from decentra.protocol.coordination.clock import Clock
+from decentra.protocol.coordination.commit_entry import build_commit
+from decentra.protocol.coordination.diagnostics import ClippingHistory, describe_wait
+from decentra.protocol.coordination.effects import Effect, Send, Write
+from decentra.protocol.coordination.ending import Ending
+from decentra.protocol.coordination.expert_placer import ExpertPlacer
+from decentra.protocol.coordination.membership import Membership, PeerRecord
+from decentra.protocol.coordination.recovery import Recovery
+from decentra.protocol.coordination.scheduler import Scheduler
+from decentra.protocol.coordination.shard_assigner import ShardAssigner
+from decentra.protocol.coordination.views import ViewFeed
+from decentra.protocol.messages import (
+    Goodbye,
+    Heartbeat,
+    Hello,
+    PeerMessage,
+    Plan,
+    Rejected,
+    Role,
+    Term,
+    UpdateReport,
+)
+from decentra.protocol.run_state import RunState
+from decentra.protocol.shards import ShardReport
+
+Order = (
+    log.Stopping
+    | log.Revocation
+    | log.InviteClosed
+    | log.Rollback
+    | log.Ended
+    | log.Resumed
+    | log.Advertised
+)
+
+
+class Coordinator:
+    """The state machine of one term. Call `load` if the run has a log, and then `begin_term`.
+
+    Every `now` is in seconds of one monotonic clock.
+
+    Args:
+        manifest: The run's rules.
+        now: The time.
+    """
+
+    def __init__(self, manifest: Manifest, now: float) -> None:
+        self.state = RunState(manifest)
+        self.membership = Membership(self.state)
+        self.placer = ExpertPlacer(self.membership)
+        self.shard_assigner = ShardAssigner(self.membership, started_at=now)
+        self.scheduler = Scheduler(self.membership)
+        self.recovery = Recovery(self.membership)
+        self.ending = Ending(self.membership, committed_at=now)
+        self.clock = Clock(self.membership)
+        self.views = ViewFeed(self.membership)
+        self.clipping = ClippingHistory()
+        self._reports: dict[FragmentId, UpdateReport] = {}  # of the current batch
+
+    def load(self, state: RunState) -> None:
+        """Copies the state that an earlier term has led to. No revocation is forgotten."""
+        revoked = self.state.revoked
+        self.state.apply(state.number, state.snapshot())
+        self.state.revoked |= revoked
+        self.membership.expect_recent_members()
+
+    def begin_term(self, term: Term, certificate: bytes, host: PeerId, now: float) -> list[Effect]:
+        """Writes the snapshot with which a term begins.
+
+        Args:
+            term: Is higher than all that the host has seen.
+            certificate: See `log.Snapshot`.
+            host: The storage peer beside the service.
+            now: The time.
+        """
+        members = dict(self.state.members)
+        members.pop(self.state.host, None)
+        members[host] = log.Member(host, Role.STORAGE, names.HOST_NAME, log.Rights(is_trusted=True))
+        snapshot = replace(
+            self.state.snapshot(),
+            term=term,
+            certificate=certificate,
+            host=host,
+            members=tuple(members.values()),
+        )
+        effects = self._write(snapshot, now)
+        self.membership.expect_recent_members()
+        self.views.clock = self.clock.observe(now)
+        return effects
+
+    def take_snapshot(self, now: float) -> list[Effect]:
+        """Writes a snapshot within the term."""
+        return self._write(self.state.snapshot(), now)
+
+    # ------------------------------------------------------------ events
+
+    def admit(self, applicant: Applicant, now: float) -> list[Effect]:
+        """Lets a peer into the run. Admitting a peer again changes nothing.
+
+        Raises:
+            Refused: The peer may not join.
+        """
+        entry = admission.admit(self.membership, applicant, now)
+        effects = []
+        if entry is not None and entry.replaces:
+            effects += self.command(log.Revocation(entry.replaces, "it was replaced"), now)
+        return effects + self._write(entry, now)
+
+    def handle(self, peer: PeerId, message: PeerMessage, now: float) -> list[Effect]:
+        """Handles a peer's message. New plans and commits follow from it in `commit`.
+
+        Raises:
+            Refused: The message is a hello, and the peer may not connect.
+        """
+        if isinstance(message, Hello):
+            return self._on_hello(message, now)
+        if peer in self.state.revoked:
+            rejection = Rejected("revoked", "the organiser took this peer's admission back")
+            return [Send(peer, rejection)]
+        if isinstance(message, Goodbye):
+            return self._on_goodbye(peer, message, now)
+        if not self.membership.has_stream(peer):  # the message was under way when the peer left
+            return []
+
+        self.membership.renew_lease(peer, now)
+        match message:
+            case Heartbeat():
+                self.membership.on_heartbeat(peer, message)
+            case ShardReport():
+                return self._on_shard_report(peer, message, now)
+            case UpdateReport() if peer == self.state.host:
+                self._reports[message.fragment] = message
+        return []
+
+    def detach(self, peer: PeerId, process: str, now: float) -> list[Effect]:
+        """Handles the end of the stream of one process of a peer."""
+        self.membership.on_stream_end(peer, process, now)
+        return []
+
+    def command(self, order: Order, now: float) -> list[Effect]:
+        """Carries out an order of the organiser, unless it would change nothing."""
+        state = self.state
+        match order:
+            case log.Stopping() if not state.is_stopping:
+                return self._write(order, now)
+            case log.Revocation() if order.subject not in state.revoked:
+                return self._revoke(order, now)
+            case log.InviteClosed() if order.invite not in state.closed_invites:
+                return self._write(order, now)
+            case log.Rollback():
+                return self._write(self.recovery.effective(order), now)
+            case log.Ended() if not state.is_over:
+                return self._write(replace(order, reason=state.stop_reason or order.reason), now)
+            case log.Resumed() if state.is_over:
+                return self._write(order, now)
+            case log.Advertised() if order.addresses != state.addresses:
+                return self._write(order, now)
+        return []
+
+    def tick(self, wall_s: float, now: float) -> list[Effect]:
+        """Handles all deadlines. `wall_s` is Unix time, and only matters for `stop.date`."""
+        effects = self._write(self.ending.due_stop(wall_s, now), now)
+        self.membership.expire(now)
+        self.clipping.keep_only(self.peers)
+        effects += self._rebalance_experts(now)
+        effects += self._write(self.shard_assigner.due_save(now), now)
+        effects += self._write(self.recovery.due_rollback(now), now)
+        return effects
+
+    def commit(self, now: float) -> list[Effect]:
+        """Ends a batch of events: renews the plan, and writes the updates that count together."""
+        self.scheduler.replan()
+        effects = self._commit_updates(now)
+        effects += self._write(self.clock.due_advance(now), now)
+        effects += self._write(self.ending.due_end(now), now)
+        self.views.clock = self.clock.observe(now)
+        return effects
+
+    def _on_hello(self, hello: Hello, now: float) -> list[Effect]:
+        admission.check_hello(self.membership, hello, now)
+        effects = []
+        if hello.role is Role.TRAINER:
+            experts = self.placer.experts_for(hello, now)
+            if experts != self.state.members[hello.peer].experts:
+                effects += self._write(log.Placed(hello.peer, experts), now)
+        self.membership.on_hello(hello, now)
+        return effects + self._rebalance_experts(now)
+
+    def _on_goodbye(self, peer: PeerId, goodbye: Goodbye, now: float) -> list[Effect]:
+        if peer not in self.peers:
+            return []
+        self.membership.on_goodbye(peer, goodbye)
+        abandoned = () if goodbye.is_crash else self.peers[peer].experts
+        return self._rebalance_experts(now, abandoned)
+
+    def _on_shard_report(self, peer: PeerId, report: ShardReport, now: float) -> list[Effect]:
+        effects = self._write(self.shard_assigner.on_report(peer, report, now), now)
+        grant = self.shard_assigner.grant_for(peer, report)
+        if grant is not None:
+            effects.append(Send(peer, grant))
+        return effects
+
+    def _rebalance_experts(self, now: float, abandoned: Collection[int] = ()) -> list[Effect]:
+        effects = []
+        for entry in self.placer.rebalance(now, abandoned):
+            effects += self._write(entry, now)
+        return effects
+
+    def _revoke(self, order: log.Revocation, now: float) -> list[Effect]:
+        """Revokes a peer with its personal invite, or an invite with all that came with it."""
+        subjects = [order.subject]
+        for member in self.state.members.values():
+            if member.rights.invite == order.subject:
+                subjects.append(member.peer)
+            if member.peer == order.subject and member.rights.is_personal:
+                subjects.append(member.rights.invite)
+        effects = []
+        for subject in subjects:
+            if subject not in self.state.revoked:
+                effects += self._write(log.Revocation(subject, order.reason), now)
+        # Peers follow no snapshot that lacks one of their revocations.
+        return effects + self.take_snapshot(now)
+
+    # ------------------------------------------------------------ the log
+
+    def _commit_updates(self, now: float) -> list[Effect]:
+        state = self.state
+        reports = [report for _, report in sorted(self._reports.items()) if self._counts(report)]
+        self._reports.clear()
+        if not reports or state.is_over:
+            return []
+
+        trainers = self.membership.present_trainers()
+        trained_experts = {expert for trainer in trainers for expert in trainer.experts}
+        entry = build_commit(state, reports, trained_experts)
+        rounds_before = state.num_rounds
+        effects = self._write(entry, now)
+        self.clipping.record(entry)
+        self.ending.committed_at = now
+        if state.num_rounds > rounds_before:
+            self.scheduler.on_round_end()
+        return effects
+
+    def _counts(self, report: UpdateReport) -> bool:
+        return (
+            report.fragment in self.state.fragment_states
+            and validation.update_counts(self.state, self.peers, report)
+            and validation.find_defect(self.state, report) is None
+        )
+
+    def _write(self, entry: log.Entry | None, now: float) -> list[Effect]:
+        """Applies a new entry, if there is one."""
+        if entry is None:
+            return []
+        self.state.apply(self.state.number + 1, entry)
+        self.membership.on_entry(entry, now)
+        self.shard_assigner.on_entry(entry)
+        self.ending.on_entry(entry)
+        self.views.on_entry(entry)
+        return [Write(entry)]
+
+    # ------------------------------------------------------------ for readers
+
+    @property
+    def peers(self) -> dict[PeerId, PeerRecord]:
+        """The peers that are present or left recently."""
+        return self.membership.peers
+
+    @property
+    def plan(self) -> Plan:
+        return self.scheduler.plan
+
+    def admitted_trainers(self) -> list[PeerRecord]:
+        """Returns the trainers that are present or left recently, without the revoked ones."""
+        trainers = [record for record in self.peers.values() if record.role is Role.TRAINER]
+        return [trainer for trainer in trainers if trainer.peer not in self.state.revoked]
+
+    def waits_for(self, now: float) -> str:
+        """Returns a sentence for people that says what the run is doing, or what it waits for."""
+        return describe_wait(self.recovery, self.ending, self.views.clock, now)

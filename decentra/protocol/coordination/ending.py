@@ -1,0 +1,92 @@
+"""When a run stops, and when it is over. No I/O, no clock, no randomness.
+
+A run ends in two steps. After `log.Stopping`, trainers make no more steps and offer their last
+deltas. After `log.Ended`, peers leave. Only `log.Resumed` lets them in again.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from decentra.protocol import log
+from decentra.protocol.coordination.membership import Membership
+
+BUDGET_USED = "the run has reached the end of its budget"
+DATE_GRACE_S = 60.0  # a wall clock that is wrong for a moment does not end a run
+
+
+def describe_over(reason: str) -> str:
+    """Returns the message for a peer that wants to join a run that has ended for this reason."""
+    return (
+        f"the run is over ({reason}); 'decentra pull' gets its result, "
+        "and its organiser can continue it with 'decentra resume'"
+    )
+
+
+@dataclass
+class Ending:
+    """Decides when the two last entries are due.
+
+    Attributes:
+        membership: The peers.
+        committed_at: When the newest commit was made, or else when the service started.
+    """
+
+    membership: Membership
+    committed_at: float = 0.0
+    _stopping_since: float | None = None
+    _past_date_since: float | None = None
+
+    def due_stop(self, wall_s: float, now: float) -> log.Stopping | None:
+        """Returns the entry that stops the run, once a condition of the manifest's `stop` holds.
+
+        Args:
+            wall_s: Unix time, which is compared with `stop.date`.
+            now: Monotonic time.
+        """
+        state = self.membership.state
+        if state.is_stopping:
+            return None
+        stop = state.manifest.stop
+        # A run that was resumed after its last day goes on without one.
+        if stop.date is None or not state.resumed.time_s < stop.date <= wall_s:
+            self._past_date_since = None
+        elif self._past_date_since is None:
+            self._past_date_since = now
+
+        if state.progress == 1:
+            return log.Stopping(BUDGET_USED)
+        if self._past_date_since is not None and now >= self._past_date_since + DATE_GRACE_S:
+            return log.Stopping("the run's last day is over")
+        return None
+
+    def on_entry(self, entry: log.Entry) -> None:
+        """Forgets the previous end when the run is resumed."""
+        if isinstance(entry, log.Resumed):
+            self._stopping_since = None
+
+    def due_end(self, now: float) -> log.Ended | None:
+        """Returns the last entry, once the trainers are done and the host has the last weights.
+
+        A present trainer may be in a long step, so it has the manifest's patience after each
+        commit, and `validation.MAX_LAST_DELTAS`. A host that has taken over may still lack weights.
+        """
+        state = self.membership.state
+        if state.stop_reason is None or state.is_over:
+            return None
+        if self._stopping_since is None:
+            self._stopping_since = now
+        idle_s = now - max(self.committed_at, self._stopping_since)
+        if self.membership.active_trainers() and idle_s < state.manifest.patience_s:
+            return None
+        if self._must_wait_for_host():
+            return None
+        return log.Ended(state.stop_reason)
+
+    def _must_wait_for_host(self) -> bool:
+        state = self.membership.state
+        host = self.membership.peers.get(state.host)
+        if host is None:
+            return False
+        last_move = max(fragment_state.entry for fragment_state in state.fragment_states.values())
+        return not host.is_live or host.position < last_move

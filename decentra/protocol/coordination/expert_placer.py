@@ -1,0 +1,137 @@
+"""When a trainer gets experts, and when experts change hands. No I/O, no clock, no randomness.
+
+`placement` has the algorithms that choose the experts. This module applies them to a run.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from decentra.errors import Refused
+from decentra.ids import name_experts
+from decentra.protocol import log, placement
+from decentra.protocol.coordination.membership import Membership, PeerRecord
+from decentra.protocol.messages import Hello
+
+
+@dataclass
+class ExpertPlacer:
+    """Decides which experts each trainer has.
+
+    Attributes:
+        membership: The peers.
+        orphaned_since: The experts that no present peer trains, and since when.
+    """
+
+    membership: Membership
+    orphaned_since: dict[int, float] = field(default_factory=dict)
+
+    def experts_for(self, hello: Hello, now: float) -> tuple[int, ...]:
+        """Returns the experts of a trainer that says hello.
+
+        Raises:
+            Refused: Shares are fixed, and the trainer cannot get one.
+        """
+        if self.membership.state.manifest.placement.has_fixed_shares:
+            return self._fixed_share(hello)
+        return self._movable_experts(hello, now)
+
+    def rebalance(self, now: float, abandoned: Collection[int] = ()) -> list[log.Placed]:
+        """Finds trainers for orphaned experts, or takes adopted ones back once others train them.
+
+        Args:
+            now: The time.
+            abandoned: The experts of a peer that has left for good. Other orphans wait for
+                `placement.adoption_timeout_s`, in case their trainer comes back.
+
+        Returns:
+            The entries for the trainers whose experts change.
+        """
+        state = self.membership.state
+        manifest = state.manifest
+        if state.is_stopping or manifest.placement.has_fixed_shares:
+            return []
+        trainers = [record for record in self.membership.present_trainers() if not record.is_done]
+        self._track_orphans(trainers, now)
+        due = set()
+        for expert, since in self.orphaned_since.items():
+            if expert in abandoned or now >= since + manifest.placement.adoption_timeout_s:
+                due.add(expert)
+
+        groups = manifest.expert_groups()
+        flexible = {record.peer: record.experts for record in trainers if not record.chose_experts}
+        changes = placement.adopt([group for group in groups if group[0] in due], flexible)
+        if not changes:
+            # A newcomer relieves no other trainer until it has weights: it may leave before that.
+            settled = {record.peer: record.experts for record in trainers if record.has_weights}
+            changes = placement.give_back(groups, manifest.experts_per_peer, flexible, settled)
+        return [log.Placed(peer, experts) for peer, experts in changes.items()]
+
+    def _track_orphans(self, trainers: list[PeerRecord], now: float) -> None:
+        manifest = self.membership.state.manifest
+        covered = set(manifest.placement.frozen_experts)
+        for trainer in trainers:
+            covered.update(trainer.experts)
+        orphans = [expert for expert in range(manifest.model.num_experts) if expert not in covered]
+        self.orphaned_since = {expert: self.orphaned_since.get(expert, now) for expert in orphans}
+
+    def _fixed_share(self, hello: Hello) -> tuple[int, ...]:
+        """Returns what the trainer owns, together with what it asks for beyond that."""
+        state = self.membership.state
+        frozen = state.manifest.placement.frozen_experts
+        groups = state.manifest.expert_groups()
+        member = state.members[hello.peer]
+        owned = member.experts
+        shares = [share.experts for share in state.shares()]
+        usual_size = len(owned) or state.manifest.default_share_size(len(shares))
+        usual = placement.grow_share(owned, usual_size, groups, shares, frozen)
+        if hello.experts is not None:
+            wanted = placement.check_experts((*owned, *hello.experts), groups, frozen)
+        elif hello.num_experts is not None:
+            wanted = placement.grow_share(owned, hello.num_experts, groups, shares, frozen)
+        else:
+            return usual
+
+        # `pull --without` resets all experts of a peer, so a share must not cover other peers'.
+        num_owners = Counter(expert for share in shares for expert in share)
+        is_usual_size = len(wanted) <= len(usual)
+        overlap = sum(num_owners[expert] for expert in wanted)
+        usual_overlap = sum(num_owners[expert] for expert in usual)
+        if len(wanted) <= member.rights.max_experts or (is_usual_size and overlap <= usual_overlap):
+            return wanted
+        raise Refused(
+            f"this peer asks for {name_experts(wanted)}, and its invite allows only the usual "
+            f"share, {name_experts(usual)}; join without choosing experts, or ask the organiser "
+            f"for 'decentra invite --replace NAME --max-experts {len(wanted)}'"
+        )
+
+    def _movable_experts(self, hello: Hello, now: float) -> tuple[int, ...]:
+        manifest = self.membership.state.manifest
+        frozen = manifest.placement.frozen_experts
+        groups = manifest.expert_groups()
+        if hello.experts is not None:
+            return placement.check_experts(hello.experts, groups, frozen)
+
+        num_trainable = manifest.model.num_experts - len(set(frozen))
+        num_wanted = manifest.experts_per_peer if hello.num_experts is None else hello.num_experts
+        num_wanted = min(num_wanted, num_trainable)
+        # A peer that comes back keeps its experts, since it has their optimizer state. It also
+        # keeps those that it adopted, until `rebalance` takes them back.
+        current = self.membership.state.members[hello.peer].experts
+        has_adopted = hello.num_experts is None and len(current) > num_wanted
+        if has_adopted or placement.is_placed(len(current), num_wanted, groups):
+            return current
+        return placement.place(hello.peer, num_wanted, groups, self._held_experts(now), frozen)
+
+    def _held_experts(self, now: float) -> placement.Placement:
+        """Returns the experts of the peers that are present or expected back in a moment."""
+        recently = now - self.membership.state.manifest.placement.adoption_timeout_s
+        held = {}
+        for record in self.membership.peers.values():
+            # A newcomer that has just got its experts is away while it builds its model.
+            is_newcomer = bool(record.process) and not record.has_weights
+            if record.is_live or (is_newcomer and record.last_seen_at > recently):
+                held[record.peer] = record.experts
+        return held

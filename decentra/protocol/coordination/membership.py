@@ -1,0 +1,207 @@
+"""Which of a run's members are present. No I/O, no clock, no randomness.
+
+A peer is present from its hello until it says goodbye or its lease runs out. Every message renews
+the lease. Presence is not in the log: in a new term, all peers say hello again.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from dataclasses import dataclass, field, replace
+
+from decentra.ids import Digest, FragmentId, PeerId
+from decentra.protocol import log, timing
+from decentra.protocol.messages import Goodbye, Heartbeat, Hello, PeerView, Role
+from decentra.protocol.run_state import RunState
+
+MAX_ABSENT = 64  # peers that have left and still have a record
+
+
+@dataclass(frozen=True, slots=True)
+class PeerRecord(PeerView):
+    """A peer with what only the service knows of it. A message has only the fields of `PeerView`.
+
+    Attributes:
+        has_stream: It has said hello, and its stream has not ended since.
+        chose_experts: It asked for certain experts or a number of them, and gets no others.
+        last_seen_at: When its newest message arrived.
+        failed_peers: See `Heartbeat`.
+        stuck_weights: See `Heartbeat`.
+        is_leaving: See `Heartbeat`.
+    """
+
+    has_stream: bool = False
+    chose_experts: bool = False
+    last_seen_at: float = -math.inf
+    failed_peers: frozenset[PeerId] = frozenset()
+    stuck_weights: tuple[tuple[FragmentId, Digest], ...] = ()
+    is_leaving: bool = False
+
+    @property
+    def has_weights(self) -> bool:
+        """Whether the peer has any weights of the run. They need not be the newest."""
+        return self.position > 0
+
+
+@dataclass
+class Membership:
+    """Tracks the members that are present or left recently. Its cost follows only those.
+
+    Attributes:
+        state: The state of the run.
+        peers: Their records.
+        to_announce: The peers that have changed in a way that the others have yet to learn of.
+        version: Grows when a peer comes, leaves, or changes in a way that matters to the plan.
+    """
+
+    state: RunState
+    peers: dict[PeerId, PeerRecord] = field(default_factory=dict)
+    to_announce: set[PeerId] = field(default_factory=set)
+    version: int = 0
+
+    def present(self) -> list[PeerRecord]:
+        """Returns the peers that are present."""
+        return [record for record in self.peers.values() if record.is_live]
+
+    def present_trainers(self) -> list[PeerRecord]:
+        """Returns the trainers that are present."""
+        return [record for record in self.present() if record.role is Role.TRAINER]
+
+    def active_trainers(self) -> list[PeerRecord]:
+        """Returns the present trainers that have weights and still train."""
+        trainers = self.present_trainers()
+        return [trainer for trainer in trainers if trainer.has_weights and not trainer.is_done]
+
+    def expect_recent_members(self) -> None:
+        """Begins a term with records of the host and of the members that contributed last."""
+
+        def recency(member: log.Member) -> tuple[bool, int]:
+            return member.peer == self.state.host, member.contributed
+
+        recent = heapq.nlargest(MAX_ABSENT, self.state.members.values(), key=recency)
+        self.peers = {member.peer: self._record_of(member.peer) for member in recent}
+
+    def on_entry(self, entry: log.Entry, now: float) -> None:
+        """Notes an entry that the state has applied."""
+        match entry:
+            case log.Admitted():
+                if self.peers.pop(entry.replaces, None) is not None:
+                    self.to_announce.add(entry.replaces)
+                self._put(replace(self._record_of(entry.peer), last_seen_at=now))
+            case log.Placed():
+                self._put(replace(self._record_of(entry.peer), experts=entry.experts))
+            case log.Revocation():
+                self.mark_absent(PeerId(entry.subject), f"revoked: {entry.reason}")
+
+    def on_hello(self, hello: Hello, now: float) -> None:
+        """Makes a member present."""
+        record = replace(
+            self._record_of(hello.peer),
+            is_live=True,
+            process=hello.process,
+            addresses=hello.addresses,
+            # Its first heartbeat says how far it has applied the log.
+            position=int(hello.has_weights),
+            has_open_port=hello.has_open_port,
+            is_done=False,
+            has_stream=True,
+            chose_experts=hello.experts is not None or hello.num_experts is not None,
+            last_seen_at=now,
+            stuck_weights=(),
+            is_leaving=False,
+        )
+        self._put(record)
+
+    def has_stream(self, peer: PeerId) -> bool:
+        """Returns whether the peer has said hello, and its stream has not ended since."""
+        return peer in self.peers and self.peers[peer].has_stream
+
+    def renew_lease(self, peer: PeerId, now: float) -> None:
+        """Notes a message of a peer that has a stream. A silent peer is present again."""
+        record = self.peers[peer]
+        self._put(replace(record, is_live=True, last_seen_at=now), is_news=not record.is_live)
+
+    def on_heartbeat(self, peer: PeerId, heartbeat: Heartbeat) -> None:
+        """Records what a peer reports about itself."""
+        # Counters go to all peers, so they must not be longer than necessary.
+        expert_tokens = heartbeat.counters.expert_tokens[: self.state.manifest.model.num_experts]
+        before = self.peers[peer]
+        after = replace(
+            before,
+            counters=replace(heartbeat.counters, expert_tokens=expert_tokens),
+            position=heartbeat.position,
+            is_done=heartbeat.is_done,
+            failed_peers=frozenset(filter(self.state.is_trusted, heartbeat.failed_peers)),
+            stuck_weights=heartbeat.stuck_weights if peer == self.state.host else (),
+            is_leaving=heartbeat.is_leaving,
+        )
+        self._put(after, is_news=_affects_plan(before, after))
+
+    def on_goodbye(self, peer: PeerId, goodbye: Goodbye) -> None:
+        """Makes a peer absent. Its messages that are still under way will be ignored."""
+        self.mark_absent(peer, goodbye.reason)
+        self._put(replace(self.peers[peer], has_stream=False), is_news=False)
+
+    def on_stream_end(self, peer: PeerId, process: str, now: float) -> None:
+        """Shortens the lease of a peer whose stream has ended.
+
+        The stream of a killed process ends at once. The peer gets a moment to come back, so that
+        the others do not wait for its whole lease.
+        """
+        if not self.has_stream(peer) or self.peers[peer].process != process:
+            return
+        record = self.peers[peer]
+        lease_s = self.state.manifest.rounds.lease_s
+        last_seen_at = min(record.last_seen_at, now - lease_s + timing.RECONNECT_S)
+        self._put(replace(record, has_stream=False, last_seen_at=last_seen_at), is_news=False)
+
+    def expire(self, now: float) -> None:
+        """Makes silent peers absent, and drops the records of all but the last absent ones."""
+        lease_s = self.state.manifest.rounds.lease_s
+        for record in self.present():
+            if now - record.last_seen_at >= lease_s:
+                self.mark_absent(record.peer, f"silent for {lease_s:g} s")
+
+        absent = [record for record in self.peers.values() if not record.is_live]
+        absent.sort(key=lambda record: record.last_seen_at)
+        for record in absent[:-MAX_ABSENT]:
+            if not record.has_stream and record.peer != self.state.host:
+                del self.peers[record.peer]
+                self.to_announce.add(record.peer)
+
+    def mark_absent(self, peer: PeerId, reason: str) -> None:
+        """Makes a present peer absent. People see `reason` as its state."""
+        record = self.peers.get(peer)
+        if record is not None and record.is_live:
+            counters = replace(record.counters, state=reason)
+            self._put(replace(record, is_live=False, counters=counters))
+
+    def _record_of(self, peer: PeerId) -> PeerRecord:
+        if peer in self.peers:
+            return self.peers[peer]
+        member = self.state.members[peer]
+        return PeerRecord(
+            peer,
+            member.name,
+            member.role,
+            is_live=False,
+            experts=member.experts,
+            is_trusted=member.rights.is_trusted,
+        )
+
+    def _put(self, record: PeerRecord, *, is_news: bool = True) -> None:
+        self.peers[record.peer] = record
+        if is_news:
+            self.to_announce.add(record.peer)
+            self.version += 1
+
+
+def _affects_plan(before: PeerRecord, after: PeerRecord) -> bool:
+    return (
+        before.has_weights != after.has_weights
+        or before.failed_peers != after.failed_peers
+        # A peer that is done gives up its turn. Without a dense module, there may be no further
+        # round that would end it.
+        or before.is_done != after.is_done
+    )

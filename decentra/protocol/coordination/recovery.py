@@ -1,0 +1,58 @@
+"""Rolls a run back when its host cannot get the newest weights. No I/O, no clock, no randomness.
+
+The host has stored every update of its own terms. It lacks weights only after it took a newer log
+from its peers, or if its disk is damaged.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+from decentra.ids import FragmentId
+from decentra.protocol import log
+from decentra.protocol.coordination.membership import Membership
+
+
+@dataclass
+class Recovery:
+    """Watches for weights that are lost.
+
+    Attributes:
+        membership: The peers.
+        lost_since: The fragments whose newest weights no peer gives the host, and since when.
+    """
+
+    membership: Membership
+    lost_since: dict[FragmentId, float] = field(default_factory=dict)
+
+    def effective(self, rollback: log.Rollback) -> log.Rollback | None:
+        """Returns the part of a rollback that changes something; None if there is none."""
+        state = self.membership.state
+        changed = []
+        for fragment, weights in rollback.weights:
+            fragment_state = state.fragment_states.get(fragment)
+            if fragment_state is not None and fragment_state.weights != weights:
+                changed.append((fragment, weights))
+        if state.is_over or not changed:
+            return None
+        return replace(rollback, weights=tuple(changed))
+
+    def due_rollback(self, now: float) -> log.Rollback | None:
+        """Returns a rollback to the host's weights after `rounds.rollback_timeout_s`."""
+        state = self.membership.state
+        host = self.membership.peers.get(state.host)
+        held = dict(host.stuck_weights) if host is not None and host.is_live else {}
+
+        # Without trainers waiting costs nothing, and a peer that sleeps may have the weights.
+        are_needed = state.is_stopping or bool(self.membership.present_trainers())
+        earlier = self.lost_since if are_needed else {}
+        self.lost_since = {fragment: earlier.get(fragment, now) for fragment in held}
+
+        fallbacks = {}
+        for fragment, since in self.lost_since.items():
+            if held[fragment] and now >= since + state.manifest.rounds.rollback_timeout_s:
+                fallbacks[fragment] = held[fragment]
+                self.lost_since[fragment] = now  # the host needs a moment to see the entry
+        examples = ", ".join(list(fallbacks)[:3])
+        reason = f"no present peer has the newest weights of {examples}; back to the host's"
+        return self.effective(log.Rollback(tuple(fallbacks.items()), reason, keeps_progress=True))

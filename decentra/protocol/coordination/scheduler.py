@@ -1,0 +1,97 @@
+"""Keeps the plan: who reduces, and whose turn it is. No I/O, no clock, no randomness.
+
+Trusted peers with an open port share the fragments with the host. Every other fragment is the
+host's, and so are those of a reducer that has failed a trainer.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+from decentra.ids import FragmentId, PeerId, is_trained, module_of_fragment
+from decentra.protocol.coordination.membership import Membership
+from decentra.protocol.coordination.turns import Turns, turn_size
+from decentra.protocol.messages import Plan
+from decentra.protocol.placement import rendezvous
+
+
+@dataclass
+class Scheduler:
+    """Assigns the work of a run to its present peers.
+
+    Attributes:
+        membership: The peers.
+        plan: The current plan.
+    """
+
+    membership: Membership
+    plan: Plan = field(default_factory=Plan)
+    _turns: Turns = field(default_factory=Turns)
+    _planned_version: int | None = None  # of the membership
+
+    def replan(self) -> None:
+        """Makes a new plan if the peers have changed."""
+        if self._planned_version != self.membership.version:
+            self._planned_version = self.membership.version
+            self.plan = Plan(self._assign(), self._choose_turn(may_continue=True))
+
+    def on_round_end(self) -> None:
+        """Gives the turn to other trainers, if they take turns."""
+        if self.plan.current_trainers:
+            self.plan = replace(self.plan, current_trainers=self._choose_turn(may_continue=False))
+
+    def _assign(self) -> tuple[tuple[FragmentId, PeerId], ...]:
+        """Returns the fragments that peers reduce."""
+        state = self.membership.state
+        trainers = self.membership.present_trainers()
+        reducers = {state.host}
+        for record in self.membership.present():
+            is_able = record.has_weights and record.peer not in record.failed_peers
+            if record.is_trusted and record.has_open_port and is_able:
+                reducers.add(record.peer)
+        if len(reducers) == 1:
+            return ()
+
+        reducer_of = {}
+        shared = []
+        for fragment in state.fragment_states:
+            module = module_of_fragment(fragment)
+            senders = [trainer.peer for trainer in trainers if is_trained(module, trainer.experts)]
+            if len(senders) > 1:
+                shared.append(fragment)
+            elif senders and senders[0] in reducers:
+                reducer_of[fragment] = senders[0]  # a third party would only add a transfer
+        reducer_of |= _spread(shared, reducers)
+
+        excluded = {state.host}.union(*(trainer.failed_peers for trainer in trainers))
+        return tuple(sorted(item for item in reducer_of.items() if item[1] not in excluded))
+
+    def _choose_turn(self, *, may_continue: bool) -> tuple[PeerId, ...]:
+        """Returns the trainers that offer now; none if all of them may.
+
+        With `may_continue`, the current turn goes on as long as most of its trainers are active.
+        """
+        trainers = [trainer.peer for trainer in self.membership.active_trainers()]
+        size = turn_size(len(self.membership.state.fragment_states))
+        if len(trainers) <= size:
+            return ()
+        remaining = set(self.plan.current_trainers).intersection(trainers)
+        if may_continue and 2 * len(remaining) > size:
+            return tuple(sorted(remaining))
+        self._turns.keep_only(self.membership.peers)
+        return self._turns.draw(trainers, size)
+
+
+def _spread(fragments: list[FragmentId], reducers: set[PeerId]) -> dict[FragmentId, PeerId]:
+    """Spreads fragments evenly, by rendezvous hashing. Few move when a reducer comes or leaves."""
+    max_load = math.ceil(len(fragments) / len(reducers))
+    load = Counter[PeerId]()
+    reducer_of = {}
+    for fragment in fragments:
+        free = [peer for peer in reducers if load[peer] < max_load]
+        reducer_of[fragment] = max(free, key=partial(rendezvous, fragment))
+        load[reducer_of[fragment]] += 1
+    return reducer_of

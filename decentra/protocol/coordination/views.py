@@ -1,0 +1,116 @@
+"""Builds the views that peers get of the run. No I/O, no clock, no randomness.
+
+A peer gets one complete `SwarmView` when it connects, and changes from then on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+
+from decentra.ids import PeerId
+from decentra.protocol import log
+from decentra.protocol.coordination.membership import Membership
+from decentra.protocol.messages import ClockView, Diagnostics, PeerView, SwarmView
+from decentra.protocol.run_state import RunState
+
+PEERS_PER_MESSAGE = 128
+
+
+@dataclass
+class ViewFeed:
+    """Builds the views of the swarm.
+
+    Attributes:
+        membership: The peers.
+        clock: The run's progress.
+    """
+
+    membership: Membership
+    clock: ClockView = field(default_factory=ClockView)
+    _sent_clock: ClockView = field(default_factory=ClockView)
+    _has_run_changed: bool = False
+
+    def on_entry(self, entry: log.Entry) -> None:
+        """Notes what the next change has to carry because of an entry."""
+        if isinstance(entry, log.Stopping | log.Ended | log.Resumed):
+            self._has_run_changed = True
+
+    def complete(self) -> SwarmView:
+        """Returns the view with all peers that are present or left recently."""
+        records = [record for _, record in sorted(self.membership.peers.items())]
+        return replace(view_of(self.membership.state), peers=tuple(records), clock=self.clock)
+
+    def take_change(self) -> SwarmView | None:
+        """Returns what has changed since the last call; None if nothing has."""
+        records = self.membership.peers
+        changed = sorted(self.membership.to_announce)
+        if not changed and not self._has_run_changed and self.clock == self._sent_clock:
+            return None
+        self.membership.to_announce.clear()
+        self._sent_clock = self.clock
+        self._has_run_changed = False
+        return replace(
+            view_of(self.membership.state),
+            is_incremental=True,
+            peers=tuple(records[peer] for peer in changed if peer in records),
+            gone=tuple(peer for peer in changed if peer not in records),
+            clock=self.clock,
+        )
+
+
+@dataclass(frozen=True)
+class RunStatus:
+    """A run as a reader sees it.
+
+    Attributes:
+        state: The verified state of its log.
+        swarm: Its peers, as the source has last heard of them.
+        diagnostics: Only a running service has any.
+    """
+
+    state: RunState
+    swarm: SwarmView
+    diagnostics: Diagnostics = field(default_factory=Diagnostics)
+
+
+def view_of(state: RunState) -> SwarmView:
+    """Returns the part of a view that follows from the log, without peers."""
+    return SwarmView(
+        is_stopping=state.is_stopping,
+        is_over=state.is_over,
+        reason=state.stop_reason or "",
+        host=state.host,
+        resumed=state.resumed,
+        clock=ClockView(progress=state.progress, epochs=state.epochs),
+    )
+
+
+def merge_views(views: Sequence[SwarmView]) -> SwarmView:
+    """Returns one view that has the same effect on a reader as these in order.
+
+    Args:
+        views: At least one view, oldest first.
+    """
+    if len(views) == 1:
+        return views[0]
+    newest: dict[PeerId, PeerView | None] = {}  # None: the peer is gone
+    for view in views:
+        if not view.is_incremental:
+            newest.clear()
+        newest.update({record.peer: record for record in view.peers})
+        newest.update(dict.fromkeys(view.gone))
+    return replace(
+        views[-1],
+        peers=tuple(record for record in newest.values() if record is not None),
+        gone=tuple(peer for peer, record in newest.items() if record is None),
+        is_incremental=all(view.is_incremental for view in views),
+    )
+
+
+def split_view(view: SwarmView) -> Iterator[SwarmView]:
+    """Yields a view in parts, since one with very many peers is too long for a message."""
+    yield replace(view, peers=view.peers[:PEERS_PER_MESSAGE])
+    for first in range(PEERS_PER_MESSAGE, len(view.peers), PEERS_PER_MESSAGE):
+        peers = view.peers[first : first + PEERS_PER_MESSAGE]
+        yield replace(view, peers=peers, gone=(), is_incremental=True)

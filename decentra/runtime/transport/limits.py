@@ -1,0 +1,34 @@
+"""The protocol version of this code, and the size limits of messages on the wire."""
+
+from __future__ import annotations
+
+PROTOCOL_VERSION = 35
+
+MAX_MESSAGE_BYTES = 4 << 20
+MAX_SERVICE_MESSAGE_BYTES = 16 << 20  # from the service; it may hold a snapshot
+MAX_METADATA_BYTES = 8 << 10
+# A peer's frame after its hello. The largest is the report of an update with many deltas.
+MAX_FRAME_BYTES = 256 << 10
+MAX_COMMAND_REPLY_CHARS = 1000
+MAX_ARGUMENT_CHARS = 16 << 10  # of an organiser's command
+MAX_ENTRIES_PER_CALL = 100_000
+
+# The lifetime of statements that prove their signer's presence (hello, join, command). It allows
+# for a slow link, and limits how long a copy can be replayed.
+FRESH_S = 120.0
+MAX_FRESH_S = 900.0
+
+
+def describe_version_mismatch(theirs: int, owner: str) -> str:
+    """Describes a protocol mismatch to the user, with the command that resolves it.
+
+    Args:
+        theirs: The protocol version of the other side.
+        owner: The operator of the other side, such as "the organiser".
+    """
+    versions = f"protocol {theirs}, this one speaks {PROTOCOL_VERSION}"
+    if theirs > PROTOCOL_VERSION:
+        remedy = "run 'pip install' with the organiser's decentra-*.whl"
+        return f"a newer decentra ({versions}): {remedy}"
+    remedy = f"{owner} has to run 'pip install' with a newer decentra-*.whl"
+    return f"an older decentra ({versions}): {remedy}"

@@ -1,0 +1,36 @@
+"""Parses untrusted bytes into protobuf messages, and serialises messages deterministically."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from decentra.errors import RejectedPayload
+from decentra.runtime.transport import limits
+
+PbMessage = TypeVar("PbMessage", bound=Message)
+
+
+def parse(
+    cls: type[PbMessage], data: bytes, *, max_bytes: int = limits.MAX_MESSAGE_BYTES
+) -> PbMessage:
+    """Parses `data` as a message of class `cls`.
+
+    Raises:
+        RejectedPayload: The bytes are malformed, or more than `max_bytes`.
+    """
+    name = cls.DESCRIPTOR.name
+    if len(data) > max_bytes:
+        detail = f"expected a {name} of at most {max_bytes} bytes, got {len(data)}"
+        raise RejectedPayload("size", detail)
+    try:
+        return cls.FromString(data)
+    except DecodeError:
+        detail = f"expected a {name}, got {len(data)} bytes that cannot be parsed"
+        raise RejectedPayload("malformed", detail) from None
+
+
+def dump(message: Message) -> bytes:
+    """Serialises a message so that equal messages give equal bytes."""
+    return message.SerializeToString(deterministic=True)

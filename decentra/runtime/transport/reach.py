@@ -1,0 +1,113 @@
+"""Tells from where an address can be reached, and how a host gets a better one. No I/O."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Sequence
+from enum import IntEnum
+
+from decentra.runtime.transport.hostnames import split_address
+
+
+class Scope(IntEnum):
+    """From where an address can be reached. A wider scope has a higher value."""
+
+    MACHINE = 0
+    LOCAL_NETWORK = 1
+    SHARED_NETWORK = 2  # RFC 6598: Tailscale, or the customers behind one NAT of a provider
+    INTERNET = 3
+
+
+_NETWORKS = {
+    Scope.MACHINE: ("127.0.0.0/8", "0.0.0.0/8", "::1/128", "::/128"),
+    Scope.SHARED_NETWORK: ("100.64.0.0/10", "fd7a:115c:a1e0::/48"),
+    Scope.LOCAL_NETWORK: (
+        "10.0.0.0/8",
+        "172.16.0.0/12",
+        "192.168.0.0/16",
+        "192.0.0.0/29",  # RFC 7335: a network that carries only IPv6, such as a phone's hotspot
+        "169.254.0.0/16",
+        "fc00::/7",
+        "fe80::/10",
+    ),
+}
+_LOCAL_SUFFIXES = (".local", ".lan", ".home", ".home.arpa", ".internal", ".localdomain")
+_PLACES = {
+    Scope.MACHINE: "on the host's own machine",
+    Scope.LOCAL_NETWORK: "in the host's own network",
+    Scope.SHARED_NETWORK: "in the host's private network, such as its Tailscale network",
+}
+
+
+def scope_of(host: str) -> Scope:
+    """Returns the scope of an IP address or a name. A name is judged by its form alone."""
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return _scope_of_name(host.lower().removesuffix("."))
+    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:
+        address = address.ipv4_mapped  # a socket connects to this one
+    for scope, networks in _NETWORKS.items():
+        if any(address in ipaddress.ip_network(network) for network in networks):
+            return scope
+    return Scope.INTERNET
+
+
+def _scope_of_name(name: str) -> Scope:
+    if name == "localhost" or name.endswith(".localhost"):
+        return Scope.MACHINE
+    if "." not in name or name.endswith(_LOCAL_SUFFIXES):
+        return Scope.LOCAL_NETWORK
+    return Scope.INTERNET
+
+
+def widest_scope(services: Sequence[str]) -> Scope:
+    """Returns the widest scope among the service addresses of an invite."""
+    return max((scope_of(_host_in(service)) for service in services), default=Scope.MACHINE)
+
+
+def _host_in(service: str) -> str:
+    """Returns the machine that a caller dials, from a `host:port` or a multiaddress."""
+    if service.startswith("/"):
+        return service.split("/")[2]
+    host, _ = split_address(service)
+    return host
+
+
+def describe_limit(services: Sequence[str]) -> str:
+    """Returns a clause that says where these addresses work, or "" if one works everywhere."""
+    scope = widest_scope(services)
+    if scope is Scope.INTERNET:
+        return ""
+    return f"works only {_PLACES[scope]}"
+
+
+def ways_out(port: int, *, can_forward: bool = True) -> list[str]:
+    """Returns the ways to make a host reachable from other networks, the easiest first.
+
+    Args:
+        port: The port that the averaging service listens on.
+        can_forward: False if the router has no public address, so that forwarding cannot help.
+    """
+    ways = []
+    if can_forward:
+        ways.append(
+            "Turn on UPnP in your router, and host without --address and --no-upnp. Or forward "
+            f"TCP port {port} to this machine, and host with --address YOUR_PUBLIC_NAME."
+        )
+    ways.append(
+        "Host with --via ADDRESS, which 'decentra bootstrap' prints on any public server. "
+        "One such node serves all runs of a community."
+    )
+    ways.append("Install Tailscale on all machines, and host with --address YOUR_TAILSCALE_IP.")
+    ways.append(
+        f"Keep 'ssh -N -R {port}:127.0.0.1:{port} SERVER' running, to a server whose sshd has "
+        "'GatewayPorts yes', and host with --address SERVER."
+    )
+    return ways
+
+
+def format_ways_out(port: int, *, can_forward: bool = True) -> str:
+    """Returns `ways_out` as a numbered list, with one way on each line."""
+    ways = ways_out(port, can_forward=can_forward)
+    return "\n".join(f"  {number}. {way}" for number, way in enumerate(ways, start=1))

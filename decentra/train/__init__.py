@@ -1,0 +1,18 @@
+"""The recipe that `decentra join` runs, and the parts for training scripts of your own.
+
+A script gets the model, tokenizer, rows and arguments from `fetch_run`, trains with TRL, and joins
+the run with a `decentra.SwarmCallback`. `recipe.py` is a complete example.
+"""
+
+from decentra.runs.create import Lora, Sharing, create_run
+from decentra.train.preparation import PreparedRows
+from decentra.train.run import Run, fetch_run
+
+__all__ = [
+    "Lora",
+    "PreparedRows",
+    "Run",
+    "Sharing",
+    "create_run",
+    "fetch_run",
+]

@@ -1,0 +1,194 @@
+"""Turns a peer's data into data sets of tokens: read, encode, pack, hold out.
+
+The rows go in batches to child processes with limits of time and memory, so the trainer's process
+never runs a template on them. The tokens go to a file without a name. Other users cannot open it,
+and it vanishes with this process, even with a killed one.
+"""
+
+from __future__ import annotations
+
+import json
+import mmap
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO, Any
+from uuid import uuid4
+
+import numpy as np
+
+from decentra.data.normalize import DataRow
+from decentra.data.report import RowReport
+from decentra.data.rows import read_rows
+from decentra.data.splits import MIN_TRAINING_ROWS, count_held_out_rows
+from decentra.errors import DataError, IntegrityError
+from decentra.ids import digest_of
+from decentra.models.hf import tokenizer as tokenizer_limits
+from decentra.models.hf.limits import run_with_limits
+from decentra.runtime import activity
+from decentra.train.encoding import EncodedRow, RowEncoder, TokenSequence
+from decentra.train.packing import make_batches, pack
+
+MIN_TRAINING_TOKENS = 8192  # stands for `MIN_TRAINING_ROWS` where rows are packed
+PROGRESS_INTERVAL_S = 5.0
+BATCH_TOKENS = 250_000
+BATCH_CHARACTERS = 500_000
+MIN_ROW_CHARACTERS = 1000  # a shorter row takes a template as long
+# A batch gets time and memory by its size. Real templates and tokenizers need a tenth of it.
+CHARACTERS_PER_CPU_S = 10_000
+MEMORY_BYTES_PER_CHARACTER = 2000
+
+
+@dataclass(frozen=True)
+class PreparedRows:
+    """The result of `Run.prepare_rows`.
+
+    Attributes:
+        train: A `datasets.Dataset` with `input_ids` and `labels`, for a `trl.SFTTrainer` with
+            `skip_prepare_dataset`. With `packing` it also has `seq_lengths`.
+        held_out: The same for evaluation. None if the data is too small to spare any.
+        report: What was read, left out and cut.
+        example: The first usable row before packing.
+    """
+
+    train: Any
+    held_out: Any
+    report: RowReport
+    example: TokenSequence
+
+
+def prepare_rows(data: Sequence[str | Path], encoder: RowEncoder, folder: Path) -> PreparedRows:
+    """Prepares a peer's data, and shows the progress on stderr.
+
+    Args:
+        data: As for `read_rows`.
+        encoder: Has the run's tokenizer and settings.
+        folder: Any folder on the disk that is to hold the tokens.
+
+    Raises:
+        DataError: The data cannot be read, or no row is usable.
+        IntegrityError: The template or the tokenizer exceeds the limits.
+    """
+    report = RowReport()
+    rows = read_rows(data, report, encoder.text_column)
+    usable = keep_usable(encode_rows(rows, encoder, folder), report)
+    first = next(usable, None)
+    if first is None:
+        raise DataError(f"no row can be trained on; {report}")
+    example = next(pack([first], encoder))
+    sequences = store_sequences(pack(chain([first], usable), encoder), folder)
+
+    min_training_rows = MIN_TRAINING_ROWS
+    if encoder.max_length and (encoder.is_packing or (first.is_text and encoder.joins_documents)):
+        min_training_rows = MIN_TRAINING_TOKENS // encoder.max_length
+    train, held_out = _hold_out(sequences, min_training_rows)
+    return PreparedRows(train, held_out, report, example)
+
+
+def keep_usable(
+    rows: Iterable[tuple[DataRow, EncodedRow]], report: RowReport
+) -> Iterator[EncodedRow]:
+    """Counts all rows, and yields the usable ones. All sequences of a row get the same `key`."""
+    printed_at = time.monotonic()
+    for row, encoded in rows:
+        add_to_report(report, row.origin, encoded)
+        if time.monotonic() > printed_at + PROGRESS_INTERVAL_S:
+            activity.print_line(f"preparing rows: {report.num_read} so far")
+            printed_at = time.monotonic()
+        for sequence in encoded.sequences:
+            sequence["key"] = _key_of(row.values)  # some templates put today's date in the tokens
+        if encoded.sequences:
+            yield encoded
+
+
+def add_to_report(report: RowReport, origin: str, row: EncodedRow) -> None:
+    """Counts a row, and what became of it."""
+    report.add(origin, skip_reason=row.skip_reason, cut_reason=row.cut_reason, notes=row.notes)
+
+
+def _key_of(contents: Any) -> int:
+    digest = digest_of(json.dumps(contents, sort_keys=True).encode())
+    return int(digest[:15], base=16)  # fits an int64
+
+
+def _hold_out(sequences: Any, min_training_rows: int) -> tuple[Any, Any]:
+    """Holds out the lowest keys, which are the same after a restart, and trains on no copy."""
+    keys = sequences.data.column("key").to_numpy()
+    sequences = sequences.remove_columns("key")
+    sorted_keys, first_indices = np.unique(keys, return_index=True)
+    num_held_out = count_held_out_rows(len(sorted_keys), min_training_rows)
+    if num_held_out == 0:
+        return sequences, None
+    training_indices = np.flatnonzero(keys >= sorted_keys[num_held_out])
+    return sequences.select(training_indices), sequences.select(first_indices[:num_held_out])
+
+
+def store_sequences(sequences: Iterable[TokenSequence], folder: Path) -> Any:
+    """Returns a memory-mapped `datasets.Dataset`, whose column `key` is equal for copies."""
+    import pyarrow as pa
+    from datasets import Dataset
+
+    integers = pa.list_(pa.int32())
+    schema = pa.schema(
+        {"input_ids": integers, "labels": integers, "seq_lengths": integers, "key": pa.int64()}
+    )
+    with TemporaryFile(dir=folder) as file:
+        with pa.ipc.new_stream(file, schema) as writer:
+            for batch in make_batches(sequences, lambda row: len(row["labels"]), BATCH_TOKENS):
+                keyed = [{"key": _key_of(sequence["labels"])} | sequence for sequence in batch]
+                writer.write_table(pa.Table.from_pylist(keyed, schema))
+        file.flush()
+        contents = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    table = pa.ipc.open_stream(pa.py_buffer(contents)).read_all()
+    if table.column("seq_lengths").null_count:
+        table = table.drop_columns("seq_lengths")
+    return Dataset(table, fingerprint=uuid4().hex)  # or else the library copies it to hash it
+
+
+def encode_rows(
+    rows: Iterable[DataRow], encoder: RowEncoder, folder: Path
+) -> Iterator[tuple[DataRow, EncodedRow]]:
+    """Yields each row with its encoding. `prepare_rows` describes the arguments and errors."""
+
+    def size_of(row: DataRow) -> int:
+        return max(MIN_ROW_CHARACTERS, len(str(row.values)))
+
+    for batch in make_batches(rows, size_of, BATCH_CHARACTERS):
+        with TemporaryFile("w+", dir=folder) as results:
+            _encode_with_limits(batch, encoder, results)
+            results.seek(0)
+            for row, line in zip(batch, results, strict=True):
+                yield row, EncodedRow(**json.loads(line))
+
+
+def _encode_with_limits(batch: list[DataRow], encoder: RowEncoder, results: IO[str]) -> None:
+    def write_results() -> tuple[int, str]:
+        """Returns the number of an OSError, and the message of any expected error."""
+        try:
+            for row in batch:
+                print(json.dumps(vars(encoder.encode(row))), file=results)
+            results.flush()
+        except IntegrityError as error:
+            return 0, str(error)
+        except OSError as error:
+            return error.errno or 0, str(error.strerror)
+        return 0, ""
+
+    sizes = [len(str(row.values)) for row in batch]
+    extra_bytes = MEMORY_BYTES_PER_CHARACTER * max(sizes)
+    result = run_with_limits(
+        "the chat template or the tokenizer",
+        write_results,
+        cpu_s=tokenizer_limits.TEMPLATE_CPU_S + sum(sizes) // CHARACTERS_PER_CPU_S,
+        memory_bytes=tokenizer_limits.TEMPLATE_MEMORY_BYTES + extra_bytes,
+    )
+    if result is None:
+        raise DataError(f"the tokenizer fails on one of {len(batch)} rows from {batch[0].origin}")
+    error_number, message = result
+    if error_number:
+        raise OSError(error_number, message)
+    if message:
+        raise IntegrityError(message)

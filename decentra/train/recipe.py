@@ -1,0 +1,88 @@
+"""Trains the model of a run together with its other peers, with TRL's `SFTTrainer`.
+
+This is the one recipe: for fine-tuning and from scratch, dense and MoE, own rows and public data.
+`decentra join` runs it. Copy this file to change how you train:
+
+    python finetune.py INVITE my-chats.jsonl
+"""
+
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from trl import SFTConfig
+
+from decentra.config import PeerConfig
+from decentra.runs.loading import print_adoption_notice
+from decentra.runs.peer_state import expected_share_size
+from decentra.train import fetch_run
+from decentra.train.public_rows import PublicRows
+from decentra.train.schedule import DEFAULT_SCHEDULER
+from decentra.train.trainer import PretrainingTrainer, SwarmTrainer
+
+ENDLESS_STEPS = 1_000_000_000  # the end of the run stops the trainer
+
+
+def make_trainer(
+    invite: str, peer: PeerConfig, swarm_options: Mapping[str, Any] | None
+) -> SwarmTrainer:
+    """Returns a trainer whose `train` takes part in the run until it ends.
+
+    Args:
+        invite: The invite, or a file with it.
+        peer: This peer's data and device. Its `sft` overrides the run's arguments of `SFTConfig`.
+        swarm_options: Keyword arguments of `decentra.Swarm`. With None, it trains alone.
+
+    Raises:
+        ConfigError: A setting is wrong, or the model does not fit this machine.
+        DataError: The data cannot be read, or no row is usable.
+    """
+    run = fetch_run(invite, trust_tokenizer=peer.trust_tokenizer)
+    if peer.data:
+        prepared = run.prepare_rows(peer.data, peer.sft)
+        print(prepared.report, file=sys.stderr)
+        rows = prepared.train
+        held_out = prepared.held_out
+        stream = None
+    else:
+        public = PublicRows(run, peer.sft, peer.dataset)
+        rows = public.sample
+        held_out = public.held_out
+        stream = public.stream
+
+    plan = run.plan(
+        rows if peer.data else None,  # a sample does not show how long the rows of a stream get
+        peer.sft,
+        device=peer.device,
+        bits=peer.bits,
+        num_experts=expected_share_size(run.manifest, peer),
+        strategy=peer.strategy,
+    )
+    if peer.experts is None and peer.num_experts is None:
+        print_adoption_notice(run.manifest, plan.workload)
+
+    defaults: dict[str, Any] = {
+        "do_eval": held_out is not None,
+        "lr_scheduler_type": DEFAULT_SCHEDULER,
+    }
+    if "num_train_epochs" not in peer.sft:
+        defaults["max_steps"] = ENDLESS_STEPS
+    arguments = defaults | run.arguments(rows, peer.sft, plan)
+    trainer_class = PretrainingTrainer if run.manifest.has_pretraining_loss else SwarmTrainer
+    return trainer_class(
+        model=run.model(plan=plan),
+        args=SFTConfig(**arguments),
+        train_dataset=rows,
+        eval_dataset=held_out,  # the shared model is evaluated on these rows
+        processing_class=run.tokenizer(),
+        run=run,
+        stream=stream,
+        swarm_options=swarm_options,
+    )
+
+
+if __name__ == "__main__":
+    invite, *data = sys.argv[1:]
+    trainer = make_trainer(invite, PeerConfig(data=tuple(data)), swarm_options={})
+    trainer.train()
+    trainer.save_model("tuned-model")

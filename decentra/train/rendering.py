@@ -1,0 +1,333 @@
+"""Renders a chat with a model's template, and finds the assistant's answers in the text.
+
+Each answer is learnt as the model writes it: after the prompt that the template makes of the turns
+before it, and up to the token at which generation stops. That needs no generation markers, which
+TRL has only for the templates that it knows by their exact text.
+
+Most templates only append to a chat, so one text holds all answers. Others rewrite earlier turns,
+for example to remove their reasoning. Such a chat becomes several texts, and each answer is trained
+in one of them.
+
+A template may be hostile, so run this module only under `run_with_limits`.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import product
+from typing import Any
+
+from decentra.data.normalize import ChatMessage, UnusableRow
+from decentra.ids import digest_of
+from decentra.models.hf.limits import is_out_of_memory
+from decentra.models.hf.tokenizer import Chat, check_growth
+
+MAX_REASON_CHARACTERS = 200
+CALL_ID_CHARACTERS = 9
+THINK_START = "<think>"
+THINK_END = "</think>"
+
+_QUESTION = {"role": "user", "content": "?"}
+_PROBE = "~probe~"  # stands for a text whose place we look for
+
+
+@dataclass(frozen=True)
+class TrainingText:
+    """A text for the model.
+
+    Attributes:
+        text: All that the model reads.
+        spans: The start and end of each part that it learns to write, in characters.
+    """
+
+    text: str
+    spans: list[tuple[int, int]]
+
+
+@dataclass
+class ChatRenderer:
+    """Renders one row.
+
+    Attributes:
+        tokenizer: A tokenizer of transformers, with its chat template.
+        stop_tokens: The tokens at which generation stops. The first is the tokenizer's EOS token.
+        variables: What the template gets beside the messages, such as `tools`.
+        max_characters: Answers after a text of this length are not rendered. None renders all.
+        notes: Is filled with what the template changes about the row.
+    """
+
+    tokenizer: Any
+    stop_tokens: Sequence[str]
+    variables: dict[str, Any]
+    max_characters: int | None = None
+    notes: set[str] = field(default_factory=set)
+
+    def render(self, chat: Chat, num_prompt_messages: int = 0) -> list[TrainingText]:
+        """Returns the texts that teach the answers of a chat, the longest first.
+
+        Args:
+            chat: Messages from `normalize_row`.
+            num_prompt_messages: So many messages at the start are only context.
+
+        Raises:
+            UnusableRow: The chat has no answer, or the template rejects it or drops a turn.
+            IntegrityError: The template makes a text far longer than the chat.
+        """
+        answers = [index for index in _find_answers(chat) if index >= num_prompt_messages]
+        if not answers:
+            raise UnusableRow("no answer of the assistant")
+        chat = [self._with_reasoning_field(message) for message in chat]
+
+        errors = []
+        for spelling in _spellings(chat):
+            self.notes.clear()
+            try:
+                return self._render_answers(spelling, answers)
+            except UnusableRow as error:
+                errors.append(error)
+        raise errors[0]
+
+    def _render_answers(self, chat: Chat, answers: list[int]) -> list[TrainingText]:
+        texts: list[TrainingText] = []
+        num_checked = 0
+        for index in answers:
+            self._check_turns(chat[: index + 1], num_checked)
+            num_checked = index + 1
+            current = self._render_answer(chat[:index], chat[index])
+            if texts and _continues(current, texts[-1]):
+                current = TrainingText(current.text, texts.pop().spans + current.spans)
+            texts.append(current)
+            if self.max_characters is not None and len(current.text) > self.max_characters:
+                break
+
+        if len(texts) > 1:
+            self.notes.add("split into several sequences, since the template rewrites past turns")
+        if answers[-1] < len(chat) - 1:
+            self.notes.add("the turns after the last answer are left out")
+        return texts[::-1]
+
+    def _apply(self, chat: Chat, *, is_prompt: bool = False, **variables: Any) -> str:
+        variables = self.variables | variables
+        try:
+            text: str = self.tokenizer.apply_chat_template(
+                chat, tokenize=False, add_generation_prompt=is_prompt, **variables
+            )
+        except Exception as error:  # a template can raise anything
+            if is_out_of_memory(error):
+                raise
+            reason = " ".join(str(error)[:MAX_REASON_CHARACTERS].split())
+            raise UnusableRow(f"the chat template rejects it: {reason}") from None
+        check_growth("the chat template", len(str([chat, variables])), len(text))
+        return text
+
+    # ------------------------------------------------------------ what the template drops
+
+    def _check_turns(self, chat: Chat, num_checked: int) -> None:
+        """Checks an answer, which is the last message, and the unchecked turns before it.
+
+        Templates trim and escape contents, and a short one may be in the text by chance. So each
+        content gets a tag, and we look for the tags.
+        """
+        tagged = [_add_tags(message, index) for index, message in enumerate(chat)]
+        prompt = self._apply(tagged[:-1], is_prompt=True)
+        text = self._apply(tagged)
+        for index in range(num_checked, len(chat)):
+            message = chat[index]
+            rendered = text if index == len(chat) - 1 else prompt
+            for number in range(len(message.get("tool_calls", []))):
+                if _tag(index, number) not in rendered:
+                    raise UnusableRow("the chat template drops a tool call")
+            if message.get("content") and _tag(index) not in rendered:
+                raise UnusableRow(f"the chat template drops text of the role '{message['role']}'")
+
+        checks_tools = num_checked == 0 and self.variables.get("tools")
+        if checks_tools and prompt == self._apply(tagged[:-1], is_prompt=True, tools=None):
+            self.notes.add("the tools are left out, since the template has no place for them")
+
+    def _with_reasoning_field(self, message: ChatMessage) -> ChatMessage:
+        """Moves reasoning in think tags to its own field, if the template reads that."""
+        reasoning, content = _split_reasoning(message)
+        if message["role"] != "assistant" or not reasoning or "reasoning_content" in message:
+            return message
+        probe = {"role": "assistant", "content": "!", "reasoning_content": _PROBE}
+        if _PROBE not in self._apply([_QUESTION, probe]):
+            return message
+        return message | {"reasoning_content": reasoning, "content": content}
+
+    # ------------------------------------------------------------ where an answer is
+
+    def _render_answer(self, history: Chat, answer: ChatMessage) -> TrainingText:
+        prompt = self._apply(history, is_prompt=True)
+        text = self._apply([*history, answer])
+        _check_arguments_are_json(answer, text)
+        if text.startswith(prompt):
+            context = prompt
+            written = text[len(prompt) :]
+        else:
+            context, written = self._split_at_answer(history, prompt, text)
+
+        reasoning, _ = _split_reasoning(answer)
+        if reasoning not in written:
+            if prompt.rstrip().endswith(THINK_START):  # DeepSeek-R1 reasons, but never reads it
+                context = prompt
+                written = f"{reasoning}\n{THINK_END}\n\n{written.split(THINK_END)[-1].lstrip()}"
+            else:
+                self.notes.add("the reasoning is left out, since the template has no place for it")
+
+        end = self._find_stop(written, answer)
+        if end is None:
+            written = self._add_stop(written, [*history, answer], text)
+            end = len(written)
+        return TrainingText(context + written, [(len(context), len(context) + end)])
+
+    def _split_at_answer(self, history: Chat, prompt: str, text: str) -> tuple[str, str]:
+        """Returns the context and the answer of a text that does not begin with its prompt."""
+        other_text = self._apply([*history, {"role": "assistant", "content": _PROBE}])
+        context = text[: common_prefix_length(text, other_text)].rstrip(" ")
+        written = text[len(context) :]
+        for message in history:
+            content = message.get("content") or ""
+            if content in prompt and content not in context:
+                return prompt, written  # Mistral has the system prompt only while it generates
+        return context, written
+
+    def _find_stop(self, written: str, answer: ChatMessage) -> int | None:
+        """Returns the end of the first stop token after the answer's own words."""
+        reasoning, content = _split_reasoning(answer)
+        names = [call["function"]["name"] for call in answer.get("tool_calls", [])]
+        position = 0
+        for words in (reasoning, content, *names):
+            start = written.find(words, position)
+            if start >= 0:
+                position = start + len(words)
+        match = re.compile("|".join(map(re.escape, self.stop_tokens))).search(written, position)
+        return match.end() if match and match.group() else None
+
+    def _add_stop(self, written: str, chat: Chat, text: str) -> str:
+        """Ends an answer that the template leaves open. GLM stops at the next turn's role."""
+        try:
+            if chat[-1].get("tool_calls"):
+                with_result = self._apply([*chat, {"role": "tool", "content": "!"}])
+                next_turn = with_result.removeprefix(text)
+            else:
+                probe = {"role": "assistant", "content": _PROBE}
+                next_turn = self._apply([_QUESTION, probe, _QUESTION]).rpartition(_PROBE)[2]
+        except UnusableRow:
+            next_turn = ""
+        for token in self.stop_tokens:
+            if next_turn.startswith(token):
+                return written + token
+        return written.rstrip() + "".join(self.stop_tokens[:1])
+
+
+def common_prefix_length(first: Sequence[Any], second: Sequence[Any]) -> int:
+    """Returns the number of items with which both sequences begin."""
+    for index, (left, right) in enumerate(zip(first, second, strict=False)):
+        if left != right:
+            return index
+    return min(len(first), len(second))
+
+
+def _find_answers(chat: Chat) -> Iterator[int]:
+    """Yields the turns to learn. A greeting before the first question is only context."""
+    roles = [message["role"] for message in chat]
+    first_question = roles.index("user") if "user" in roles else 0
+    for index in range(first_question + 1, len(chat)):
+        message = chat[index]
+        is_wanted = message.get("weight") != 0  # OpenAI's way to exclude a turn
+        has_words = any(message.get(key) for key in ("content", "tool_calls", "reasoning_content"))
+        if message["role"] == "assistant" and is_wanted and has_words:
+            yield index
+
+
+def _continues(later: TrainingText, earlier: TrainingText) -> bool:
+    _, end = earlier.spans[-1]
+    return later.text.startswith(earlier.text[:end])
+
+
+def _split_reasoning(message: ChatMessage) -> tuple[str, str]:
+    """Returns the reasoning of a message, from its field or from think tags, and the rest."""
+    content = (message.get("content") or "").strip()
+    if "reasoning_content" in message:
+        return message["reasoning_content"].strip(), content
+    if not content.startswith(THINK_START) or THINK_END not in content:
+        return "", content
+    reasoning, _, rest = content.removeprefix(THINK_START).partition(THINK_END)
+    return reasoning.strip(), rest.strip()
+
+
+def _tag(message_index: int, call_index: int | None = None) -> str:
+    call = "" if call_index is None else f"call{call_index}"
+    return f"_turn{message_index}{call}_"
+
+
+def _add_tags(message: ChatMessage, index: int) -> ChatMessage:
+    tagged = dict(message)
+    if message.get("content"):
+        tagged["content"] += _tag(index)
+    if "tool_calls" in message:
+        tagged["tool_calls"] = []
+        for number, call in enumerate(message["tool_calls"]):
+            name = call["function"]["name"] + _tag(index, number)
+            tagged["tool_calls"].append(call | {"function": call["function"] | {"name": name}})
+    return tagged
+
+
+# ---------------------------------------------------------------- tool calls
+
+
+def _spellings(chat: Chat) -> Iterator[Chat]:
+    """Yields the forms in which templates expect tool calls, the most common first."""
+    if not any("tool_calls" in message for message in chat):
+        yield chat
+        return
+    for messages in (chat, _number_calls(chat)):
+        for no_content, is_text in product(("", None), (False, True)):
+            yield [_spell_calls(message, no_content, is_text=is_text) for message in messages]
+
+
+def _number_calls(chat: Chat) -> Chat:
+    """Gives each call and its result an id. Mistral's templates demand nine letters or digits."""
+    numbered = []
+    unanswered: dict[str, str] = {}  # the new id by the old one
+    for index, original in enumerate(chat):
+        message = dict(original)
+        if "tool_calls" in message:
+            unanswered = {}
+            message["tool_calls"] = []
+            for number, call in enumerate(original["tool_calls"]):
+                new_id = digest_of(f"{index} {number} {call}".encode())[:CALL_ID_CHARACTERS]
+                unanswered[str(call.get("id", new_id))] = new_id
+                message["tool_calls"].append(call | {"id": new_id})
+        elif message["role"] == "tool" and unanswered:
+            old_id = str(message.get("tool_call_id"))
+            if old_id not in unanswered:
+                old_id = next(iter(unanswered))
+            message["tool_call_id"] = unanswered.pop(old_id)
+        numbered.append(message)
+    return numbered
+
+
+def _spell_calls(message: ChatMessage, no_content: str | None, *, is_text: bool) -> ChatMessage:
+    if "tool_calls" not in message:
+        return message
+    calls = []
+    for call in message["tool_calls"]:
+        function = dict(call["function"])
+        if is_text:
+            function["arguments"] = json.dumps(function["arguments"], ensure_ascii=False)
+        calls.append(call | {"function": function})
+    return message | {"content": message.get("content") or no_content, "tool_calls": calls}
+
+
+def _check_arguments_are_json(answer: ChatMessage, text: str) -> None:
+    """Refuses arguments that a template prints as Python does, or quotes a second time."""
+    for call in answer.get("tool_calls", []):
+        arguments = call["function"]["arguments"]
+        is_text = isinstance(arguments, str)
+        garbled = json.dumps(arguments, ensure_ascii=False) if is_text else repr(arguments)
+        if arguments and garbled in text:
+            raise UnusableRow("the chat template garbles the arguments of a tool call")

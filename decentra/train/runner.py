@@ -1,0 +1,224 @@
+"""Runs the recipe as `decentra join` does.
+
+It prints the progress to stderr, and turns the first Ctrl-C into an orderly end.
+"""
+
+from __future__ import annotations
+
+import math
+import signal
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import datasets
+from transformers import PrinterCallback, TrainerCallback
+from transformers.utils import logging
+
+from decentra.config import PeerConfig
+from decentra.data.splits import MIN_TRAINING_ROWS
+from decentra.errors import ConfigError, DecentraError, OutOfMemory, is_raised_by_decentra
+from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, SidecarProcess
+from decentra.monitoring.terminal import format_bytes
+from decentra.runtime import activity, devices, interrupts
+from decentra.runtime.ranks import Ranks, is_failed_collective, lost_rank_error
+from decentra.swarm.callback import SwarmCallback
+from decentra.swarm.swarm import Swarm
+from decentra.train.recipe import make_trainer
+from decentra.train.run import fetch_run
+from decentra.train.trainer import SwarmTrainer
+
+MIN_JUDGING_ROWS = 10
+PROGRESS_INTERVAL_S = 5.0  # below `activity.MAX_SILENCE_S`, with time for one more step
+
+
+@dataclass(frozen=True)
+class TrainingOutcome:
+    """The result of the recipe.
+
+    Attributes:
+        trainer: Its model has the run's last weights.
+        swarm: The swarm, which is over. It has the peer's result and held-out losses.
+        num_steps: The optimizer steps of this process.
+        losses: The finite training losses from all over the training, oldest first.
+        signal_name: The signal that ended the training, such as "Ctrl-C"; empty without one.
+    """
+
+    trainer: SwarmTrainer
+    swarm: Swarm
+    num_steps: int
+    losses: list[float]
+    signal_name: str
+
+
+class _SignalHandler:
+    """Leaves after a last exchange at the first signal, and at once at a later Ctrl-C."""
+
+    def __init__(self) -> None:
+        self.training: SwarmCallback | None = None
+        self.signal_name = ""
+        for number in interrupts.handled_signals():
+            signal.signal(number, self._on_signal)
+
+    def _on_signal(self, number: int, _frame: object) -> None:
+        if self.signal_name and number == signal.SIGTERM:
+            return  # a rank gets it from systemd, and again from its launcher
+        if self.signal_name or self.training is None:  # without a swarm there is nothing to save
+            interrupts.end()
+        self.signal_name = interrupts.SIGNAL_NAMES[signal.Signals(number)]
+        self.training.stop(self.signal_name)
+        activity.print_line("leaving after this step and a last exchange; Ctrl-C leaves at once")
+
+
+class _ProgressPrinter(TrainerCallback):
+    """Prints a line every few seconds, however long a step takes."""
+
+    def __init__(self, trainer: SwarmTrainer) -> None:
+        self._trainer = trainer
+        self._ranks = Ranks.connect()
+        self._due_at = -math.inf
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        is_due = time.monotonic() > self._due_at or control.should_training_stop
+        control.should_log |= self._ranks.is_true_on_any(is_due)  # logging is a collective call
+
+    def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        loss = kwargs["logs"].get("loss")
+        if loss is None or time.monotonic() <= self._due_at:
+            return
+        self._due_at = time.monotonic() + PROGRESS_INTERVAL_S
+        parts = [f"step {state.global_step}: loss {loss:.3f}"]
+        if self._trainer.swarm is not None:
+            parts += _describe_swarm(self._trainer.swarm)
+        activity.print_line("; ".join(filter(None, parts)))
+
+
+def _describe_swarm(swarm: Swarm) -> Iterator[str]:
+    metrics = swarm.metrics()
+    if "swarm/rounds" in metrics:
+        counts = f"rounds {metrics['swarm/rounds']:.0f}, peers {metrics['swarm/peers']:.0f}"
+        yield f"{counts}, {format_bytes(metrics['swarm/sent_bytes'])} sent"
+    if "swarm/held_out_loss" in metrics:
+        line = f"held-out loss {metrics['swarm/held_out_loss']:.3f}"
+        if metrics.get("swarm/is_overfitting"):
+            line += ", which has risen: the model seems to overfit"
+        yield line
+    yield swarm.describe_progress()
+
+
+@activity.announce("taking part in the run")
+def run_recipe(
+    invite: str,
+    config: PeerConfig,
+    *,
+    sidecar: SidecarProcess | None,
+    restart_options: Sequence[str],
+) -> TrainingOutcome:
+    """Trains until the run is over, the peer has made its steps, or a signal arrives.
+
+    Args:
+        invite: The invite or its file, as `fork_sidecar` got it.
+        config: This peer's settings.
+        sidecar: From `fork_sidecar`; None on other ranks than the first.
+        restart_options: Options of `decentra join` for a new sidecar, in case this one is killed.
+
+    Raises:
+        OutOfMemory: A step did not fit the device.
+        DecentraError: The peer cannot train, or its sidecar has failed.
+    """
+    signals = _SignalHandler()
+    try:
+        with _mapping_library_errors():
+            trainer = _make_printing_trainer(invite, config, restart_options)
+            signals.training = trainer.swarm_callback
+            swarm = _train(trainer)
+    except DecentraError:
+        if not signals.signal_name:
+            raise
+        if sidecar is not None:
+            sidecar.close(ABORT_TIMEOUT_S)  # the signal came while the swarm was joining
+        interrupts.end()
+    if not swarm.result and not signals.signal_name:
+        error = DecentraError(swarm.reason)
+        error.exit_code = swarm.exit_code
+        raise error
+    logged = [float(entry["loss"]) for entry in trainer.state.log_history if "loss" in entry]
+    losses = list(filter(math.isfinite, logged))
+    return TrainingOutcome(trainer, swarm, trainer.state.global_step, losses, signals.signal_name)
+
+
+def _make_printing_trainer(
+    invite: str, config: PeerConfig, restart_options: Sequence[str]
+) -> SwarmTrainer:
+    datasets.disable_progress_bars()
+    logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+    arguments: dict[str, Any] = {"disable_tqdm": True}
+    if config.max_steps:
+        arguments["max_steps"] = config.max_steps
+    trusts_tokenizer = config.trust_tokenizer or ask_about_tokenizer(invite)
+    resolved = {
+        "sft": arguments | config.sft,
+        "trust_tokenizer": Ranks.connect().is_true_on_any(trusts_tokenizer),
+    }
+    swarm_options = {
+        "name": config.name or DEFAULT_NAME,
+        "min_peers": config.min_peers or 1,
+        "wait_for_others": not config.has_own_end,
+        "options": restart_options,
+    }
+    trainer = make_trainer(invite, config.model_copy(update=resolved), swarm_options)
+    if config.personalise and len(trainer.eval_dataset or ()) < MIN_JUDGING_ROWS:
+        raise ConfigError(
+            f"--personalise compares two models on at least {MIN_JUDGING_ROWS} held-out rows, and "
+            f"your data is too small to spare them: bring {MIN_TRAINING_ROWS + MIN_JUDGING_ROWS} "
+            "different rows, or leave the option out"
+        )
+    trainer.remove_callback(PrinterCallback)  # it prints dictionaries to stdout
+    trainer.add_callback(_ProgressPrinter(trainer))
+    return trainer
+
+
+def _train(trainer: SwarmTrainer) -> Swarm:
+    try:
+        trainer.train()
+    except RuntimeError as error:
+        if not devices.is_out_of_memory(error):
+            raise
+        args = trainer.args
+        raise OutOfMemory(args.device.type, args.per_device_train_batch_size) from error
+    swarm = trainer.swarm
+    assert swarm is not None
+    if trainer.eval_dataset is not None:
+        swarm.evaluate(lambda: float(trainer.evaluate()["eval_loss"]))
+    return swarm
+
+
+@contextmanager
+def _mapping_library_errors() -> Iterator[None]:
+    try:
+        yield
+    except (ValueError, TypeError, LookupError, AttributeError) as error:
+        if is_raised_by_decentra(error):
+            raise  # a bug of ours, not arguments or rows that TRL cannot use
+        reason = f"{type(error).__name__}: {str(error)[:1000]}"
+        raise ConfigError(f"TRL cannot train this: {reason}") from error
+    except RuntimeError as error:
+        if is_failed_collective(error):
+            raise lost_rank_error(error) from error
+        raise
+
+
+def ask_about_tokenizer(invite: str) -> bool:
+    """Returns whether the user accepts a tokenizer that is not the Hub's. It needs a terminal."""
+    has_terminal = sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()
+    if not has_terminal:
+        return False
+    warning = fetch_run(invite).tokenizer_warning()
+    if not warning:
+        return False
+    print(f"{warning}.\nTrain with them? [y/N] ", end="", file=sys.stderr, flush=True)
+    with activity.pause():
+        return sys.stdin.readline().strip().lower() in ("y", "yes")

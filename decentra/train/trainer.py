@@ -1,0 +1,243 @@
+"""TRL's `SFTTrainer` on the clock of a run.
+
+A `Trainer` counts its own steps towards a known total. In a run, the log says how far the training
+is. So three things differ: the rows are an endless stream that begins at the peer's place, the
+learning rate follows the run's progress, and the run's end stops the training.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from itertools import count, islice
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+from trl import SFTConfig, SFTTrainer
+
+from decentra.errors import ConfigError
+from decentra.models.experts import unfreeze_experts
+from decentra.models.optimizer import make_optimizer
+from decentra.models.scratch import training_loss
+from decentra.runtime.ranks import Ranks
+from decentra.swarm.callback import SwarmCallback
+from decentra.swarm.swarm import Swarm
+from decentra.train.evaluation import make_evaluator
+from decentra.train.expert_tokens import ExpertTokensCallback
+from decentra.train.run import Run
+from decentra.train.schedule import ProgressScheduler
+
+MIN_EPOCH_STEPS = 15  # fewer rows repeat within an epoch, so that a handful of facts is learnt
+
+Row = dict[str, Any]
+
+
+class SwarmTrainer(SFTTrainer):
+    """An `SFTTrainer` that takes part in a run.
+
+    Args:
+        run: The run that the model and the arguments come from.
+        stream: Yields the rows of a public data set. `train_dataset` is then only a sample.
+        swarm_options: Keyword arguments of `decentra.Swarm`. With None, it trains alone for
+            `max_steps`.
+        **arguments: Those of `SFTTrainer`.
+
+    Attributes:
+        steps_per_epoch: The optimizer steps of a pass through this peer's rows; None for a stream.
+        swarm_callback: Joins the run when the training begins; None while it trains alone.
+
+    Raises:
+        ConfigError: An argument would have no effect, or the ranks of a job have different rows.
+    """
+
+    # The base class types these as optional, or without the fields of `SFTConfig`.
+    args: Any
+    model: Any
+    optimizer: Any
+    train_dataset: Any
+    eval_dataset: Any
+    lr_scheduler: ProgressScheduler
+
+    unused_arguments: tuple[str, ...] = (
+        "auto_find_batch_size",
+        "dataloader_num_workers",
+        "train_sampling_strategy",
+    )
+
+    def __init__(
+        self,
+        *,
+        run: Run,
+        stream: Callable[[Swarm], Iterator[Row]] | None = None,
+        swarm_options: Mapping[str, Any] | None = None,
+        **arguments: Any,
+    ) -> None:
+        super().__init__(**arguments)
+        self.manifest = run.manifest
+        self.stream = stream
+        self._refuse_unused_arguments()
+        _check_same_rows(self.train_dataset, self.eval_dataset)
+        _train_in_fp32(self.model)
+        if self.args.world_size > 1 and not self.manifest.is_adapter:
+            unfreeze_experts(self.model)  # DDP and FSDP2 note all shapes before the share is known
+
+        self.steps_per_epoch = None
+        if stream is None:
+            num_steps = math.ceil(len(self.train_dataset) / self.rows_per_step)
+            self.steps_per_epoch = max(MIN_EPOCH_STEPS, num_steps)
+            if self.args.max_steps < 0:  # the Trainer cannot count the epochs of an endless stream
+                self.args.max_steps = math.ceil(self.args.num_train_epochs * num_steps)
+
+        self.swarm_callback = None
+        if swarm_options is not None:
+            self._warn_of_other_step_size()
+            self.swarm_callback = SwarmCallback(
+                run.invite,
+                evaluator=make_evaluator(self, self.manifest),
+                total_steps=None,
+                steps_per_epoch=self.steps_per_epoch,
+                **swarm_options,
+            )
+            self.add_callback(self.swarm_callback)
+            if self.manifest.has_experts and not self.manifest.placement.has_fixed_shares:
+                self.add_callback(ExpertTokensCallback(self._report_expert_tokens))
+
+    @property
+    def swarm(self) -> Swarm | None:
+        """The swarm, from the beginning of the training on. None while it trains alone."""
+        return None if self.swarm_callback is None else self.swarm_callback.swarm
+
+    @property
+    def rows_per_step(self) -> int:
+        """The rows of an optimizer step, over all ranks."""
+        return int(self.get_total_train_batch_size(self.args))
+
+    def get_train_dataloader(self) -> Iterator[dict[str, Tensor]]:  # type: ignore[override]
+        """Yields this rank's batches. The first is asked for when the peer has joined."""
+        self.lr_scheduler.refresh()  # only now is the run's progress known
+        rows = self._stream_rows()
+        num_ranks = self.args.world_size
+        num_rows = self.args.per_device_train_batch_size * num_ranks
+        while len(batch := list(islice(rows, num_rows))) == num_rows:
+            yield self.data_collator(batch[self.args.process_index :: num_ranks])
+        self.control.should_training_stop = True  # a stream ends with the run
+
+    def create_optimizer(self, model: Any = None) -> Any:
+        """Makes AdamW's steps nearly orthogonal if the run's outer step is orthogonal."""
+        is_adamw = self.args.optim.startswith("adamw_torch")
+        if self.optimizer is None and is_adamw and self.manifest.outer.rule == "orthogonal":
+            self.optimizer = make_optimizer(self.model, self.args.to_dict(), is_orthogonal=True)
+        return super().create_optimizer(model)
+
+    def create_scheduler(self, num_training_steps: int, optimizer: Any = None) -> Any:
+        """Lays `lr_scheduler_type` over the run's progress instead of `num_training_steps`."""
+        self.lr_scheduler = ProgressScheduler(self.optimizer, self.args, self._position)
+        return self.lr_scheduler
+
+    def prediction_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Leaves the router's auxiliary loss out of the held-out loss."""
+        was_enabled: bool = self.aux_loss_enabled
+        self.aux_loss_enabled = False
+        try:
+            return super().prediction_step(*args, **kwargs)
+        finally:
+            self.aux_loss_enabled = was_enabled
+
+    def floating_point_ops(self, inputs: Any) -> int:
+        """Counts nothing: the estimate visits every matrix of every expert in each step."""
+        return 0
+
+    def _refuse_unused_arguments(self) -> None:
+        for name in self.unused_arguments:
+            if getattr(self.args, name) != getattr(SFTConfig, name):
+                raise ConfigError(f"sft.{name} would have no effect in this run: leave it out")
+
+    def _warn_of_other_step_size(self) -> None:
+        accumulation_steps = (self.manifest.sft or {}).get("gradient_accumulation_steps")
+        usual_rows = self.manifest.batch_size * int(accumulation_steps or 1)
+        if self.manifest.stop.epochs is not None and self.rows_per_step != usual_rows:
+            warnings.warn(
+                f"a step of this peer has {self.rows_per_step} rows, and the run's {usual_rows}. "
+                f"Peers count by their steps, so each of its rows counts "
+                f"{usual_rows / self.rows_per_step:.2g} times as much as another peer's",
+                stacklevel=1,
+            )
+
+    def _report_expert_tokens(self, num_tokens: dict[int, int]) -> None:
+        if self.swarm is not None:
+            self.swarm.expert_tokens = num_tokens
+
+    def _position(self, num_steps: int) -> tuple[int, float]:
+        """Returns the peer's steps in the whole run and the progress, after `num_steps` here."""
+        if self.swarm is None:
+            return num_steps, num_steps / self.args.max_steps
+        if self.steps_per_epoch is not None:
+            num_steps = round(self.swarm.epochs * self.steps_per_epoch)
+        return num_steps, self.swarm.progress
+
+    def _stream_rows(self) -> Iterator[Row]:
+        swarm = self.swarm
+        if swarm is None:
+            return shuffled_rows(self.train_dataset, self.args.seed, first_row=0)
+        if self.stream is not None:
+            return self.stream(swarm)
+        swarm.update_stats(num_rows=len(self.train_dataset))
+        seed = swarm.seed if self.args.data_seed is None else self.args.data_seed
+        first_step, _ = self._position(0)
+        return shuffled_rows(self.train_dataset, seed, first_step * self.rows_per_step)
+
+
+class PretrainingTrainer(SwarmTrainer):
+    """Adds the router z-loss and early exits, as `models.scratch.training_loss` describes."""
+
+    loss_is_scaled_for_ga: Any = False
+    unused_arguments = (*SwarmTrainer.unused_arguments, "label_smoothing_factor", "loss_type")
+
+    def compute_loss(self, model: Any, inputs: Any, *_: Any, **__: Any) -> Tensor:
+        """Returns the cross entropy, which is logged, with the gradient of the total loss."""
+        total, cross_entropy = training_loss(
+            model,
+            inputs,
+            has_early_exits=self.manifest.model.early_exits and self.model.training,
+            router_aux_loss_coef=self.args.router_aux_loss_coef,
+        )
+        return cross_entropy.detach() + (total - total.detach())
+
+
+def shuffled_rows(rows: Any, seed: int, first_row: int) -> Iterator[Row]:
+    """Yields the rows of a data set without end, in a new order in each pass.
+
+    Args:
+        rows: A `datasets.Dataset`.
+        seed: Decides the orders.
+        first_row: How many rows of the endless sequence to skip.
+    """
+    first_pass, num_skipped = divmod(first_row, len(rows))
+    for pass_number in count(first_pass):
+        order = np.random.default_rng([seed, pass_number]).permutation(len(rows))
+        for index in order[num_skipped:]:
+            yield rows[int(index)]
+        num_skipped = 0
+
+
+def _train_in_fp32(model: Any) -> None:
+    """On a quantised base, TRL casts trainable weights to bf16, in which small steps vanish."""
+    for parameter in model.parameters():
+        if parameter.requires_grad:
+            parameter.data = parameter.data.float()
+
+
+def _check_same_rows(train: Any, held_out: Any) -> None:
+    """A rank whose evaluation ends before another's would wait for it forever."""
+    ranks = Ranks.connect()
+    counts = [len(train), len(held_out or ())]
+    least = ranks.minimum(counts)
+    most = ranks.maximum(counts)
+    if least != most:
+        raise ConfigError(
+            f"expected the same rows on all ranks, but they have {least[0]} to {most[0]} to train "
+            f"on, and {least[1]} to {most[1]} held out. Give every node the same data and options; "
+            "each rank takes its part"
+        )

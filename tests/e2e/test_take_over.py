@@ -1,0 +1,67 @@
+"""A new host takes a run over from a running trainer's folder, and the old host comes back."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.lost_host import SIDECAR_RESTART, LostHost
+from tests.e2e.processes import (
+    STATUS_POLL_S,
+    LocalCluster,
+    final_weights,
+    folder_with_run_key,
+    read_log,
+)
+
+pytestmark = [pytest.mark.trial, pytest.mark.timeout(290)]
+
+NAMES = ("anna", "ben")
+
+
+def test_a_run_goes_on_with_a_new_host_and_the_old_one_stops(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path) as cluster:
+        old_run = cluster.init("rounds.min_interval_s=1")
+        old_host = cluster.host(old_run).start()
+        old_invite = cluster.invite_of(old_host)
+        peers = [cluster.peer("join", old_invite, name, "--verbose").start() for name in NAMES]
+        cluster.wait_for_deltas(old_invite, *NAMES)
+        cluster.wait_for_rounds(old_host, 3)
+        old_term = cluster.status(old_invite)["term"]
+
+        old_host.kill()
+        lost = LostHost(read_log(old_run), [tmp_path / name for name in NAMES])
+        applied = cluster.wait_for("the trainers to save their state", lost.applied_entries)
+
+        new_run = folder_with_run_key(old_run, tmp_path / "new-run")
+        options = ["--take-over", str(tmp_path / "anna"), "--verbose"]
+        new_host = cluster.host(new_run, *options, name="new-host").start()
+        new_invite = cluster.invite_of(new_host)
+        # Before its term begins, the new host still takes commits of the old one from the peers.
+        cluster.wait_for(
+            "a later term",
+            lambda: cluster.status(new_invite)["term"] > old_term,
+            poll_s=STATUS_POLL_S,
+        )
+        cluster.wait_for_deltas(new_invite, *NAMES)
+
+        # Nobody calls the old host any more, so it has to learn the news from its contacts.
+        assert old_host.start().exit_code() != 0
+        assert "this host was replaced" in old_host.last_json()["error"]
+        assert "Traceback" not in old_host.err, old_host.tail()
+        cluster.wait_for_deltas(new_invite, *NAMES)
+
+        cluster.run("stop", new_run.root)
+        results = [peer.wait_for_success() for peer in peers]
+        pulled = cluster.run("pull", new_invite, tmp_path / "model")
+        new_host.interrupt()
+
+        entries = read_log(new_run)
+        assert lost.lost_fragments(applied, entries) == []
+        for result in (*results, pulled):
+            assert result["weights"] == final_weights(entries)
+        for peer in peers:
+            assert not peer.events("log-lost")
+            assert SIDECAR_RESTART not in peer.err
+        cluster.assert_nothing_left()

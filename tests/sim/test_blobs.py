@@ -1,0 +1,64 @@
+"""A lying or slow source costs time once, and a download goes on where it broke off."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from decentra.deltas.fragments.vectors import FLOAT_BYTES
+from decentra.protocol.messages import Role
+from decentra.protocol.requests import CHUNK_BYTES, GetBlob
+from decentra.protocol.timing import FIRST_BACKOFF_S
+from tests.sim.clock import run
+from tests.sim.invariants import check_all
+from tests.sim.small_run import ANNA, BEN, HOST, model_shapes
+from tests.sim.world import World, start_run
+
+
+@pytest.mark.parametrize("is_slow", [False, True], ids=["false", "slow"])
+def test_a_bad_source_is_not_asked_again(is_slow: bool) -> None:
+    requests = []
+
+    async def read_badly(request: GetBlob) -> bytes:
+        requests.append(request)
+        await asyncio.sleep(1000 * is_slow)
+        return bytes(80)
+
+    async def scenario() -> None:
+        world = World()
+        world.start_host()
+        anna = world.start(ANNA, has_open_port=False).agent
+        ben = world.start(BEN, Role.STORAGE, is_trusted=False).agent
+        await world.until_all_move(2, 60)
+        ben.replica.read = read_badly
+        await world.until(lambda: BEN in anna.view.avoided_peers(), 60)
+        await world.until_rounds(1, 5)
+
+        num_requests = len(requests)
+        await world.until_rounds(12, FIRST_BACKOFF_S - 5)
+        assert 0 < num_requests == len(requests)
+        check_all(world)
+
+    run(scenario())
+
+
+def test_a_download_resumes() -> None:
+    async def scenario() -> None:
+        world = await start_run(shapes=model_shapes(embedding=(512, 256)))
+        machine = world.start(ANNA, Role.STORAGE)
+        machine.downlink.bytes_per_s = CHUNK_BYTES
+        traffic = machine.agent.links.traffic
+        await world.until(lambda: traffic.received_bytes > 3 * CHUNK_BYTES, 60)
+        world.cut(ANNA, None)
+        world.cut(ANNA, HOST)
+        await asyncio.sleep(20)
+        assert not machine.agent.replica.has_weights
+
+        world.cuts.clear()
+        await world.until(lambda: machine.agent.replica.has_weights, 60)
+        num_elements = sum(fragment.num_elements for fragment in world.layout.fragments)
+        assert traffic.received_bytes <= FLOAT_BYTES * num_elements
+        check_all(world)
+
+    run(scenario())

@@ -1,0 +1,96 @@
+"""A download resumes at the next source, and a slow or lying one costs time once."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from decentra.errors import Refused, Unreachable
+from decentra.gossip.download import Downloader
+from decentra.ids import PeerId, digest_of
+from decentra.protocol import timing
+from decentra.protocol.requests import GetBlob, TakeChunk
+from decentra.protocol.sources import Backoff
+from tests.sim.clock import now, run
+
+BLOB = b"0123456789"
+REQUEST = GetBlob(digest_of(BLOB), entry=7)
+
+
+class Sources:
+    """Peers that behave as their names say."""
+
+    def __init__(self) -> None:
+        self.requests: list[GetBlob] = []
+        self.backoff = Backoff()
+        self.downloader = Downloader(self._get, self.backoff)
+
+    async def download(self, *names: str, num_waited_for: int = 0) -> bytes:
+        sources = [PeerId(name) for name in names]
+        return await self.downloader.download(REQUEST, len(BLOB), sources, num_waited_for)
+
+    async def _get(self, source: PeerId, request: GetBlob, take: TakeChunk) -> None:
+        self.requests.append(request)
+        rest = BLOB[request.offset :]
+        match source:
+            case "honest":
+                take(rest)
+            case "lacks it":
+                raise Refused("not here")
+            case "breaks off" | "lies and breaks off":
+                take(rest[:4] if source == "breaks off" else b"lies")
+                raise Unreachable("broke off")
+            case "lies":
+                take(bytes(len(rest)))
+            case "floods":
+                while True:
+                    take(b"more")
+            case "trickles":
+                for value in rest:
+                    await asyncio.sleep(timing.IDLE_S / 2)
+                    take(bytes([value]))
+            case "is silent":
+                await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize("source", ["breaks off", "lies", "floods", "trickles", "is silent"])
+def test_a_source_that_fails_costs_bounded_time_and_is_avoided(source: str) -> None:
+    async def scenario() -> None:
+        sources = Sources()
+        began = now()
+        assert await sources.download(source, "lacks it", "honest") == BLOB
+        assert now() - began <= 2 * timing.transfer_s(len(BLOB))
+        assert sources.backoff.avoided(now()) == {source}
+
+    run(scenario())
+
+
+def test_a_download_resumes_at_the_next_source_and_in_the_next_attempt() -> None:
+    async def scenario() -> None:
+        sources = Sources()
+        with pytest.raises(Unreachable, match="broke off"):
+            await sources.download("breaks off", "lacks it")
+        assert sources.downloader.num_received_bytes(REQUEST.digest) == 4
+        assert await sources.download("breaks off", "honest", num_waited_for=1) == BLOB
+        assert [request.offset for request in sources.requests] == [0, 4, 4, 8]
+        assert [request.entry for request in sources.requests] == [0, 0, REQUEST.entry, 0]
+
+    run(scenario())
+
+
+def test_a_false_beginning_does_not_cost_an_honest_source_its_standing() -> None:
+    async def scenario() -> None:
+        sources = Sources()
+        assert await sources.download("lies and breaks off", "honest") == BLOB
+        assert sources.backoff.avoided(now()) == {"lies and breaks off"}
+
+    run(scenario())
+
+
+def test_a_blob_is_missing_only_if_every_source_says_so() -> None:
+    with pytest.raises(Refused):
+        run(Sources().download("lacks it"))
+    for names in [(), ("lacks it", "is silent")]:
+        with pytest.raises(Unreachable):
+            run(Sources().download(*names))

@@ -1,0 +1,93 @@
+"""What an invite allows: one person or many, until it is closed, revoked or replaced."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from decentra.errors import Refused, Revoked
+from decentra.ids import FragmentId, PeerId
+from decentra.protocol import log, names
+from decentra.protocol.auth.credentials import Token
+from decentra.protocol.coordination.admission import Applicant
+from decentra.protocol.coordination.coordinator import Coordinator
+from decentra.protocol.messages import Role, Share
+from tests.unit.protocol.coordinating import (
+    ANNA,
+    BEN,
+    CLEO,
+    HOST,
+    greet,
+    manifest,
+    merge,
+    started,
+    with_shares,
+)
+
+PERSONAL = Token(uses=1, expires_at_s=0, name="anna")
+FOR_MANY = Token(uses=3, expires_at_s=0)
+REPLACING = Token(uses=1, expires_at_s=0, name="anna", is_replacement=True)
+
+
+def join(coordinator: Coordinator, peer: PeerId, token: Token) -> None:
+    applicant = Applicant(
+        peer,
+        Role.TRAINER,
+        process="p",
+        name=token.name or peer,
+        rights=token.rights,
+        max_uses=token.uses,
+        is_replacement=token.is_replacement,
+    )
+    coordinator.admit(applicant, 0.0)
+    greet(coordinator, peer)
+
+
+def test_a_personal_invite_admits_one_peer_again_and_again() -> None:
+    coordinator, _ = started(manifest())
+    join(coordinator, ANNA, PERSONAL)
+    join(coordinator, ANNA, PERSONAL)
+    with pytest.raises(Refused, match="used up"):
+        join(coordinator, BEN, PERSONAL)
+
+
+def test_a_closed_invite_admits_nobody_and_expels_nobody() -> None:
+    coordinator, _ = started(manifest())
+    join(coordinator, ANNA, FOR_MANY)
+    coordinator.command(log.InviteClosed(FOR_MANY.id), 0.0)
+    with pytest.raises(Refused, match="closed"):
+        join(coordinator, BEN, FOR_MANY)
+    join(coordinator, ANNA, FOR_MANY)
+    assert merge(coordinator, 1, ANNA)
+
+
+def test_a_revoked_peer_takes_only_a_personal_invite_with_it() -> None:
+    coordinator, _ = started(manifest())
+    join(coordinator, ANNA, PERSONAL)
+    join(coordinator, BEN, FOR_MANY)
+    for peer in (ANNA, BEN):
+        coordinator.command(log.Revocation(peer, "out"), 0.0)
+    assert coordinator.state.revoked == {ANNA, PERSONAL.id, BEN}
+    join(coordinator, CLEO, FOR_MANY)
+
+
+def test_a_replacement_gets_the_name_the_share_and_the_place_of_a_revoked_key() -> None:
+    coordinator, _ = started(with_shares(2, 2, max_peers=3), BEN)
+    join(coordinator, ANNA, PERSONAL)
+    join(coordinator, CLEO, REPLACING)
+
+    assert coordinator.state.shares() == [Share(BEN, "ben", (0,)), Share(CLEO, "anna", (1,))]
+    assert merge(coordinator, 1, CLEO, fragment=FragmentId("expert.1/0"))
+    for token in (PERSONAL, REPLACING):
+        with pytest.raises(Revoked):
+            join(coordinator, ANNA, token)
+    with pytest.raises(Refused, match="used up"):
+        join(coordinator, PeerId("thief"), REPLACING)
+
+
+def test_nobody_replaces_the_host() -> None:
+    coordinator, _ = started(manifest())
+    join(coordinator, ANNA, replace(REPLACING, name=names.HOST_NAME))
+    assert coordinator.state.is_trusted(HOST)
+    assert coordinator.state.members[ANNA].name != names.HOST_NAME
