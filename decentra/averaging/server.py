@@ -250,9 +250,15 @@ class AveragingServer:
         return pb.JoinReply(admission=signed)
 
     def _applicant(self, peer: PeerId, join: Join, credentials: bytes) -> Applicant:
-        """Verifies what a peer shows. With an earlier admission, it needs no valid invite."""
+        """Verifies what a peer shows.
+
+        A member needs no valid invite, and neither does a peer that this service has admitted in
+        entries that it has lost. A replaced host's admissions give no rights.
+        """
         applicant = Applicant(peer, join.role, join.process, join.name)
-        earlier = self._trust.earlier_admission(credentials, peer)
+        if peer in self.service.coordinator.state.members:
+            return applicant
+        earlier = self._trust.earlier_admission(credentials, peer, self.identity.service_key.public)
         if earlier is not None and earlier.role is join.role:
             return replace(applicant, rights=self._trust.check_credentials(credentials).rights)
         if not join.token:

@@ -18,7 +18,7 @@ from typing import Any, Protocol
 from decentra.averaging.entry_events import EntryReporter
 from decentra.averaging.mailbox import Mailbox, StateMessage
 from decentra.averaging.orders import OrderHandler
-from decentra.averaging.term_gate import TermGate
+from decentra.averaging.term_barrier import TermBarrier
 from decentra.config import Manifest
 from decentra.errors import LogBehind, Refused, StillStarting, Superseded, Unreachable
 from decentra.ids import Digest, FragmentId, PeerId, short
@@ -139,7 +139,7 @@ class Service:
     signed_log: SignedLog = field(init=False)
     coordinator: Coordinator = field(init=False)
     blocked_reason: str = field(init=False, default=STARTING)
-    _gate: TermGate = field(init=False)
+    _barrier: TermBarrier = field(init=False)
     _has_begun: asyncio.Event = field(init=False, default_factory=asyncio.Event)
     _reporter: EntryReporter = field(init=False)
     _mailboxes: dict[PeerId, Mailbox] = field(init=False, default_factory=dict)
@@ -160,7 +160,7 @@ class Service:
         """
         self.signed_log = SignedLog(self.manifest, self.trust)
         self.coordinator = Coordinator(self.manifest, now)
-        self._gate = TermGate(self.host, now)
+        self._barrier = TermBarrier(self.host, now)
         first, tail = self.store.newest()
         if not tail:
             self.events.emit("service-started", run=self.trust.run_id)
@@ -177,7 +177,7 @@ class Service:
         self._check_not_replaced()
         self.coordinator.load(self.signed_log.state)
         self.trust.revoked |= self.signed_log.state.revoked
-        self._gate.expect(self.signed_log.state)
+        self._barrier.expect(self.signed_log.state)
 
     def _check_not_replaced(self) -> None:
         if self.signed_log.state.term.host > self.trust.check_certificate(self.certificate).host:
@@ -191,7 +191,7 @@ class Service:
         Raises:
             Superseded: A peer has shown a later term.
         """
-        await self._gate.wait()
+        await self._barrier.wait()
         await self._begin_term()
         while True:
             jobs = await self._next_jobs()
@@ -353,7 +353,7 @@ class Service:
         ):
             raise LogBehind("the host lacks entries that this peer has")
         if not self._has_begun.is_set():
-            self._gate.arrive(hello.peer, _now())
+            self._barrier.arrive(hello.peer, _now())
             try:
                 # Gossip may bring the peer a newer log meanwhile, which its next hello shows.
                 await asyncio.wait_for(self._has_begun.wait(), timing.FLUSH_S)
@@ -396,7 +396,7 @@ class Service:
         is_replaced = shown.state.term.host > self.trust.check_certificate(self.certificate).host
         if is_replaced or (not is_starting and shown.state.term > self.coordinator.state.term):
             self._later_log = signed_entries
-            self._gate.open()
+            self._barrier.open()
         elif is_starting:
             self._start_from_peer(signed_entries)
             self.coordinator.state.revoked |= shown.state.revoked
@@ -412,7 +412,7 @@ class Service:
         try:
             self._store(continuation)
         except OSError as error:
-            self._gate.postpone(_now())
+            self._barrier.postpone(_now())
             raise Unreachable(f"the host cannot write its log ({error}): free some space") from None
         self._start_from_log()
         reason = (

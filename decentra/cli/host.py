@@ -94,7 +94,7 @@ def host(
     from decentra.config import RunKind
     from decentra.gossip.address import parse_node_address
     from decentra.host.app import HostOptions, run_host
-    from decentra.host.entrance import choose_address
+    from decentra.host.endpoint import choose_address
     from decentra.host.interfaces import wildcard_address
     from decentra.host.invites import Guests, parse_names
     from decentra.monitoring.host_screen import HostScreen
@@ -152,7 +152,7 @@ def host(
 def _print_as_json(addresses: HostAddresses, manifest: Manifest) -> None:
     from decentra.monitoring.doctor.forecast import forecast_resources
 
-    entrance = addresses.entrance
+    endpoint = addresses.endpoint
     invites = {name: invite.encode() for name, invite in addresses.invites.items()}
     print_json(
         {
@@ -160,10 +160,10 @@ def _print_as_json(addresses: HostAddresses, manifest: Manifest) -> None:
             "invite": next(iter(invites.values()), None),
             "invites": {name: invite for name, invite in invites.items() if name},
             "bootstrap": list(addresses.bootstrap),
-            "services": list(entrance.services),
-            "forwarded_ports": list(entrance.forwarded_ports),
-            "router": entrance.notice,
-            "warning": entrance.warning,
+            "services": list(endpoint.services),
+            "forwarded_ports": list(endpoint.forwarded_ports),
+            "router": endpoint.notice,
+            "warning": endpoint.warning,
             "host_up_bytes_per_round": forecast_resources(manifest)["host_up_bytes_per_round"],
             "page": addresses.page_url,
             "organiser_page": addresses.organiser_page_url,
@@ -174,10 +174,10 @@ def _print_as_json(addresses: HostAddresses, manifest: Manifest) -> None:
 def _print_network(addresses: HostAddresses, manifest: Manifest, listen_host: str) -> None:
     from decentra.cli.needs import describe_host_uplink
 
-    entrance = addresses.entrance
+    endpoint = addresses.endpoint
     lines = [
         f"bootstrap {', '.join(addresses.bootstrap)}",
-        f"averaging service {', '.join(entrance.services)}",
+        f"averaging service {', '.join(endpoint.services)}",
         f"the host's uplink: {describe_host_uplink(manifest)}",
     ]
     if addresses.organiser_page_url:
@@ -218,10 +218,10 @@ def _print_as_text(
     *,
     has_custom_loops: bool,
 ) -> None:
-    entrance = addresses.entrance
+    endpoint = addresses.endpoint
     paragraphs = []
-    if entrance.notice or entrance.warning:
-        paragraphs.append(f"{entrance.notice} {entrance.warning}".strip())
+    if endpoint.notice or endpoint.warning:
+        paragraphs.append(f"{endpoint.notice} {endpoint.warning}".strip())
     if addresses.end_reason is not None:
         resume_command = shell_command("decentra", "resume", run_dir)
         paragraphs.append(

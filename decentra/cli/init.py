@@ -198,7 +198,7 @@ def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
         "ok": True,
         "run": manifest.run_id(),
         "dir": str(run_dir),
-        "num_parameters": size.logged_dense + size.logged_experts,
+        "num_parameters": size.trainable_dense + size.trainable_experts,
         "num_experts": manifest.model.num_experts,
         "experts_per_peer": manifest.experts_per_peer,
         **forecast_resources(manifest),

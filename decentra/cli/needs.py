@@ -31,14 +31,16 @@ def describe_model(manifest: Manifest, base: str | None = None) -> str:
         base: What to call its pretrained model, instead of `base_model_name`.
     """
     sizes = manifest.model.size
-    num_trained = sizes.logged_dense + sizes.logged_experts
+    num_trained = sizes.trainable_dense + sizes.trainable_experts
     task = _describe_task(manifest, base or base_model_name(manifest))
     text = f"{task}: {format_count(num_trained)} parameters are trained"
     num_experts = manifest.model.num_experts
     if num_experts == 1:
         return text
 
-    num_own = sizes.logged_dense + sizes.logged_experts * manifest.experts_per_peer // num_experts
+    num_own = (
+        sizes.trainable_dense + sizes.trainable_experts * manifest.experts_per_peer // num_experts
+    )
     text += f". A peer trains {manifest.experts_per_peer} of {num_experts} experts"
     text += f", {format_count(num_own)} parameters"
     if manifest.placement.has_fixed_shares:
@@ -111,7 +113,7 @@ def _describe_task(manifest: Manifest, base: str) -> str:
     method = "LoRA adapters" if manifest.is_adapter else "full weights"
     if not manifest.has_experts:
         return f"fine-tunes {base} with {method}"
-    if manifest.model.size.logged_dense:
+    if manifest.model.size.trainable_dense:
         shared = "attention" if manifest.is_adapter else "dense parameters"
         return f"fine-tunes the experts and the {shared} of {base} with {method}"
     return f"fine-tunes the experts of {base} with {method}, and nothing else"

@@ -92,8 +92,9 @@ def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[
         "kind": manifest.kind.value,
         "model": manifest.model.model_dump(),
         "summary": describe_model(manifest),
-        "num_parameters": size.logged_dense + size.logged_experts,
-        "num_parameters_trained": size.logged_dense + round(expert_fraction * size.logged_experts),
+        "num_parameters": size.trainable_dense + size.trainable_experts,
+        "num_parameters_trained": size.trainable_dense
+        + round(expert_fraction * size.trainable_experts),
         "sft": manifest.sft,
         "dataset": None if manifest.dataset is None else manifest.dataset.model_dump(mode="json"),
         "inner_steps": manifest.rounds.inner_steps,

@@ -81,7 +81,7 @@ class Manifest(FrozenConfig):
     placement: PlacementSpec = PlacementSpec()
     admission: AdmissionSpec = AdmissionSpec()
     stop: StopSpec = StopSpec()
-    genesis: dict[FragmentId, Digest] = Field(
+    initial_checkpoint: dict[FragmentId, Digest] = Field(
         default_factory=dict,
         description="digest of the initial weights of each fragment",
     )

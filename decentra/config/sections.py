@@ -65,15 +65,17 @@ class ModelSize(FrozenConfig):
         max_length=4,
         description="for a quantised checkpoint: the precisions in which it loads, highest first",
     )
-    logged_dense: Count = Field(0, ge=0, description="values in the log that all peers train")
-    logged_experts: Count = Field(0, ge=0, description="values in the log that belong to experts")
+    trainable_dense: Count = Field(0, ge=0, description="values in the log that all peers train")
+    trainable_experts: Count = Field(
+        0, ge=0, description="values in the log that belong to experts"
+    )
     dense_delta_bytes: Count = Field(0, ge=0, description="an encoded delta of the dense values")
     expert_delta_bytes: Count = Field(0, ge=0, description="an encoded delta of all experts")
 
     @property
-    def logged_bytes(self) -> int:
+    def trainable_bytes(self) -> int:
         """The size of one copy of the weights in the log, which are fp32."""
-        return 4 * (self.logged_dense + self.logged_experts)
+        return 4 * (self.trainable_dense + self.trainable_experts)
 
 
 class ModelSpec(FrozenConfig):

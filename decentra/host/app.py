@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from decentra.averaging.client import AveragingClient
 from decentra.config import PeerConfig
 from decentra.errors import PortTaken
-from decentra.host.entrance import AddressChoice, Entrance, open_entrance
+from decentra.host.endpoint import AddressChoice, Endpoint, open_endpoint
 from decentra.host.invites import Guests, host_tokens
 from decentra.host.presence import PresenceReporter
 from decentra.host.service import IDENTITY_KEY_FILE, RunningService, averaging_service
@@ -31,7 +31,7 @@ from decentra.protocol.messages import PeerView, Role
 from decentra.protocol.names import HOST_NAME
 from decentra.protocol.run_state import RunState
 from decentra.runs.peer_state import BLOBS_DIR
-from decentra.runs.run_dir import INVITE_FILE, RunDir, ServicePort, check_genesis
+from decentra.runs.run_dir import INVITE_FILE, RunDir, ServicePort, check_initial_checkpoint
 from decentra.runtime import interrupts
 from decentra.runtime.event_loop import (
     StopRequest,
@@ -81,7 +81,7 @@ class HostAddresses:
     Attributes:
         invites: By name, which may be empty. There are none without the run key.
         bootstrap: The multiaddresses of the bootstrap node.
-        entrance: The addresses of the averaging service, and what the organiser should know.
+        endpoint: The addresses of the averaging service, and what the organiser should know.
         page_url: The web page. Empty if there is none.
         organiser_page_url: The same page with the invite.
         end_reason: Why the run has ended; None if peers can join it.
@@ -89,7 +89,7 @@ class HostAddresses:
 
     invites: dict[str, Invite]
     bootstrap: tuple[str, ...]
-    entrance: Entrance
+    endpoint: Endpoint
     page_url: str
     organiser_page_url: str
     end_reason: str | None = None
@@ -138,7 +138,7 @@ async def run_host(
         presence = PresenceReporter(events, running.service.host)
         run_optional_task(stack, presence.run(lambda: _peers_of(running)), events)
 
-        advertised = log.Advertised(addresses.entrance.services)
+        advertised = log.Advertised(addresses.endpoint.services)
         run_optional_task(stack, running.service.order(advertised), events)
         stop.on_stop(agent.leave)
         storage_task = run_in_background(stack, _serve_weights(agent, running, stop))
@@ -199,12 +199,12 @@ async def _open_to_peers(
     from decentra.monitoring.page import serve_host_page
 
     node = _node_address(agent.hello.addresses, options.address.host)
-    entrance = await open_entrance(stack, options.address, running.port, node.port, events)
-    run.save_service_port(ServicePort(running.port, is_forwarded=bool(entrance.forwarded_ports)))
-    hosts = entrance.hosts
+    endpoint = await open_endpoint(stack, options.address, running.port, node.port, events)
+    run.save_service_port(ServicePort(running.port, is_forwarded=bool(endpoint.forwarded_ports)))
+    hosts = endpoint.hosts
     relays: tuple[str, ...] = ()
     if options.relay is not None:
-        entrance = entrance.with_relay(relayed_address(options.relay, agent.hello.peer))
+        endpoint = endpoint.with_relay(relayed_address(options.relay, agent.hello.peer))
         relays = (options.relay,)
         # Peers elsewhere would only wait at an address of this network.
         hosts = tuple(host for host in hosts if scope_of(host) is Scope.INTERNET)
@@ -213,7 +213,7 @@ async def _open_to_peers(
     state = running.service.coordinator.state
     invites = {}
     if run.run_key_file.exists():
-        invites = make_invites(run, options.guests, state, bootstrap, entrance.services)
+        invites = make_invites(run, options.guests, state, bootstrap, endpoint.services)
 
     folder = Folder(run.host)
     pages = serve_host_page(
@@ -222,12 +222,12 @@ async def _open_to_peers(
         folder,
         get_invite=lambda: (folder.read(INVITE_FILE) or b"").decode(),
         listen_host=options.listen_host,
-        public_host=entrance.hosts[-1],  # the router is not asked for the page's port
+        public_host=endpoint.hosts[-1],  # the router is not asked for the page's port
         port=options.page_port,
     )
     page_url, organiser_page_url = await stack.enter_async_context(pages)
     end_reason = state.stop_reason if state.is_over else None
-    return HostAddresses(invites, bootstrap, entrance, page_url, organiser_page_url, end_reason)
+    return HostAddresses(invites, bootstrap, endpoint, page_url, organiser_page_url, end_reason)
 
 
 async def open_storage_peer(
@@ -248,7 +248,10 @@ async def open_storage_peer(
 
     needs_initial_weights = not (run.host / STATE_FILE).exists()
     await asyncio.to_thread(
-        check_genesis, run.genesis, running.service.manifest, with_weights=needs_initial_weights
+        check_initial_checkpoint,
+        run.initial_checkpoint,
+        running.service.manifest,
+        with_weights=needs_initial_weights,
     )
     access = await _admit_storage_peer(running, run, listen_host)
     stack.push_async_callback(access.client.close)
@@ -257,7 +260,7 @@ async def open_storage_peer(
         access.invite = replace(access.invite, bootstrap=(relay,), services=(service,))
     listen = listen_multiaddresses(listen_host, port)
     config = PeerConfig(name=HOST_NAME, role="storage", listen=listen)
-    blobs = BlobStore(run.host / BLOBS_DIR, also=(run.genesis,))
+    blobs = BlobStore(run.host / BLOBS_DIR, also=(run.initial_checkpoint,))
     try:
         agent = await open_peer(stack, access, config, run.host, events, host_blobs=blobs)
     except PortTaken:

@@ -86,7 +86,7 @@ def _manifest_of(run: RunDir, peer: Folder) -> Manifest:
 def _copy_state(peer: Folder, state: ReplicaState, run: RunDir, manifest: Manifest) -> None:
     stored = BlobStore(peer.root / peer_state.BLOBS_DIR, also=(peer.root / peer_state.FILES_DIR,))
     model_files = [digest for parts in manifest.files.values() for digest in parts]
-    _copy_blobs(stored, BlobStore(run.genesis), [manifest.layout_digest, *model_files])
+    _copy_blobs(stored, BlobStore(run.initial_checkpoint), [manifest.layout_digest, *model_files])
     weights = [digest for files in state.files for digest in files.digests]
     weights += [change.digest for change in state.pending]
     _copy_blobs(stored, BlobStore(run.host / peer_state.BLOBS_DIR), weights)

@@ -27,19 +27,19 @@ from decentra.models.experts import LoRA, fused_modules, named_projections, proj
 from decentra.models.hf.adapter_loading import check_tensors_fit
 from decentra.models.hf.architecture import adapter_targets
 from decentra.models.hf.files import save_tensors
-from decentra.models.hf.gate import ADAPTER_WEIGHTS, MAX_RANK
 from decentra.models.hf.pretrained import (
     add_lora,
-    build_skeleton,
+    build_meta_model,
     check_adapter_size,
     draw_lora_a,
     peft_loader_settings,
 )
+from decentra.models.hf.sanitiser import ADAPTER_WEIGHTS, MAX_RANK
 from decentra.models.size import why_experts_stay_fused
 
 
 def make_lora_config(
-    skeleton: Any, rank: int, targets: Collection[str] = (), *, with_dense: bool = False
+    meta_model: Any, rank: int, targets: Collection[str] = (), *, with_dense: bool = False
 ) -> Any:
     """Returns the `peft.LoraConfig` of a new adapter.
 
@@ -47,7 +47,7 @@ def make_lora_config(
     of its experts and of attention.
 
     Args:
-        skeleton: The model with its fused experts, usually on the meta device.
+        meta_model: The model with its fused experts, usually on the meta device.
         rank: The adapter's rank. Alpha equals it, so that the adapter's scale is 1.
         targets: The ends of the names of the layers to adapt; default: all that can be.
         with_dense: Layers outside the experts must be among them. Without it, they are not among
@@ -60,9 +60,9 @@ def make_lora_config(
 
     if not 1 <= rank <= MAX_RANK:
         raise ConfigError(f"--lora-rank: expected 1 to {MAX_RANK}, got {rank}")
-    has_experts = why_experts_stay_fused(skeleton) is None
-    projections = _expert_projections(skeleton) if has_experts else []
-    layers = _attention_layers(skeleton) if has_experts else adapter_targets(skeleton)
+    has_experts = why_experts_stay_fused(meta_model) is None
+    projections = _expert_projections(meta_model) if has_experts else []
+    layers = _attention_layers(meta_model) if has_experts else adapter_targets(meta_model)
     if targets:
         for target in targets:
             _require_match([*projections, *layers], [target], "layers of this model")
@@ -97,17 +97,17 @@ def _require_match(names: Collection[str], targets: Collection[str], expected: s
         )
 
 
-def _expert_projections(skeleton: Any) -> list[str]:
+def _expert_projections(meta_model: Any) -> list[str]:
     """Returns names such as "experts.down_proj", which stand for all layers."""
     names = set()
-    for path, fused in fused_modules(skeleton).items():
+    for path, fused in fused_modules(meta_model).items():
         module_name = path.rpartition(".")[2]
         for projection in projection_names(fused):
             names.add(f"{module_name}.{projection}")
     return sorted(names)
 
 
-def build_adapted_skeleton(model_config: Any, config: Any) -> Any:
+def build_adapted_meta_model(model_config: Any, config: Any) -> Any:
     """Returns the model on the meta device, with an adapter from `make_lora_config`.
 
     Raises:
@@ -118,7 +118,7 @@ def build_adapted_skeleton(model_config: Any, config: Any) -> Any:
         add_adapters(model, config)
         return model
     try:
-        return add_lora(build_skeleton(model_config), config)
+        return add_lora(build_meta_model(model_config), config)
     except ValueError as error:
         raise ConfigError(
             f"PEFT has no adapter for this model, --full trains all of its weights: {error!s:.300}"
@@ -303,7 +303,7 @@ def _peft_layers(model_config: Any, config: Any) -> Iterator[_PeftLayer]:
     from peft.tuners.lora.layer import LoraLayer, ParamWrapper
 
     with torch.device("meta"):
-        adapted = get_peft_model(build_skeleton(model_config), deepcopy(config))
+        adapted = get_peft_model(build_meta_model(model_config), deepcopy(config))
     for name, layer in adapted.named_modules():
         if not isinstance(layer, LoraLayer):
             continue

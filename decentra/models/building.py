@@ -25,7 +25,7 @@ from decentra.models.experts import (
     named_projections,
 )
 from decentra.models.frozen import FrozenStorage
-from decentra.models.hf.pretrained import build_skeleton
+from decentra.models.hf.pretrained import build_meta_model
 
 EXACT = FrozenStorage(bits=32)  # frozen experts without rounding
 CPU = torch.device("cpu")
@@ -54,7 +54,7 @@ def build_empty(
     Raises:
         ConfigError: transformers cannot build this model.
     """
-    model = build_skeleton(config, dtype=dtype, **arguments)
+    model = build_meta_model(config, dtype=dtype, **arguments)
     if fused_modules(model):
         model.save_pretrained = partial(_save_pretrained, model)
     for path, fused in fused_modules(model).items():

@@ -33,7 +33,7 @@ from decentra.errors import IntegrityError
 from decentra.models.experts import FusedTensor, fused_tensors
 from decentra.models.hf.files import TensorFiles, write_weights
 from decentra.models.hf.pretrained import (
-    build_skeleton,
+    build_meta_model,
     check_fits_weights,
     find_saved_name,
     load_model_config,
@@ -46,18 +46,18 @@ Shapes = dict[str, tuple[int, ...]]
 _LAYER = re.compile(r".*?\.\d+\.")
 
 
-def tensor_shapes(skeleton: Any) -> Shapes:
+def tensor_shapes(meta_model: Any) -> Shapes:
     """Returns the name and shape of each tensor that a checkpoint must have.
 
     Args:
-        skeleton: A model of transformers with its fused experts, usually on the meta device.
+        meta_model: A model of transformers with its fused experts, usually on the meta device.
 
     Returns:
         Parameters and persistent buffers, with each expert by itself, and tied weights once.
     """
-    fused = {tensor.name: tensor for tensor in fused_tensors(skeleton)}
+    fused = {tensor.name: tensor for tensor in fused_tensors(meta_model)}
     shapes: Shapes = {}
-    for name, tensor in _untied_state(skeleton).items():
+    for name, tensor in _untied_state(meta_model).items():
         if name in fused:
             shapes |= dict.fromkeys(fused[name].expert_names, fused[name].shape)
         else:
@@ -86,24 +86,24 @@ class CheckpointReader:
         self.folder = folder
         self.weights = TensorFiles(folder)
         self.config = load_model_config(folder)
-        self._skeleton = build_skeleton(self.config)
-        self._sources = _find_sources(self._skeleton, self.weights)
+        self._meta_model = build_meta_model(self.config)
+        self._sources = _find_sources(self._meta_model, self.weights)
         self._converted: dict[str, Tensor] = {}  # the result of the newest conversion
         self._slices: dict[str, tuple[FusedTensor, int]] = {}  # by the name of an expert's tensor
-        for fused in fused_tensors(self._skeleton):
+        for fused in fused_tensors(self._meta_model):
             for number, name in enumerate(fused.expert_names):
                 self._slices[name] = (fused, number)
         self._resolve_tied_weights()
-        self.shapes = tensor_shapes(self._skeleton)
+        self.shapes = tensor_shapes(self._meta_model)
 
-        needed = _untied_state(self._skeleton)
+        needed = _untied_state(self._meta_model)
         missing = sorted(needed.keys() - self._sources.keys())
         if missing:
             raise IntegrityError(
                 f"{folder} lacks {len(missing)} tensors of its model, such as {missing[0]}: "
                 "the download is incomplete, or config.json is that of another model"
             )
-        check_fits_weights(self._skeleton, self.weights)
+        check_fits_weights(self._meta_model, self.weights)
         unused = set(self.weights)
         for source in self._sources.values():
             unused.difference_update(source.saved_names)
@@ -143,7 +143,7 @@ class CheckpointReader:
         if source.converter is None:
             return self.weights(source.saved_names[0])
         if name not in self._converted:
-            self._converted = source.convert(self._skeleton, self.weights)
+            self._converted = source.convert(self._meta_model, self.weights)
         return self._converted[name]
 
     def _read_expert(self, name: str) -> Tensor:
@@ -154,19 +154,19 @@ class CheckpointReader:
             stack = self.weights(source.saved_names[0], slice(number, number + 1))
             return fused.orient(stack[0])
         if source.stacks_experts(len(fused.expert_names)):
-            converted = source.convert(self._skeleton, self.weights, slice(number, number + 1))
+            converted = source.convert(self._meta_model, self.weights, slice(number, number + 1))
             return fused.orient(converted[fused.name][0])
         return fused.orient(self._read(fused.name)[number])
 
     def _resolve_tied_weights(self) -> None:
         """Follows transformers: either of two tied tensors will do, and unequal ones are untied."""
-        for copy, original in self._skeleton.all_tied_weights_keys.items():
+        for copy, original in self._meta_model.all_tied_weights_keys.items():
             if copy not in self._sources:
                 continue
             self._sources.setdefault(original, self._sources[copy])
             if not torch.equal(self._read(copy), self._read(original)):
                 self.config.tie_word_embeddings = False
-                self._skeleton = build_skeleton(self.config)
+                self._meta_model = build_meta_model(self.config)
 
 
 def write_model(
@@ -187,7 +187,7 @@ def write_model(
             Default: the names that `save_pretrained` gives to a new model.
         extra: More tensors, which are written under their names as they are.
     """
-    fused = {tensor.name: tensor for tensor in fused_tensors(build_skeleton(config))}
+    fused = {tensor.name: tensor for tensor in fused_tensors(build_meta_model(config))}
 
     def read_fused(name: str) -> Tensor:
         return _stack(fused[name], read) if name in fused else read(name)
@@ -209,16 +209,16 @@ def to_saved_names(
         saved_names: The names in the checkpoint. A tied copy is yielded only if it is among them.
             Without any, tensors get the names that `save_pretrained` gives to a new model.
     """
-    skeleton = build_skeleton(config)
-    sources = _find_sources(skeleton, saved_names) if saved_names else {}
-    origins = {name: name for name in _untied_state(skeleton)}
-    for copy, original in skeleton.all_tied_weights_keys.items():
+    meta_model = build_meta_model(config)
+    sources = _find_sources(meta_model, saved_names) if saved_names else {}
+    origins = {name: name for name in _untied_state(meta_model)}
+    for copy, original in meta_model.all_tied_weights_keys.items():
         if copy in sources:
             origins[copy] = original
 
     for names in _group_by_layer(origins):
         layer_state = {name: read(origins[name]) for name in names}
-        for name, tensor in revert_weight_conversion(skeleton, layer_state).items():
+        for name, tensor in revert_weight_conversion(meta_model, layer_state).items():
             yield find_saved_name(name, saved_names) or name, tensor
 
 
@@ -234,9 +234,9 @@ def _stack(fused: FusedTensor, read: ReadTensor) -> Tensor:
     return torch.stack([fused.orient(read(name)) for name in fused.expert_names])
 
 
-def _untied_state(skeleton: Any) -> dict[str, Tensor]:
-    tied = skeleton.all_tied_weights_keys
-    return {name: tensor for name, tensor in skeleton.state_dict().items() if name not in tied}
+def _untied_state(meta_model: Any) -> dict[str, Tensor]:
+    tied = meta_model.all_tied_weights_keys
+    return {name: tensor for name, tensor in meta_model.state_dict().items() if name not in tied}
 
 
 @dataclass
@@ -264,7 +264,7 @@ class _TensorSource:
 
     def convert(
         self,
-        skeleton: Any,
+        meta_model: Any,
         weights: TensorFiles,
         experts: slice = slice(None),
     ) -> dict[str, Tensor]:
@@ -273,27 +273,27 @@ class _TensorSource:
         for pattern, names in self.names_by_pattern.items():
             for name in names[experts]:
                 converter.add_tensor(self.target, name, pattern, weights(name))
-        converted = converter.convert(self.target, model=skeleton, config=skeleton.config)
+        converted = converter.convert(self.target, model=meta_model, config=meta_model.config)
         tensors = {}
         for name, value in converted.items():
             tensors[name] = value[0] if isinstance(value, list) else value
         return tensors
 
 
-def _find_sources(skeleton: Any, saved_names: Iterable[str]) -> dict[str, _TensorSource]:
+def _find_sources(meta_model: Any, saved_names: Iterable[str]) -> dict[str, _TensorSource]:
     """Returns the source of each tensor of the model, as `from_pretrained` would find it.
 
     Like `from_pretrained`, it notes in the model which conversions applied, so that
     `revert_weight_conversion` undoes exactly those.
     """
-    state = skeleton.state_dict()
-    transforms = get_model_conversion_mapping(skeleton)
+    state = meta_model.state_dict()
+    transforms = get_model_conversion_mapping(meta_model)
     renamings = [transform for transform in transforms if isinstance(transform, WeightRenaming)]
     converters = [transform for transform in transforms if isinstance(transform, WeightConverter)]
     by_pattern: dict[str | None, WeightConverter] = {}
     for transform in converters:
         by_pattern.update(dict.fromkeys(transform.source_patterns, transform))
-    prefix = skeleton.base_model_prefix
+    prefix = meta_model.base_model_prefix
 
     sources: dict[str, _TensorSource] = {}
     for saved_name in sorted(saved_names, key=dot_natural_key):
@@ -309,5 +309,5 @@ def _find_sources(skeleton: Any, saved_names: Iterable[str]) -> dict[str, _Tenso
         if converter is not None:
             first, *others = converter.target_patterns
             sources |= {target.replace(first, other): source for other in others}
-    skeleton._weight_conversions = [transform for transform in transforms if transform.was_used()]
+    meta_model._weight_conversions = [transform for transform in transforms if transform.was_used()]
     return sources

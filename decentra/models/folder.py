@@ -18,10 +18,10 @@ from decentra.models.checkpoints import (
     tensor_shapes,
     write_model,
 )
-from decentra.models.hf import gate
+from decentra.models.hf import sanitiser
 from decentra.models.hf.export import with_older_rope_keys
 from decentra.models.hf.files import CONFIG_FILE
-from decentra.models.hf.pretrained import build_skeleton, check_is_causal_lm
+from decentra.models.hf.pretrained import build_meta_model, check_is_causal_lm
 from decentra.models.hf.quantization import saved_quantization
 
 
@@ -70,7 +70,7 @@ def save_checkpoint(
         ConfigError: The folder is not empty, or a tensor has the wrong shape.
     """
     check_target(folder)
-    shapes = tensor_shapes(build_skeleton(config))
+    shapes = tensor_shapes(build_meta_model(config))
 
     def read_checked(name: str) -> Tensor:
         tensor = read(name).detach()
@@ -78,10 +78,10 @@ def save_checkpoint(
             raise ConfigError(f"{name}: expected shape {shapes[name]}, got {tuple(tensor.shape)}")
         return tensor
 
-    config_file = gate.sanitize(CONFIG_FILE, _serialize_config(config))
+    config_file = sanitiser.sanitize(CONFIG_FILE, _serialize_config(config))
     with atomic_folder(folder) as draft:
         write_model(draft, config, read_checked, named_like=named_like)
-        gate.write(draft, {**files, CONFIG_FILE: config_file})
+        sanitiser.write(draft, {**files, CONFIG_FILE: config_file})
 
 
 @contextmanager

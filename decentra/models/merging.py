@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from decentra.models.checkpoints import to_saved_names
-from decentra.models.hf import gate
+from decentra.models.hf import sanitiser
 from decentra.models.hf.adapter_loading import load_single_adapter
 from decentra.models.hf.files import CONFIG_FILE, TensorFiles, write_weights
 from decentra.models.hf.pretrained import load_model, load_model_config
@@ -39,9 +39,9 @@ def merge_adapter(adapter: Path, base: Path, folder: Path) -> bytes:
 
     Raises:
         ConfigError: The base model cannot be loaded, or the adapter does not fit it.
-        IntegrityError: Their files do not pass the gate.
+        IntegrityError: Their files do not pass the sanitiser.
     """
-    settings = json.loads(gate.read(base, CONFIG_FILE))
+    settings = json.loads(sanitiser.read(base, CONFIG_FILE))
     is_plain = saved_quantization(load_model_config(base)) is None
     with TensorFiles(base) as originals:
         if is_plain:

@@ -21,7 +21,7 @@ from decentra.errors import ConfigError
 from decentra.models.building import CPU, EXACT, build_empty, write_tensor
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.frozen import FrozenStorage
-from decentra.models.hf.pretrained import build_skeleton, check_is_causal_lm, config_from_bytes
+from decentra.models.hf.pretrained import build_meta_model, check_is_causal_lm, config_from_bytes
 from decentra.models.seeding import make_generator
 
 # A Qwen3-MoE of 1.45 M parameters that reads bytes.
@@ -70,7 +70,7 @@ def make_config(values: Mapping[str, Any]) -> Any:
     if not getattr(config, "is_encoder_decoder", False):
         config = config.get_text_config()  # text trains no other part of a multimodal model
     check_is_causal_lm(config)
-    config.architectures = [type(build_skeleton(config)).__name__]
+    config.architectures = [type(build_meta_model(config)).__name__]
     config.dtype = torch.float32
     return config
 
@@ -120,7 +120,7 @@ def draw_weights(model: Any, seed: int) -> None:
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         model.initialize_weights()  # for norms, biases and whatever else a family has
-    for name, shape in tensor_shapes(build_skeleton(model.config)).items():
+    for name, shape in tensor_shapes(build_meta_model(model.config)).items():
         std = _init_std(model, name, shape)
         if std is not None:
             values = torch.empty(shape).normal_(0.0, std, generator=make_generator(seed, name))

@@ -21,43 +21,45 @@ FALLBACK_TOP_K = 8
 NORM_COPIES = 4
 
 
-def why_experts_stay_fused(skeleton: Any) -> str | None:
+def why_experts_stay_fused(meta_model: Any) -> str | None:
     """Decides whether a model's experts can be separated, so that a peer trains only some.
 
     Returns:
         None if they can. Otherwise the reason, which is empty for a dense model.
     """
-    config = skeleton.config
-    if count_experts(skeleton):
+    config = meta_model.config
+    if count_experts(meta_model):
         is_quantized = saved_quantization(config) is not None
         return "its checkpoint is quantised" if is_quantized else None
 
     text_config = config.get_text_config()
     counts = [getattr(text_config, key, None) for key in _EXPERT_COUNT_KEYS]
     counts_experts = any(isinstance(count, int) and count > 1 for count in counts)
-    has_fused_tensors = any(parameter.ndim == 3 for parameter in skeleton.parameters())
-    names_experts = any("expert" in name or ".moe." in name for name, _ in skeleton.named_modules())
+    has_fused_tensors = any(parameter.ndim == 3 for parameter in meta_model.parameters())
+    names_experts = any(
+        "expert" in name or ".moe." in name for name, _ in meta_model.named_modules()
+    )
     if names_experts or (counts_experts and has_fused_tensors):
         return "transformers does not give this family its common interface for experts"
     return ""
 
 
-def measure_model_size(skeleton: Any, *, with_experts: bool = True) -> ModelSize:
+def measure_model_size(meta_model: Any, *, with_experts: bool = True) -> ModelSize:
     """Returns the size of a model of transformers.
 
     Args:
-        skeleton: The model with its fused experts, usually on the meta device.
+        meta_model: The model with its fused experts, usually on the meta device.
         with_experts: Whether `Experts` will take their place. If not, they count as dense.
     """
-    config = skeleton.config.get_text_config()
-    vocab_size, hidden_size = skeleton.get_input_embeddings().weight.shape
+    config = meta_model.config.get_text_config()
+    vocab_size, hidden_size = meta_model.get_input_embeddings().weight.shape
     num_layers = getattr(config, "num_hidden_layers", 1)
-    head = skeleton.get_output_embeddings()
+    head = meta_model.get_output_embeddings()
     linear_weights = []
-    for module in skeleton.modules():
+    for module in meta_model.modules():
         if module is not head and type(module).__name__ in ("Linear", "Conv1D"):
             linear_weights.append(module.weight)
-    fused = list(fused_modules(skeleton).values())
+    fused = list(fused_modules(meta_model).values())
     expert_parameters = sum(map(_count_own_parameters, fused)) if with_experts else 0
 
     top_k = _experts_per_token(config)
@@ -68,14 +70,14 @@ def measure_model_size(skeleton: Any, *, with_experts: bool = True) -> ModelSize
         activations += top_k * sum(sum(matrix.shape[1:]) for matrix in matrices)
 
     return ModelSize(
-        dense_parameters=count_parameters(skeleton) - expert_parameters,
+        dense_parameters=count_parameters(meta_model) - expert_parameters,
         quantizable_parameters=sum(weight.numel() for weight in linear_weights),
         expert_parameters=expert_parameters,
         num_layers=num_layers,
         hidden_size=hidden_size,
         vocab_size=vocab_size,
         layer_activations=activations // num_layers + NORM_COPIES * hidden_size,
-        possible_bits=possible_bits(skeleton.config),
+        possible_bits=possible_bits(meta_model.config),
     )
 
 
@@ -91,15 +93,15 @@ def _count_own_parameters(module: nn.Module) -> int:
     return sum(parameter.numel() for parameter in module.parameters(recurse=False))
 
 
-def assign_modules(skeleton: Any, names: Iterable[str]) -> dict[str, ModuleId]:
+def assign_modules(meta_model: Any, names: Iterable[str]) -> dict[str, ModuleId]:
     """Returns the module of each tensor: its expert, or the dense module.
 
     Args:
-        skeleton: The model with its fused experts.
+        meta_model: The model with its fused experts.
         names: The names of tensors in the same model with `Experts`.
     """
     expert_paths = {}
-    for path, fused in fused_modules(skeleton).items():
+    for path, fused in fused_modules(meta_model).items():
         for number in range(len(fused.down_proj)):
             for projection in projection_names(fused):
                 expert_paths[f"{path}.{number}.{projection}"] = expert_module(number)

@@ -74,7 +74,7 @@ def tokens_per_peer(entries: Iterable[log.Entry]) -> dict[PeerId, int]:
     tokens_per_delta: Counter[tuple[PeerId, str, int]] = Counter()
     for commit in _commits(entries):
         for sender in commit.senders:
-            delta = (sender.peer, sender.process, sender.serial)
+            delta = (sender.peer, sender.process, sender.sequence_number)
             if sender.num_tokens > tokens_per_delta[delta]:
                 tokens_per_delta[delta] = sender.num_tokens
 

@@ -1,6 +1,6 @@
 """Keeps the small files of a run at a peer, for `pull` without the host and for a take-over.
 
-The trainer's cache has them only as the gate rewrote them, which no longer fits their digests.
+The trainer's cache has them only as the sanitiser rewrote them, which no longer fits their digests.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from pathlib import Path
 from decentra.config import Manifest
 from decentra.errors import DecentraError
 from decentra.ids import Digest
-from decentra.models.hf.companions import PART_BYTES, small_files_to_fetch
+from decentra.models.hf.auxiliary_files import PART_BYTES, small_files_to_fetch
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.peer.agent import Agent
 from decentra.peer.tasks import describe_error

@@ -58,7 +58,7 @@ def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
 
 def has_large_weights(manifest: Manifest) -> bool:
     """Returns whether a finished run's checkpoints and updates take too much space to stay."""
-    return manifest.model.size.logged_bytes > MAX_LEFT_WEIGHTS_BYTES
+    return manifest.model.size.trainable_bytes > MAX_LEFT_WEIGHTS_BYTES
 
 
 def delete_weights(root: Path) -> None:

@@ -42,13 +42,13 @@ from decentra.protocol.bounds import (
     Total,
 )
 from decentra.protocol.messages import (
-    GENESIS_HASH,
     NEVER_RESUMED,
     NO_DIGEST,
+    NO_ENTRY_HASH,
     NO_PEER,
+    DeltaId,
     ResumePoint,
     Role,
-    Stamp,
     Term,
 )
 from decentra.protocol.shards import DealtShard
@@ -148,16 +148,16 @@ class CommittedDelta:
 
     Attributes:
         peer: The trainer.
-        process: See `Stamp`.
-        serial: See `Stamp`.
+        process: See `DeltaId`.
+        sequence_number: See `DeltaId`.
         num_tokens: The tokens that were counted, in the fragment that has the most.
         is_clipped: The delta was clipped in at least one fragment.
-        epochs: See `Stamp`. It lies between the run's epochs and the end of the budget.
+        epochs: See `DeltaId`. It lies between the run's epochs and the end of the budget.
     """
 
     peer: PeerId
     process: Label
-    serial: Count
+    sequence_number: Count
     num_tokens: Count
     is_clipped: bool = False
     epochs: Epochs | None = None
@@ -328,14 +328,14 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class MergedDelta:
-    """A peer's newest delta of a fragment in the log. See `Stamp` and `Update`.
+    """A peer's newest delta of a fragment in the log. See `DeltaId` and `Update`.
 
     Attributes:
         num_since_stop: How many of its deltas of the fragment were merged since `Stopping`.
     """
 
     process: Label
-    serial: Count
+    sequence_number: Count
     step_fraction: Fraction = 1.0
     epochs: Epochs | None = None
     num_since_stop: Count = 0
@@ -421,7 +421,7 @@ class HashChain:
     """The number and the hash of the newest entry of a log. Writers and readers each keep one."""
 
     number: int = 0
-    digest: Digest = GENESIS_HASH
+    digest: Digest = NO_ENTRY_HASH
 
     def append(self, entry: Entry) -> bytes:
         """Moves the chain on to a new entry, and returns that entry's encoding."""
@@ -638,7 +638,9 @@ def merged_deltas_in(entry: Entry) -> Iterator[tuple[PeerId, FragmentId, MergedD
     """Yields the deltas in an entry with their senders, once for each fragment."""
     for update, senders in updates_in(entry):
         for sender in senders:
-            delta = MergedDelta(sender.process, sender.serial, update.step_fraction, sender.epochs)
+            delta = MergedDelta(
+                sender.process, sender.sequence_number, update.step_fraction, sender.epochs
+            )
             yield sender.peer, update.fragment, delta
 
 
@@ -647,22 +649,26 @@ class Fate(Enum):
 
     OPEN = "open"  # it can still be merged
     MERGED = "merged"
-    VOID = "void"  # it cannot be merged with this stamp
+    VOID = "void"  # it cannot be merged with this delta id
 
 
-def fate(delta: Stamp, fragment_state: FragmentState, newest: MergedDelta | None) -> Fate:
+def fate(delta: DeltaId, fragment_state: FragmentState, newest: MergedDelta | None) -> Fate:
     """Returns what has become of a delta.
 
     The fate follows from the state after an entry alone. So peers that read every entry, and those
     that skip some, agree with the service.
 
     Args:
-        delta: The delta's stamp.
+        delta: The delta's delta id.
         fragment_state: The state of its fragment.
         newest: The newest delta of the same peer and fragment in the log.
     """
-    if newest is not None and newest.process == delta.process and newest.serial >= delta.serial:
-        return Fate.MERGED if newest.serial == delta.serial else Fate.VOID
+    if (
+        newest is not None
+        and newest.process == delta.process
+        and newest.sequence_number >= delta.sequence_number
+    ):
+        return Fate.MERGED if newest.sequence_number == delta.sequence_number else Fate.VOID
     return Fate.OPEN if delta.num_rollbacks == fragment_state.num_rollbacks else Fate.VOID
 
 

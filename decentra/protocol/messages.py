@@ -38,7 +38,7 @@ from decentra.protocol.shards import ShardReport
 
 NO_PEER = PeerId("")
 NO_DIGEST = Digest("")
-GENESIS_HASH = Digest("0" * 64)  # stands for the entry before the first one
+NO_ENTRY_HASH = Digest("0" * 64)  # stands for the entry before the first one
 NO_CHANGE = Magnitude()
 
 
@@ -103,23 +103,23 @@ class LogPosition:
 
     term: Term = NO_TERM
     number: Count = 0
-    digest: Digest = field(default=GENESIS_HASH, compare=False)
+    digest: Digest = field(default=NO_ENTRY_HASH, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
-class Stamp:
+class DeltaId:
     """Identifies a delta among those of its trainer.
 
     Attributes:
         process: The id of the trainer's process, which differs each time the peer starts.
-        serial: Grows with each delta that this process encodes.
+        sequence_number: Grows with each delta that this process encodes.
         num_rollbacks: `log.FragmentState.num_rollbacks` of the trainer's committed weights.
         term_id: The `Term.id` of the log at the newest offer of the delta.
         epochs: The trainer's place in its rows after the delta; None if it counts no epochs.
     """
 
     process: Label
-    serial: Count
+    sequence_number: Count
     num_rollbacks: Count = 0
     term_id: Label = ""
     epochs: Epochs | None = None
@@ -147,7 +147,7 @@ class Hello:
 
     Attributes:
         peer: The sender.
-        process: See `Stamp`.
+        process: See `DeltaId`.
         role: The role that it was admitted with.
         name: The name that it asks for, in case it has to be admitted again.
         addresses: Where other peers can reach it.
@@ -180,13 +180,13 @@ class IncludedDelta:
 
     Attributes:
         peer: Its trainer.
-        stamp: Identifies it.
+        delta_id: Identifies it.
         num_tokens: The tokens that it was trained on.
         is_clipped: It weighs less than its trainer claimed, see `outer.clipping`.
     """
 
     peer: PeerId
-    stamp: Stamp
+    delta_id: DeltaId
     num_tokens: Count
     is_clipped: bool = False
 

@@ -12,7 +12,7 @@ from typing import ClassVar, Protocol
 
 from decentra.ids import Buffer, Digest, FragmentId, PeerId
 from decentra.protocol.bounds import Count, Many, PerExpert, PerFragment
-from decentra.protocol.messages import LogPosition, PeerView, Stamp, SwarmView, UpdateReport
+from decentra.protocol.messages import DeltaId, LogPosition, PeerView, SwarmView, UpdateReport
 
 CHUNK_BYTES = 64 << 10
 NO_FRAGMENT = FragmentId("")
@@ -68,7 +68,7 @@ class DeltaHeader:
 
     Attributes:
         fragment: The fragment that the delta changes.
-        stamp: Identifies the delta among those of its trainer.
+        delta_id: Identifies the delta among those of its trainer.
         tokens: The tokens trained, per expert. Empty if nothing was trained since the last delta.
         num_bytes: The length of the delta's packet.
         num_steps: The optimizer steps behind the delta.
@@ -76,7 +76,7 @@ class DeltaHeader:
     """
 
     fragment: FragmentId
-    stamp: Stamp
+    delta_id: DeltaId
     tokens: PerExpert[Count] = ()
     num_bytes: Count = 0
     num_steps: Count = 0

@@ -113,7 +113,7 @@ class RunState:
         Raises:
             IntegrityError: It names a fragment or a sender that does not exist.
         """
-        fragments = self.manifest.genesis.keys()
+        fragments = self.manifest.initial_checkpoint.keys()
         is_valid = True
         if isinstance(entry, log.Snapshot):
             listed = [state.fragment for state in entry.fragment_states]
@@ -204,10 +204,12 @@ class RunState:
 
     def snapshot(self) -> log.Snapshot:
         """Returns the entry that stands for all entries so far, or the first one of a new run."""
-        fragments = sorted(self.manifest.genesis)
+        fragments = sorted(self.manifest.initial_checkpoint)
         fragment_states = []
         for fragment in fragments:
-            initial = log.FragmentState(fragment, self.manifest.genesis[fragment], entry=1)
+            initial = log.FragmentState(
+                fragment, self.manifest.initial_checkpoint[fragment], entry=1
+            )
             fragment_states.append(self.fragment_states.get(fragment, initial))
 
         # A trainer encodes its fragments together, so most of its deltas are equal.

@@ -2,7 +2,7 @@
 
 A reader reports how far it is in its shards, again and again. The service answers whenever the
 reader should have other shards than it names. So lost messages and restarts need no messages of
-their own. `ShardCursor` is the reader's side, and `dealer` has the service's decisions.
+their own. `ShardCursor` is the reader's side, and `shard_assigner` has the service's decisions.
 """
 
 from __future__ import annotations

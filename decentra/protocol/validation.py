@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from decentra.ids import FragmentId, PeerId, experts_of, is_trained, module_of_fragment
 from decentra.protocol import limits, log
-from decentra.protocol.messages import PeerView, Role, Stamp, UpdateReport
+from decentra.protocol.messages import DeltaId, PeerView, Role, UpdateReport
 from decentra.protocol.run_state import RunState
 
 # Sums of these stay far inside 63 bits.
@@ -34,7 +34,7 @@ def update_counts(state: RunState, peers: Mapping[PeerId, PeerView], report: Upd
     if not starts_from_newest_weights(state, report) or not state.is_trusted(report.reducer):
         return False
     senders = report.included
-    return all(delta_counts(state, peers, report.fragment, d.peer, d.stamp) for d in senders)
+    return all(delta_counts(state, peers, report.fragment, d.peer, d.delta_id) for d in senders)
 
 
 def starts_from_newest_weights(state: RunState, report: UpdateReport) -> bool:
@@ -70,7 +70,7 @@ def delta_counts(
     peers: Mapping[PeerId, PeerView],
     fragment: FragmentId,
     sender: PeerId,
-    stamp: Stamp,
+    delta_id: DeltaId,
 ) -> bool:
     """Returns whether a delta may be merged.
 
@@ -79,14 +79,14 @@ def delta_counts(
         peers: The peers that the service knows.
         fragment: The fragment that the delta changes.
         sender: Its trainer.
-        stamp: Identifies it.
+        delta_id: Identifies it.
     """
     newest = state.newest_delta(sender, fragment)
     return (
         may_train(state, sender, fragment)
-        and is_from_newest_process(peers.get(sender), stamp)
-        and is_for_this_term(state, stamp)
-        and is_open(state, fragment, stamp, newest)
+        and is_from_newest_process(peers.get(sender), delta_id)
+        and is_for_this_term(state, delta_id)
+        and is_open(state, fragment, delta_id, newest)
         and has_deltas_left(newest)
     )
 
@@ -107,24 +107,24 @@ def may_train(state: RunState, sender: PeerId, fragment: FragmentId) -> bool:
     return is_trained(module_of_fragment(fragment), member.experts)
 
 
-def is_from_newest_process(sender: PeerView | None, stamp: Stamp) -> bool:
+def is_from_newest_process(sender: PeerView | None, delta_id: DeltaId) -> bool:
     """Returns whether the sender has not restarted since it encoded the delta.
 
     The log knows only a peer's newest delta, so it cannot tell whether that one was merged.
     """
-    return sender is not None and stamp.process == sender.process
+    return sender is not None and delta_id.process == sender.process
 
 
-def is_for_this_term(state: RunState, stamp: Stamp) -> bool:
+def is_for_this_term(state: RunState, delta_id: DeltaId) -> bool:
     """Returns whether the delta was offered in the current term.
 
     A new term may have lost the entry that made the delta void.
     """
-    return stamp.term_id == state.term.id
+    return delta_id.term_id == state.term.id
 
 
 def is_open(
-    state: RunState, fragment: FragmentId, stamp: Stamp, newest: log.MergedDelta | None
+    state: RunState, fragment: FragmentId, delta_id: DeltaId, newest: log.MergedDelta | None
 ) -> bool:
     """Returns whether the log has neither merged the delta nor made it void."""
-    return log.fate(stamp, state.fragment_states[fragment], newest) is log.Fate.OPEN
+    return log.fate(delta_id, state.fragment_states[fragment], newest) is log.Fate.OPEN

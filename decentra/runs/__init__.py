@@ -2,7 +2,7 @@
 
 | step | modules |
 |---|---|
-| create | `create` or `custom` chooses `rules` and weights, which `genesis` writes for `run_dir` |
+| create | `create` or `custom` chooses `rules` and weights, which `initial_checkpoint` writes |
 | fetch | `access` admits a peer; `fetch` and `fetch_weights` download through a `reader` |
 | read | `folder_reader` reads a run's or a peer's folder instead, without a host |
 | read | `peer_reader` and `status_source` ask the peers instead, with one of `admissions` |

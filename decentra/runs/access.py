@@ -182,7 +182,7 @@ async def open_access(
     manifest = await retry(join, retry_for_s, events)
     if stored_manifest is None:  # a returning peer has its weights on disk already
         size = manifest.model.size
-        check_resources(manifest, root, size.logged_bytes, FLOAT_BYTES * size.logged_dense)
+        check_resources(manifest, root, size.trainable_bytes, FLOAT_BYTES * size.trainable_dense)
     fetch_layout = partial(_fetch_layout, manifest, client, folder)
     layout = await retry(fetch_layout, retry_for_s, events)
     return RunAccess(

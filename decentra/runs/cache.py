@@ -12,7 +12,7 @@ import platformdirs
 from decentra.config import Manifest, manifest_from_bytes
 from decentra.errors import ConfigError
 from decentra.ids import RunId
-from decentra.models.hf.companions import files_to_fetch, small_files_to_fetch
+from decentra.models.hf.auxiliary_files import files_to_fetch, small_files_to_fetch
 
 MODEL_MANIFEST = "model.manifest"  # written beside the folder once all small files are in it
 

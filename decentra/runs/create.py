@@ -24,7 +24,7 @@ from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settin
 from decentra.config.sft import SFT_MAX_LENGTH
 from decentra.errors import ConfigError
 from decentra.ids import DENSE
-from decentra.models.adapters import build_adapted_skeleton, make_lora_config
+from decentra.models.adapters import build_adapted_meta_model, make_lora_config
 from decentra.models.building import read_tensor
 from decentra.models.checkpoints import CheckpointReader
 from decentra.models.hf import pretrained
@@ -33,12 +33,12 @@ from decentra.models.hf.card import UNKNOWN_LICENCE, read_licence
 from decentra.models.hf.checkpoint_format import describe_format
 from decentra.models.hf.export import list_saved_tensors
 from decentra.models.hf.files import CONFIG_FILE, read_json
-from decentra.models.hf.gate import CHECKPOINT_FORMAT_FILE, EXPORTED_TENSORS_FILE
+from decentra.models.hf.sanitiser import CHECKPOINT_FORMAT_FILE, EXPORTED_TENSORS_FILE
 from decentra.models.scratch import build_model
 from decentra.models.shared import shared_tensors
 from decentra.models.size import measure_model_size, why_experts_stay_fused
 from decentra.runs import defaults
-from decentra.runs.genesis import InitialWeights, new_run, write_run
+from decentra.runs.initial_checkpoint import InitialWeights, new_run, write_run
 from decentra.runs.initial_model import InitialModel, new_model, open_pretrained, read_model_config
 from decentra.runs.initial_weights import adapter_weights, full_weights, sample_base_model
 from decentra.runs.rules import parse_early_rules, read_rules
@@ -162,8 +162,8 @@ def create_run(
         else:
             read = partial(read_tensor, build_model(initial.config, early.seed))
             weights = full_weights(initial.config, read)
-        skeleton = pretrained.build_skeleton(initial.config)
-        size = measure_model_size(skeleton, with_experts=sharing.placement is not None)
+        meta_model = pretrained.build_meta_model(initial.config)
+        size = measure_model_size(meta_model, with_experts=sharing.placement is not None)
         usual = _defaults(initial, weights, size, sharing, parse_early_rules(chosen))
         merged = merge_settings(usual, chosen, computed)
         merged["sft"] = limit_length(initial.config, merged["sft"], SFT_MAX_LENGTH)
@@ -196,7 +196,7 @@ def _sharing_settings(sharing: Sharing) -> Settings:
 
 def _complete_sharing(sharing: Sharing, initial: InitialModel) -> Sharing:
     """Fills in the defaults. The result lacks a placement only if there are no experts to place."""
-    reason = why_experts_stay_fused(pretrained.build_skeleton(initial.config))
+    reason = why_experts_stay_fused(pretrained.build_meta_model(initial.config))
     if reason is None:
         is_pretrained = initial.folder is not None
         placement = sharing.placement or ("owned" if is_pretrained else "movable")
@@ -241,9 +241,9 @@ def _add_adapter(
 ) -> tuple[InitialModel, InitialWeights]:
     """Returns the model with the files of a new adapter, and the adapter's weights."""
     assert initial.folder is not None
-    skeleton = pretrained.build_skeleton(initial.config)
-    adapter = make_lora_config(skeleton, lora.rank, lora.targets, with_dense=sharing.trains_dense)
-    adapted = build_adapted_skeleton(initial.config, adapter)
+    meta_model = pretrained.build_meta_model(initial.config)
+    adapter = make_lora_config(meta_model, lora.rank, lora.targets, with_dense=sharing.trains_dense)
+    adapted = build_adapted_meta_model(initial.config, adapter)
     files = {**initial.files, ADAPTER: pretrained.serialize_adapter_config(adapter)}
     if sharing.placement is None:
         shared = shared_tensors(adapted, may_be_empty=True)
@@ -259,7 +259,7 @@ def _open_weights(
     """Returns the model with the files that describe its checkpoint's format, and its weights."""
     assert initial.folder is not None
     if initial.hub is not None:
-        pretrained.download_weights_for(initial.hub, pretrained.build_skeleton(initial.config))
+        pretrained.download_weights_for(initial.hub, pretrained.build_meta_model(initial.config))
     checkpoint = open_files.enter_context(CheckpointReader(initial.folder))
     files = dict(initial.files)
     files[CHECKPOINT_FORMAT_FILE] = describe_format(checkpoint.weights, initial.hub)

@@ -16,11 +16,11 @@ from decentra.deltas.fragments.layout import module_of_custom_parameter
 from decentra.errors import ConfigError
 from decentra.ids import DENSE, STATISTICS, ModuleId
 from decentra.models.hf.export import list_saved_tensors
-from decentra.models.hf.gate import EXPORTED_TENSORS_FILE
 from decentra.models.hf.pretrained import count_parameters
+from decentra.models.hf.sanitiser import EXPORTED_TENSORS_FILE
 from decentra.models.shared import frozen_samples, shared_tensors
 from decentra.runs import defaults
-from decentra.runs.genesis import InitialWeights, new_run, write_run
+from decentra.runs.initial_checkpoint import InitialWeights, new_run, write_run
 from decentra.runs.rules import parse_early_rules, read_rules
 
 

@@ -83,7 +83,7 @@ async def pull(
         manifest = reader.manifest
         _check_options(manifest, options)
 
-        weights_bytes = manifest.model.size.logged_bytes
+        weights_bytes = manifest.model.size.trainable_bytes
         disk_bytes = weights_bytes + manifest.file_bytes
         check_resources(manifest, target, disk_bytes, weights_bytes)
         with output.replacing() as folder:
@@ -114,7 +114,7 @@ async def _export(
     if options.without:
         details["without"] = asdict(await reset_experts(reader, weights, options.without))
 
-    trained = await _fetch_companions(reader, weights, folder)
+    trained = await _fetch_auxiliary_files(reader, weights, folder)
     status = await reader.status()
     evaluations = await reader.evaluations()
     training = training_record(status.swarm.peers, evaluations, details["num_rounds"])
@@ -184,7 +184,7 @@ def _position_in_log(weights: FetchedWeights) -> dict[str, Any]:
     }
 
 
-async def _fetch_companions(
+async def _fetch_auxiliary_files(
     reader: RunReader, weights: FetchedWeights, folder: Path
 ) -> TrainedModel:
     """Fetches the files that go with the weights. Frozen tensors are saved beside `folder`."""

@@ -18,7 +18,7 @@ from filelock import FileLock, Timeout
 from decentra.config import Manifest
 from decentra.errors import ConfigError, DecentraError, RunOver, TrainingError
 from decentra.ipc.messages import FilesFetched, send_to_trainer
-from decentra.models.hf import gate
+from decentra.models.hf import sanitiser
 from decentra.models.hf.files import INDEX_FILE
 from decentra.monitoring.doctor.forecast import FLOAT_BYTES
 from decentra.monitoring.doctor.machine import check_resources
@@ -135,10 +135,10 @@ async def _download(reader: RunReader, folder: Path, *, with_weights: bool) -> N
     manifest = reader.manifest
     missing = missing_files(manifest, folder)
     disk_bytes = sum(manifest.file_sizes.get(name, 0) for name in missing)
-    memory_bytes = FLOAT_BYTES * manifest.model.size.logged_dense
+    memory_bytes = FLOAT_BYTES * manifest.model.size.trainable_dense
     check_resources(manifest, folder, disk_bytes, memory_bytes)
 
-    gate.write(folder, await reader.small_files())
+    sanitiser.write(folder, await reader.small_files())
     Folder(folder.parent).replace(MODEL_MANIFEST, manifest.canonical_bytes())
     if not with_weights:
         return

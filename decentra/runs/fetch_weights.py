@@ -100,11 +100,11 @@ async def reset_experts(
     """
     manifest = reader.manifest
     shares = await reader.shares()
-    has_dense_parameters = manifest.model.size.logged_dense > 0
+    has_dense_parameters = manifest.model.size.trainable_dense > 0
     removal = plan_removal(shares, peers, has_dense_parameters=has_dense_parameters)
     for fragment in weights.layout.fragments:
         if set(experts_of(fragment.module)) & set(removal.experts):
             num_bytes = FLOAT_BYTES * fragment.num_elements
-            blob = await reader.blob(manifest.genesis[fragment.id], num_bytes)
+            blob = await reader.blob(manifest.initial_checkpoint[fragment.id], num_bytes)
             weights.vectors[fragment.id] = decode_weights(fragment, blob)
     return removal

@@ -16,8 +16,8 @@ from decentra.deltas.fragments.layout import Layout, unpack_layout
 from decentra.deltas.fragments.vectors import as_bytes
 from decentra.errors import ConfigError, DecentraError, IntegrityError, Unreachable
 from decentra.ids import Digest, FragmentId
-from decentra.models.hf import gate
-from decentra.models.hf.companions import small_files_to_fetch
+from decentra.models.hf import sanitiser
+from decentra.models.hf.auxiliary_files import small_files_to_fetch
 from decentra.monitoring.evaluation_log import read_evaluations
 from decentra.monitoring.logs import LogEvents
 from decentra.protocol import log
@@ -120,7 +120,7 @@ class PeerFolderReader(FolderReader):
         )
 
     async def small_file(self, name: str) -> bytes:
-        return gate.read(self._cache_with(name), name)
+        return sanitiser.read(self._cache_with(name), name)
 
     async def small_files(self) -> dict[str, bytes]:
         names = small_files_to_fetch(self.manifest)
@@ -210,7 +210,7 @@ def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
     signed_log = SignedLog(manifest, trust)
     with _scratch_folder() as scratch:
         _read_host_log(run.host / LOG_FILE, scratch, signed_log)
-        blob_folders = (run.host / peer_state.BLOBS_DIR, run.genesis)
+        blob_folders = (run.host / peer_state.BLOBS_DIR, run.initial_checkpoint)
         files = _weights_on_disk(replica, signed_log, blob_folders, events)
         blobs = BlobStore(scratch, also=blob_folders)
         stored = _StoredRun(run.host, signed_log, blobs, run.layout(manifest), files)
@@ -286,7 +286,7 @@ def _weights_on_disk(
     newest = dict(state.fragment_states)
     num_rounds = state.num_rounds
     files = {listed.fragment: listed for listed in replica.files if listed.checkpoints}
-    for fragment in state.manifest.genesis:
+    for fragment in state.manifest.initial_checkpoint:
         if fragment not in files or fragment not in newest:
             raise IntegrityError(f"{blob_folders[0].parent} has no weights of {fragment}")
         files[fragment], reached = newest_on_disk(

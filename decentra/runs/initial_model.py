@@ -14,18 +14,18 @@ from typing import Any
 
 from decentra.errors import ConfigError
 from decentra.models.experts import count_experts
-from decentra.models.hf import gate, pretrained
+from decentra.models.hf import pretrained, sanitiser
 from decentra.models.hf.architecture import check_has_plain_head
 from decentra.models.hf.files import CONFIG_FILE, INDEX_FILE, TensorFiles, read_json
-from decentra.models.hf.gate import (
+from decentra.models.hf.hub import download_card, resolve_model
+from decentra.models.hf.new_tokenizer import check_vocabulary, make_byte_tokenizer, open_tokenizer
+from decentra.models.hf.quantization import check_can_finetune
+from decentra.models.hf.sanitiser import (
     ADAPTER_CONFIG,
     GENERATION_CONFIG,
     TEMPLATE_FILE,
     TOKENIZER_CONFIG,
 )
-from decentra.models.hf.hub import download_card, resolve_model
-from decentra.models.hf.new_tokenizer import check_vocabulary, make_byte_tokenizer, open_tokenizer
-from decentra.models.hf.quantization import check_can_finetune
 from decentra.models.hf.tokenizer import (
     PLAIN_TEMPLATE,
     check_chat_template,
@@ -88,10 +88,10 @@ def open_pretrained(model: str, *, is_full: bool, chat_template: str | None) -> 
     tokenizer = load_tokenizer(source)
     pretrained.check_is_causal_lm(config)
     check_can_finetune(config, model, is_full=is_full)
-    skeleton = pretrained.build_skeleton(config)
-    check_has_plain_head(skeleton)
+    meta_model = pretrained.build_meta_model(config)
+    check_has_plain_head(meta_model)
 
-    files: dict[str, bytes | Path] = dict(gate.read_companions(source))
+    files: dict[str, bytes | Path] = dict(sanitiser.read_auxiliary_files(source))
     if chat_template is not None or not tokenizer.chat_template:
         _set_chat_template(tokenizer, chat_template)
         files[TEMPLATE_FILE] = tokenizer.chat_template.encode()
@@ -105,13 +105,15 @@ def open_pretrained(model: str, *, is_full: bool, chat_template: str | None) -> 
     if hub is None and not is_full:
         files |= _weight_files(source)
     base = InitialModel(config, files, source, hub)
-    _check_end_of_turn(base, skeleton, tokenizer, is_full=is_full)
+    _check_end_of_turn(base, meta_model, tokenizer, is_full=is_full)
     if hub is not None:
         download_card(source, hub)  # for its licence
     return base
 
 
-def _check_end_of_turn(base: InitialModel, skeleton: Any, tokenizer: Any, *, is_full: bool) -> None:
+def _check_end_of_turn(
+    base: InitialModel, meta_model: Any, tokenizer: Any, *, is_full: bool
+) -> None:
     """Checks that the model can learn to write the token that ends an answer."""
     token = _end_of_turn(tokenizer)
     if token is None:
@@ -120,14 +122,14 @@ def _check_end_of_turn(base: InitialModel, skeleton: Any, tokenizer: Any, *, is_
         return
     name = repr(tokenizer.convert_ids_to_tokens(token))[:80]
     remedy = "give --chat-template FILE that ends answers with a token that the model knows"
-    vocab_size = len(skeleton.get_output_embeddings().weight)
+    vocab_size = len(meta_model.get_output_embeddings().weight)
     if token >= vocab_size:
         raise ConfigError(
             f"answers end with {name}, which is token {token}, but the model has only "
             f"{vocab_size} tokens. Take the tokenizer that belongs to it, or {remedy}"
         )
     assert base.folder is not None
-    if not is_full and is_untrained(token, skeleton, base.folder, base.hub):
+    if not is_full and is_untrained(token, meta_model, base.folder, base.hub):
         warnings.warn(
             f"answers end with {name}, which is untrained in this model. An adapter cannot learn "
             "it, so after training on chats the answers would not end. Take the model's "
@@ -227,9 +229,9 @@ def new_model(
     # transformers builds some shapes that then fail, or do not learn.
     _check_heads(config)
     _check_routing(config)
-    skeleton = pretrained.build_skeleton(config)
-    check_has_plain_head(skeleton)
-    if count_experts(skeleton) > 1 and not has_router_losses(config):
+    meta_model = pretrained.build_meta_model(config)
+    check_has_plain_head(meta_model)
+    if count_experts(meta_model) > 1 and not has_router_losses(config):
         warnings.warn(
             f"transformers has no balancing loss for {config.model_type}, so a few experts may get "
             "most tokens; 'decentra model route' shows their shares",

@@ -15,7 +15,7 @@ from decentra.deltas.outer.aggregation import is_router
 from decentra.ids import DENSE, ROUTER, ModuleId
 from decentra.models.building import META, build_empty
 from decentra.models.checkpoints import ReadTensor, tensor_shapes
-from decentra.models.hf.pretrained import build_skeleton, draw_lora_a, read_first_rows
+from decentra.models.hf.pretrained import build_meta_model, draw_lora_a, read_first_rows
 from decentra.models.shared import (
     NUM_SAMPLED_ROWS,
     frozen_matrices,
@@ -24,7 +24,7 @@ from decentra.models.shared import (
     shared_tensors,
 )
 from decentra.models.size import assign_modules
-from decentra.runs.genesis import InitialWeights, read_fragment
+from decentra.runs.initial_checkpoint import InitialWeights, read_fragment
 
 
 def full_weights(config: Any, read: ReadTensor, *, trains_dense: bool = True) -> InitialWeights:
@@ -35,17 +35,17 @@ def full_weights(config: Any, read: ReadTensor, *, trains_dense: bool = True) ->
         read: Returns each tensor of `tensor_shapes`.
         trains_dense: Peers also train the parameters outside the experts.
     """
-    skeleton = build_skeleton(config)
+    meta_model = build_meta_model(config)
     shared = shared_tensors(build_empty(config, device=META), may_be_empty=True)
     modules: dict[str, ModuleId] = {}
-    for name, module in assign_modules(skeleton, shared).items():
+    for name, module in assign_modules(meta_model, shared).items():
         if module != DENSE:
             modules[name] = module
         elif trains_dense:
             modules[name] = ROUTER if is_router(name) else shared[name].module
     # The log names tied tensors after the first in the model, which may be the copy.
-    originals = {name: skeleton.all_tied_weights_keys.get(name, name) for name in modules}
-    untrained = tensor_shapes(skeleton).keys() - originals.values()
+    originals = {name: meta_model.all_tied_weights_keys.get(name, name) for name in modules}
+    untrained = tensor_shapes(meta_model).keys() - originals.values()
     return InitialWeights(
         shapes={name: shared[name].shape for name in modules},
         modules=modules,
@@ -55,7 +55,7 @@ def full_weights(config: Any, read: ReadTensor, *, trains_dense: bool = True) ->
 
 
 def adapter_weights(adapted: Any) -> InitialWeights:
-    """Returns the trained matrices of a new adapter, from `build_adapted_skeleton`. B is zero."""
+    """Returns the trained matrices of a new adapter, from `build_adapted_meta_model`. B is zero."""
     shared = shared_tensors(adapted, may_be_empty=True)
 
     def read(name: str) -> torch.Tensor:
@@ -64,7 +64,7 @@ def adapter_weights(adapted: Any) -> InitialWeights:
 
     return InitialWeights(
         shapes={name: tensor.shape for name, tensor in shared.items()},
-        modules=assign_modules(build_skeleton(adapted.config), shared),
+        modules=assign_modules(build_meta_model(adapted.config), shared),
         vector=partial(read_fragment, read),
     )
 
@@ -73,7 +73,7 @@ def sample_base_model(adapted: Any, folder: Path, hub: str | None) -> dict[str, 
     """Reads the few values by which peers recognise an adapter's base model.
 
     Args:
-        adapted: From `build_adapted_skeleton`.
+        adapted: From `build_adapted_meta_model`.
         folder: The base model's folder. It need not have the weights if `hub` is given.
         hub: Its `name@commit` on the Hub, or None.
     """

@@ -27,11 +27,10 @@ from decentra.models.frozen import FrozenStorage
 from decentra.models.hf.adapter_loading import load_single_adapter
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.models.hf.files import TensorFiles
-from decentra.models.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from decentra.models.hf.pretrained import (
     adapter_view,
     add_lora,
-    build_skeleton,
+    build_meta_model,
     check_adapter_limits,
     check_fits_weights,
     download_weights_for,
@@ -41,6 +40,7 @@ from decentra.models.hf.pretrained import (
     load_model_config,
     precision_arguments,
 )
+from decentra.models.hf.sanitiser import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from decentra.models.scratch import draw_weights
 from decentra.models.size import measure_model_size, why_experts_stay_fused
 from decentra.monitoring.doctor.finding import format_gib
@@ -159,7 +159,7 @@ def load_base(
     """
     if not separates_experts:
         return load_model(source, **precision_arguments(storage.bits, device, dtype) | arguments)
-    folder = download_weights_for(source, build_skeleton(load_model_config(source)))
+    folder = download_weights_for(source, build_meta_model(load_model_config(source)))
     with CheckpointReader(folder) as files:
         model = build_empty(files.config, storage, device=device, dtype=dtype, **arguments)
         num_elements = sum(prod(shape) for shape in files.shapes.values())
@@ -225,7 +225,7 @@ def load_run_model(manifest: Manifest, folder: Path, plan: DevicePlan, **argumen
         raise ConfigError("quantization_config is for a dense model with an adapter: give bits")
     source = model_source(manifest, folder)
     storage = storage_of(plan.workload, folder)
-    trains_dense = manifest.model.size.logged_dense > 0 and not manifest.is_adapter
+    trains_dense = manifest.model.size.trainable_dense > 0 and not manifest.is_adapter
     dtype = torch.float32 if trains_dense else DTYPES[plan.precision]
     placed: dict[str, Any] = {"device": building_device(plan), "dtype": dtype} | arguments
 
@@ -312,12 +312,12 @@ def _load_adapted(folder: Path) -> Any:
 
 
 def _load_fitting(source: Path | str) -> Any:
-    skeleton = build_skeleton(load_model_config(source))
+    meta_model = build_meta_model(load_model_config(source))
     if Path(source).is_dir():  # a wrong config.json should not pass for a lack of memory
         with TensorFiles(Path(source)) as weights:
-            check_fits_weights(skeleton, weights)
-    has_experts = why_experts_stay_fused(skeleton) is None
-    size = measure_model_size(skeleton, with_experts=has_experts)
+            check_fits_weights(meta_model, weights)
+    has_experts = why_experts_stay_fused(meta_model) is None
+    size = measure_model_size(meta_model, with_experts=has_experts)
     plan = plan_inference(read_machine(), size)
     dtype = DTYPES[plan.precision]
     is_packed = plan.bits < 8 * dtype.itemsize or plan.is_on_disk

@@ -19,8 +19,8 @@ from decentra.errors import DecentraError, IntegrityError
 from decentra.gossip.download import Downloader
 from decentra.gossip.service_pipe import ServicePipes
 from decentra.ids import Digest
-from decentra.models.hf import gate
-from decentra.models.hf.companions import (
+from decentra.models.hf import sanitiser
+from decentra.models.hf.auxiliary_files import (
     PART_BYTES,
     check_part,
     files_to_fetch,
@@ -89,17 +89,19 @@ class RunReader(ABC):
         return await self.retry(lambda: self.fetch(GetBlob(digest), max_bytes))
 
     async def small_file(self, name: str) -> bytes:
-        """Returns a file that holds no weights, after it has passed the gate."""
+        """Returns a file that holds no weights, after it has passed the sanitiser."""
         if len(self.manifest.files[name]) != 1:
             raise IntegrityError(
                 f"{name} of run '{self.manifest.name}': expected {PART_BYTES} bytes at most"
             )
-        return gate.sanitize(name, await self._file_part(name, 0))
+        return sanitiser.sanitize(name, await self._file_part(name, 0))
 
     async def small_files(self) -> dict[str, bytes]:
         """Returns all files of the model that hold no weights, by name."""
         unknown = self.manifest.files.keys() - set(files_to_fetch(self.manifest))
-        gate.warn_of_dropped("ignoring files of the run that are not a model's", sorted(unknown))
+        sanitiser.warn_of_dropped(
+            "ignoring files of the run that are not a model's", sorted(unknown)
+        )
         files = {}
         for name in small_files_to_fetch(self.manifest):
             files[name] = await self.small_file(name)

@@ -16,7 +16,7 @@ _TOML_HEADER = (
     "# The rules of this run, frozen by 'decentra init'. "
     "To change them make another run: --from this file.\n\n"
 )
-_COMPUTED_KEYS = ("nonce", "kind", "genesis", "files", "file_sizes", "hub", "libraries")
+_COMPUTED_KEYS = ("nonce", "kind", "initial_checkpoint", "files", "file_sizes", "hub", "libraries")
 _COMPUTED_MODEL_KEYS = ("layout", "num_experts", "is_pretrained", "size")
 
 

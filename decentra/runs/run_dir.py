@@ -55,7 +55,7 @@ class RunDir:
         root: The folder.
         toml: The run's rules, for people to read and to copy.
         run_key_file: The organiser's private key.
-        genesis: The initial weights and the model's files, named by their digests.
+        initial_checkpoint: The initial weights and the model's files, named by their digests.
         host: The files of the host process: its keys, the log and its storage peer's weights.
     """
 
@@ -63,7 +63,7 @@ class RunDir:
         self.root = root
         self.toml = root / "run.toml"
         self.run_key_file = root / "run.key"
-        self.genesis = root / "genesis"
+        self.initial_checkpoint = root / "initial_checkpoint"
         self.host = root / "host"
 
     def manifest(self) -> Manifest:
@@ -96,7 +96,7 @@ class RunDir:
         Raises:
             IntegrityError: Its file is missing or does not fit the manifest.
         """
-        data = Folder(self.genesis).read(manifest.layout_digest) or b""
+        data = Folder(self.initial_checkpoint).read(manifest.layout_digest) or b""
         return unpack_layout(data, manifest)
 
     def addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
@@ -188,7 +188,9 @@ def _loopback_multiaddress(address: str) -> str:
     return _MULTIADDRESS_HOST.sub(f"/ip4/{LOOPBACK}", address)
 
 
-def check_genesis(folder: Path, manifest: Manifest, *, with_weights: bool = True) -> None:
+def check_initial_checkpoint(
+    folder: Path, manifest: Manifest, *, with_weights: bool = True
+) -> None:
     """Verifies the model's small files, and perhaps its initial weights, against the manifest.
 
     Raises:
@@ -196,7 +198,7 @@ def check_genesis(folder: Path, manifest: Manifest, *, with_weights: bool = True
     """
     descriptions: dict[Digest, str] = {}
     if with_weights:
-        for fragment, digest in manifest.genesis.items():
+        for fragment, digest in manifest.initial_checkpoint.items():
             descriptions[digest] = f"initial weights of {fragment}"
     descriptions[manifest.layout_digest] = "the layout of what peers share"
     for name, parts in manifest.small_files.items():

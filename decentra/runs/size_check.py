@@ -12,7 +12,7 @@ from decentra.config import Manifest
 from decentra.errors import IntegrityError
 from decentra.models.experts import count_experts
 from decentra.models.hf.export import MAX_EXPORT_FACTOR
-from decentra.models.hf.pretrained import build_skeleton, check_is_causal_lm, max_checkpoint_bytes
+from decentra.models.hf.pretrained import build_meta_model, check_is_causal_lm, max_checkpoint_bytes
 from decentra.models.size import measure_model_size
 from decentra.runtime.libraries import naming_differences
 
@@ -39,8 +39,8 @@ def _check_size(manifest: Manifest, config: Any) -> None:
     check_is_causal_lm(config)
     announced = manifest.model.size
     has_experts = announced.expert_parameters > 0
-    skeleton = build_skeleton(config)
-    real = measure_model_size(skeleton, with_experts=has_experts)
+    meta_model = build_meta_model(config)
+    real = measure_model_size(meta_model, with_experts=has_experts)
 
     def mismatch(name: str, count: int, claim: int) -> IntegrityError:
         return IntegrityError(
@@ -64,17 +64,17 @@ def _check_size(manifest: Manifest, config: Any) -> None:
             f"run '{manifest.name}' announces another quantisation than its config.json has. "
             "Tell its organiser"
         )
-    if has_experts and count_experts(skeleton) != manifest.model.num_experts:
-        raise mismatch("num_experts", count_experts(skeleton), manifest.model.num_experts)
+    if has_experts and count_experts(meta_model) != manifest.model.num_experts:
+        raise mismatch("num_experts", count_experts(meta_model), manifest.model.num_experts)
     if manifest.is_adapter:
         return
 
     # Without an adapter, the memory forecast counts the values in the log.
-    if real.expert_parameters > (1 + TOLERANCE) * announced.logged_experts:
-        raise mismatch("logged_experts", real.expert_parameters, announced.logged_experts)
-    is_dense_frozen = announced.logged_dense == 0 and manifest.has_experts
-    if not is_dense_frozen and real.dense_parameters > ROUGH_FACTOR * announced.logged_dense:
-        raise mismatch("logged_dense", real.dense_parameters, announced.logged_dense)
+    if real.expert_parameters > (1 + TOLERANCE) * announced.trainable_experts:
+        raise mismatch("trainable_experts", real.expert_parameters, announced.trainable_experts)
+    is_dense_frozen = announced.trainable_dense == 0 and manifest.has_experts
+    if not is_dense_frozen and real.dense_parameters > ROUGH_FACTOR * announced.trainable_dense:
+        raise mismatch("trainable_dense", real.dense_parameters, announced.trainable_dense)
 
 
 def max_weights_bytes(manifest: Manifest) -> int:
@@ -86,4 +86,4 @@ def max_weights_bytes(manifest: Manifest) -> int:
 def max_adapter_parameters(manifest: Manifest) -> int:
     """Returns the maximum number of parameters of a run's adapter, including frozen ones."""
     size = manifest.model.size
-    return MAX_EXPORT_FACTOR * (size.logged_dense + size.logged_experts)
+    return MAX_EXPORT_FACTOR * (size.trainable_dense + size.trainable_experts)

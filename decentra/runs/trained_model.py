@@ -13,23 +13,27 @@ from torch import Tensor
 
 from decentra.config import ADAPTER, Manifest, RunKind
 from decentra.errors import IntegrityError
-from decentra.models.adapters import build_adapted_skeleton, make_lora_merging_reader, write_adapter
+from decentra.models.adapters import (
+    build_adapted_meta_model,
+    make_lora_merging_reader,
+    write_adapter,
+)
 from decentra.models.checkpoints import CheckpointReader, tensor_shapes, write_model
-from decentra.models.hf import gate
+from decentra.models.hf import sanitiser
 from decentra.models.hf.adapter_loading import check_tensors_fit
 from decentra.models.hf.card import ModelCard, TrainingRecord, write_card
 from decentra.models.hf.checkpoint_format import read_format
 from decentra.models.hf.export import write_listed_tensors, write_small_files
 from decentra.models.hf.files import CONFIG_FILE
-from decentra.models.hf.gate import CHECKPOINT_FORMAT_FILE, EXPORTED_TENSORS_FILE
 from decentra.models.hf.hub import download_weights
 from decentra.models.hf.pretrained import (
-    build_skeleton,
+    build_meta_model,
     check_adapter_limits,
     config_from_bytes,
     load_model_config,
 )
 from decentra.models.hf.quantization import check_can_finetune
+from decentra.models.hf.sanitiser import CHECKPOINT_FORMAT_FILE, EXPORTED_TENSORS_FILE
 from decentra.models.merging import merge_adapter
 from decentra.runs.initial_weights import adapter_weights
 from decentra.runs.size_check import check_size, max_adapter_parameters, max_weights_bytes
@@ -59,7 +63,7 @@ class TrainedModel:
         """Returns what the model card says. It has the errors of `checked_config`."""
         model_class = None
         if self.manifest.kind is not RunKind.CUSTOM:
-            model_class = type(build_skeleton(self.checked_config())).__name__
+            model_class = type(build_meta_model(self.checked_config())).__name__
         checkpoint_format = json.loads(self.files.get(CHECKPOINT_FORMAT_FILE, b"{}"))
         return ModelCard(
             name=self.manifest.name,
@@ -152,7 +156,7 @@ def write_merged(folder: Path, trained: TrainedModel, base: str) -> None:
     files = {name: data for name, data in trained.files.items() if name != ADAPTER}
     if trained.manifest.has_experts:
         _merge_experts(folder, trained, source)
-        files[CONFIG_FILE] = gate.read(source, CONFIG_FILE)
+        files[CONFIG_FILE] = sanitiser.read(source, CONFIG_FILE)
     else:
         adapter_folder = folder.with_name("adapter")
         adapter_folder.mkdir()
@@ -180,17 +184,17 @@ def _checked_adapter(trained: TrainedModel, config: Any) -> Any:
     found = {name: tuple(tensor.shape) for name, tensor in trained.state.items()}
     if not adapter.target_parameters:
         raise IntegrityError("the run's adapter names no experts; tell its organiser")
-    expected = adapter_weights(build_adapted_skeleton(config, adapter)).shapes
+    expected = adapter_weights(build_adapted_meta_model(config, adapter)).shapes
     check_tensors_fit(found, expected, "the run's adapter")
     return adapter
 
 
 def _write_checkpoint(folder: Path, trained: TrainedModel) -> None:
     config = trained.checked_config()
-    skeleton = build_skeleton(config)
-    shapes = tensor_shapes(skeleton)
+    meta_model = build_meta_model(config)
+    shapes = tensor_shapes(meta_model)
     tensors = trained.all_tensors()
-    run_names = {skeleton.all_tied_weights_keys.get(name, name): name for name in tensors}
+    run_names = {meta_model.all_tied_weights_keys.get(name, name): name for name in tensors}
     base_format = read_format(trained.files)
 
     def read(name: str) -> Tensor:

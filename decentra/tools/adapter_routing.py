@@ -34,19 +34,19 @@ from decentra.data.report import RowReport
 from decentra.data.rows import read_rows
 from decentra.errors import ConfigError, IntegrityError
 from decentra.models.folder import atomic_folder, check_target
-from decentra.models.hf import gate
+from decentra.models.hf import sanitiser
 from decentra.models.hf.adapter_loading import add_isolated_adapter
-from decentra.models.hf.card import read_licence
 from decentra.models.hf.files import README_FILE, hash_file, read_json, save_tensors
-from decentra.models.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from decentra.models.hf.hub import download_adapter, resolve_model
+from decentra.models.hf.index import read_licence
 from decentra.models.hf.pretrained import load_model
+from decentra.models.hf.sanitiser import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.runtime import activity
 from decentra.tools.question_matching import QuestionEncoder, QuestionScorer
 from decentra.tools.sources import Report
 
-CARD_FILE = "decentra-parts.json"
+INDEX_FILE = "decentra-parts.json"
 STATES_FILE = "gate.safetensors"
 ADAPTERS_FOLDER = "parts"
 BASE_MODEL = ""  # stands for the base model where an owner is expected
@@ -77,15 +77,15 @@ class RoutedAdapterModel:
 
     Raises:
         ConfigError: The folder holds no such model, or the base model cannot be loaded.
-        IntegrityError: Its card is damaged.
+        IntegrityError: Its index is damaged.
     """
 
     def __init__(self, folder: Path, load: LoadModel = load_model) -> None:
-        card = _read_card(folder)
+        index = _read_index(folder)
         tensors = safetensors.torch.load_file(folder / STATES_FILE)
-        self.encoder = _load_encoder(card["base"], load)
+        self.encoder = _load_encoder(index["base"], load)
         self._folder = folder
-        self._adapters: dict[str, Any] = card["parts"]
+        self._adapters: dict[str, Any] = index["parts"]
         self._mean_D = tensors[_MEAN_KEY].float()
         self._scorer = QuestionScorer(tensors[_GENERAL_KEY])
         self._examples: dict[str, list[Tensor]] = {}
@@ -117,7 +117,7 @@ class RoutedAdapterModel:
         """Activates an owner's adapter, or none for `BASE_MODEL`, and returns the model.
 
         Raises:
-            IntegrityError: The adapter's weights differ from those that the card names.
+            IntegrityError: The adapter's weights differ from those that the index names.
         """
         if owner == BASE_MODEL:
             if self._peft_model is not None:
@@ -141,7 +141,7 @@ class RoutedAdapterModel:
         folder = self._folder / ADAPTERS_FOLDER / owner
         if hash_file(folder / ADAPTER_WEIGHTS) != self._adapters[owner]["sha256"]:
             raise IntegrityError(
-                f"{folder} is not the adapter that {CARD_FILE} names; it was changed or damaged"
+                f"{folder} is not the adapter that {INDEX_FILE} names; it was changed or damaged"
             )
         model = self.encoder.model if self._peft_model is None else self._peft_model
         self._peft_model = add_isolated_adapter(model, folder, peft_name)
@@ -190,16 +190,16 @@ def combine_adapters(
     tensors, thresholds = _encode_examples(encoder, example_files)
     _check_adapters_fit(encoder.model, adapters.values())  # last, since it changes the layers
 
-    card: dict[str, Any] = {"base": pinned_base, "parts": {}}
+    index: dict[str, Any] = {"base": pinned_base, "parts": {}}
     with atomic_folder(target) as draft:
         for owner, folder in adapters.items():
             _copy_adapter(folder, draft / ADAPTERS_FOLDER / owner)
-            card["parts"][owner] = {
+            index["parts"][owner] = {
                 "licence": read_licence(folder) or "not said",
                 "sha256": hash_file(folder / ADAPTER_WEIGHTS),
                 "threshold": thresholds[owner],
             }
-        _write_card_and_states(draft, card, tensors)
+        _write_index_and_states(draft, index, tensors)
     return _describe(target)
 
 
@@ -215,32 +215,32 @@ def remove_adapter(folder: Path, target: Path, owner: str) -> Report:
         ConfigError: The model has no adapter of this owner, or the target exists.
     """
     check_target(target)
-    card = _read_card(folder)
-    if owner not in card["parts"]:
+    index = _read_index(folder)
+    if owner not in index["parts"]:
         raise ConfigError(
-            f"no adapter of {owner!r} is in {folder}; it has those of {', '.join(card['parts'])}"
+            f"no adapter of {owner!r} is in {folder}; it has those of {', '.join(index['parts'])}"
         )
-    del card["parts"][owner]
+    del index["parts"][owner]
     tensors = safetensors.torch.load_file(folder / STATES_FILE)
     kept = {key: tensor for key, tensor in tensors.items() if not _is_example_of(owner, key)}
 
     with atomic_folder(target) as draft:
-        for other in card["parts"]:
+        for other in index["parts"]:
             shutil.copytree(folder / ADAPTERS_FOLDER / other, draft / ADAPTERS_FOLDER / other)
-        _write_card_and_states(draft, card, kept)
+        _write_index_and_states(draft, index, kept)
     return _describe(target) | {"forgotten": owner}
 
 
 def _describe(folder: Path) -> Report:
     """Returns the base model, and the licence of each owner's adapter."""
-    card = _read_card(folder)
-    licences = {owner: adapter["licence"] for owner, adapter in card["parts"].items()}
-    return {"ok": True, "dir": str(folder), "base": card["base"], "parts": licences}
+    index = _read_index(folder)
+    licences = {owner: adapter["licence"] for owner, adapter in index["parts"].items()}
+    return {"ok": True, "dir": str(folder), "base": index["base"], "parts": licences}
 
 
 def has_routed_adapters(folder: Path) -> bool:
     """Returns whether a folder holds a model that `combine_adapters` wrote."""
-    return (folder / CARD_FILE).is_file()
+    return (folder / INDEX_FILE).is_file()
 
 
 def route_question(folder: Path, question: str, load: LoadModel = load_model) -> Report:
@@ -403,29 +403,31 @@ def _peft_name(number: int) -> str:
 
 
 def _copy_adapter(source: Path, target: Path) -> None:
-    gate.write(target, {ADAPTER_CONFIG: gate.read(source, ADAPTER_CONFIG)})
+    sanitiser.write(target, {ADAPTER_CONFIG: sanitiser.read(source, ADAPTER_CONFIG)})
     for name in (ADAPTER_WEIGHTS, README_FILE):
         if (source / name).is_file():
             shutil.copyfile(source / name, target / name)
 
 
-# ---------------------------------------------------------------- the card
+# ---------------------------------------------------------------- the index
 
 
-def _read_card(folder: Path) -> dict[str, Any]:
+def _read_index(folder: Path) -> dict[str, Any]:
     if not has_routed_adapters(folder):
         raise ConfigError(
             f"{folder} is not a model with several adapters; 'decentra model add-expert' makes one"
         )
-    card = read_json(folder / CARD_FILE)
-    adapters = card.get("parts")
+    index = read_json(folder / INDEX_FILE)
+    adapters = index.get("parts")
     if not isinstance(adapters, dict) or not all(map(_OWNER.fullmatch, adapters)):
         raise IntegrityError(
-            f"{folder / CARD_FILE} is damaged, or names files outside of its folder"
+            f"{folder / INDEX_FILE} is damaged, or names files outside of its folder"
         )
-    return card
+    return index
 
 
-def _write_card_and_states(folder: Path, card: dict[str, Any], tensors: dict[str, Tensor]) -> None:
+def _write_index_and_states(
+    folder: Path, index: dict[str, Any], tensors: dict[str, Tensor]
+) -> None:
     save_tensors(folder / STATES_FILE, tensors)
-    (folder / CARD_FILE).write_text(json.dumps(card, indent=1, sort_keys=True))
+    (folder / INDEX_FILE).write_text(json.dumps(index, indent=1, sort_keys=True))

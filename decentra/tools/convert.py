@@ -9,7 +9,7 @@ from pathlib import Path
 from decentra.errors import ConfigError
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.folder import check_target, open_checkpoint
-from decentra.models.hf.pretrained import build_skeleton, count_parameters
+from decentra.models.hf.pretrained import build_meta_model, count_parameters
 from decentra.models.slicing import slice_config
 from decentra.tools.sources import (
     Report,
@@ -63,7 +63,7 @@ def upcycle_model(
         "before": describe_experts(first.config),
         "after": describe_experts(plan.config),
         "is_exact": plan.is_exact,
-        "num_parameters": count_parameters(build_skeleton(plan.config)),
+        "num_parameters": count_parameters(build_meta_model(plan.config)),
     }
 
 
@@ -84,7 +84,7 @@ def slice_model(source: Path, target: Path, num_layers: int) -> Report:
         if num_layers > num_before:
             raise ConfigError(f"slice: --layers {num_layers}, and {source} has {num_before}")
         config = slice_config(checkpoint.config, num_layers)
-        shapes = tensor_shapes(build_skeleton(config))
+        shapes = tensor_shapes(build_meta_model(config))
         if not shapes.items() <= checkpoint.shapes.items():
             raise ConfigError(
                 f"slice: the first layers of a model of type {config.model_type!r} "

@@ -22,7 +22,7 @@ from decentra.models.evaluate import check_tokens
 from decentra.models.experts import Experts, count_experts
 from decentra.models.folder import open_checkpoint
 from decentra.models.hf.architecture import count_positions
-from decentra.models.hf.pretrained import build_skeleton
+from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.runs.loading import load_base
 from decentra.tools.sources import Report
@@ -58,7 +58,7 @@ def route_text(source: Path, text: str) -> Report:
     """
     with open_checkpoint(source) as checkpoint:
         config = checkpoint.config
-    num_experts = count_experts(build_skeleton(config))
+    num_experts = count_experts(build_meta_model(config))
     if not num_experts:
         raise ConfigError(
             f"{source} has no experts to route to; 'decentra model upcycle' makes a mixture"

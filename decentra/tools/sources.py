@@ -11,10 +11,10 @@ from decentra.errors import ConfigError
 from decentra.models.checkpoints import CheckpointReader, ReadTensor
 from decentra.models.experts import count_experts
 from decentra.models.folder import open_checkpoint, save_checkpoint
-from decentra.models.hf import gate
+from decentra.models.hf import sanitiser
 from decentra.models.hf.card import UNKNOWN_LICENCE, escape, front_matter, read_licence
 from decentra.models.hf.files import README_FILE
-from decentra.models.hf.pretrained import build_skeleton
+from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.hf.tokenizer import load_tokenizer
 
 Report = dict[str, Any]  # the result of a tool, as its command prints it with --json
@@ -64,7 +64,7 @@ def save_derived(
     """
     metadata = front_matter("transformers", read_licence(source.folder) or UNKNOWN_LICENCE)
     card = f"{metadata}\n\n# {escape(target.name)}\n\nMade with `decentra model {command}`.\n"
-    files = gate.read_companions(source.folder) | {README_FILE: card.encode()}
+    files = sanitiser.read_auxiliary_files(source.folder) | {README_FILE: card.encode()}
     is_same_family = config.model_type == source.config.model_type
     named_like = source.weights if is_same_family else None
     save_checkpoint(target, config, read, files, named_like=named_like)
@@ -72,7 +72,7 @@ def save_derived(
 
 def describe_experts(config: Any) -> str:
     """Returns "dense", or for example "8 experts, 2 per token"."""
-    num_experts = count_experts(build_skeleton(config))
+    num_experts = count_experts(build_meta_model(config))
     if not num_experts:
         return "dense"
     top_k = getattr(config.get_text_config(), "num_experts_per_tok", None)
@@ -100,8 +100,8 @@ def _check_same_architecture(first: CheckpointReader, other: CheckpointReader) -
 
 def _check_same_vocabulary(first: CheckpointReader, other: CheckpointReader) -> None:
     """Special tokens that only one of the vocabularies has do not count."""
-    first_files = gate.read_companions(first.folder, gate.is_tokenizer_file)
-    other_files = gate.read_companions(other.folder, gate.is_tokenizer_file)
+    first_files = sanitiser.read_auxiliary_files(first.folder, sanitiser.is_tokenizer_file)
+    other_files = sanitiser.read_auxiliary_files(other.folder, sanitiser.is_tokenizer_file)
     if not first_files or not other_files or first_files == other_files:
         return
     first_tokens, first_special = _read_vocabulary(first)

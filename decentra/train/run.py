@@ -18,7 +18,7 @@ from decentra.config.sft import SFT_BATCH_SIZE, SFT_MAX_LENGTH
 from decentra.errors import ConfigError
 from decentra.models.hf.architecture import limit_length
 from decentra.models.hf.hub import download_weights, resolve_model
-from decentra.models.hf.pretrained import build_skeleton, load_model_config
+from decentra.models.hf.pretrained import build_meta_model, load_model_config
 from decentra.models.hf.tokenizer import (
     PLAIN_TEMPLATE,
     find_tokenizer_differences,
@@ -258,8 +258,8 @@ class Run:
             raise ConfigError("a run with early exits cannot checkpoint activations")
         if has_early_exits or any(key in overrides for key in _CHECKPOINTING_KEYS):
             return is_wanted
-        skeleton = build_skeleton(load_model_config(self.folder))
-        return None if skeleton.supports_gradient_checkpointing else False
+        meta_model = build_meta_model(load_model_config(self.folder))
+        return None if meta_model.supports_gradient_checkpointing else False
 
     def arguments(
         self, rows: Any, overrides: Mapping[str, Any], plan: DevicePlan | None = None

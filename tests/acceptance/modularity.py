@@ -13,7 +13,7 @@ from torch import Tensor
 
 from decentra.models.checkpoints import StateDict, tensor_shapes
 from decentra.models.evaluate import compute_mean_loss
-from decentra.models.hf.pretrained import build_skeleton
+from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.scratch import build_model, make_config
 from decentra.tools.soup import select_greedy_soup
 from decentra.tools.upcycle import UpcycledReader, plan_upcycling
@@ -33,7 +33,7 @@ from tests.training import WindowSampler
 def upcycle(source: Snapshot, num_experts: int, *, noise: float = 0.0, seed: int = 0) -> Snapshot:
     config = plan_upcycling(source.config, num_experts, noise=noise).config
     read = UpcycledReader([source.state.__getitem__], source.config, config, noise, seed)
-    state = {name: read(name) for name in tensor_shapes(build_skeleton(config))}
+    state = {name: read(name) for name in tensor_shapes(build_meta_model(config))}
     return Snapshot(config, state)
 
 

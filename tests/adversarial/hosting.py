@@ -207,7 +207,7 @@ class Hosted:
 
     def skip_wait(self) -> None:
         """Skips the seconds for which a restarted service waits for its peers before it writes."""
-        self.running.service._gate.open()
+        self.running.service._barrier.open()
 
 
 @asynccontextmanager

@@ -1,4 +1,4 @@
-"""The gate drops the entries of a config.json that name code or files, and keeps all others."""
+"""The sanitiser drops the entries of a config.json that name code or files, and no others."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from huggingface_hub.errors import StrictDataclassError
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 from decentra.errors import ConfigError, IntegrityError
-from decentra.models.hf import gate
+from decentra.models.hf import sanitiser
 from decentra.models.hf.config_keys import filter_config
 from decentra.models.hf.pretrained import config_from_bytes, load_model, load_model_config
 from decentra.models.hf.tokenizer import load_tokenizer
@@ -40,7 +40,7 @@ HOSTILE = {
 
 
 def admit(name: str, values: dict[str, Any]) -> Any:
-    return json.loads(gate.sanitize(name, json.dumps(values).encode()))
+    return json.loads(sanitiser.sanitize(name, json.dumps(values).encode()))
 
 
 def without_paths(values: Any) -> Any:
@@ -132,7 +132,7 @@ def test_an_unknown_quantisation_is_refused() -> None:
         admit("config.json", {"quantization_config": {"quant_method": "eetq"}})
 
 
-def test_a_model_computes_the_same_behind_the_gate(tmp_path: Path) -> None:
+def test_a_model_computes_the_same_after_the_sanitiser(tmp_path: Path) -> None:
     folder = pretrained(tmp_path, "qwen2")
     values = json.loads((folder / "config.json").read_text())
     del values["rope_parameters"]

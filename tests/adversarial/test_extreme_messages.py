@@ -36,13 +36,13 @@ from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.bounds import MAX_COUNT, MAX_EPOCHS, MAX_LOSS
 from decentra.protocol.messages import (
     Counters,
+    DeltaId,
     Goodbye,
     Heartbeat,
     Hello,
     IncludedDelta,
     LogPosition,
     Role,
-    Stamp,
     UpdateReport,
 )
 from decentra.protocol.validation import MAX_DELTA_TOKENS, MAX_UPDATE_BYTES
@@ -209,14 +209,14 @@ async def commit_extreme_update(host: Hosted, sender: Guest, drawn: UpdateReport
     state = host.state
     service = host.running.service
     await service.connect(Hello(state.host, "p", Role.STORAGE, "host"))
-    stamp = Stamp("p", MAX_COUNT, term_id=state.term.id, epochs=MAX_EPOCHS)
+    delta_id = DeltaId("p", MAX_COUNT, term_id=state.term.id, epochs=MAX_EPOCHS)
     report = replace(
         drawn,
         fragment=DENSE,
         start=state.fragment_states[DENSE].entry,
         reducer=state.host,
         num_bytes=MAX_UPDATE_BYTES,
-        included=(IncludedDelta(sender.key.peer_id, stamp, MAX_DELTA_TOKENS),),
+        included=(IncludedDelta(sender.key.peer_id, delta_id, MAX_DELTA_TOKENS),),
         tokens=(MAX_DELTA_TOKENS,),
         magnitude=Magnitude(rms=5e-324, peak=0.0),
     )

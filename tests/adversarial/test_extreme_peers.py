@@ -34,6 +34,7 @@ from decentra.protocol.auth.signed_log import SignedLog, sign_entries
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.messages import (
     Counters,
+    DeltaId,
     Diagnostics,
     Heartbeat,
     Hello,
@@ -41,7 +42,6 @@ from decentra.protocol.messages import (
     Plan,
     Rejected,
     Role,
-    Stamp,
     SwarmView,
     UpdateReport,
 )
@@ -222,12 +222,12 @@ async def send_valid_packets(scene: Scene, header: DeltaHeader, report: UpdateRe
     values_N = torch.full((layout.num_elements,), 1e-6)
     packet = encode_packet(layout, values_N, state.manifest.codec_name)
 
-    def next_stamp() -> Stamp:
+    def next_delta_id() -> DeltaId:
         newest = state.newest_delta(mallory.key.peer_id, DENSE)
-        serial = 1 if newest is None else newest.serial + 1
-        return Stamp("p", serial, 0, state.term.id, header.stamp.epochs)
+        sequence_number = 1 if newest is None else newest.sequence_number + 1
+        return DeltaId("p", sequence_number, 0, state.term.id, header.delta_id.epochs)
 
-    header = replace(header, fragment=DENSE, stamp=next_stamp(), num_bytes=len(packet))
+    header = replace(header, fragment=DENSE, delta_id=next_delta_id(), num_bytes=len(packet))
     for deltas in (header, replace(header, tokens=(MAX_DELTA_TOKENS,))):
         request = PutDeltas((deltas,))
         with suppress(DecentraError):
@@ -236,7 +236,7 @@ async def send_valid_packets(scene: Scene, header: DeltaHeader, report: UpdateRe
             await scene.exchange.request(scene.victim, request, pytest.fail, chunks_of(packet))
 
     report = replace(report, fragment=DENSE, update=digest_of(packet), num_bytes=len(packet))
-    delta = IncludedDelta(mallory.key.peer_id, next_stamp(), MAX_DELTA_TOKENS)
+    delta = IncludedDelta(mallory.key.peer_id, next_delta_id(), MAX_DELTA_TOKENS)
     for update in (report, replace(report, included=(delta,), tokens=(MAX_DELTA_TOKENS,))):
         request = PutUpdates((replace(update, start=state.fragment_states[DENSE].entry),))
         with suppress(DecentraError):

@@ -18,7 +18,7 @@ from decentra.protocol import limits, log
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.effects import Effect
 from decentra.protocol.coordination.views import RunStatus
-from decentra.protocol.messages import Diagnostics, IncludedDelta, Stamp, UpdateReport
+from decentra.protocol.messages import DeltaId, Diagnostics, IncludedDelta, UpdateReport
 from decentra.protocol.requests import PutUpdates
 from tests.sim import hostile
 from tests.sim.clock import run
@@ -72,7 +72,7 @@ def test_the_host_refuses_a_forged_update(is_trusted: bool, value: float, reason
         world = await start_run(MALLORY, is_trusted=is_trusted)
         agent = world.agent(MALLORY)
         await world.until(lambda: world.delta_in_flight(MALLORY, DENSE))
-        stamp = world.offer_of(MALLORY, DENSE).header.stamp
+        delta_id = world.offer_of(MALLORY, DENSE).header.delta_id
         world.crash(MALLORY)
         await asyncio.sleep(1)
 
@@ -84,7 +84,7 @@ def test_the_host_refuses_a_forged_update(is_trusted: bool, value: float, reason
             reducer=HOST,
             update=digest_of(packet),
             num_bytes=len(packet),
-            included=(IncludedDelta(MALLORY, stamp, 8),),
+            included=(IncludedDelta(MALLORY, delta_id, 8),),
             tokens=(8,),
             magnitude=Magnitude(1e-6, 1e-6),
         )
@@ -101,8 +101,8 @@ def test_the_host_refuses_a_forged_update(is_trusted: bool, value: float, reason
 
 def test_an_update_over_the_limit_is_refused() -> None:
     coordinator = with_hostile_peer(*HONEST)
-    for serial in range(1, 30):
-        submit(coordinator, report(coordinator, serial, *HONEST, magnitude=USUAL))
+    for sequence_number in range(1, 30):
+        submit(coordinator, report(coordinator, sequence_number, *HONEST, magnitude=USUAL))
     too_long = Magnitude(5 * USUAL.rms, USUAL.peak)
     assert not committed(submit(coordinator, report(coordinator, 30, *HONEST, magnitude=too_long)))
     assert committed(submit(coordinator, report(coordinator, 30, *HONEST, magnitude=USUAL)))
@@ -113,18 +113,20 @@ def test_the_only_trainer_of_an_expert_cannot_raise_its_limit_above_the_others()
     rules = rules.model_copy(update={"sft": PRETRAINING_DEFAULTS})
     coordinator, _ = started(rules, MALLORY, *HONEST)
 
-    def step(peer: PeerId, serial: int, magnitude: Magnitude) -> FragmentId:
+    def step(peer: PeerId, sequence_number: int, magnitude: Magnitude) -> FragmentId:
         experts = coordinator.state.members[peer].experts
-        fragment = min(f for f in rules.genesis if is_trained(module_of_fragment(f), experts))
-        update = report(coordinator, serial, peer, fragment=fragment, magnitude=magnitude)
+        fragment = min(
+            f for f in rules.initial_checkpoint if is_trained(module_of_fragment(f), experts)
+        )
+        update = report(coordinator, sequence_number, peer, fragment=fragment, magnitude=magnitude)
         assert committed(submit(coordinator, update))
         return fragment
 
     limit = limits.first_limit(rules)
-    for serial in range(1, 30):
+    for sequence_number in range(1, 30):
         for peer in HONEST:
-            step(peer, serial, USUAL)
-        fragment = step(MALLORY, serial, limit)
+            step(peer, sequence_number, USUAL)
+        fragment = step(MALLORY, sequence_number, limit)
         limit = coordinator.state.fragment_states[fragment].limit
     assert limit.ratio_to(limits.first_limit(rules)) <= 1
 
@@ -134,8 +136,8 @@ def test_the_limit_does_not_grow_once_the_run_is_stopping() -> None:
     rules = rules.model_copy(update={"stop": StopSpec(rounds=1), "sft": PRETRAINING_DEFAULTS})
     coordinator, _ = started(rules, MALLORY)
     seen = [limits.first_limit(rules)]
-    for serial in (1, 2):
-        update = report(coordinator, serial, MALLORY, magnitude=seen[-1])
+    for sequence_number in (1, 2):
+        update = report(coordinator, sequence_number, MALLORY, magnitude=seen[-1])
         assert committed(submit(coordinator, update))
         coordinator.tick(0.0, 1.0)
         assert coordinator.state.is_stopping
@@ -145,8 +147,8 @@ def test_the_limit_does_not_grow_once_the_run_is_stopping() -> None:
 
 def test_a_claim_of_tokens_does_not_end_the_run() -> None:
     coordinator = with_hostile_peer(stop=StopSpec(tokens=1_000_000))
-    stamp = Stamp("p", 1, term_id=coordinator.state.term.id)
-    claim = IncludedDelta(MALLORY, stamp, 1 << 39)
+    delta_id = DeltaId("p", 1, term_id=coordinator.state.term.id)
+    claim = IncludedDelta(MALLORY, delta_id, 1 << 39)
     update = report(coordinator, 1, included=(claim,), tokens=(1 << 39,))
     assert committed(submit(coordinator, update))
     coordinator.tick(0.0, 1.0)
@@ -155,9 +157,9 @@ def test_a_claim_of_tokens_does_not_end_the_run() -> None:
 
 def test_status_names_a_peer_whose_deltas_are_clipped() -> None:
     coordinator = with_hostile_peer(*HONEST)
-    stamp = Stamp("p", 1, term_id=coordinator.state.term.id)
+    delta_id = DeltaId("p", 1, term_id=coordinator.state.term.id)
     included = tuple(
-        IncludedDelta(peer, stamp, 5, is_clipped=peer == MALLORY) for peer in (MALLORY, *HONEST)
+        IncludedDelta(peer, delta_id, 5, is_clipped=peer == MALLORY) for peer in (MALLORY, *HONEST)
     )
     submit(coordinator, report(coordinator, 1, included=included))
     diagnostics = Diagnostics(clipped=coordinator.clipping.fractions())

@@ -1,4 +1,4 @@
-"""A model on the Hub passes the gate, and a run replaces its tokenizer only with consent."""
+"""A model on the Hub passes the sanitiser, and a run replaces its tokenizer only with consent."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ import pytest
 from huggingface_hub import constants
 
 from decentra.errors import ConfigError, IntegrityError
-from decentra.models.hf import gate
+from decentra.models.hf import sanitiser
 from decentra.models.hf.pretrained import load_model
 from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
 from decentra.protocol.auth.invite import Invite
@@ -104,8 +104,10 @@ def create_hub_run(hub: FakeHub, **options: Any) -> Run:
     files = {name: parts for name, parts in manifest.files.items() if name in manifest.small_files}
     manifest = manifest.model_copy(update={"hub": f"{NAME}@{COMMIT}", "files": files})
     folder = model_folder(manifest.run_id())
-    contents = {name: (root / "genesis" / parts[0]).read_bytes() for name, parts in files.items()}
-    gate.write(folder, contents)
+    contents = {
+        name: (root / "initial_checkpoint" / parts[0]).read_bytes() for name, parts in files.items()
+    }
+    sanitiser.write(folder, contents)
     (folder.parent / MODEL_MANIFEST).write_bytes(manifest.canonical_bytes())
     return Run(folder, manifest)
 
@@ -161,7 +163,7 @@ def test_many_small_files_are_not_downloaded(hub: FakeHub) -> None:
     run = create_hub_run(hub)
     for letter in "ABCDE":
         (hub.folder / f"LICENSE-{letter}").write_text("a licence")
-        hub.claimed_bytes[f"LICENSE-{letter}"] = gate.MAX_FILE_BYTES
+        hub.claimed_bytes[f"LICENSE-{letter}"] = sanitiser.MAX_FILE_BYTES
     with pytest.raises(IntegrityError, match="beside its weights"):
         run.tokenizer()
 

@@ -17,8 +17,8 @@ from decentra.config import ADAPTER, Manifest, manifest_from_bytes
 from decentra.deltas.fragments.layout import pack_layout, unpack_layout
 from decentra.errors import ConfigError, IntegrityError
 from decentra.ids import DENSE, Digest, ModuleId, digest_of, experts_of
-from decentra.models.hf import gate
-from decentra.models.hf.companions import PART_BYTES, check_part
+from decentra.models.hf import sanitiser
+from decentra.models.hf.auxiliary_files import PART_BYTES, check_part
 from decentra.models.hf.export import write_listed_tensors, write_small_files
 from decentra.models.hf.pretrained import (
     check_adapter_limits,
@@ -61,12 +61,12 @@ def run(honest: RunDir, tmp_path: Path) -> Run:
 
 
 def peer_copy_of(honest: RunDir, tmp_path: Path) -> Run:
-    """Returns a peer's copy of the run. Tests edit its files, as if these had evaded the gate."""
+    """Returns a peer's copy of the run. Tests edit its files, as if they evaded the sanitiser."""
     manifest = honest.manifest()
     files = {}
     for name, (only_part,) in manifest.files.items():
-        files[name] = (honest.genesis / only_part).read_bytes()
-    gate.write(tmp_path / "peer", files)
+        files[name] = (honest.initial_checkpoint / only_part).read_bytes()
+    sanitiser.write(tmp_path / "peer", files)
     return Run(tmp_path / "peer", manifest)
 
 
@@ -130,7 +130,7 @@ def test_a_peer_builds_only_a_plain_lora_adapter(
 
 def test_a_run_cannot_name_a_local_base_model() -> None:
     adapter = {"peft_type": "LORA", "base_model_name_or_path": "/models/private"}
-    assert b"private" not in gate.sanitize(ADAPTER, json.dumps(adapter).encode())
+    assert b"private" not in sanitiser.sanitize(ADAPTER, json.dumps(adapter).encode())
 
 
 def test_a_run_cannot_choose_the_code_or_the_cost_of_generation() -> None:
@@ -141,7 +141,7 @@ def test_a_run_cannot_choose_the_code_or_the_cost_of_generation() -> None:
         "custom_generate": "someone/code",
         "num_return_sequences": 10**6,
     }
-    allowed = gate.sanitize("generation_config.json", json.dumps(settings).encode())
+    allowed = sanitiser.sanitize("generation_config.json", json.dumps(settings).encode())
     assert json.loads(allowed) == {"top_p": 0.9}
 
 
@@ -153,7 +153,7 @@ def test_the_base_of_a_pulled_adapter_cannot_be_a_folder_of_the_user(
     pretrained(tmp_path / "models/private")
     run.model(bits=32).save_pretrained(tmp_path / "pulled")
     update_json(run.folder / ADAPTER, base_model_name_or_path="models/private")
-    write_small_files(tmp_path / "pulled", {ADAPTER: gate.read(run.folder, ADAPTER)}, None)
+    write_small_files(tmp_path / "pulled", {ADAPTER: sanitiser.read(run.folder, ADAPTER)}, None)
     with pytest.raises(ConfigError, match="Hub gives no model"):
         load_for_inference(tmp_path / "pulled")
 
@@ -282,10 +282,10 @@ def test_the_name_of_a_fragment_does_not_fill_memory() -> None:
     assert len(experts_of(ModuleId("expert.0.999999"))) <= 4096
 
 
-def test_settings_do_not_grow_without_bounds_in_the_gate() -> None:
+def test_settings_do_not_grow_without_bounds_in_the_sanitiser() -> None:
     nested = b'{"top_k":' + b"[" * 200 + b"0," * 50_000 + b"0" + b"]" * 200 + b"}"
     with pytest.raises(IntegrityError, match="at most"):
-        gate.sanitize("generation_config.json", nested)
+        sanitiser.sanitize("generation_config.json", nested)
 
 
 def test_an_adapter_does_not_pass_its_trial_by_failing_in_it(run: Run) -> None:
@@ -304,7 +304,7 @@ def test_the_adapters_of_experts_are_no_larger_than_announced(tmp_path: Path) ->
     update_json(run.folder / ADAPTER, r=1024, rank_pattern={".*": 1})
     with pytest.raises(IntegrityError, match="parameters"):
         run.model(bits=32)
-    files = {name: gate.read(run.folder, name) for name in run.manifest.small_files}
+    files = {name: sanitiser.read(run.folder, name) for name in run.manifest.small_files}
     with pytest.raises(IntegrityError, match="parameters"):
         write_result(tmp_path, TrainedModel(run.manifest, files, {}), None)
 
@@ -313,7 +313,7 @@ def test_the_list_of_tensor_names_cannot_inflate_the_export(tmp_path: Path) -> N
     names = json.dumps({f"copy{index}": ["b", "float32", [4]] for index in range(100)}).encode()
     with pytest.raises(IntegrityError, match="far more"):
         write_listed_tensors(
-            tmp_path, {gate.EXPORTED_TENSORS_FILE: names}, {"b": torch.zeros(4)}, None
+            tmp_path, {sanitiser.EXPORTED_TENSORS_FILE: names}, {"b": torch.zeros(4)}, None
         )
 
 
@@ -329,7 +329,7 @@ def test_one_part_cannot_be_named_many_times() -> None:
 
 def replace_file(run: RunDir, name: str, data: bytes, num_bytes: int | None = None) -> None:
     """Edits a run as its organiser could. `num_bytes` is the size that the manifest announces."""
-    (run.genesis / digest_of(data)).write_bytes(data)
+    (run.initial_checkpoint / digest_of(data)).write_bytes(data)
     manifest = json.loads((run.root / "manifest.json").read_text())
     manifest["files"][name] = [digest_of(data)]
     manifest["file_sizes"][name] = len(data) if num_bytes is None else num_bytes
@@ -354,7 +354,7 @@ def test_only_known_files_and_keys_reach_the_disk(
     hostile: RunDir, host: Any, tmp_path: Path
 ) -> None:
     (config_digest,) = hostile.manifest().files["config.json"]
-    config = (hostile.genesis / config_digest).read_bytes()
+    config = (hostile.initial_checkpoint / config_digest).read_bytes()
     replace_file(
         hostile, "config.json", b'{"\\u0061uto_map": {"AutoModel": "a/b--c.D"},' + config[1:]
     )

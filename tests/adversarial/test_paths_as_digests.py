@@ -53,7 +53,7 @@ def test_no_message_accepts_a_path_as_a_digest() -> None:
 @pytest.mark.parametrize(
     "fields",
     [
-        {"genesis": {DENSE: "../x"}},
+        {"initial_checkpoint": {DENSE: "../x"}},
         {"files": {"config.json": ["../x"]}},
         {"model": {"layout": "../x"}},
     ],

@@ -12,7 +12,7 @@ from decentra.errors import Refused, Revoked
 from decentra.gossip.download import Downloader
 from decentra.gossip.exchange import Exchange
 from decentra.ids import FragmentId, PeerId, digest_of
-from decentra.protocol.messages import Goodbye, Hello, Role, Stamp, UpdateReport
+from decentra.protocol.messages import DeltaId, Goodbye, Hello, Role, UpdateReport
 from decentra.protocol.requests import DeltaHeader, GetBlob, PutDeltas, PutLog, PutUpdates
 from tests.adversarial.hosting import Guest, Hosted, hosted, new_run, run_scenario, until
 from tests.integration.averaging.local_service import chunks_of
@@ -23,7 +23,7 @@ JUNK = b"junk"
 
 
 async def put_delta(host: Hosted, guest: Guest) -> None:
-    header = DeltaHeader(DENSE, Stamp("p", 1, term_id=host.state.term.id), (1,), len(JUNK))
+    header = DeltaHeader(DENSE, DeltaId("p", 1, term_id=host.state.term.id), (1,), len(JUNK))
     await guest.client.upload(PutDeltas((header,)), chunks_of(JUNK))
 
 
@@ -121,7 +121,7 @@ def test_peers_refuse_a_revoked_observer_even_on_an_open_stream(
             observer, network = await host.admit_with_node(invite, tmp_path / "eve", Role.OBSERVER)
             credentials = observer.client.credentials
             exchange = Exchange(network, lambda: credentials, lambda _: peer.hello.addresses)
-            weights = GetBlob(peer.manifest.genesis[DENSE], DENSE)
+            weights = GetBlob(peer.manifest.initial_checkpoint[DENSE], DENSE)
 
             async def download() -> bytes:
                 downloader = Downloader(exchange.request)

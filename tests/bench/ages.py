@@ -37,11 +37,11 @@ from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.effects import Effect, Write
 from decentra.protocol.messages import (
     Counters,
+    DeltaId,
     Heartbeat,
     Hello,
     IncludedDelta,
     Role,
-    Stamp,
     Term,
     UpdateReport,
 )
@@ -169,8 +169,8 @@ async def write_history(run: RunDir, num_rounds: int) -> None:
 
 def report_updates(coordinator: Coordinator, round_number: int) -> None:
     """Plays the host's peer, which reduces every fragment, for one round."""
-    stamp = Stamp(PROCESS, round_number, term_id=coordinator.state.term.id)
-    included = tuple(IncludedDelta(peer, stamp, DELTA_TOKENS) for peer in TRAINERS)
+    delta_id = DeltaId(PROCESS, round_number, term_id=coordinator.state.term.id)
+    included = tuple(IncludedDelta(peer, delta_id, DELTA_TOKENS) for peer in TRAINERS)
     for fragment, state in coordinator.state.fragment_states.items():
         digest = digest_of(f"{round_number} {fragment}".encode())
         report = UpdateReport(

@@ -40,7 +40,7 @@ from transformers.utils import logging
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.frozen import FrozenStorage
 from decentra.models.hf.hub import download_weights
-from decentra.models.hf.pretrained import build_skeleton
+from decentra.models.hf.pretrained import build_meta_model
 from decentra.runs.defaults import LORA_RANK
 from decentra.runs.loading import load_base
 from tests.bench import experts_learning, experts_needs
@@ -209,7 +209,7 @@ def measure_step(model: str) -> dict[str, Any]:
     report_progress("timing steps")
     folder = download_weights(model)
     ours = load_base(folder, FrozenStorage(bits=32))
-    config = make_lora_config(build_skeleton(ours.config), LORA_RANK)
+    config = make_lora_config(build_meta_model(ours.config), LORA_RANK)
     add_adapters(ours, config)
     share = range(ours.config.num_local_experts // len(PEERS))
     for name, parameter in ours.named_parameters():

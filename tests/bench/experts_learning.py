@@ -26,7 +26,7 @@ from decentra.models.building import build_empty, load_tensors
 from decentra.models.checkpoints import CheckpointReader
 from decentra.models.experts import Experts
 from decentra.models.hf.hub import resolve_model
-from decentra.models.hf.pretrained import build_skeleton
+from decentra.models.hf.pretrained import build_meta_model
 from tests.bench.measure import report_progress
 from tests.bench.translations import read_messages
 
@@ -154,7 +154,7 @@ def measure(model_name: str, rates: Sequence[float] = RATES) -> dict[str, Any]:
     with CheckpointReader(folder) as files:
         model = build_empty(files.config)
         load_tensors(model, files.shapes, files)
-    add_adapters(model, make_lora_config(build_skeleton(files.config), RANK, with_dense=True))
+    add_adapters(model, make_lora_config(build_meta_model(files.config), RANK, with_dense=True))
     tokenizer = AutoTokenizer.from_pretrained(folder)
     languages = [translations(tokenizer, code) for code in LANGUAGES]
     held_out = [rows[:NUM_HELD_OUT] for rows in languages]

@@ -11,12 +11,12 @@ from typing import Any
 from transformers import AutoConfig
 
 from decentra.config import ADAPTER, Manifest
-from decentra.models.adapters import build_adapted_skeleton, make_lora_config
-from decentra.models.hf.pretrained import build_skeleton
+from decentra.models.adapters import build_adapted_meta_model, make_lora_config
+from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.size import measure_model_size
 from decentra.monitoring.doctor.forecast import Workload, forecast_resources, peer_memory
 from decentra.runs import defaults
-from decentra.runs.genesis import add_layout
+from decentra.runs.initial_checkpoint import add_layout
 from decentra.runs.initial_weights import adapter_weights
 
 # The shapes in the config.json of each model on the Hugging Face Hub.
@@ -61,9 +61,9 @@ MODELS: dict[str, dict[str, Any]] = {
 def adapter_run(name: str) -> Manifest:
     """Returns the manifest of a run with the default settings, without writing the run."""
     config = AutoConfig.for_model(**MODELS[name])
-    skeleton = build_skeleton(config)
-    adapter = make_lora_config(skeleton, defaults.LORA_RANK)
-    weights = adapter_weights(build_adapted_skeleton(config, adapter))
+    meta_model = build_meta_model(config)
+    adapter = make_lora_config(meta_model, defaults.LORA_RANK)
+    weights = adapter_weights(build_adapted_meta_model(config, adapter))
     draft = Manifest(
         name="needs",
         model={"is_pretrained": True},
@@ -71,7 +71,7 @@ def adapter_run(name: str) -> Manifest:
         files={ADAPTER: ()},
         **defaults.EXPERT_ADAPTERS,
     )
-    return add_layout(draft, weights, measure_model_size(skeleton))[0]
+    return add_layout(draft, weights, measure_model_size(meta_model))[0]
 
 
 def figures_of(manifest: Manifest) -> dict[str, str]:

@@ -106,10 +106,10 @@ def _loses_no_delta(swarm: RelayedSwarm, fault: Callable[[], None]) -> bool:
     num_logged = Counter[tuple[str, int]]()
     for numbered in swarm.log_entries():
         deltas = log.merged_deltas_in(numbered.entry)
-        num_logged.update((sender, delta.serial) for sender, _, delta in deltas)
+        num_logged.update((sender, delta.sequence_number) for sender, _, delta in deltas)
     for peer, result in zip(swarm.peers, results, strict=True):
         for batch in batches[peer.name]:
-            if num_logged[result["peer"], batch["serial"]] != batch["num_fragments"]:
+            if num_logged[result["peer"], batch["sequence_number"]] != batch["num_fragments"]:
                 print(f"the log does not have {batch} exactly once", file=sys.stderr)
                 return False
     return _have_logged_weights(swarm, results)

@@ -37,15 +37,15 @@ from decentra.models.building import build_empty, load_tensors, read_tensor
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.evaluate import evaluate
 from decentra.models.experts import unfreeze_experts
-from decentra.models.hf.pretrained import build_skeleton
+from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import build_model, make_config
 from decentra.models.size import measure_model_size
 from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.protocol.limits import limit_of, next_limit
 from decentra.protocol.log import FragmentState
-from decentra.protocol.messages import Stamp
-from decentra.runs.genesis import add_layout
+from decentra.protocol.messages import DeltaId
+from decentra.runs.initial_checkpoint import add_layout
 from decentra.runs.initial_weights import full_weights
 from decentra.runs.weight_average import to_state_dict
 from decentra.train.schedule import Schedule
@@ -79,7 +79,9 @@ def describe_run(manifest: Manifest) -> tuple[Manifest, Layout]:
     """Returns the manifest with what `decentra init` computes from the model, and its layout."""
     config = make_config(manifest.model.config)
     weights = full_weights(config, lambda _name: torch.empty(0))
-    manifest, layout, _ = add_layout(manifest, weights, measure_model_size(build_skeleton(config)))
+    manifest, layout, _ = add_layout(
+        manifest, weights, measure_model_size(build_meta_model(config))
+    )
     return manifest, layout
 
 
@@ -91,7 +93,7 @@ def start_weights(manifest: Manifest) -> dict[str, Tensor]:
     """Returns the initial weights of a run from scratch, by name."""
     config = make_config(manifest.model.config)
     model = build_model(config, manifest.seed)
-    return {name: read_tensor(model, name) for name in tensor_shapes(build_skeleton(config))}
+    return {name: read_tensor(model, name) for name in tensor_shapes(build_meta_model(config))}
 
 
 def trainable_model(manifest: Manifest, state: Mapping[str, Tensor]) -> Any:
@@ -156,8 +158,10 @@ class Peer:
             self.num_steps, (self.num_steps * self.batch_size,) * num_counters
         )
         live_N = flatten(self.parameters, fragment)
-        stamp = Stamp("lab", round_number)
-        delta = self.trackers[fragment.id].encode(live_N, weights_N, progress, stamp, is_last=False)
+        delta_id = DeltaId("lab", round_number)
+        delta = self.trackers[fragment.id].encode(
+            live_N, weights_N, progress, delta_id, is_last=False
+        )
         if delta is None:
             return None
         return WeightedDelta(delta.decoded(fragment), delta.tokens, packet=delta.packet)

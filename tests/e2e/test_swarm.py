@@ -12,7 +12,7 @@ import pytest
 
 from decentra.protocol import log
 from decentra.runs.run_dir import RunDir
-from decentra.runs.weight_average import num_averaged_rounds
+from decentra.runs.weight_average import ROUNDS_PER_AVERAGED_ROUND, num_averaged_rounds
 from tests.e2e.processes import LocalCluster, final_weights, read_log
 
 NAMES = ("anna", "ben", "cleo")
@@ -76,6 +76,7 @@ def test_a_swarm_survives_a_killed_peer_and_a_killed_host(tmp_path: Path) -> Non
         assert_status_is_complete(cluster.status(invite), run)
         wait_for_losses(cluster, invite, since_s=restart_s)
 
+        cluster.wait_for_rounds(host, 2 * ROUNDS_PER_AVERAGED_ROUND)  # so that there is a mean
         cluster.run("stop", run.root, "--reason", STOP_REASON)
         results = [peer.wait_for_success() for peer in peers]
         assert all(STOP_REASON in result["reason"] for result in results)

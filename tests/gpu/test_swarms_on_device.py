@@ -18,7 +18,7 @@ import transformers
 
 import decentra
 from decentra.models.adapters import add_adapters, make_lora_config
-from decentra.models.building import build_skeleton
+from decentra.models.building import build_meta_model
 from decentra.models.frozen import FrozenStorage
 from decentra.monitoring.doctor.finding import GIB
 from decentra.monitoring.doctor.survey import read_machine
@@ -194,7 +194,7 @@ def test_speed_of_experts_beside_peft(
     save_mixture(tmp_path, **{} if is_tiny else MIXTURE_700M)
     tokens_BT = torch.randint(256, (1, 8) if is_tiny else (4, 512)).to(device)
     ours = load_base(tmp_path, FrozenStorage(16), device=device, dtype=half)
-    config = make_lora_config(build_skeleton(ours.config), rank=8)
+    config = make_lora_config(build_meta_model(ours.config), rank=8)
     add_adapters(ours, config)
     print(f"\ndecentra, all experts: {tokens_per_s(ours, tokens_BT):.0f} tokens/s")
     del ours

@@ -13,7 +13,7 @@ from torch import Tensor
 from decentra.deltas.fragments.layout import build_layout
 from decentra.ipc.messages import Transfer
 from decentra.models.adapters import add_adapters, make_lora_config
-from decentra.models.building import CPU, build_skeleton
+from decentra.models.building import CPU, build_meta_model
 from decentra.models.evaluate import evaluate
 from decentra.models.frozen import FrozenStorage
 from decentra.models.generate import generate
@@ -151,7 +151,7 @@ def test_adapters_get_gradients_also_for_experts_without_tokens(
 
     def gradients(on: torch.device) -> Tensor:
         model = load_base(folder, FrozenStorage(8), device=on)
-        add_adapters(model, make_lora_config(build_skeleton(model.config), 4, with_dense=True))
+        add_adapters(model, make_lora_config(build_meta_model(model.config), 4, with_dense=True))
         model(TOKENS_BT1[:1, :1].to(on)).logits.square().sum().backward()
         assert all(each.grad is not None for each in model.parameters() if each.requires_grad)
         return gradients_of(model)

@@ -21,7 +21,7 @@ class MemoryDisk:
 
     Attributes:
         files: The content of each file.
-        genesis: The first weights, which the host has in a read-only folder.
+        initial_checkpoint: The first weights, which the host has in a read-only folder.
         unsynced: The files that a power cut deletes.
         pins: How often each blob is pinned.
         writes_until_crash: The number of writes that still succeed. None means all.
@@ -30,7 +30,7 @@ class MemoryDisk:
     """
 
     files: dict[str, bytes] = field(default_factory=dict)
-    genesis: Mapping[Digest, bytes] = field(default_factory=dict)
+    initial_checkpoint: Mapping[Digest, bytes] = field(default_factory=dict)
     unsynced: set[str] = field(default_factory=set)
     pins: Counter[str] = field(default_factory=Counter)
     writes_until_crash: int | None = None
@@ -65,7 +65,7 @@ class MemoryDisk:
         return name in self.files
 
     def read(self, name: str) -> bytes | None:
-        return self.files.get(name) or self.genesis.get(Digest(name))
+        return self.files.get(name) or self.initial_checkpoint.get(Digest(name))
 
     def pin(self, *names: str, instead_of: Sequence[str] = ()) -> None:
         self.pins.update(names)

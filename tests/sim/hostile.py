@@ -117,7 +117,7 @@ class Mallory:
                 reducer=agent.view.host,
                 update=digest_of(packet),
                 num_bytes=len(packet),
-                included=(IncludedDelta(offer.sender, offer.header.stamp, 8),),
+                included=(IncludedDelta(offer.sender, offer.header.delta_id, 8),),
                 tokens=(8,),
                 weights=INVENTED,
             )

@@ -27,7 +27,7 @@ class _Account:
     """What the log has of one process's training in one fragment.
 
     Attributes:
-        merged: The deltas in the log, by their serial numbers.
+        merged: The deltas in the log, by their sequence numbers.
         lost: The deltas in entries that the host lost for good.
         newest_step_share: The share of its newest delta that the log has.
     """
@@ -52,8 +52,8 @@ class _Books:
         self._layout = world.layout
         self._packets = {}
         for offer in world.offers:
-            stamp = offer.header.stamp
-            key = (offer.sender, stamp.process, offer.header.fragment, stamp.serial)
+            delta_id = offer.header.delta_id
+            key = (offer.sender, delta_id.process, offer.header.fragment, delta_id.sequence_number)
             self._packets[key] = offer.packet
 
         for entry in entries:
@@ -65,14 +65,14 @@ class _Books:
         for entry in lost_entries:
             for peer, fragment, delta in log.merged_deltas_in(entry):
                 account = self.accounts[delta.process, fragment]
-                account.lost[delta.serial] = self._decode(peer, fragment, delta)
+                account.lost[delta.sequence_number] = self._decode(peer, fragment, delta)
             self.unknown |= self.reset | _reset_fragments(entry)
 
     def _book(self, entry: log.Entry) -> None:
         for peer, fragment, delta in log.merged_deltas_in(entry):
             account = self.accounts[delta.process, fragment]
-            assert delta.serial not in account.merged, f"{delta} is in the log twice"
-            account.merged[delta.serial] = self._decode(peer, fragment, delta)
+            assert delta.sequence_number not in account.merged, f"{delta} is in the log twice"
+            account.merged[delta.sequence_number] = self._decode(peer, fragment, delta)
             account.newest_step_share = delta.step_fraction
         for fragment in _reset_fragments(entry):
             self.reset.add(fragment)
@@ -82,7 +82,7 @@ class _Books:
                         delta_N.zero_()
 
     def _decode(self, peer: PeerId, fragment: FragmentId, delta: log.MergedDelta) -> Tensor:
-        packet = self._packets[peer, delta.process, fragment, delta.serial]
+        packet = self._packets[peer, delta.process, fragment, delta.sequence_number]
         return delta.step_fraction * decode_packet(packet, self._layout[fragment]).dense()
 
 
@@ -116,7 +116,11 @@ def _check_account(
 ) -> None:
     ledger = process.trainer.ledgers[fragment]
     account = books.accounts[process.process, fragment]
-    lost = [delta_N for serial, delta_N in account.lost.items() if serial not in account.merged]
+    lost = [
+        delta_N
+        for sequence_number, delta_N in account.lost.items()
+        if sequence_number not in account.merged
+    ]
     if fragment in books.unknown or (lost and process.has_crashed):
         return
     if ledger.was_given_up and world.lost_entries:

@@ -28,7 +28,7 @@ class SmallRun:
 
     manifest: Manifest
     layout: Layout
-    genesis: dict[Digest, bytes]
+    initial_checkpoint: dict[Digest, bytes]
 
 
 def expert_shapes(num_experts: int) -> Shapes:
@@ -61,12 +61,12 @@ def small_run(shapes: Shapes | None = None, **sections: dict[str, Any]) -> Small
             "rollback_timeout_s": 40,
         },
         "codec": {"name": "fp32"},
-        "genesis": {fragment: digest_of(blob) for fragment, blob in weights.items()},
+        "initial_checkpoint": {fragment: digest_of(blob) for fragment, blob in weights.items()},
     }
     for name, section in sections.items():
         values[name] = values.get(name, {}) | section
-    genesis = {digest_of(blob): blob for blob in weights.values()}
-    return SmallRun(parse_config(Manifest, values, "test"), layout, genesis)
+    initial_checkpoint = {digest_of(blob): blob for blob in weights.values()}
+    return SmallRun(parse_config(Manifest, values, "test"), layout, initial_checkpoint)
 
 
 def experts_only(num_experts: int, num_shares: int) -> dict[str, Any]:

@@ -236,7 +236,7 @@ def test_a_delta_that_a_lost_rollback_made_void_does_not_count_when_it_comes_lat
 def test_a_delta_from_after_a_lost_rollback_does_not_count_after_another_rollback(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its stamp fits again, but its trainer takes it for void once it applies the older log."""
+    """Its delta id fits again, but its trainer takes it for void once it applies the older log."""
 
     async def scenario() -> None:
         world = await start_run(ANNA, BEN)
@@ -245,7 +245,7 @@ def test_a_delta_from_after_a_lost_rollback_does_not_count_after_another_rollbac
 
         def has_delta_from_after_rollback() -> bool:
             delta = world.delta_in_flight(BEN, DENSE)
-            return delta is not None and delta.stamp.num_rollbacks == 1
+            return delta is not None and delta.delta_id.num_rollbacks == 1
 
         await world.until(has_delta_from_after_rollback)
         world.cut(BEN, HOST)

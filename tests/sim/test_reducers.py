@@ -24,13 +24,13 @@ from tests.sim.small_run import ANNA, BEN, CLEO, DENSE, HOST
 from tests.sim.world import Offer, World, start_run
 
 
-def merged_serials(world: World, fragment: FragmentId) -> set[tuple[PeerId, int]]:
-    """Returns the sender and the serial number of each delta of a fragment in the log."""
+def merged_sequence_numbers(world: World, fragment: FragmentId) -> set[tuple[PeerId, int]]:
+    """Returns the sender and the sequence number of each delta of a fragment in the log."""
     merged = set()
     for logged in world.entries():
         for peer, merged_fragment, delta in log.merged_deltas_in(logged.entry):
             if merged_fragment == fragment:
-                merged.add((peer, delta.serial))
+                merged.add((peer, delta.sequence_number))
     return merged
 
 
@@ -66,12 +66,17 @@ def test_the_host_takes_the_fragments_of_a_reducer_that_a_trainer_cannot_reach()
 def sum_of_mean_deltas(world: World) -> Tensor:
     """Returns the weights that the dense fragment would have if its updates were not encoded."""
     fragment = world.layout[DENSE]
-    packets = {(o.header.stamp.process, o.header.stamp.serial): o.packet for o in world.offers}
+    packets = {
+        (o.header.delta_id.process, o.header.delta_id.sequence_number): o.packet
+        for o in world.offers
+    }
     total_N = torch.zeros(fragment.num_elements)
     for logged in world.entries():
         for update, senders in log.updates_in(logged.entry):
             for sender in senders:
-                delta_N = decode_packet(packets[sender.process, sender.serial], fragment).dense()
+                delta_N = decode_packet(
+                    packets[sender.process, sender.sequence_number], fragment
+                ).dense()
                 total_N += delta_N * sender.num_tokens / sum(update.tokens)
     return total_N
 
@@ -147,9 +152,9 @@ def test_another_peer_merges_the_deltas_that_a_dead_reducer_had() -> None:
         orphaned = set()
         for peer, delta in inbox.deltas.items():
             if delta.packet and peer != reducer:
-                orphaned.add((peer, delta.header.stamp.serial))
+                orphaned.add((peer, delta.header.delta_id.sequence_number))
 
-        await world.until(lambda: orphaned <= merged_serials(world, DENSE), 60)
+        await world.until(lambda: orphaned <= merged_sequence_numbers(world, DENSE), 60)
         world.start(reducer)
         await world.until_commits(3)
         await asyncio.sleep(1)
@@ -183,10 +188,14 @@ def test_peers_that_keep_offering_void_deltas_do_not_stop_a_fragment() -> None:
         offer = world.offer_of(BEN, DENSE)
 
         async def flood() -> None:
-            for serial in count(10**6):
-                stamp = replace(offer.header.stamp, serial=serial, num_rollbacks=7)
-                sender = CLEO if serial % 2 else BEN
-                world.deliver_late(Offer(sender, replace(offer.header, stamp=stamp), offer.packet))
+            for sequence_number in count(10**6):
+                delta_id = replace(
+                    offer.header.delta_id, sequence_number=sequence_number, num_rollbacks=7
+                )
+                sender = CLEO if sequence_number % 2 else BEN
+                world.deliver_late(
+                    Offer(sender, replace(offer.header, delta_id=delta_id), offer.packet)
+                )
                 await asyncio.sleep(0.02)
 
         flooding = asyncio.create_task(flood())

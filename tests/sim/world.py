@@ -122,7 +122,7 @@ class World:
         self.layout = run.layout
         self.latency_s = latency_s
         self.step_s = step_s
-        self._genesis = run.genesis
+        self._initial_checkpoint = run.initial_checkpoint
         self._seed = seed
         self._rng = random.Random(seed)
 
@@ -421,7 +421,7 @@ class World:
         process = f"{name}.{machine.num_processes}"
         machine.disk.pins.clear()
         if peer == HOST:
-            machine.disk.genesis = self._genesis
+            machine.disk.initial_checkpoint = self._initial_checkpoint
         if role is Role.TRAINER:
             machine.trainer = SimTrainer(
                 self.layout,
@@ -575,7 +575,7 @@ class World:
             for peer, machine in self.machines.items():
                 if machine.trainer is None or peer in self.hostile:
                     continue
-                for fragment in machine.trainer.trained or self.manifest.genesis:
+                for fragment in machine.trainer.trained or self.manifest.initial_checkpoint:
                     seen[peer, fragment].add(self.state.newest_delta(peer, fragment))
                     counts.append(len(seen[peer, fragment]))
             return all(count > num_deltas for count in counts)

@@ -13,7 +13,7 @@ import torch
 from decentra.config import Manifest, PeerConfig, StopSpec, load_toml
 from decentra.config.sft import PRETRAINING_DEFAULTS
 from decentra.gossip.address import parse_multiaddr
-from decentra.models.hf.pretrained import build_skeleton
+from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.scratch import DEFAULT_CONFIG, make_config
 from tests.runs import scratch_run
 from tests.unit.cli_lines import commands_in_comments, find_problem
@@ -69,7 +69,7 @@ def test_every_toml_file_is_tested() -> None:
 def test_the_recipe_states_the_size_of_its_model() -> None:
     values = load_toml(Manifest, RECIPE).model.config | {"vocab_size": 49_152}
     config = make_config(values)
-    sizes = {name: each.numel() for name, each in build_skeleton(config).named_parameters()}
+    sizes = {name: each.numel() for name, each in build_meta_model(config).named_parameters()}
     num_in_experts = sum(size for name, size in sizes.items() if ".experts." in name)
     num_unused = num_in_experts * (1 - config.num_experts_per_tok / config.num_experts)
     assert f"has {sum(sizes.values()) / 1e6:.0f} M parameters" in RECIPE.read_text()
@@ -88,7 +88,9 @@ def test_host_toml_has_the_default_values() -> None:
 
 
 def test_host_toml_shows_every_key() -> None:
-    all_keys = dotted_keys(load_toml(Manifest, HOST_TOML).model_dump(exclude={"genesis"}))
+    all_keys = dotted_keys(
+        load_toml(Manifest, HOST_TOML).model_dump(exclude={"initial_checkpoint"})
+    )
     shown_keys = dotted_keys(tomllib.loads(HOST_TOML.read_text()))
     assert shown_keys == all_keys - KEYS_NOT_SHOWN
 

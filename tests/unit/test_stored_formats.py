@@ -33,7 +33,7 @@ ANNA = PeerId("anna")
 FRAGMENT = build_layout([("up.weight", (8, 128)), ("norm.weight", (8,))])[DENSE]
 STORED_CODECS = ("int8", "int4", "int2", "topk256")
 
-MANIFEST = Manifest(name="stored", genesis={DENSE: Digest("0" * 64)})
+MANIFEST = Manifest(name="stored", initial_checkpoint={DENSE: Digest("0" * 64)})
 LIMIT = Magnitude(0.01, 0.02)
 RIGHTS = log.Rights("invite", is_personal=True)
 UPDATE = log.Update(

@@ -10,7 +10,7 @@ from decentra.models.building import build_empty, load_tensors, read_tensor
 from decentra.models.checkpoints import ReadTensor, StateDict, tensor_shapes
 from decentra.models.folder import save_checkpoint
 from decentra.models.hf.new_tokenizer import make_byte_tokenizer
-from decentra.models.hf.pretrained import build_skeleton
+from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.hf.tokenizer import tokenizer_files
 from decentra.models.scratch import build_model, make_config
 
@@ -35,14 +35,14 @@ def tiny_model(values: dict[str, Any] = CONFIG, seed: int = 0) -> Any:
 
 def copy_state(model: Any) -> StateDict:
     """Returns a copy of a model's tensors, by the names of `tensor_shapes`."""
-    names = tensor_shapes(build_skeleton(model.config))
+    names = tensor_shapes(build_meta_model(model.config))
     return {name: read_tensor(model, name).clone() for name in names}
 
 
 def model_with(config: Any, read: ReadTensor) -> Any:
     """Returns a model in evaluation mode with the tensors that `read` gives by name."""
     model = build_empty(config)
-    load_tensors(model, tensor_shapes(build_skeleton(config)), read)
+    load_tensors(model, tensor_shapes(build_meta_model(config)), read)
     return model.eval()
 
 

@@ -427,7 +427,7 @@ def _check_size(shapes: Sequence[tuple[str, tuple[int, ...]]], manifest: Manifes
             raise ValueError("a negative size")
         if len(shape) > MAX_DIMENSIONS:
             raise ValueError(f"a tensor with more than {MAX_DIMENSIONS} dimensions")
-    num_announced = manifest.model.size.logged_dense + manifest.model.size.logged_experts
+    num_announced = manifest.model.size.trainable_dense + manifest.model.size.trainable_experts
     if sum(prod(shape) for _, shape in shapes) > num_announced:
         raise ValueError(f"it has more than the {num_announced} values that the run announces")
 

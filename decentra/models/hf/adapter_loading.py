@@ -16,8 +16,8 @@ from torch import Tensor
 
 from decentra.errors import ConfigError
 from decentra.models.hf.files import TensorFiles
-from decentra.models.hf.gate import ADAPTER_WEIGHTS
 from decentra.models.hf.pretrained import adapter_view, load_adapter_config
+from decentra.models.hf.sanitiser import ADAPTER_WEIGHTS
 
 # With other values of `init_lora_weights`, such as "pissa", PEFT rewrites the base weights.
 _HARMLESS_INITS = (True, False, "gaussian", "eva", "orthogonal")
@@ -36,7 +36,7 @@ def load_single_adapter(model: Any, folder: Path) -> Any:
 
     Raises:
         ConfigError: A tensor of the adapter has no place in the model, or one is missing.
-        IntegrityError: The adapter does not pass the gate.
+        IntegrityError: The adapter does not pass the sanitiser.
     """
     with adapter_view(folder, model.config) as view:
         with TensorFiles(folder, ADAPTER_WEIGHTS) as tensors:
@@ -57,7 +57,7 @@ def add_isolated_adapter(model: Any, folder: Path, name: str) -> Any:
     Raises:
         ConfigError: The adapter would change the base model, or a tensor has no place or is
             missing.
-        IntegrityError: The adapter does not pass the gate.
+        IntegrityError: The adapter does not pass the sanitiser.
     """
     with adapter_view(folder, model.config) as view:
         with TensorFiles(folder, ADAPTER_WEIGHTS) as tensors:

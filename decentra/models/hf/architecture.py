@@ -1,4 +1,4 @@
-"""Inspects a model's architecture for fine-tuning, from its skeleton and its configuration."""
+"""Inspects a model's architecture for fine-tuning, from its meta model and its configuration."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ _POSITION_KEYS = ("max_position_embeddings", "max_seq_len", "max_target_position
 # ---------------------------------------------------------------- layers
 
 
-def adapter_targets(skeleton: Any) -> list[str]:
+def adapter_targets(meta_model: Any) -> list[str]:
     """Returns the names of the linear layers that get a LoRA adapter.
 
     They are those in the blocks of the text model. Text never reaches a vision or audio tower.
     """
     layers: set[nn.Module] = set()
-    _collect_linear_layers(_text_model(skeleton), layers, is_in_block=False)
-    return [name for name, module in skeleton.named_modules() if module in layers]
+    _collect_linear_layers(_text_model(meta_model), layers, is_in_block=False)
+    return [name for name, module in meta_model.named_modules() if module in layers]
 
 
-def _text_model(skeleton: Any) -> Any:
+def _text_model(meta_model: Any) -> Any:
     """Returns the innermost model of transformers that has the token embeddings."""
     from transformers import PreTrainedModel
 
-    embeddings = skeleton.get_input_embeddings()
-    innermost = skeleton
-    for module in skeleton.modules():
+    embeddings = meta_model.get_input_embeddings()
+    innermost = meta_model
+    for module in meta_model.modules():
         if isinstance(module, PreTrainedModel) and embeddings in module.modules():
             innermost = module
     return innermost
@@ -56,31 +56,31 @@ def _collect_linear_layers(module: nn.Module, layers: set[nn.Module], *, is_in_b
         _collect_linear_layers(child, layers, is_in_block=is_in_block)
 
 
-def check_has_plain_head(skeleton: Any) -> None:
+def check_has_plain_head(meta_model: Any) -> None:
     """Raises ConfigError unless TRL can compute the model's loss.
 
     TRL multiplies the backbone's last hidden states with the output embeddings. It would skip any
     layer between the two, and train for other logits than the model has.
     """
-    head = skeleton.get_output_embeddings()
-    backbone = skeleton.base_model
+    head = meta_model.get_output_embeddings()
+    backbone = meta_model.base_model
     if not isinstance(head, nn.Linear):
         problem = "has no single output layer for tokens"
-    elif backbone is skeleton:
+    elif backbone is meta_model:
         problem = "does not name its backbone"
-    elif _has_layers_before_head(skeleton, backbone, head):
+    elif _has_layers_before_head(meta_model, backbone, head):
         problem = "has further layers between its backbone and its output layer"
     else:
         return
     raise ConfigError(
-        f"{type(skeleton).__name__} {problem}, so TRL cannot compute its loss. "
+        f"{type(meta_model).__name__} {problem}, so TRL cannot compute its loss. "
         "Take another model, or train this one in a script of your own, with decentra.Swarm"
     )
 
 
-def _has_layers_before_head(skeleton: Any, backbone: nn.Module, head: nn.Module) -> bool:
+def _has_layers_before_head(meta_model: Any, backbone: nn.Module, head: nn.Module) -> bool:
     known = {*backbone.modules(), head}
-    for name, module in skeleton.named_modules():
+    for name, module in meta_model.named_modules():
         is_in_head = any(word in name.partition(".")[0] for word in ("head", "cls", "predictions"))
         if is_in_head and isinstance(module, nn.Linear) and module not in known:
             return True

@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 
 from decentra.models.hf.files import TensorFiles
-from decentra.models.hf.gate import CHECKPOINT_FORMAT_FILE
+from decentra.models.hf.sanitiser import CHECKPOINT_FORMAT_FILE
 
 _DTYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 

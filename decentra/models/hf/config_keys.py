@@ -1,4 +1,4 @@
-"""Decides which entries of a config.json pass the gate. No model is built, and nothing is fetched.
+"""Decides which entries of a config.json pass the sanitiser. Nothing is built or fetched.
 
 A key passes if the installed transformers reads it for this family of models: it is a field of the
 configuration class, or the family's source code names it. So older keys such as `rope_theta` stay,

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from decentra.config import ADAPTER
 from decentra.data.files import is_hub_name
 from decentra.errors import ConfigError, IntegrityError
-from decentra.models.hf import gate
+from decentra.models.hf import sanitiser
 from decentra.models.hf.files import (
     CONFIG_FILE,
     INDEX_FILE,
@@ -31,18 +31,18 @@ from decentra.models.hf.files import (
     save_tensors,
     write_weights,
 )
-from decentra.models.hf.gate import ADAPTER_CONFIG, ADAPTER_WEIGHTS, EXPORTED_TENSORS_FILE
 from decentra.models.hf.pretrained import (
     peft_loader_settings,
     serialize_adapter_config,
 )
+from decentra.models.hf.sanitiser import ADAPTER_CONFIG, ADAPTER_WEIGHTS, EXPORTED_TENSORS_FILE
 
 FROZEN_WEIGHTS_FILE = (
     "frozen.safetensors"  # the tensors of the exported model that peers do not train
 )
 # An exported model has tied tensors several times, and an A for each B of an adapter.
 MAX_EXPORT_FACTOR = 16
-_NOT_EXPORTED = (EXPORTED_TENSORS_FILE, gate.CHECKPOINT_FORMAT_FILE)
+_NOT_EXPORTED = (EXPORTED_TENSORS_FILE, sanitiser.CHECKPOINT_FORMAT_FILE)
 
 
 class ExportedTensor(NamedTuple):
@@ -127,7 +127,7 @@ def collect_model_files(model: nn.Module, tokenizer: Any = None) -> dict[str, by
         for component in components:
             if hasattr(component, "save_pretrained"):
                 component.save_pretrained(Path(temporary))
-        files = gate.read_companions(Path(temporary))
+        files = sanitiser.read_auxiliary_files(Path(temporary))
 
     if peft_model is not None:
         files[ADAPTER] = _serialize_adapter(peft_model.peft_config["default"], base)
@@ -225,13 +225,13 @@ def write_small_files(folder: Path, files: Mapping[str, bytes], base: str | None
         readable_config = with_older_rope_keys(model_config)
         if readable_config != model_config:
             files[CONFIG_FILE] = json.dumps(readable_config, indent=2).encode()
-        gate.write(folder, files)
+        sanitiser.write(folder, files)
         return None
 
     adapter_config = _export_adapter_config(files.pop(ADAPTER), model_config, base)
     files[ADAPTER_CONFIG] = json.dumps(adapter_config, indent=2).encode()
     files.pop(CONFIG_FILE, None)  # transformers would take the folder for a whole model
-    gate.write(folder, files)
+    sanitiser.write(folder, files)
     return adapter_config["base_model_name_or_path"] or ""
 
 
@@ -254,9 +254,9 @@ def with_older_rope_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 def copy_model(source: Path, target: Path) -> None:
     """Copies a model's folder. Its weights become hard links where the file system allows it."""
-    gate.write(target, gate.read_companions(source))
+    sanitiser.write(target, sanitiser.read_auxiliary_files(source))
     if (source / INDEX_FILE).is_file():
-        gate.write(target, {INDEX_FILE: gate.read(source, INDEX_FILE)})
+        sanitiser.write(target, {INDEX_FILE: sanitiser.read(source, INDEX_FILE)})
     with TensorFiles(source) as weights:
         file_names = weights.files
     for name in file_names:

@@ -1,7 +1,7 @@
 """Downloads a model's files from the Hugging Face Hub into its cache.
 
-Only files with names that the gate allows are fetched, each after its size was checked. Their
-contents pass the gate when they are loaded.
+Only files with names that the sanitiser allows are fetched, each after its size was checked. Their
+contents pass the sanitiser when they are loaded.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from pathlib import Path
 
 from decentra.config import is_pinned_hub_name
 from decentra.errors import IntegrityError
-from decentra.models.hf import gate
+from decentra.models.hf import sanitiser
 from decentra.models.hf.files import CONFIG_FILE, INDEX_FILE, README_FILE, WEIGHTS_FILE
 from decentra.models.hf.hub_errors import map_hub_errors
 from decentra.runtime import activity
 from decentra.storage.files import check_free_disk
 
-MAX_COMPANIONS = 64
+MAX_AUXILIARY_FILES = 64
 LISTING_TIMEOUT_S = 60.0
 NO_MODEL = "no such folder, and the Hugging Face Hub gives no model"
 NO_WEIGHTS = "the Hugging Face Hub gives no weights in safetensors; other formats can hold code"
@@ -44,9 +44,11 @@ def resolve_model(model: str, *, with_weights: bool) -> tuple[Path, str | None]:
         full_name, file_names = _list_files(name, folder)
         if full_name != name:  # older models also have a name without an owner
             folder = _download(full_name, folder.name, [CONFIG_FILE])
-        companions = sorted(filter(gate.is_companion, file_names))[:MAX_COMPANIONS]
+        auxiliary_files = sorted(filter(sanitiser.is_auxiliary_file, file_names))[
+            :MAX_AUXILIARY_FILES
+        ]
         index = [INDEX_FILE] if INDEX_FILE in file_names else []
-        _download(full_name, folder.name, [CONFIG_FILE, *companions, *index])
+        _download(full_name, folder.name, [CONFIG_FILE, *auxiliary_files, *index])
     pinned = f"{full_name}@{folder.name}"
     if with_weights:
         folder = download_weights(pinned)
@@ -89,10 +91,10 @@ def download_weights(source: Path | str, max_bytes: int | None = None) -> Path:
     folder = download_config(source)
     with map_hub_errors(source, NO_WEIGHTS):
         if not (folder / WEIGHTS_FILE).is_file():
-            _download_if_listed(name, folder, [INDEX_FILE, gate.GENERATION_CONFIG])
+            _download_if_listed(name, folder, [INDEX_FILE, sanitiser.GENERATION_CONFIG])
         shards = {WEIGHTS_FILE}
         if (folder / INDEX_FILE).is_file():
-            shards = set(json.loads(gate.read(folder, INDEX_FILE))["weight_map"].values())
+            shards = set(json.loads(sanitiser.read(folder, INDEX_FILE))["weight_map"].values())
         return _download(name, folder.name, sorted(shards), max_bytes)
 
 
@@ -104,17 +106,19 @@ def download_adapter(source: str) -> Path:
 
     Raises:
         ConfigError: There is no such adapter, or the disk has no room for it.
-        IntegrityError: Its configuration does not pass the gate.
+        IntegrityError: Its configuration does not pass the sanitiser.
     """
     local = _local_folder(source)
     if local is not None:
         return local
     name, _, revision = source.partition("@")
     with map_hub_errors(source, "no such folder, and no adapter on the Hugging Face Hub"):
-        folder = _download(name, revision or None, [gate.ADAPTER_CONFIG])
-        gate.read(folder, gate.ADAPTER_CONFIG)  # refuses an adapter before its weights are fetched
+        folder = _download(name, revision or None, [sanitiser.ADAPTER_CONFIG])
+        sanitiser.read(
+            folder, sanitiser.ADAPTER_CONFIG
+        )  # refuses an adapter before its weights are fetched
         _download_if_listed(name, folder, [README_FILE])
-        return _download(name, folder.name, [gate.ADAPTER_WEIGHTS])
+        return _download(name, folder.name, [sanitiser.ADAPTER_WEIGHTS])
 
 
 def download_card(folder: Path, hub: str) -> None:
@@ -149,7 +153,7 @@ def _list_files(name: str, folder: Path) -> tuple[str, list[str]]:
     try:
         info = HfApi().model_info(name, revision=folder.name, timeout=LISTING_TIMEOUT_S)
     except Exception:  # the Hub's client raises errors of a dozen classes
-        if not (folder / gate.TOKENIZER_CONFIG).is_file():
+        if not (folder / sanitiser.TOKENIZER_CONFIG).is_file():
             raise
         return name, []
     file_names = [file.rfilename for file in info.siblings or ()]
@@ -184,15 +188,16 @@ def _download(
 def _check_sizes(name: str, sizes: Mapping[str, int], max_bytes: int | None) -> None:
     small_sizes = {file: size for file, size in sizes.items() if not file.endswith(".safetensors")}
     for file, num_bytes in small_sizes.items():
-        if num_bytes > gate.MAX_FILE_BYTES:
+        if num_bytes > sanitiser.MAX_FILE_BYTES:
             raise IntegrityError(
-                f"{file} of {name} has {num_bytes} bytes; expected {gate.MAX_FILE_BYTES} at most"
+                f"{file} of {name} has {num_bytes} bytes; "
+                f"expected {sanitiser.MAX_FILE_BYTES} at most"
             )
     small_bytes = sum(small_sizes.values())
-    if small_bytes > gate.MAX_SMALL_FILES_BYTES:
+    if small_bytes > sanitiser.MAX_SMALL_FILES_BYTES:
         raise IntegrityError(
             f"{name} has {small_bytes} bytes of files beside its weights; "
-            f"expected {gate.MAX_SMALL_FILES_BYTES} at most"
+            f"expected {sanitiser.MAX_SMALL_FILES_BYTES} at most"
         )
     total_bytes = sum(sizes.values())
     if max_bytes is not None and total_bytes > max_bytes:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from decentra.errors import ConfigError
-from decentra.models.hf import gate
+from decentra.models.hf import sanitiser
 from decentra.models.hf.files import read_json
 from decentra.models.hf.hub import resolve_model
 from decentra.models.hf.tokenizer import load_tokenizer
@@ -40,7 +40,7 @@ def open_tokenizer(source: str | Path, eos_token_id: Any = None) -> Any:
 
     Raises:
         ConfigError: There is no such tokenizer, or it has no special token with that id.
-        IntegrityError: Its files do not pass the gate.
+        IntegrityError: Its files do not pass the sanitiser.
     """
     tokenizer = _load(source)
     if isinstance(eos_token_id, list):
@@ -67,10 +67,10 @@ def _load(source: str | Path) -> Any:
         folder, _ = resolve_model(str(source), with_weights=False)
         return load_tokenizer(folder)
     files = {
-        gate.TOKENIZER_FILE: json.dumps(read_json(path), ensure_ascii=False).encode(),
-        gate.TOKENIZER_CONFIG: b'{"tokenizer_class": "PreTrainedTokenizerFast"}',
+        sanitiser.TOKENIZER_FILE: json.dumps(read_json(path), ensure_ascii=False).encode(),
+        sanitiser.TOKENIZER_CONFIG: b'{"tokenizer_class": "PreTrainedTokenizerFast"}',
     }
-    with gate.view(files) as folder:
+    with sanitiser.view(files) as folder:
         return load_tokenizer(folder)
 
 

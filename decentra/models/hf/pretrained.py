@@ -1,7 +1,7 @@
 """Loads pretrained models and adapters with transformers and PEFT, from a folder or the Hub.
 
-All files pass `gate` first, and a configuration is built under limits before it is used. A skeleton
-is a model on the meta device: it has the names and shapes of its tensors, and takes no memory.
+All files pass `sanitiser` first, and a configuration is built under limits before it is used. A
+meta model is on the meta device: it has the names and shapes of its tensors, and takes no memory.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from decentra.errors import ConfigError, IntegrityError
-from decentra.models.hf import gate
+from decentra.models.hf import sanitiser
 from decentra.models.hf.files import CONFIG_FILE, INDEX_FILE, WEIGHTS_FILE, TensorFiles, read_json
 from decentra.models.hf.hub import NO_WEIGHTS, download_config, download_weights
 from decentra.models.hf.hub_errors import map_hub_errors
@@ -108,7 +108,7 @@ def read_first_rows(
 def _group_by_file(folder: Path, names: Sequence[str]) -> dict[str, list[str]]:
     weight_map = {}
     if (folder / INDEX_FILE).is_file():
-        weight_map = json.loads(gate.read(folder, INDEX_FILE))["weight_map"]
+        weight_map = json.loads(sanitiser.read(folder, INDEX_FILE))["weight_map"]
     if not weight_map:
         weight_map = dict.fromkeys(names, WEIGHTS_FILE)
 
@@ -161,7 +161,7 @@ def _read_rows(
     return torch.frombuffer(data, dtype=dtype).view(num_rows, num_columns)
 
 
-# ---------------------------------------------------------------- configurations and skeletons
+# ---------------------------------------------------------------- configurations and meta models
 
 
 def check_is_causal_lm(config: Any) -> None:
@@ -198,8 +198,8 @@ def _model_class(config: Any) -> Any:
     return transformers.AutoModelForCausalLM
 
 
-def build_skeleton(config: Any, **arguments: Any) -> Any:
-    """Returns the skeleton of a configuration: its model on the meta device.
+def build_meta_model(config: Any, **arguments: Any) -> Any:
+    """Returns the meta model of a configuration: its model on the meta device.
 
     Args:
         config: A configuration of transformers, which is not changed.
@@ -224,7 +224,7 @@ def load_model_config(source: Path | str) -> Any:
 
     Raises:
         ConfigError: There is none, or transformers refuses it.
-        IntegrityError: It does not pass the gate, or building its model exceeds the limits.
+        IntegrityError: It does not pass the sanitiser, or building its model exceeds the limits.
     """
     folder = download_config(source)
     read_json(folder / CONFIG_FILE)  # for its errors, which name the folder
@@ -248,9 +248,9 @@ def config_from_bytes(data: bytes) -> Any:
 
     Raises:
         ConfigError: transformers refuses it.
-        IntegrityError: It does not pass the gate, or building its model exceeds the limits.
+        IntegrityError: It does not pass the sanitiser, or building its model exceeds the limits.
     """
-    allowed = gate.sanitize(CONFIG_FILE, data)
+    allowed = sanitiser.sanitize(CONFIG_FILE, data)
     _check_build_limits(allowed)
     return _parse_config(allowed)
 
@@ -258,7 +258,7 @@ def config_from_bytes(data: bytes) -> Any:
 def _parse_config(allowed: bytes) -> Any:
     from transformers import AutoConfig
 
-    with gate.view({CONFIG_FILE: allowed}) as folder:
+    with sanitiser.view({CONFIG_FILE: allowed}) as folder:
         try:
             config = AutoConfig.from_pretrained(folder, trust_remote_code=False)
         except Exception as error:  # configuration classes raise errors of many types
@@ -270,7 +270,7 @@ def _parse_config(allowed: bytes) -> Any:
 
 @lru_cache(maxsize=64)
 def _check_build_limits(allowed: bytes) -> None:
-    """Raises IntegrityError for a config.json whose skeleton takes much time or memory."""
+    """Raises IntegrityError for a config.json whose meta model takes much time or memory."""
     values = json.loads(allowed)
     num_layers = values.get("num_hidden_layers")
     if isinstance(num_layers, int) and num_layers > MAX_LAYERS:
@@ -283,9 +283,9 @@ def _check_build_limits(allowed: bytes) -> None:
     _import_model_code(values)  # otherwise both the child and this process would import it
 
     def has_large_buffers() -> bool:
-        skeleton = build_skeleton(_parse_config(allowed))
-        buffer_bytes = sum(buffer.nbytes for buffer in skeleton.buffers())
-        return bool(buffer_bytes > count_parameters(skeleton) + SPARE_BUFFER_BYTES)
+        meta_model = build_meta_model(_parse_config(allowed))
+        buffer_bytes = sum(buffer.nbytes for buffer in meta_model.buffers())
+        return bool(buffer_bytes > count_parameters(meta_model) + SPARE_BUFFER_BYTES)
 
     if _build_with_limits(f"building the model of this {CONFIG_FILE}", has_large_buffers):
         raise IntegrityError(
@@ -324,9 +324,9 @@ def max_checkpoint_bytes(num_parameters: int) -> int:
     return MAX_BYTES_PER_PARAMETER * num_parameters + SPARE_CHECKPOINT_BYTES
 
 
-def download_weights_for(source: Path | str, skeleton: Any) -> Path:
-    """Calls `download_weights`, and limits the download to the size of a model like `skeleton`."""
-    return download_weights(source, max_checkpoint_bytes(count_parameters(skeleton)))
+def download_weights_for(source: Path | str, meta_model: Any) -> Path:
+    """Calls `download_weights`, and limits the download to the size of `meta_model`."""
+    return download_weights(source, max_checkpoint_bytes(count_parameters(meta_model)))
 
 
 def count_parameters(model: Any) -> int:
@@ -334,10 +334,10 @@ def count_parameters(model: Any) -> int:
     return sum(parameter.numel() for parameter in model.parameters())
 
 
-def check_fits_weights(skeleton: Any, weights: TensorFiles) -> None:
+def check_fits_weights(meta_model: Any, weights: TensorFiles) -> None:
     """Raises IntegrityError for a model far larger than its files, which would fill memory."""
     num_bytes = sum((weights.folder / name).stat().st_size for name in weights.files)
-    num_parameters = count_parameters(skeleton)
+    num_parameters = count_parameters(meta_model)
     if num_parameters > MAX_PARAMETERS_PER_BYTE * num_bytes + SPARE_PARAMETERS:
         raise IntegrityError(
             f"{weights.folder}: its {CONFIG_FILE} has {num_parameters} parameters, and its weights "
@@ -354,12 +354,14 @@ def load_generation_config(folder: Path) -> Any:
     """
     from transformers import GenerationConfig
 
-    if not (folder / gate.GENERATION_CONFIG).is_file():
+    if not (folder / sanitiser.GENERATION_CONFIG).is_file():
         return None
     try:
-        return GenerationConfig.from_dict(json.loads(gate.read(folder, gate.GENERATION_CONFIG)))
+        return GenerationConfig.from_dict(
+            json.loads(sanitiser.read(folder, sanitiser.GENERATION_CONFIG))
+        )
     except (ValueError, TypeError) as error:
-        raise ConfigError(f"{folder / gate.GENERATION_CONFIG}: {str(error)[:500]}") from None
+        raise ConfigError(f"{folder / sanitiser.GENERATION_CONFIG}: {str(error)[:500]}") from None
 
 
 def precision_arguments(
@@ -403,23 +405,23 @@ def load_model(source: Path | str, **arguments: Any) -> Any:
 
     Raises:
         ConfigError: transformers cannot load it.
-        IntegrityError: Its files do not pass the gate, or config.json is of a larger model.
+        IntegrityError: Its files do not pass the sanitiser, or config.json is of a larger model.
     """
     config = load_model_config(source)
-    skeleton = build_skeleton(config)
-    folder = download_weights_for(source, skeleton)
+    meta_model = build_meta_model(config)
+    folder = download_weights_for(source, meta_model)
     with TensorFiles(folder) as weights:
         shards = [folder / name for name in weights.files]
-    check_fits_weights(skeleton, weights)
+    check_fits_weights(meta_model, weights)
     # On an accelerator, transformers would by default download kernels from the Hub and run them.
     arguments = {"use_kernels": False, **prepare_loading(config, arguments)}
     names = [
         name
-        for name in (CONFIG_FILE, INDEX_FILE, gate.GENERATION_CONFIG)
+        for name in (CONFIG_FILE, INDEX_FILE, sanitiser.GENERATION_CONFIG)
         if (folder / name).is_file()
     ]
-    small_files = {name: gate.read(folder, name) for name in names}
-    with gate.view(small_files, shards) as view:
+    small_files = {name: sanitiser.read(folder, name) for name in names}
+    with sanitiser.view(small_files, shards) as view:
         try:
             model = _model_class(config).from_pretrained(
                 view,
@@ -444,18 +446,18 @@ def load_adapter_config(folder: Path) -> Any:
 
     Raises:
         ConfigError: There is none, or PEFT refuses it.
-        IntegrityError: It does not pass the gate.
+        IntegrityError: It does not pass the sanitiser.
     """
     from peft import get_peft_config
 
     try:
-        return get_peft_config(json.loads(gate.read(folder, gate.ADAPTER_CONFIG)))
+        return get_peft_config(json.loads(sanitiser.read(folder, sanitiser.ADAPTER_CONFIG)))
     except (OSError, ValueError, TypeError) as error:
         raise ConfigError(f"{folder}: PEFT cannot load it: {str(error).strip()[:500]}") from None
 
 
 def check_adapter_limits(config: Any, adapter: Any, max_parameters: int) -> None:
-    """Checks the size of an adapter by building it on a skeleton, under limits.
+    """Checks the size of an adapter by building it on a meta model, under limits.
 
     Args:
         config: The base model's configuration.
@@ -469,15 +471,15 @@ def check_adapter_limits(config: Any, adapter: Any, max_parameters: int) -> None
     from peft import get_peft_model
 
     def count_added() -> int:
-        skeleton = build_skeleton(config)
-        num_before = count_parameters(skeleton)
+        meta_model = build_meta_model(config)
+        num_before = count_parameters(meta_model)
         with torch.device("meta"):
-            adapted = get_peft_model(skeleton, deepcopy(adapter))
+            adapted = get_peft_model(meta_model, deepcopy(adapter))
         return count_parameters(adapted) - num_before
 
     num_added = _build_with_limits("building the adapter", count_added)
     if num_added is None:
-        # The child met an error. Find it on the skeleton, since on a real model PEFT would fill
+        # The child met an error. Find it on the meta model, since on a real model PEFT would fill
         # the memory first.
         try:
             num_added = count_added()
@@ -507,16 +509,16 @@ def adapter_view(folder: Path, config: Any) -> Iterator[str]:
 
     Raises:
         ConfigError: The folder has no adapter with weights in safetensors.
-        IntegrityError: The adapter does not pass the gate, or exceeds the limits.
+        IntegrityError: The adapter does not pass the sanitiser, or exceeds the limits.
     """
-    weights = folder / gate.ADAPTER_WEIGHTS
+    weights = folder / sanitiser.ADAPTER_WEIGHTS
     if not weights.is_file():
         raise ConfigError(
             f"{folder} has no {weights.name}; convert its weights, other formats can hold code"
         )
     check_adapter_limits(config, load_adapter_config(folder), weights.stat().st_size)
-    files = {gate.ADAPTER_CONFIG: gate.read(folder, gate.ADAPTER_CONFIG)}
-    with gate.view(files, [weights]) as view:
+    files = {sanitiser.ADAPTER_CONFIG: sanitiser.read(folder, sanitiser.ADAPTER_CONFIG)}
+    with sanitiser.view(files, [weights]) as view:
         yield str(view)
 
 

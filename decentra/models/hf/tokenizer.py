@@ -1,4 +1,4 @@
-"""Loads tokenizers through the gate, and tries them and their chat templates under limits.
+"""Loads tokenizers through the sanitiser, and tries them and their chat templates under limits.
 
 A chat template is a program. Jinja's sandbox keeps it from files and modules, but not from taking
 all time or memory. A tokenizer's normalizers and padding can do the same.
@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from decentra.errors import ConfigError, IntegrityError
-from decentra.models.hf import gate
+from decentra.models.hf import sanitiser
 from decentra.models.hf.files import CONFIG_FILE
 from decentra.models.hf.limits import is_out_of_memory, run_with_limits
 from decentra.models.hf.pretrained import config_from_bytes
@@ -52,18 +52,20 @@ def load_tokenizer(folder: Path) -> Any:
 
     Raises:
         ConfigError: transformers cannot load it.
-        IntegrityError: Its files do not pass the gate, or it exceeds the limits.
+        IntegrityError: Its files do not pass the sanitiser, or it exceeds the limits.
     """
     from transformers import AutoTokenizer, PreTrainedConfig
 
-    files = gate.read_companions(folder, _is_needed_by_tokenizer)
+    files = sanitiser.read_auxiliary_files(folder, _is_needed_by_tokenizer)
     if files.keys() <= {CONFIG_FILE}:  # transformers would make one with an empty vocabulary
-        raise ConfigError(f"{folder} has no tokenizer; put the model's {gate.TOKENIZER_FILE} there")
+        raise ConfigError(
+            f"{folder} has no tokenizer; put the model's {sanitiser.TOKENIZER_FILE} there"
+        )
     config = (
         config_from_bytes(files.pop(CONFIG_FILE)) if CONFIG_FILE in files else PreTrainedConfig()
     )
     with ExitStack() as stack:
-        view = stack.enter_context(gate.view(files))
+        view = stack.enter_context(sanitiser.view(files))
 
         def load() -> Any:
             return AutoTokenizer.from_pretrained(
@@ -89,11 +91,11 @@ def tokenizer_files(tokenizer: Any) -> dict[str, bytes]:
     """Returns the files from which `load_tokenizer` loads this tokenizer again, by name."""
     with tempfile.TemporaryDirectory() as folder:
         tokenizer.save_pretrained(folder)
-        return gate.read_companions(Path(folder))
+        return sanitiser.read_auxiliary_files(Path(folder))
 
 
 def _is_needed_by_tokenizer(name: str) -> bool:
-    return name == CONFIG_FILE or gate.is_tokenizer_file(name)
+    return name == CONFIG_FILE or sanitiser.is_tokenizer_file(name)
 
 
 def _max_output_length(input_length: int) -> int:
@@ -145,16 +147,16 @@ def check_chat_template_files(files: Mapping[str, bytes]) -> None:
     """Renders sample chats with each template in a model's files, under limits.
 
     Args:
-        files: Files that have passed the gate, by name. They are written but never loaded.
+        files: Files that have passed the sanitiser, by name. They are written but never loaded.
 
     Raises:
         IntegrityError: A template exceeds the limits.
     """
     templates = []
     for name, data in files.items():
-        if gate.is_template_file(name):
+        if sanitiser.is_template_file(name):
             templates.append(data.decode(errors="replace"))
-    for name in (gate.TOKENIZER_CONFIG, "chat_template.json"):
+    for name in (sanitiser.TOKENIZER_CONFIG, "chat_template.json"):
         setting = json.loads(files.get(name, b"{}")).get("chat_template") or []
         if isinstance(setting, str):
             templates.append(setting)
@@ -219,16 +221,16 @@ def find_tokenizer_differences(folder: Path, original: Path) -> list[str]:
         original: The folder of the model that the run names.
 
     Raises:
-        IntegrityError: A file does not pass the gate.
+        IntegrityError: A file does not pass the sanitiser.
     """
-    run_files = gate.read_companions(folder, gate.is_tokenizer_file)
-    original_files = gate.read_companions(original, gate.is_tokenizer_file)
-    has_plain_template = run_files.get(gate.TEMPLATE_FILE) == PLAIN_TEMPLATE.encode()
-    if has_plain_template and gate.TEMPLATE_FILE not in original_files:
-        del run_files[gate.TEMPLATE_FILE]
+    run_files = sanitiser.read_auxiliary_files(folder, sanitiser.is_tokenizer_file)
+    original_files = sanitiser.read_auxiliary_files(original, sanitiser.is_tokenizer_file)
+    has_plain_template = run_files.get(sanitiser.TEMPLATE_FILE) == PLAIN_TEMPLATE.encode()
+    if has_plain_template and sanitiser.TEMPLATE_FILE not in original_files:
+        del run_files[sanitiser.TEMPLATE_FILE]
 
     def comparable(files: Mapping[str, bytes], name: str) -> Any:
-        if name != gate.TOKENIZER_CONFIG:
+        if name != sanitiser.TOKENIZER_CONFIG:
             return files.get(name)
         return json.loads(files.get(name, b"{}")) | {"tokenizer_class": None}
 

@@ -22,28 +22,28 @@ NUM_COMPARED_ROWS = 32  # around the token, and at the end of the vocabulary
 MAX_UNTRAINED_DISTANCE = 0.05
 
 
-def is_untrained(token: int, skeleton: Any, folder: Path, hub: str | None) -> bool:
+def is_untrained(token: int, meta_model: Any, folder: Path, hub: str | None) -> bool:
     """Returns whether a token's row in the output layer is almost zero, or almost another token's.
 
     It reads a few rows, and downloads no file. The result is False if the rows cannot be found.
 
     Args:
         token: The token's id, which is within the model's vocabulary.
-        skeleton: The model on the meta device.
+        meta_model: The model on the meta device.
         folder: The model's folder. It need not have the weights if `hub` is given.
         hub: The model's `owner/name@commit` on the Hub, or None.
 
     Raises:
         ConfigError: The weights cannot be read.
     """
-    names = _names_of_head(skeleton)
+    names = _names_of_head(meta_model)
 
     def read(first_row: int) -> Tensor | None:
         rows_by_name = read_first_rows(folder, hub, names, NUM_COMPARED_ROWS, first_row)
         found = [rows_by_name[name] for name in names if name in rows_by_name]
         return found[0].float() if found else None
 
-    vocab_size = len(skeleton.get_output_embeddings().weight)
+    vocab_size = len(meta_model.get_output_embeddings().weight)
     first_near = max(0, token - NUM_COMPARED_ROWS // 2)
     first_last = max(first_near + NUM_COMPARED_ROWS, vocab_size - NUM_COMPARED_ROWS)
     near_RD = read(first_near)
@@ -61,11 +61,11 @@ def is_untrained(token: int, skeleton: Any, folder: Path, hub: str | None) -> bo
     return bool(distance < MAX_UNTRAINED_DISTANCE * typical_RD.norm(dim=1).median())
 
 
-def _names_of_head(skeleton: Any) -> list[str]:
+def _names_of_head(meta_model: Any) -> list[str]:
     """Returns the names that the output layer's matrix may have in a checkpoint, the best first."""
-    weight = skeleton.get_output_embeddings().weight
+    weight = meta_model.get_output_embeddings().weight
     names = []
-    for name, parameter in skeleton.named_parameters(remove_duplicate=False):
+    for name, parameter in meta_model.named_parameters(remove_duplicate=False):
         if parameter is weight:
             # Multimodal checkpoints often keep the text model under another prefix.
             in_text_model = name.replace("model.language_model.", "model.")

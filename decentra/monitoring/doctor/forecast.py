@@ -126,7 +126,7 @@ def peer_memory(manifest: Manifest, workload: Workload) -> Memory:
     size = manifest.model.size
     share = workload.num_experts / manifest.model.num_experts
     experts_in_sidecar = share if _is_large(size) else 1.0
-    num_in_sidecar = size.logged_dense + experts_in_sidecar * size.logged_experts
+    num_in_sidecar = size.trainable_dense + experts_in_sidecar * size.trainable_experts
     sidecar_bytes = FLOAT_BYTES * SIDECAR_COPIES * num_in_sidecar
 
     num_ranks = workload.num_local_ranks
@@ -142,8 +142,8 @@ def _rank_memory(manifest: Manifest, workload: Workload) -> Memory:
     """Returns the memory of one rank's tensors while it trains."""
     size = manifest.model.size
     share = workload.num_experts / manifest.model.num_experts
-    num_trained = size.logged_dense + share * size.logged_experts
-    num_of_others = (1 - share) * size.logged_experts
+    num_trained = size.trainable_dense + share * size.trainable_experts
+    num_of_others = (1 - share) * size.trainable_experts
 
     trainer_bytes = FLOAT_BYTES * TRAINER_COPIES * num_trained
     frozen_share = 1 - share
@@ -154,7 +154,7 @@ def _rank_memory(manifest: Manifest, workload: Workload) -> Memory:
     trainer_bytes /= workload.num_shards
     if workload.is_replicated:  # DDP has buckets for all that may be trained
         trainer_bytes += FLOAT_BYTES * (num_trained + num_of_others)
-    if manifest.is_adapter or not size.logged_dense:
+    if manifest.is_adapter or not size.trainable_dense:
         dense_bytes = frozen_dense_bytes(size, workload)
         is_packed = workload.bits < 16 and not size.expert_parameters
         trainer_bytes += dense_bytes / (1 if is_packed else workload.num_shards)
@@ -195,7 +195,7 @@ def frozen_dense_bytes(size: ModelSize, workload: Workload) -> float:
 
 def _is_large(size: ModelSize) -> bool:
     """Mirrors `Layout.is_large`: a process then maps the experts of others from disk."""
-    return size.logged_dense + size.logged_experts > LARGE_MODEL_ELEMENTS
+    return size.trainable_dense + size.trainable_experts > LARGE_MODEL_ELEMENTS
 
 
 def describe_memory(manifest: Manifest, workload: Workload, free: Memory | None = None) -> str:
@@ -233,8 +233,8 @@ def with_log_sizes(manifest: Manifest, layout: Layout) -> Manifest:
     experts = [fragment for fragment in layout.fragments if experts_of(fragment.module)]
     dense = [fragment for fragment in layout.fragments if not experts_of(fragment.module)]
     sizes = {
-        "logged_dense": sum(fragment.num_elements for fragment in dense),
-        "logged_experts": sum(fragment.num_elements for fragment in experts),
+        "trainable_dense": sum(fragment.num_elements for fragment in dense),
+        "trainable_experts": sum(fragment.num_elements for fragment in experts),
         "dense_delta_bytes": sum(_delta_bytes(manifest, fragment) for fragment in dense),
         "expert_delta_bytes": sum(_delta_bytes(manifest, fragment) for fragment in experts),
     }
@@ -303,17 +303,17 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     """
     workload = workload or default_workload(manifest)
     size = manifest.model.size
-    num_logged = size.logged_dense + size.logged_experts
-    num_mapped = size.logged_experts if _is_large(size) else 0
-    num_in_host_memory = SIDECAR_COPIES * (num_logged - num_mapped)
-    num_on_host_disk = HOST_DISK_COPIES * num_logged + num_mapped
+    num_trainable = size.trainable_dense + size.trainable_experts
+    num_mapped = size.trainable_experts if _is_large(size) else 0
+    num_in_host_memory = SIDECAR_COPIES * (num_trainable - num_mapped)
+    num_on_host_disk = HOST_DISK_COPIES * num_trainable + num_mapped
     files_bytes = manifest.file_bytes
     if workload.place == "disk":
         files_bytes += round(size.expert_parameters * BYTES_PER_WEIGHT[workload.bits])
     figures = {
         "memory_bytes": peer_memory(manifest, workload).total_bytes,
-        "disk_bytes": FLOAT_BYTES * (DISK_COPIES * num_logged + num_mapped) + files_bytes,
-        "first_download_bytes": FLOAT_BYTES * num_logged + manifest.file_bytes,
+        "disk_bytes": FLOAT_BYTES * (DISK_COPIES * num_trainable + num_mapped) + files_bytes,
+        "first_download_bytes": FLOAT_BYTES * num_trainable + manifest.file_bytes,
         "host_memory_bytes": HOST_PROCESS_BYTES + FLOAT_BYTES * num_in_host_memory,
         "host_disk_bytes": FLOAT_BYTES * num_on_host_disk + manifest.file_bytes,
         **_round_traffic(manifest, workload.num_experts),

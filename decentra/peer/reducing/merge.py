@@ -126,7 +126,7 @@ def _counts_steps(job: MergeJob) -> bool:
     if not stop.is_paced or job.fragment.module == STATISTICS:
         return False
     # Without a budget, own loops keep pace if they know their total.
-    num_paced = sum(delta.header.stamp.epochs is not None for delta in job.deltas.values())
+    num_paced = sum(delta.header.delta_id.epochs is not None for delta in job.deltas.values())
     return stop.epochs is not None or 2 * num_paced > len(job.deltas)
 
 
@@ -140,7 +140,7 @@ def _with_steps(job: MergeJob, peer: PeerId, delta: WeightedDelta) -> WeightedDe
     num_steps = max(1, header.num_steps)  # a last delta may only bring what a codec left out
     is_bounded = job.manifest.outer.merge != "mean" and len(job.trainers) >= MIN_VOTERS
     if is_bounded and peer in job.places and not job.is_stopping:
-        gained_epochs = max(0.0, (header.stamp.epochs or 0.0) - job.places[peer])
+        gained_epochs = max(0.0, (header.delta_id.epochs or 0.0) - job.places[peer])
         num_steps = min(num_steps, int((gained_epochs + ROUNDING_EPOCHS) * header.steps_per_epoch))
     return replace(delta, num_steps=num_steps, steps_per_epoch=header.steps_per_epoch)
 
@@ -180,7 +180,7 @@ def _outer_step(
     included = tuple(
         IncludedDelta(
             peer=peer,
-            stamp=job.deltas[peer].header.stamp,
+            delta_id=job.deltas[peer].header.delta_id,
             num_tokens=sum(delta.tokens),
             is_clipped=delta.is_clipped or is_shortened or delta.num_steps == 0,
         )

@@ -170,5 +170,5 @@ class Reducer:
     def _counts(self, sender: PeerId, header: DeltaHeader) -> bool:
         view = self._view
         return validation.delta_counts(
-            view.state, view.peers, header.fragment, sender, header.stamp
+            view.state, view.peers, header.fragment, sender, header.delta_id
         )

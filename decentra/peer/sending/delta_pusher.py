@@ -21,7 +21,7 @@ from decentra.peer.sending.delta_tracker import Delta
 from decentra.peer.tasks import TRANSIENT_ERRORS, Signal, describe_error, loop_time, report_failure
 from decentra.peer.weights.trainer_sync import TrainerSync
 from decentra.protocol import timing, validation
-from decentra.protocol.messages import Stamp
+from decentra.protocol.messages import DeltaId
 from decentra.protocol.requests import DeltaHeader, PutDeltas
 from decentra.runtime.system import EventSink
 
@@ -38,9 +38,9 @@ class OutgoingDelta(NamedTuple):
 
 @dataclass(frozen=True)
 class _Receipt:
-    """One process of a reducer has received the delta with this stamp."""
+    """One process of a reducer has received the delta with this delta id."""
 
-    stamp: Stamp
+    delta_id: DeltaId
     reducer: PeerId
     reducer_process: str
     expires_at: float  # after this, the reducer seems to have forgotten the delta
@@ -70,11 +70,11 @@ class DeltaPusher:
         self._events = events
         self._busy_reducers: set[PeerId] = set()
         self._receipts: dict[FragmentId, _Receipt] = {}
-        self._untrained: dict[FragmentId, Stamp] = {}  # which their reducers do not know yet
+        self._untrained: dict[FragmentId, DeltaId] = {}  # which their reducers do not know yet
 
-    def announce_untrained(self, fragment: FragmentId, stamp: Stamp) -> None:
+    def announce_untrained(self, fragment: FragmentId, delta_id: DeltaId) -> None:
         """Queues a note for a fragment's reducer that no delta comes, so that it does not wait."""
-        self._untrained[fragment] = stamp
+        self._untrained[fragment] = delta_id
 
     def push(self, fragments: Iterable[FragmentId], tasks: asyncio.TaskGroup) -> None:
         """Starts requests to the idle reducers of these fragments, with all that they lack."""
@@ -91,10 +91,10 @@ class DeltaPusher:
 
     def outgoing(self, fragment: FragmentId, delta: Delta) -> OutgoingDelta:
         """Returns a delta as it is offered in the current term."""
-        stamp = replace(delta.stamp, term_id=self._view.state.term.id)
+        delta_id = replace(delta.delta_id, term_id=self._view.state.term.id)
         header = DeltaHeader(
             fragment,
-            stamp,
+            delta_id,
             delta.tokens,
             num_bytes=len(delta.packet),
             num_steps=delta.num_new_steps,
@@ -113,7 +113,7 @@ class DeltaPusher:
         outgoing = self.outgoing(fragment, delta)
         state = self._view.state
         newest = state.newest_delta(self._view.me, fragment)
-        if not validation.is_open(state, fragment, delta.stamp, newest):
+        if not validation.is_open(state, fragment, delta.delta_id, newest):
             return None  # its update is on the way here
         receipt = self._receipts.get(fragment)
         if receipt is None or not self._covers(receipt, outgoing, reducer):
@@ -126,7 +126,7 @@ class DeltaPusher:
 
     def _covers(self, receipt: _Receipt, outgoing: OutgoingDelta, reducer: PeerId) -> bool:
         return (
-            receipt.stamp == outgoing.header.stamp
+            receipt.delta_id == outgoing.header.delta_id
             and receipt.reducer == reducer
             and receipt.reducer_process == self._view.peer(reducer).process
         )
@@ -145,7 +145,7 @@ class DeltaPusher:
             expires_at = loop_time() + max(usual_s, PATIENCE_PER_UPLOAD * (loop_time() - began))
             for header, packet in deltas:
                 if packet:
-                    receipt = _Receipt(header.stamp, reducer, process, expires_at)
+                    receipt = _Receipt(header.delta_id, reducer, process, expires_at)
                     self._receipts[header.fragment] = receipt
                 else:
                     self._untrained.pop(header.fragment, None)

@@ -28,14 +28,14 @@ from decentra.peer.tasks import Signal, loop_time, report_failure
 from decentra.peer.weights.replica import Replica
 from decentra.peer.weights.trainer_sync import TrainerSync
 from decentra.protocol import validation
-from decentra.protocol.messages import Stamp
+from decentra.protocol.messages import DeltaId
 
 
 class DeltaSender:
     """The task that encodes deltas when they are due and has them delivered.
 
     Args:
-        process: Identifies this process of the peer in its stamps.
+        process: Identifies this process of the peer in its delta ids.
         session: The stream to the service.
         replica: The committed weights.
         trainer_sync: The trainer and the trackers.
@@ -67,7 +67,7 @@ class DeltaSender:
         self._replica = replica
         self._trainer_sync = trainer_sync
         self._ports = ports
-        self._stamp = Stamp(process, 0)  # the newest batch's stamp
+        self._delta_id = DeltaId(process, 0)  # the newest batch's delta id
         self._final_steps = 0  # the trainer's steps when `is_done` was set
         # Fragments that no token had trained, with the weights and the steps at that time.
         self._untrained: dict[FragmentId, tuple[Digest, int]] = {}
@@ -139,7 +139,7 @@ class DeltaSender:
             return
         trainer = self._trainer_sync.trainer
         began = loop_time()
-        self._stamp = replace(self._stamp, serial=self._stamp.serial + 1)
+        self._delta_id = replace(self._delta_id, sequence_number=self._delta_id.sequence_number + 1)
         await trainer.read(fragments, partial(self._encode_snapshot, fragments))
 
         packet_bytes = {}
@@ -151,12 +151,12 @@ class DeltaSender:
                 packet_bytes[fragment] = len(tracker.delta.packet)
                 continue
             self._untrained[fragment] = (self._replica.weights[fragment].digest, tracker.num_steps)
-            self.pusher.announce_untrained(fragment, self._stamp)
+            self.pusher.announce_untrained(fragment, self._delta_id)
         self.schedule.start_batch(packet_bytes, began)
         if packet_bytes:
             self._ports.events.emit(
                 "deltas-encoded",
-                serial=self._stamp.serial,
+                sequence_number=self._delta_id.sequence_number,
                 num_fragments=len(packet_bytes),
                 num_bytes=sum(packet_bytes.values()),
                 num_steps=trainer.totals.num_steps,
@@ -182,7 +182,7 @@ class DeltaSender:
         # Read these before any wait: the trainer goes on, and the copy lacks its later steps.
         progress = {fragment: trainer.progress_of(fragment) for fragment in fragments}
         is_last = self.schedule.is_ending
-        self._stamp = replace(self._stamp, epochs=self.schedule.epochs)
+        self._delta_id = replace(self._delta_id, epochs=self.schedule.epochs)
         async with weights.lock:
             jobs = self._jobs_for(progress, is_last=is_last)
             for tracker in await self._ports.compute(_encode_deltas, jobs, trainer.memory):
@@ -202,7 +202,7 @@ class DeltaSender:
                 tracker=copy(tracker),
                 weights_N=weights[fragment].values_N,
                 progress=fragment_progress,
-                stamp=replace(self._stamp, num_rollbacks=state.num_rollbacks),
+                delta_id=replace(self._delta_id, num_rollbacks=state.num_rollbacks),
                 is_last=is_last,
             )
             jobs.append(job)
@@ -216,7 +216,7 @@ class _EncodeJob:
     tracker: DeltaTracker
     weights_N: Tensor
     progress: TrainerProgress
-    stamp: Stamp
+    delta_id: DeltaId
     is_last: bool
 
 
@@ -224,5 +224,5 @@ def _encode_deltas(jobs: Sequence[_EncodeJob], memory: SharedMemory) -> list[Del
     """Returns the trackers with their new deltas. Blocks."""
     for job in jobs:
         live_N = memory.live(job.tracker.fragment.id)
-        job.tracker.encode(live_N, job.weights_N, job.progress, job.stamp, is_last=job.is_last)
+        job.tracker.encode(live_N, job.weights_N, job.progress, job.delta_id, is_last=job.is_last)
     return [job.tracker for job in jobs]

@@ -11,8 +11,9 @@ is in flight. An entry changes them like this:
 | moves the fragment without it | W + u | z + u |
 
 `log.fate` tells these cases apart from the state after an entry, so a peer that skips entries
-comes to the same result. A delta keeps its serial and its bytes, also after a rollback that keeps
-progress: a later term may start from a log that has merged it, and the peer must recognise it then.
+comes to the same result. A delta keeps its sequence number and its bytes, also after a rollback
+that keeps progress: a later term may start from a log that has merged it, and the peer must
+recognise it then.
 
 What a codec leaves out of a delta stays in z, so it is part of the next delta. This is error
 feedback (arXiv 1901.09847) without a separate buffer.
@@ -36,7 +37,7 @@ from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.outer.step import codec_of_deltas
 from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.protocol import log
-from decentra.protocol.messages import Stamp
+from decentra.protocol.messages import DeltaId
 
 
 @dataclass(frozen=True)
@@ -45,7 +46,7 @@ class Delta:
 
     Attributes:
         packet: The bytes that are sent.
-        stamp: Identifies the delta in the log.
+        delta_id: Identifies the delta in the log.
         tokens: The tokens that it claims, in total or for each expert.
         num_steps: The trainer's steps when it was encoded.
         num_new_steps: How many of them no merged delta has.
@@ -56,7 +57,7 @@ class Delta:
     """
 
     packet: bytes
-    stamp: Stamp
+    delta_id: DeltaId
     tokens: tuple[int, ...]
     num_steps: int
     num_new_steps: int
@@ -101,7 +102,7 @@ class DeltaTracker:
         live_N: Tensor,
         weights_N: Tensor,
         progress: TrainerProgress,
-        stamp: Stamp,
+        delta_id: DeltaId,
         *,
         is_last: bool,
     ) -> Delta | None:
@@ -111,7 +112,7 @@ class DeltaTracker:
             live_N: The trainer's weights, fp32.
             weights_N: The committed weights, fp32.
             progress: The trainer's steps and tokens behind `live_N`.
-            stamp: The identity of the new delta.
+            delta_id: The identity of the new delta.
             is_last: The trainer makes no further step.
 
         Returns:
@@ -135,7 +136,7 @@ class DeltaTracker:
         packet = encode_packet(self.fragment, delta_N, codec)
         self.delta = Delta(
             packet=packet,
-            stamp=stamp,
+            delta_id=delta_id,
             tokens=tokens,
             num_steps=progress.num_steps,
             num_new_steps=max(0, progress.num_steps - self.num_steps),
@@ -169,12 +170,12 @@ class DeltaTracker:
         delta = self.delta
         if delta is None:
             return None
-        fate = log.fate(delta.stamp, fragment_state, newest)
+        fate = log.fate(delta.delta_id, fragment_state, newest)
         if fate is log.Fate.OPEN:
             return None
         if fate is log.Fate.VOID:
-            stamp = replace(delta.stamp, num_rollbacks=fragment_state.num_rollbacks)
-            self.delta = replace(delta, stamp=stamp)
+            delta_id = replace(delta.delta_id, num_rollbacks=fragment_state.num_rollbacks)
+            self.delta = replace(delta, delta_id=delta_id)
             return None
 
         self.delta = None

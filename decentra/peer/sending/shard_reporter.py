@@ -10,7 +10,7 @@ from decentra.peer.network.session import ServiceSession
 from decentra.peer.tasks import loop_time
 from decentra.protocol.shards import SHARDS_PER_READER, ShardReport, unread_rows
 
-POLL_S = 0.25  # longer than `dealer.MIN_DEAL_INTERVAL_S`
+POLL_S = 0.25  # longer than `shard_assigner.MIN_DEAL_INTERVAL_S`
 REPORT_INTERVAL_S = 1.0  # a machine that dies leaves the rows of this time to be read again
 
 

@@ -377,15 +377,23 @@ class TrustChain:
             raise Revoked(f"the organiser revoked {caller}")
         return self.check_credentials(lent, peer_id_of(loan.signer))
 
-    def earlier_admission(self, credentials: bytes, peer: PeerId) -> Admission | None:
-        """Returns the admission of `peer` in the credentials, even if it is revoked, or None."""
+    def earlier_admission(
+        self, credentials: bytes, peer: PeerId, service_public: bytes | None = None
+    ) -> Admission | None:
+        """Returns the admission of `peer` in the credentials, even if it is revoked, or None.
+
+        Args:
+            credentials: The result of `pack_credentials`.
+            peer: The peer that showed them.
+            service_public: The key that has to have signed it; by default that of any host.
+        """
         try:
-            admission = self._cached_admission(credentials)
+            admission = self._verify_admission(credentials, service_public)
         except Refused:
             return None
         return admission if admission.peer == peer else None
 
-    def _verify_admission(self, credentials: bytes) -> Admission:
+    def _verify_admission(self, credentials: bytes, signer: bytes | None = None) -> Admission:
         if not credentials:
             raise Refused("no credentials were shown; join the run first")
         try:
@@ -393,7 +401,7 @@ class TrustChain:
         except RejectedPayload as error:
             raise Refused(f"credentials: {error.detail}") from None
         certificate = self.check_certificate(parts.certificate)
-        admission, _ = self.verify(Admission, parts.admission, certificate.service_public)
+        admission, _ = self.verify(Admission, parts.admission, signer or certificate.service_public)
         return admission
 
     def check_token(self, signed: bytes, now_s: float) -> Token:

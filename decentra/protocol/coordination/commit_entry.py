@@ -22,11 +22,11 @@ class _DeltaKey(NamedTuple):
 
     peer: PeerId
     process: str
-    serial: int
+    sequence_number: int
 
     @staticmethod
     def of(delta: IncludedDelta) -> _DeltaKey:
-        return _DeltaKey(delta.peer, delta.stamp.process, delta.stamp.serial)
+        return _DeltaKey(delta.peer, delta.delta_id.process, delta.delta_id.sequence_number)
 
 
 def build_commit(
@@ -74,11 +74,11 @@ def _senders_of(
             deltas_by_key.setdefault(_DeltaKey.of(delta), []).append(delta)
     senders = {}
     for key, deltas in sorted(deltas_by_key.items()):
-        places = [delta.stamp.epochs for delta in deltas if delta.stamp.epochs is not None]
+        places = [delta.delta_id.epochs for delta in deltas if delta.delta_id.epochs is not None]
         senders[key] = log.CommittedDelta(
             peer=key.peer,
             process=key.process,
-            serial=key.serial,
+            sequence_number=key.sequence_number,
             num_tokens=max(delta.num_tokens for delta in deltas),
             is_clipped=any(delta.is_clipped for delta in deltas),
             epochs=_bounded_epochs(state, max(places, default=None)),

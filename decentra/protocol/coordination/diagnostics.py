@@ -55,8 +55,8 @@ def describe_wait(recovery: Recovery, ending: Ending, clock: ClockView, now: flo
         return "no peer is here"
     if recovery.lost_since:
         return (
-            "the host lacks the newest weights; "
-            "waits for a peer that has them, or for 'decentra rollback'"
+            "the host lacks the newest weights, and waits for a peer that has them; "
+            "'decentra host --take-over' goes on from any peer's folder"
         )
     if state.is_stopping:
         awaited = list_peers(unfinished) or "the host to get the last weights"

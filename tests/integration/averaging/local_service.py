@@ -214,7 +214,7 @@ class LocalService:
 
     def skip_wait(self) -> None:
         """Skips the seconds for which a restarted service waits for its peers."""
-        self.service._gate.open()
+        self.service._barrier.open()
 
     async def stop(self, *, num_kept_entries: int | None = None) -> None:
         """Stops the service. `num_kept_entries` truncates its log, like an older backup."""
@@ -265,7 +265,7 @@ async def local_service(*, is_started: bool = True) -> AsyncIterator[LocalServic
         name="test",
         admission=AdmissionSpec(mode="invited"),
         model=ModelSpec(num_experts=1),
-        genesis={FRAGMENT: INITIAL_WEIGHTS},
+        initial_checkpoint={FRAGMENT: INITIAL_WEIGHTS},
     )
     with TemporaryDirectory() as folder:
         host = LocalService(manifest, Path(folder))

@@ -45,6 +45,7 @@ from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.auth.signed_log import SignedLog, sign_entries
 from decentra.protocol.messages import (
     Counters,
+    DeltaId,
     Goodbye,
     Heartbeat,
     Hello,
@@ -52,7 +53,6 @@ from decentra.protocol.messages import (
     LogPosition,
     Rejected,
     Role,
-    Stamp,
     SwarmView,
     UpdateReport,
 )
@@ -96,7 +96,7 @@ def log_of(host: LocalService, entries: Sequence[bytes]) -> SignedLog:
 async def commit_update(host: LocalService, sender: Keypair = ALICE) -> None:
     """Has the host's peer report an update with the delta of a trainer that is connected."""
     state = host.service.signed_log.state
-    included = IncludedDelta(sender.peer_id, Stamp("p", 1, term_id=state.term.id), 64)
+    included = IncludedDelta(sender.peer_id, DeltaId("p", 1, term_id=state.term.id), 64)
     start = state.fragment_states[FRAGMENT].entry
     report = UpdateReport(
         FRAGMENT, start, HOST.peer_id, Digest("b" * 64), 10, (included,), (64,), weights=NEW_WEIGHTS
@@ -113,7 +113,9 @@ async def download(client: AveragingClient, request: GetBlob = GET_BLOB) -> byte
 
 
 def put_deltas(*sizes: int) -> PutDeltas:
-    return PutDeltas(tuple(DeltaHeader(FRAGMENT, Stamp("p", 1), num_bytes=size) for size in sizes))
+    return PutDeltas(
+        tuple(DeltaHeader(FRAGMENT, DeltaId("p", 1), num_bytes=size) for size in sizes)
+    )
 
 
 async def assert_can_connect(client: AveragingClient) -> None:

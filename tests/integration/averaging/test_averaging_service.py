@@ -29,7 +29,14 @@ from decentra.protocol.auth.credentials import Certificate, TrustChain, sign_sta
 from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.auth.signed_log import SignedLog
 from decentra.protocol.coordination.admission import Applicant
-from decentra.protocol.messages import Hello, IncludedDelta, LogPosition, Role, Stamp, UpdateReport
+from decentra.protocol.messages import (
+    DeltaId,
+    Hello,
+    IncludedDelta,
+    LogPosition,
+    Role,
+    UpdateReport,
+)
 from decentra.storage.log_store import LogStore
 from tests.integration.averaging.local_service import RUN_KEY, SERVICE_KEY, run_inline
 from tests.recorder import Recorder
@@ -41,7 +48,7 @@ MANIFEST = Manifest(
     name="test",
     admission=AdmissionSpec(mode="open"),
     model=ModelSpec(num_experts=1),
-    genesis=dict.fromkeys(FRAGMENTS, Digest("0" * 64)),
+    initial_checkpoint=dict.fromkeys(FRAGMENTS, Digest("0" * 64)),
 )
 # The admissions of the crowd need new pages.
 HOST, ANNA, BEN, *CROWD = [Keypair.from_seed(bytes([number]) * 32).peer_id for number in range(43)]
@@ -137,7 +144,7 @@ async def next_message(mailbox: Mailbox) -> Any:
     return messages[0]
 
 
-def report(service: Service, serial: int) -> UpdateReport:
+def report(service: Service, sequence_number: int) -> UpdateReport:
     """Returns an update of the dense module's newest weights, with one delta of Anna."""
     state = service.signed_log.state
     return UpdateReport(
@@ -146,9 +153,13 @@ def report(service: Service, serial: int) -> UpdateReport:
         reducer=HOST,
         update=Digest("b" * 64),
         num_bytes=10,
-        included=(IncludedDelta(ANNA, Stamp("p", serial, term_id=state.term.id), num_tokens=64),),
+        included=(
+            IncludedDelta(
+                ANNA, DeltaId("p", sequence_number, term_id=state.term.id), num_tokens=64
+            ),
+        ),
         tokens=(64,),
-        weights=Digest(f"{serial:064}"),
+        weights=Digest(f"{sequence_number:064}"),
     )
 
 
@@ -158,9 +169,9 @@ async def num_commits_after(service: Service, update: UpdateReport) -> int:
     return service.signed_log.state.num_commits
 
 
-async def commit(service: Service, serials: Iterable[int]) -> None:
-    for serial in serials:
-        assert await num_commits_after(service, report(service, serial)) == serial
+async def commit(service: Service, sequence_numbers: Iterable[int]) -> None:
+    for sequence_number in sequence_numbers:
+        assert await num_commits_after(service, report(service, sequence_number)) == sequence_number
 
 
 async def earlier_run(folder: Path, num_commits: int) -> list[bytes]:
@@ -243,7 +254,7 @@ def test_a_delta_counts_once_across_a_snapshot_and_a_restart(tmp_path: Path) -> 
             assert len(service.signed_log.tail) == 1, "a snapshot follows each revocation"
         async with serving(tmp_path) as service:
             await connect_both(service)
-            assert await num_commits_after(service, report(service, serial=2)) == 2
+            assert await num_commits_after(service, report(service, sequence_number=2)) == 2
             await commit(service, [3])
 
     run(scenario())
@@ -254,7 +265,7 @@ def test_only_the_host_reports_updates(tmp_path: Path) -> None:
         async with serving(tmp_path) as service:
             await join(service, ANNA)
             await connect_both(service)
-            service.deliver(ANNA, report(service, serial=1))
+            service.deliver(ANNA, report(service, sequence_number=1))
             assert await num_commits_after(service, replace(report(service, 1), reducer=ANNA)) == 0
             await commit(service, [1])
 

@@ -103,7 +103,7 @@ def test_a_replaced_run_key_is_noticed(hosted: HostedRun, tmp_path: Path) -> Non
 
 def test_damaged_initial_weights_stop_the_host(offline: RunDir, tmp_path: Path) -> None:
     run = copy_run(offline, tmp_path)
-    weights = next(run.genesis.iterdir())
+    weights = next(run.initial_checkpoint.iterdir())
     weights.write_bytes(weights.read_bytes()[:-1])
     host(run).refused(INTEGRITY, weights.name, "missing or damaged")
 

@@ -22,7 +22,7 @@ from decentra.protocol.auth.credentials import (
     sign_statement,
 )
 from decentra.protocol.auth.keys import Keypair
-from decentra.protocol.messages import Role, Stamp
+from decentra.protocol.messages import DeltaId, Role
 from decentra.protocol.requests import DeltaHeader, GetBlob, GetSwarm, PutDeltas
 from tests.integration.averaging.local_service import (
     BLOB,
@@ -87,7 +87,7 @@ def test_peers_exchange_deltas_and_blobs_on_one_stream(tmp_path: Path) -> None:
             exchange = anna.exchange()
             packets = [BLOB, b"", b"small"]
             sizes = map(len, packets)
-            headers = [DeltaHeader(FRAGMENT, Stamp("p", 1), num_bytes=size) for size in sizes]
+            headers = [DeltaHeader(FRAGMENT, DeltaId("p", 1), num_bytes=size) for size in sizes]
             await exchange.request(
                 ben.id, PutDeltas(tuple(headers)), pytest.fail, chunks_of(*packets)
             )

@@ -18,7 +18,7 @@ from decentra.models.building import build_empty
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.experts import Projection, named_projections
 from decentra.models.frozen import FrozenMatrix, FrozenStorage
-from decentra.models.hf.pretrained import build_skeleton
+from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.packing import pack_fragment
 from decentra.models.scratch import make_config
 from decentra.models.size import assign_modules
@@ -69,8 +69,8 @@ async def owner_of_expert_0(bits: int) -> AsyncIterator[MixturePeer]:
     """Yields a peer that has loaded all weights, with frozen copies in this precision."""
     torch.manual_seed(0)
     config = make_config(CONFIG)
-    shapes = tensor_shapes(build_skeleton(config))
-    modules = assign_modules(build_skeleton(config), shapes)
+    shapes = tensor_shapes(build_meta_model(config))
+    modules = assign_modules(build_meta_model(config), shapes)
     layout = build_layout(shapes.items(), module_of=modules.__getitem__)
     run_weights = {part.id: 0.1 * torch.randn(part.num_elements) for part in layout.fragments}
     model = build_empty(config, FrozenStorage(bits))

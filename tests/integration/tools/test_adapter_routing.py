@@ -11,8 +11,8 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from decentra.models.hf.gate import ADAPTER_WEIGHTS
-from decentra.tools.adapter_routing import ADAPTERS_FOLDER, CARD_FILE, STATES_FILE
+from decentra.models.hf.sanitiser import ADAPTER_WEIGHTS
+from decentra.tools.adapter_routing import ADAPTERS_FOLDER, INDEX_FILE, STATES_FILE
 from tests.e2e.in_process import decentra
 from tests.unit.pretrained import pretrained
 
@@ -108,7 +108,7 @@ def test_forgetting_an_owner_gives_the_model_that_never_had_it(
     assert run_model_command("forget", combined, reduced, "--owner", "ben")["forgotten"] == "ben"
 
     weights = [f"{ADAPTERS_FOLDER}/{owner}/{ADAPTER_WEIGHTS}" for owner in ("anna", "cleo")]
-    for name in (CARD_FILE, STATES_FILE, *weights):
+    for name in (INDEX_FILE, STATES_FILE, *weights):
         assert (reduced / name).read_bytes() == (expected / name).read_bytes(), name
     assert not (reduced / ADAPTERS_FOLDER / "ben").exists()
 

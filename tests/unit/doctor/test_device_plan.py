@@ -48,7 +48,7 @@ def llama(billions: float, num_layers: int, hidden_size: int, *, is_adapter: boo
         hidden_size=hidden_size,
         vocab_size=vocab_size,
         layer_activations=20 * hidden_size,
-        logged_dense=num_parameters // 400 if is_adapter else num_parameters,
+        trainable_dense=num_parameters // 400 if is_adapter else num_parameters,
     )
     files = {ADAPTER: ()} if is_adapter else {}
     return Manifest(name="a", model=ModelSpec(size=size, is_pretrained=True), files=files)

@@ -26,7 +26,7 @@ from decentra.ids import DENSE, STATISTICS, ModuleId, expert_module, experts_of,
 
 Parameters = list[tuple[str, tuple[int, ...]]]
 
-MANIFEST = Manifest(name="own", model=ModelSpec(size=ModelSize(logged_dense=17)))
+MANIFEST = Manifest(name="own", model=ModelSpec(size=ModelSize(trainable_dense=17)))
 
 
 def expert_parameters(

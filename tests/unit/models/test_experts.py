@@ -20,7 +20,7 @@ from decentra.models.building import build_empty, load_tensors, replace_experts
 from decentra.models.checkpoints import CheckpointReader, write_model
 from decentra.models.experts import named_projections, unfreeze_experts
 from decentra.models.frozen import FrozenMatrix, FrozenStorage
-from decentra.models.hf.pretrained import build_skeleton
+from decentra.models.hf.pretrained import build_meta_model
 from tests.unit.mixtures import FAMILIES, save_mixture
 
 TOKENS_BT = torch.randint(1, 300, (2, 12), generator=torch.Generator().manual_seed(0))
@@ -41,7 +41,7 @@ def load(folder: Path, bits: int = 32) -> Any:
 
 def add_random_adapters(model: Any, *, with_dense: bool = False) -> Any:
     """Returns the configuration of the adapters."""
-    config = adapters.make_lora_config(build_skeleton(model.config), 4, with_dense=with_dense)
+    config = adapters.make_lora_config(build_meta_model(model.config), 4, with_dense=with_dense)
     adapters.add_adapters(model, config)
     torch.manual_seed(0)
     for parameter in model.parameters():

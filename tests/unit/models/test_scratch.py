@@ -14,7 +14,7 @@ from decentra.models.building import read_tensor
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.evaluate import evaluate
 from decentra.models.experts import fused_modules
-from decentra.models.hf.pretrained import build_skeleton
+from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.scratch import EARLY_EXIT_WEIGHT, Z_LOSS_WEIGHT, make_config, training_loss
 from decentra.models.slicing import slice_config
 from tests.training import WindowSampler, as_batch, train
@@ -70,10 +70,10 @@ def test_a_model_of_any_family_learns(values: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_routers_are_recognised(family: str) -> None:
-    skeleton = build_skeleton(make_config(family_config(family)))
-    shapes = tensor_shapes(skeleton)
+    meta_model = build_meta_model(make_config(family_config(family)))
+    shapes = tensor_shapes(meta_model)
     routers = [shape for name, shape in shapes.items() if is_router(name)]
-    assert routers == [(NUM_EXPERTS, SHAPE["hidden_size"])] * len(fused_modules(skeleton))
+    assert routers == [(NUM_EXPERTS, SHAPE["hidden_size"])] * len(fused_modules(meta_model))
 
 
 def test_the_loss_has_a_balancing_loss_and_a_z_loss() -> None:

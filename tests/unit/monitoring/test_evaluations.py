@@ -29,7 +29,7 @@ DENSE_RUN = Manifest(
     name="dense",
     admission=AdmissionSpec(mode="open"),
     model=ModelSpec(num_experts=1),
-    genesis={DENSE: Digest("0" * 64)},
+    initial_checkpoint={DENSE: Digest("0" * 64)},
 )
 STATS = TrainingStats(
     num_rows=236,

@@ -49,7 +49,7 @@ def small_run(*, has_trained: bool) -> RunReport:
     manifest = Manifest(
         name="small-run",
         model=ModelSpec(num_experts=2),
-        genesis=dict.fromkeys(FRAGMENTS, INITIAL_WEIGHTS),
+        initial_checkpoint=dict.fromkeys(FRAGMENTS, INITIAL_WEIGHTS),
     )
     coordinator, _ = started(manifest)
     coordinator.admit(Applicant(TRAINER, Role.TRAINER, "p", "trainer", Rights("t")), 0.0)

@@ -15,7 +15,7 @@ from decentra.ids import Digest, FragmentId
 from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.protocol import log
-from decentra.protocol.messages import Stamp
+from decentra.protocol.messages import DeltaId
 
 FRAGMENT = build_layout([("up.weight", (64, 128))])[FragmentId("dense/0")]
 MOVED = log.FragmentState(FRAGMENT.id, Digest("w"))
@@ -36,11 +36,13 @@ def test_a_finished_peer_sends_what_its_last_coarse_delta_left_out(codec: str) -
     tracker = new_tracker(codec)
     live_N = noise(1)
     weights_N = torch.zeros_like(live_N)
-    for serial, is_last in ((1, False), (2, True)):
-        delta = tracker.encode(live_N, weights_N, PROGRESS, Stamp("p", serial), is_last=is_last)
+    for sequence_number, is_last in ((1, False), (2, True)):
+        delta = tracker.encode(
+            live_N, weights_N, PROGRESS, DeltaId("p", sequence_number), is_last=is_last
+        )
         assert delta is not None
         weights_N += delta.decoded(FRAGMENT).dense()
-        assert tracker.settle(MOVED, log.MergedDelta("p", serial)) is delta
+        assert tracker.settle(MOVED, log.MergedDelta("p", sequence_number)) is delta
         assert tracker.is_complete == is_last
     assert (live_N - weights_N).norm() < 0.15 * live_N.norm()
     assert tracker.counted_tokens == PROGRESS.tokens
@@ -50,12 +52,14 @@ def test_a_finished_peer_sends_the_rest_of_a_shortened_delta() -> None:
     tracker = new_tracker("fp32", outer={"rule": "average"})
     live_N = noise(0)
     weights_N = torch.zeros_like(live_N)
-    for serial, step_fraction in enumerate((0.25, 0.5, 1.0), start=1):
+    for sequence_number, step_fraction in enumerate((0.25, 0.5, 1.0), start=1):
         assert not tracker.is_complete
-        delta = tracker.encode(live_N, weights_N, PROGRESS, Stamp("p", serial), is_last=True)
+        delta = tracker.encode(
+            live_N, weights_N, PROGRESS, DeltaId("p", sequence_number), is_last=True
+        )
         assert delta is not None
         weights_N += step_fraction * delta.decoded(FRAGMENT).dense()
-        tracker.settle(MOVED, log.MergedDelta("p", serial, step_fraction))
+        tracker.settle(MOVED, log.MergedDelta("p", sequence_number, step_fraction))
     assert tracker.is_complete
     torch.testing.assert_close(weights_N, live_N)
 
@@ -74,8 +78,10 @@ def test_the_tokens_of_a_delta_count_once_the_log_has_it(
 ) -> None:
     tracker = new_tracker("fp32")
     live_N = torch.ones(FRAGMENT.num_elements)
-    delta = tracker.encode(live_N, torch.zeros_like(live_N), PROGRESS, Stamp("p", 3), is_last=False)
+    delta = tracker.encode(
+        live_N, torch.zeros_like(live_N), PROGRESS, DeltaId("p", 3), is_last=False
+    )
     tracker.settle(replace(MOVED, num_rollbacks=num_rollbacks), newest)
-    offered = replace(delta, stamp=Stamp("p", 3, num_rollbacks))
+    offered = replace(delta, delta_id=DeltaId("p", 3, num_rollbacks))
     assert tracker.delta == (offered if is_in_flight else None)
     assert tracker.counted_tokens == counted

@@ -18,7 +18,7 @@ from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.outer.clipping import Clipper
 from decentra.ids import PeerId
 from decentra.peer.reducing.merge import ReceivedDelta, merge_all
-from decentra.protocol.messages import Stamp
+from decentra.protocol.messages import DeltaId
 from decentra.protocol.requests import DeltaHeader
 from decentra.storage.files import BlobStore
 from tests.unit.compression.helpers import fragment_of
@@ -67,11 +67,11 @@ class Rounds:
         self.clipper = Clipper(FRAGMENT, self.manifest.outer.max_weight)
         self.places: dict[PeerId, float] = {}
         self.trainers: set[PeerId] = set()
-        self.serial = 0
+        self.sequence_number = 0
 
     def applied(self, *deltas: Sent, is_stopping: bool = False) -> list[float]:
         """Merges a round, and returns the fraction of each delta that the update has."""
-        self.serial += 1
+        self.sequence_number += 1
         received = {PeerId(f"peer-{delta.row}"): self._encode(delta) for delta in deltas}
         self.trainers.update(received)
         job = replace(
@@ -83,7 +83,7 @@ class Rounds:
         )
         (result,) = merge_all([job], self.blobs)
         for delta in result.report.included:
-            self.places[delta.peer] = max(delta.stamp.epochs, self.places.get(delta.peer, 0.0))
+            self.places[delta.peer] = max(delta.delta_id.epochs, self.places.get(delta.peer, 0.0))
         update_N = decode_packet(result.packet, FRAGMENT).dense()
         return [float(update_N[delta.row * BLOCK]) / (delta.value or 1) for delta in deltas]
 
@@ -93,7 +93,7 @@ class Rounds:
         packet = encode_packet(FRAGMENT, values.flatten(), "fp32")
         header = DeltaHeader(
             FRAGMENT.id,
-            Stamp("p", self.serial, epochs=delta.epochs),
+            DeltaId("p", self.sequence_number, epochs=delta.epochs),
             tokens=(100 * delta.num_steps,),
             num_bytes=len(packet),
             num_steps=delta.num_steps,

@@ -10,7 +10,7 @@ from decentra.config import Manifest, parse_config
 from decentra.deltas.compression.packet import encode_packet
 from decentra.peer.reducing.merge import MergeResult, ReceivedDelta, merge_all
 from decentra.peer.reducing.reducer import DeltaInbox
-from decentra.protocol.messages import Stamp
+from decentra.protocol.messages import DeltaId
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.validation import MAX_LAST_DELTAS
 from decentra.storage.files import BlobStore
@@ -23,7 +23,9 @@ SIGNS_N = vector(FRAGMENT.num_elements, 1).sign()
 
 
 def received(packet: bytes, now: float = 0.0) -> ReceivedDelta:
-    return ReceivedDelta(DeltaHeader(FRAGMENT.id, Stamp("p", 1), (100,), len(packet)), packet, now)
+    return ReceivedDelta(
+        DeltaHeader(FRAGMENT.id, DeltaId("p", 1), (100,), len(packet)), packet, now
+    )
 
 
 def merged(folder: Path, codec: str, annas: bytes, bens: bytes) -> MergeResult:

@@ -12,7 +12,7 @@ from decentra.protocol import log
 from decentra.protocol.coordination.admission import Applicant
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.effects import Effect, Write
-from decentra.protocol.messages import Hello, IncludedDelta, Role, Stamp, Term, UpdateReport
+from decentra.protocol.messages import DeltaId, Hello, IncludedDelta, Role, Term, UpdateReport
 from decentra.protocol.run_state import RunState
 from tests.digests import fake_digest
 
@@ -39,7 +39,7 @@ def manifest(
         placement=PlacementSpec(experts_per_peer=1),
         admission=AdmissionSpec(mode="open", max_peers=max_peers),
         rounds=RoundSpec(**rounds),
-        genesis=dict.fromkeys(fragments, INITIAL_WEIGHTS),
+        initial_checkpoint=dict.fromkeys(fragments, INITIAL_WEIGHTS),
     )
 
 
@@ -51,12 +51,12 @@ def with_shares(
     rules = rules.model_copy(
         update={"placement": PlacementSpec(num_shares=num_shares, **placement)}
     )
-    genesis = {}
+    initial_checkpoint = {}
     for group in rules.expert_groups():
         module = expert_module(group[0], group[-1])
-        genesis[FragmentId(f"{module}/0")] = INITIAL_WEIGHTS
-        genesis[FragmentId(f"{module}/1")] = INITIAL_WEIGHTS
-    return rules.model_copy(update={"genesis": genesis})
+        initial_checkpoint[FragmentId(f"{module}/0")] = INITIAL_WEIGHTS
+        initial_checkpoint[FragmentId(f"{module}/1")] = INITIAL_WEIGHTS
+    return rules.model_copy(update={"initial_checkpoint": initial_checkpoint})
 
 
 def started(rules: Manifest, *trainers: str) -> tuple[Coordinator, list[Effect]]:
@@ -108,22 +108,24 @@ def reducer_of(coordinator: Coordinator, fragment: FragmentId = DENSE) -> PeerId
 
 def report(
     coordinator: Coordinator,
-    serial: int,
+    sequence_number: int,
     *senders: PeerId,
     fragment: FragmentId = DENSE,
     **changes: Any,
 ) -> UpdateReport:
     """Returns the report of an update that the host has made from the newest weights."""
     fragment_state = coordinator.state.fragment_states[fragment]
-    stamp = Stamp("p", serial, fragment_state.num_rollbacks, coordinator.state.term.id)
+    delta_id = DeltaId(
+        "p", sequence_number, fragment_state.num_rollbacks, coordinator.state.term.id
+    )
     update = UpdateReport(
         fragment,
         start=fragment_state.entry,
         reducer=HOST,
-        update=fake_digest(f"u{serial}"),
+        update=fake_digest(f"u{sequence_number}"),
         num_bytes=9,
-        weights=fake_digest(f"{fragment_state.weights}+{serial}"),
-        included=tuple(IncludedDelta(peer, stamp, num_tokens=5) for peer in senders),
+        weights=fake_digest(f"{fragment_state.weights}+{sequence_number}"),
+        included=tuple(IncludedDelta(peer, delta_id, num_tokens=5) for peer in senders),
         tokens=(5,),
     )
     return replace(update, **changes)
@@ -136,13 +138,15 @@ def submit(coordinator: Coordinator, update: UpdateReport, now: float = 0.0) -> 
 
 def merge(
     coordinator: Coordinator,
-    serial: int,
+    sequence_number: int,
     *senders: PeerId,
     fragment: FragmentId = DENSE,
     now: float = 0.0,
 ) -> list[Effect]:
     """Submits an update with one delta from each sender."""
-    return submit(coordinator, report(coordinator, serial, *senders, fragment=fragment), now)
+    return submit(
+        coordinator, report(coordinator, sequence_number, *senders, fragment=fragment), now
+    )
 
 
 def entries_in(effects: Iterable[Effect]) -> list[log.Entry]:

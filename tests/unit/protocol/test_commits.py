@@ -11,7 +11,7 @@ from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log
 from decentra.protocol.coordination.effects import Write
 from decentra.protocol.limits import first_limit
-from decentra.protocol.messages import IncludedDelta, Stamp
+from decentra.protocol.messages import DeltaId, IncludedDelta
 from tests.digests import fake_digest
 from tests.unit.protocol.coordinating import (
     ANNA,
@@ -30,7 +30,7 @@ from tests.unit.protocol.coordinating import (
     submit,
 )
 
-ANNAS_DELTA = IncludedDelta(ANNA, Stamp("p", 1, term_id="1"), num_tokens=5)
+ANNAS_DELTA = IncludedDelta(ANNA, DeltaId("p", 1, term_id="1"), num_tokens=5)
 
 
 def test_an_update_is_committed_once_the_host_reports_it() -> None:
@@ -77,14 +77,14 @@ def test_an_update_counts_only_if_all_its_deltas_do() -> None:
     coordinator.command(log.Rollback(((DENSE, INITIAL_WEIGHTS),), "back"), 0.0)
 
     (valid,) = report(coordinator, 3, CLEO).included
-    stamp = valid.stamp
+    delta_id = valid.delta_id
     for peer, stale in [
-        (ANNA, stamp),  # was merged already
-        (BEN, replace(stamp, num_rollbacks=0)),
-        (BEN, replace(stamp, term_id="earlier")),
-        (DORA, stamp),  # is revoked
-        (HOST, stamp),  # does not train
-        (PeerId("stranger"), stamp),
+        (ANNA, delta_id),  # was merged already
+        (BEN, replace(delta_id, num_rollbacks=0)),
+        (BEN, replace(delta_id, term_id="earlier")),
+        (DORA, delta_id),  # is revoked
+        (HOST, delta_id),  # does not train
+        (PeerId("stranger"), delta_id),
     ]:
         included = (valid, IncludedDelta(peer, stale, 5))
         assert not submit(coordinator, report(coordinator, 3, included=included))
@@ -99,7 +99,7 @@ def test_a_delta_counts_only_from_the_newest_process(process: str, counts: bool)
         greet(coordinator, ANNA, process=annas_process)
         coordinator.detach(ANNA, annas_process, 0.0)
 
-    delta = replace(ANNAS_DELTA, stamp=replace(ANNAS_DELTA.stamp, process=process))
+    delta = replace(ANNAS_DELTA, delta_id=replace(ANNAS_DELTA.delta_id, process=process))
     assert bool(submit(coordinator, report(coordinator, 1, included=(delta,)))) == counts
 
 

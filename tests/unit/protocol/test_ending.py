@@ -73,11 +73,11 @@ def test_a_trainer_that_sends_on_after_a_stop_has_two_deltas_and_a_deadline() ->
     coordinator, _ = started(manifest(), ANNA, BEN)
     coordinator.command(log.Stopping("enough"), 0.0)
     deadline = 2 + int(coordinator.state.manifest.patience_s)
-    for serial in range(1, deadline):
-        coordinator.handle(ANNA, DONE, serial)
-        coordinator.handle(BEN, NOT_DONE, serial)
-        merge(coordinator, serial, BEN, now=serial)
-        assert not is_over_at(coordinator, serial)
+    for sequence_number in range(1, deadline):
+        coordinator.handle(ANNA, DONE, sequence_number)
+        coordinator.handle(BEN, NOT_DONE, sequence_number)
+        merge(coordinator, sequence_number, BEN, now=sequence_number)
+        assert not is_over_at(coordinator, sequence_number)
     assert coordinator.state.num_rounds == 2
     assert is_over_at(coordinator, deadline)
 

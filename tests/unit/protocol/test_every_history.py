@@ -12,7 +12,7 @@ single fragment. It explores every order of these events:
 
 Each step adds 1 to an element of the weights that no other step touches. So an element says how
 often its step has been counted. The test only supplies what `peer` does around the tracker: it
-stamps deltas, offers them, and moves the live weights as the tracker's module describes.
+delta ids deltas, offers them, and moves the live weights as the tracker's module describes.
 
 There are far more histories than different coordinators or trackers. So `Search` keeps each of
 these once, never changes it, and caches the outcome of each event.
@@ -39,7 +39,7 @@ from decentra.peer.sending.delta_tracker import Delta, DeltaTracker
 from decentra.protocol import log, validation
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.effects import Effect
-from decentra.protocol.messages import IncludedDelta, Stamp, UpdateReport
+from decentra.protocol.messages import DeltaId, IncludedDelta, UpdateReport
 from decentra.protocol.run_state import RunState
 from tests.unit.protocol.coordinating import (
     ANNA,
@@ -72,7 +72,7 @@ def digest_of(weights: Weights) -> Digest:
 
 FRAGMENT = build_layout([("weight", (NUM_ELEMENTS,))])[DENSE]
 MANIFEST = manifest().model_copy(
-    update={"genesis": {DENSE: digest_of(ZERO)}, "codec": CodecSpec(name="fp32")}
+    update={"initial_checkpoint": {DENSE: digest_of(ZERO)}, "codec": CodecSpec(name="fp32")}
 )
 
 
@@ -139,7 +139,7 @@ class TrackerState:
     """A tracker that is never changed. Equal trackers are the same object."""
 
     tracker: DeltaTracker = field(repr=False)
-    stamp: Stamp | None  # of the delta that is on its way
+    delta_id: DeltaId | None  # of the delta that is on its way
     values: Weights | None
 
 
@@ -150,14 +150,14 @@ class Trainer(NamedTuple):
     tracker: TrackerState
     process: int = 0
     num_steps: int = 0
-    serial: int = 0
+    sequence_number: int = 0
 
 
 class Offer(NamedTuple):
     """A delta that the reducer may get at any later time, or never."""
 
     peer: PeerId
-    stamp: Stamp
+    delta_id: DeltaId
     values: Weights
 
 
@@ -206,7 +206,7 @@ class Services:
             update=Digest("update"),
             num_bytes=1,
             weights=digest_of(weights),
-            included=tuple(IncludedDelta(offer.peer, offer.stamp, 1) for offer in offers),
+            included=tuple(IncludedDelta(offer.peer, offer.delta_id, 1) for offer in offers),
             tokens=(1,),
         )
         return self._append(service, lambda coordinator: coordinator.handle(HOST, report, 0.0))
@@ -280,15 +280,19 @@ class Trainers:
         return Trainer(peer, position, position.weights, tracker, process)
 
     def _encode(self, trainer: Trainer) -> Trainer:
-        serial = 1 if self._without == "serials grow" else trainer.serial + 1
-        stamp = Stamp(str(trainer.process), serial, trainer.position.fragment_state.num_rollbacks)
+        sequence_number = (
+            1 if self._without == "sequence numbers grow" else trainer.sequence_number + 1
+        )
+        delta_id = DeltaId(
+            str(trainer.process), sequence_number, trainer.position.fragment_state.num_rollbacks
+        )
 
         tracker = self._thaw(trainer.tracker)
         live_N = torch.tensor(trainer.live, dtype=torch.float32)
         weights_N = torch.tensor(trainer.position.weights, dtype=torch.float32)
-        if tracker.encode(live_N, weights_N, progress_of(trainer), stamp, is_last=False) is None:
+        if tracker.encode(live_N, weights_N, progress_of(trainer), delta_id, is_last=False) is None:
             return trainer
-        return trainer._replace(tracker=self._freeze(tracker), serial=serial)
+        return trainer._replace(tracker=self._freeze(tracker), sequence_number=sequence_number)
 
     def _catch_up(self, trainer: Trainer, position: LogPosition) -> Trainer:
         """Moves a trainer to a position, which need not follow its own."""
@@ -314,9 +318,9 @@ class Trainers:
         if key not in self._trackers:
             delta = tracker.delta
             if delta is None:
-                self._trackers[key] = TrackerState(tracker, stamp=None, values=None)
+                self._trackers[key] = TrackerState(tracker, delta_id=None, values=None)
             else:
-                self._trackers[key] = TrackerState(tracker, delta.stamp, values_of(delta))
+                self._trackers[key] = TrackerState(tracker, delta.delta_id, values_of(delta))
         return self._trackers[key]
 
 
@@ -368,7 +372,10 @@ class Search:
                 stepped = trainer
                 for position in head.path[len(trainer.position.path) :]:
                     stepped = self._trainers.catch_up(stepped, position)
-                if stepped.live != skipped.live or stepped.tracker.stamp != skipped.tracker.stamp:
+                if (
+                    stepped.live != skipped.live
+                    or stepped.tracker.delta_id != skipped.tracker.delta_id
+                ):
                     return f"applying each entry gives {stepped}, skipping gives {skipped}"
             is_dropped = trainer.position.fragment_state.num_resets < head.fragment_state.num_resets
             for step in range(trainer.num_steps):
@@ -384,14 +391,14 @@ class Search:
         """Lets the trainers offer their deltas in the current term."""
         offers = set(state.offers)
         for trainer in state.trainers:
-            stamp = trainer.tracker.stamp
+            delta_id = trainer.tracker.delta_id
             values = trainer.tracker.values
-            if stamp is None or values is None:
+            if delta_id is None or values is None:
                 continue
             is_on_the_log = trainer.position in state.service.position.path
             if is_on_the_log or self._without == "no offers from weights of lost entries":
-                stamp = replace(stamp, term_id=str(state.service.term))
-                offers.add(Offer(trainer.peer, stamp, values))
+                delta_id = replace(delta_id, term_id=str(state.service.term))
+                offers.add(Offer(trainer.peer, delta_id, values))
         return state._replace(offers=frozenset(offers))
 
     def _successors(self, state: State) -> Iterator[State]:
@@ -412,7 +419,7 @@ class Search:
             live = list(trainer.live)
             live[element_of(trainer.peer, trainer.process, trainer.num_steps)] += 1
             yield trainer._replace(live=tuple(live), num_steps=trainer.num_steps + 1)
-        if trainer.tracker.stamp is None:
+        if trainer.tracker.delta_id is None:
             yield self._trainers.encode(trainer)
         yield self._trainers.catch_up(trainer, head)
         if trainer.position in head.earlier:
@@ -503,10 +510,14 @@ def never_merged(*_: Any) -> None:
 
 
 def is_unmerged(
-    _state: RunState, _fragment: FragmentId, stamp: Stamp, newest: log.MergedDelta | None
+    _state: RunState, _fragment: FragmentId, delta_id: DeltaId, newest: log.MergedDelta | None
 ) -> bool:
     """Stands in for `validation.is_open`, and overlooks rollbacks."""
-    return newest is None or newest.process != stamp.process or newest.serial < stamp.serial
+    return (
+        newest is None
+        or newest.process != delta_id.process
+        or newest.sequence_number < delta_id.sequence_number
+    )
 
 
 @pytest.mark.parametrize(
@@ -530,7 +541,7 @@ def test_each_rule_is_needed(
 @pytest.mark.parametrize(
     ("rule", "faults"),
     [
-        ("serials grow", Faults(restores=1)),
+        ("sequence numbers grow", Faults(restores=1)),
         ("no offers from weights of lost entries", TWO_ROLLBACKS),
     ],
 )

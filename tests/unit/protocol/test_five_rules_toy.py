@@ -34,7 +34,7 @@ class Rule(Flag):
     HAND_OVER_REVOCATIONS = auto()
     KEEP_REVOCATIONS = auto()  # also after the peer has left the log that had them
     OFFER_UNTIL_APPLIED = auto()
-    KEEP_VOID_DELTA = auto()  # it is offered again with the same serial, not encoded anew
+    KEEP_VOID_DELTA = auto()  # it is offered again with the same sequence number, not encoded anew
     SERIALS_PER_PROCESS = auto()  # a delta of an earlier process makes none void
 
 
@@ -43,7 +43,7 @@ ALL_RULES = ~Rule(0)
 
 class Delta(NamedTuple):
     process: int
-    serial: int
+    sequence_number: int
     num_rollbacks: int
     units: Units
 
@@ -56,7 +56,7 @@ class Log(NamedTuple):
     weights: Units = ()
     residual: Units = ()
     reducer: str = ""  # who made the residual; left out where it only multiplies the states
-    merged: tuple[int, int] = (0, 0)  # the process and the serial of Anna's newest delta
+    merged: tuple[int, int] = (0, 0)  # the process and the sequence number of Anna's newest delta
     num_rollbacks: int = 0
     has_revocation: bool = False
     rounds: frozenset[tuple[Term, int]] = frozenset()
@@ -79,7 +79,7 @@ class Trainer(NamedTuple):
     unmerged: Units = ()
     delta: Delta | None = None
     process: int = 0
-    serial: int = 0
+    sequence_number: int = 0
     holds_revocation: bool = False
 
 
@@ -128,10 +128,14 @@ def write(world: World, index: int, **changes: object) -> World:
 
 
 def fate(delta: Delta, log: Log, rules: Rule) -> str:
-    process, serial = log.merged
+    process, sequence_number = log.merged
     is_comparable = process == delta.process or Rule.SERIALS_PER_PROCESS not in rules
-    if is_comparable and serial >= delta.serial:
-        return "merged" if (process, serial) == (delta.process, delta.serial) else "void"
+    if is_comparable and sequence_number >= delta.sequence_number:
+        return (
+            "merged"
+            if (process, sequence_number) == (delta.process, delta.sequence_number)
+            else "void"
+        )
     return "open" if delta.num_rollbacks == log.num_rollbacks else "void"
 
 
@@ -143,9 +147,9 @@ def catch_up(anna: Trainer, log: Log, rules: Rule) -> Trainer:
         return anna
     if fate(anna.delta, log, rules) == "merged":
         return anna._replace(delta=None, unmerged=subtract(anna.unmerged, anna.delta.units))
-    restamped = anna.delta._replace(num_rollbacks=log.num_rollbacks)
-    if Rule.KEEP_VOID_DELTA in rules and fate(restamped, log, rules) == "open":
-        return anna._replace(delta=restamped)
+    renewed = anna.delta._replace(num_rollbacks=log.num_rollbacks)
+    if Rule.KEEP_VOID_DELTA in rules and fate(renewed, log, rules) == "open":
+        return anna._replace(delta=renewed)
     return anna._replace(delta=None)
 
 
@@ -178,9 +182,9 @@ def connect(world: World, index: int, rules: Rule) -> World:
     world = show(world, log, rules)
     anna = world.anna
     if anna.delta is None and anna.unmerged:
-        serial = 1 + max(anna.serial, log.merged[1])
-        delta = Delta(anna.process, serial, log.num_rollbacks, anna.unmerged)
-        anna = anna._replace(delta=delta, serial=serial)
+        sequence_number = 1 + max(anna.sequence_number, log.merged[1])
+        delta = Delta(anna.process, sequence_number, log.num_rollbacks, anna.unmerged)
+        anna = anna._replace(delta=delta, sequence_number=sequence_number)
     if anna.delta is not None:
         world = world._replace(offers=world.offers | {(anna.delta, log.term)})
         if Rule.OFFER_UNTIL_APPLIED not in rules:
@@ -212,14 +216,17 @@ def commits(world: World, index: int, rules: Rule) -> Events:
                 weights=add(log.weights, update),
                 residual=total[-1:],  # the codec leaves out one unit
                 reducer=reducer if does_reducer_matter else "",
-                merged=(delta.process, delta.serial),
+                merged=(delta.process, delta.sequence_number),
                 rounds=log.rounds | {log.position},
             )
-            yield f"commits delta {delta.serial} {delta.units}, reduced by {reducer}", after
+            yield (
+                f"commits delta {delta.sequence_number} {delta.units}, reduced by {reducer}",
+                after,
+            )
 
 
 def open_term(world: World, index: int, own: Log, generation: int, rules: Rule) -> Events:
-    """Starts a host from the log `own`. Its gate reaches any of the peers, or none."""
+    """Starts a host from the log `own`. Its barrier reaches any of the peers, or none."""
     world = world._replace(clock=world.clock + 1)
     for other, reaches_anna in product(by_position(world.signed), (False, True)):
         shown = by_position(frozenset([own, other, world.anna.log if reaches_anna else own]))
@@ -278,7 +285,9 @@ def events(world: World, rules: Rule) -> Events:
         after = spend(world, "train")._replace(anna=trained, num_units=world.num_units + 1)
         yield f"Anna trains unit {world.num_units}", after
     if "kill" in world.budget:
-        successor = anna._replace(unmerged=(), delta=None, process=anna.process + 1, serial=0)
+        successor = anna._replace(
+            unmerged=(), delta=None, process=anna.process + 1, sequence_number=0
+        )
         written_off = world.written_off.union(anna.unmerged)
         yield (
             "Anna is killed",
@@ -305,7 +314,7 @@ def violation_in(world: World, rules: Rule) -> str:
         return "a unit counts twice"
     missing = set(range(world.num_units)) - set(counts) - world.written_off
     for log in world.signed:
-        if log.rounds - latest.rounds:  # `open_term` checks that the gate was not shown these
+        if log.rounds - latest.rounds:  # `open_term` checks that the barrier was not shown these
             missing -= {*log.weights, *log.residual}
     return "a unit was lost" if missing else ""
 
@@ -369,7 +378,7 @@ def test_a_delta_that_was_encoded_anew_must_not_count_in_another_term() -> None:
     assert search(start, rules & ~Rule.DELTA_COUNTS_IN_ITS_TERM)[-1:] == ("a unit counts twice",)
 
 
-def test_serials_of_different_processes_must_not_be_compared() -> None:
+def test_sequence_numbers_of_different_processes_must_not_be_compared() -> None:
     """The history is too long for a search from the start, so this one begins in its middle."""
     world = World(("restart", "take over"), num_units=2, clock=1, written_off=frozenset([0]))
     first = Log(number=1, residual=(0,), merged=(0, 1), rounds=frozenset([((0, 0), 0)]))

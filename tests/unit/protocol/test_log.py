@@ -24,11 +24,11 @@ ENTRIES: list[log.Entry] = [
     SNAPSHOT,
     log.Admitted(ANNA, Role.TRAINER, "anna"),
     log.Commit(
-        (log.CommittedDelta(ANNA, "p", serial=1, num_tokens=9),),
+        (log.CommittedDelta(ANNA, "p", sequence_number=1, num_tokens=9),),
         (log.Update(DENSE, fake_digest("u1"), 5, fake_digest("d1"), senders=(0,), tokens=(9,)),),
     ),
     log.Commit(
-        (log.CommittedDelta(ANNA, "p", serial=2, num_tokens=4),),
+        (log.CommittedDelta(ANNA, "p", sequence_number=2, num_tokens=4),),
         (log.Update(EXPERT, fake_digest("u2"), 5, fake_digest("e1"), senders=(0,), tokens=(4,)),),
     ),
     log.Rollback(((DENSE, fake_digest("d0")),), "back"),

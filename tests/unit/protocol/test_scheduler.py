@@ -83,11 +83,11 @@ def test_each_of_many_trainers_gets_its_turn() -> None:
     trainers = [PeerId(f"peer-{number}") for number in range(4 * MIN_TURN_SIZE)]
     coordinator, _ = started(manifest(max_peers=99), *trainers)
     had_turn: set[PeerId] = set()
-    for serial in range(1, 9):
+    for sequence_number in range(1, 9):
         turn = coordinator.plan.current_trainers
         assert len(turn) == MIN_TURN_SIZE
         had_turn.update(turn)
-        merge(coordinator, serial, *turn)
+        merge(coordinator, sequence_number, *turn)
     assert had_turn == set(trainers)
 
 

@@ -13,7 +13,7 @@ from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.effects import Effect
-from decentra.protocol.messages import Counters, Heartbeat, IncludedDelta, Stamp
+from decentra.protocol.messages import Counters, DeltaId, Heartbeat, IncludedDelta
 from decentra.protocol.validation import num_parts
 from tests.unit.protocol.coordinating import (
     ANNA,
@@ -39,10 +39,14 @@ def update_fragment(coordinator: Coordinator, name: str, *senders: PeerId) -> li
     """Submits an update with a delta of 10 trained tokens from each sender."""
     fragment = FragmentId(name)
     num_experts = num_parts(fragment)
-    stamp = Stamp("p", serial=coordinator.state.number, term_id=coordinator.state.term.id)
-    included = tuple(IncludedDelta(peer, stamp, 10 * num_experts) for peer in senders)
+    delta_id = DeltaId(
+        "p", sequence_number=coordinator.state.number, term_id=coordinator.state.term.id
+    )
+    included = tuple(IncludedDelta(peer, delta_id, 10 * num_experts) for peer in senders)
     tokens = (10 * len(senders),) * num_experts
-    update = report(coordinator, stamp.serial, fragment=fragment, included=included, tokens=tokens)
+    update = report(
+        coordinator, delta_id.sequence_number, fragment=fragment, included=included, tokens=tokens
+    )
     return submit(coordinator, update)
 
 
@@ -140,7 +144,9 @@ def test_a_delta_counts_only_in_its_senders_experts() -> None:
 def test_rounds_follow_the_fastest_trainer_and_never_fall() -> None:
     rules = with_shares(3, 3)
     statistics = FragmentId("statistics/0")
-    rules = rules.model_copy(update={"genesis": rules.genesis | {statistics: INITIAL_WEIGHTS}})
+    rules = rules.model_copy(
+        update={"initial_checkpoint": rules.initial_checkpoint | {statistics: INITIAL_WEIGHTS}}
+    )
     coordinator, _ = started(rules, ANNA, BEN)
     rounds = []
     for fragment, sender in [
@@ -156,7 +162,7 @@ def test_rounds_follow_the_fastest_trainer_and_never_fall() -> None:
         update_fragment(coordinator, fragment, sender)
         rounds.append(coordinator.state.num_rounds)
     assert rounds == [1, 1, 1, 1, 2, 3, 3, 4]
-    initial_weights = tuple(rules.genesis.items())
+    initial_weights = tuple(rules.initial_checkpoint.items())
     coordinator.command(log.Rollback(initial_weights, "back"), 0.0)
     assert coordinator.state.num_rounds == 4
 

@@ -85,7 +85,7 @@ def test_an_upcycled_model_is_fine_tuned_or_pretrained_further(bases: Path, tmp_
     movable = Sharing(placement="movable")
     further = create_run(tmp_path / "more", str(bases / "mixture"), is_full=True, sharing=movable)
     assert not further.placement.has_fixed_shares
-    assert further.model.size.logged_dense == further.model.size.dense_parameters
+    assert further.model.size.trainable_dense == further.model.size.dense_parameters
 
 
 def test_options_replace_the_shares_and_the_model_in_a_file(bases: Path, tmp_path: Path) -> None:

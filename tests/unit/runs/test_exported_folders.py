@@ -132,7 +132,7 @@ def test_adapter_and_merged_folder_compute_what_the_peers_trained(
 
 
 def run_config(run: RunDir) -> bytes:
-    """Returns the base model's config.json as it has passed the gate."""
+    """Returns the base model's config.json as it has passed the sanitiser."""
     return (fetch(run).folder / CONFIG_FILE).read_bytes()
 
 

@@ -28,7 +28,7 @@ def initial_state(run: RunDir) -> dict[str, Tensor]:
     layout = run.layout(manifest)
     vectors = {}
     for fragment in layout.fragments:
-        data = (run.genesis / manifest.genesis[fragment.id]).read_bytes()
+        data = (run.initial_checkpoint / manifest.initial_checkpoint[fragment.id]).read_bytes()
         vectors[fragment.id] = decode_weights(fragment, data)
     return to_state_dict(layout, vectors)
 
@@ -40,7 +40,7 @@ def fetch(run: RunDir) -> Run:
     for name, parts in manifest.files.items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(b"".join((run.genesis / part).read_bytes() for part in parts))
+        path.write_bytes(b"".join((run.initial_checkpoint / part).read_bytes() for part in parts))
     return Run(folder, manifest)
 
 

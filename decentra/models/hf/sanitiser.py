@@ -110,7 +110,7 @@ def is_tokenizer_file(name: str) -> bool:
     return is_listed or is_template_file(name)
 
 
-def is_companion(name: str) -> bool:
+def is_auxiliary_file(name: str) -> bool:
     """Returns whether a file of this name may accompany a model's weights."""
     is_settings = name in _FILTERS and name not in (INDEX_FILE, ADAPTER_CONFIG, *_ONLY_IN_RUNS)
     return is_settings or is_tokenizer_file(name) or _LICENCE.fullmatch(name) is not None
@@ -118,7 +118,7 @@ def is_companion(name: str) -> bool:
 
 def is_run_file(name: str) -> bool:
     """Returns whether a peer fetches a file of this name from a run."""
-    return is_companion(name) or is_weights_name(name) or name in (INDEX_FILE, *_ONLY_IN_RUNS)
+    return is_auxiliary_file(name) or is_weights_name(name) or name in (INDEX_FILE, *_ONLY_IN_RUNS)
 
 
 def warn_of_dropped(message: str, names: Iterable[str]) -> None:
@@ -190,9 +190,9 @@ def read(folder: Path, name: str) -> bytes:
     return sanitize(name, (folder / name).read_bytes())
 
 
-def read_companions(
+def read_auxiliary_files(
     folder: Path,
-    is_wanted: Callable[[str], bool] = is_companion,
+    is_wanted: Callable[[str], bool] = is_auxiliary_file,
 ) -> dict[str, bytes]:
     """Returns the files that accompany the weights in a folder, by name, after `sanitize`.
 
@@ -205,7 +205,9 @@ def read_companions(
     """
     paths = sorted([*folder.glob("*"), *folder.glob(f"{TEMPLATES_FOLDER}/*")])
     names = [path.relative_to(folder).as_posix() for path in paths if path.is_file()]
-    return {name: read(folder, name) for name in names if is_companion(name) and is_wanted(name)}
+    return {
+        name: read(folder, name) for name in names if is_auxiliary_file(name) and is_wanted(name)
+    }
 
 
 def write(folder: Path, files: Mapping[str, bytes]) -> None:

@@ -65,7 +65,7 @@ def choose_address(address: str | None, listen: str | None, *, allows_upnp: bool
 
 
 @dataclass(frozen=True)
-class Entrance:
+class Endpoint:
     """Where peers reach the host.
 
     Attributes:
@@ -82,8 +82,8 @@ class Entrance:
     notice: str = ""
     warning: str = ""
 
-    def with_relay(self, relayed: str) -> Entrance:
-        """Returns this entrance with a relayed address, which peers try last."""
+    def with_relay(self, relayed: str) -> Endpoint:
+        """Returns this endpoint with a relayed address, which peers try last."""
         services = (*self.services, relayed)
         limit = describe_limit(services)
         warning = f"The invite {limit}, because the relay has no public address." if limit else ""
@@ -92,13 +92,13 @@ class Entrance:
         return replace(self, services=services, notice=notice.strip(), warning=warning)
 
 
-async def open_entrance(
+async def open_endpoint(
     stack: AsyncExitStack,
     choice: AddressChoice,
     service_port: int,
     p2p_port: int,
     events: EventSink,
-) -> Entrance:
+) -> Endpoint:
     """Returns the host's addresses, after asking the router if `choice` says so.
 
     Args:
@@ -109,7 +109,7 @@ async def open_entrance(
         events: Gets later news of the router.
     """
     service = join_address(choice.host, choice.port or service_port)
-    plain = Entrance(hosts=(choice.host,), services=(service,))
+    plain = Endpoint(hosts=(choice.host,), services=(service,))
     if not choice.asks_router:
         return replace(plain, warning=_warning(choice, service, service_port))
 
@@ -133,7 +133,7 @@ async def open_entrance(
     # Many routers do not lead from their own network back into it, so the local address stays.
     public_host = name or forwarding.public_host
     public_service = join_address(public_host, forwarding.public_ports[service_port])
-    return Entrance(
+    return Endpoint(
         hosts=(public_host, local_host),
         services=(public_service, join_address(local_host, service_port)),
         forwarded_ports=tuple(forwarding.public_ports.values()),

@@ -21,8 +21,8 @@ from decentra.deltas.fragments.layout import Fragment, Layout, pack_layout, unpa
 from decentra.deltas.fragments.vectors import as_bytes
 from decentra.errors import ConfigError
 from decentra.ids import EXPERTS, Buffer, Digest, ModuleId, digest_of, experts_of
-from decentra.models.hf import gate
-from decentra.models.hf.companions import PART_BYTES, split_into_blobs
+from decentra.models.hf import sanitiser
+from decentra.models.hf.auxiliary_files import PART_BYTES, split_into_blobs
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.monitoring.doctor.forecast import with_log_sizes, with_round_defaults
 from decentra.protocol.auth.keys import Keypair, save_key
@@ -131,7 +131,7 @@ def add_layout(
     raw["model"]["layout"] = digest_of(layout_file)
     raw["model"]["num_experts"] = weights.num_experts
     # All values count as dense until `with_log_sizes` separates those of the experts.
-    raw["model"]["size"] = size.model_dump() | {"logged_dense": weights.num_parameters}
+    raw["model"]["size"] = size.model_dump() | {"trainable_dense": weights.num_parameters}
     manifest = parse_config(Manifest, raw, "init")
     layout = unpack_layout(layout_file, manifest)
     return with_log_sizes(manifest, layout), layout, layout_file
@@ -140,12 +140,12 @@ def add_layout(
 # ---------------------------------------------------------------- the folder
 
 
-class _GenesisWriter:
-    """Fills a run's `genesis` folder, and records the parts and the size of each named file."""
+class _CheckpointWriter:
+    """Writes a run's initial checkpoint, and records the parts and the size of each named file."""
 
     def __init__(self, run: RunDir) -> None:
         self._run = run
-        self._blobs = BlobStore(run.genesis)
+        self._blobs = BlobStore(run.initial_checkpoint)
         self.file_parts: dict[str, tuple[Digest, ...]] = {}
         self.file_sizes: dict[str, int] = {}
 
@@ -206,7 +206,7 @@ def write_run(
     large_files = {}
     for name, file in files.items():
         if isinstance(file, bytes):
-            small_files[name] = gate.sanitize(name, file)
+            small_files[name] = sanitiser.sanitize(name, file)
         else:
             large_files[name] = file
     manifest, layout, layout_file = add_layout(draft, weights, size)
@@ -214,10 +214,10 @@ def write_run(
     run.root.mkdir(parents=True, exist_ok=True)
     if not run.toml.exists():
         run.toml.write_text(to_toml(manifest), encoding="utf-8")
-    writer = _GenesisWriter(run)
-    genesis = {}
+    writer = _CheckpointWriter(run)
+    initial_checkpoint = {}
     for fragment in _with_progress_bar(layout):
-        genesis[fragment.id] = writer.add_blob(as_bytes(weights.vector(fragment)))
+        initial_checkpoint[fragment.id] = writer.add_blob(as_bytes(weights.vector(fragment)))
     writer.add_blob(layout_file)
     writer.add_small_files(small_files)
     for name, path in large_files.items():
@@ -227,7 +227,7 @@ def write_run(
 
     raw = with_round_defaults(manifest, layout).model_dump()
     raw["nonce"] = secrets.randbits(NONCE_BITS)
-    raw["genesis"] = genesis
+    raw["initial_checkpoint"] = initial_checkpoint
     raw["libraries"] = installed_versions()
     raw["files"] = writer.file_parts
     raw["file_sizes"] = writer.file_sizes

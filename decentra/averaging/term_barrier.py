@@ -16,7 +16,7 @@ from decentra.protocol.run_state import RunState
 NUM_RECENT_COMMITS = 4  # for each fragment; their senders are waited for
 
 
-class TermGate:
+class TermBarrier:
     """Opens when the host's own peer and the recent senders are back, or at a deadline.
 
     Args:

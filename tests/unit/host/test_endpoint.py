@@ -8,13 +8,13 @@ from contextlib import AsyncExitStack
 import pytest
 
 from decentra.errors import ConfigError
-from decentra.host.entrance import Entrance, choose_address, open_entrance
+from decentra.host.endpoint import Endpoint, choose_address, open_endpoint
 from decentra.monitoring.doctor.network import DiscardedEvents
 
 
-def entrance_for(address: str) -> Entrance:
+def endpoint_for(address: str) -> Endpoint:
     choice = choose_address(address, None, allows_upnp=False)
-    return asyncio.run(open_entrance(AsyncExitStack(), choice, 7411, 7410, DiscardedEvents()))
+    return asyncio.run(open_endpoint(AsyncExitStack(), choice, 7411, 7410, DiscardedEvents()))
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ def entrance_for(address: str) -> Entrance:
     ["192.168.1.23", "10.0.0.5", "172.20.0.2", "169.254.3.4", "fd00::2", "laptop", "Mac.local"],
 )
 def test_an_address_of_a_home_network_gets_a_warning_with_the_ways_out(address: str) -> None:
-    warning = entrance_for(address).warning
+    warning = endpoint_for(address).warning
     assert "works only in the host's own network" in warning
     places = [warning.index(way) for way in ("UPnP", "--via", "Tailscale", "ssh -N -R 7411:")]
     assert places == sorted(places)
@@ -32,7 +32,7 @@ def test_an_address_of_a_home_network_gets_a_warning_with_the_ways_out(address: 
     ("address", "place"), [("100.101.1.2", "Tailscale network"), ("localhost", "own machine")]
 )
 def test_an_address_that_is_private_on_purpose_gets_one_sentence(address: str, place: str) -> None:
-    warning = entrance_for(address).warning
+    warning = endpoint_for(address).warning
     assert place in warning
     assert "\n" not in warning
 
@@ -48,9 +48,9 @@ def test_an_address_that_is_private_on_purpose_gets_one_sentence(address: str, p
     ],
 )
 def test_a_public_address_raises_no_alarm_and_may_have_a_port(address: str, service: str) -> None:
-    entrance = entrance_for(address)
-    assert entrance.services == (service,)
-    assert entrance.warning == entrance.notice == ""
+    endpoint = endpoint_for(address)
+    assert endpoint.services == (service,)
+    assert endpoint.warning == endpoint.notice == ""
 
 
 @pytest.mark.parametrize("address", ["example.org:", "example.org:0", "example.org:70000"])

@@ -1,7 +1,7 @@
 """The files that accompany a model's weights, such as its tokenizer, chat template and licence.
 
-They go wherever the model goes, and `gate` decides which of them may. A run stores each file in
-parts of at most `PART_BYTES`. Each part is a blob, and the manifest lists their digests.
+They go wherever the model goes, and `sanitiser` decides which of them may. A run stores each file
+in parts of at most `PART_BYTES`. Each part is a blob, and the manifest lists their digests.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from decentra.config import Manifest
 from decentra.errors import IntegrityError
 from decentra.ids import Digest, digest_of
-from decentra.models.hf import gate
-from decentra.models.hf.gate import MAX_SMALL_FILES_BYTES
+from decentra.models.hf import sanitiser
+from decentra.models.hf.sanitiser import MAX_SMALL_FILES_BYTES
 
 PART_BYTES = 64 << 20
 
@@ -40,8 +40,8 @@ def split_into_blobs(
 
 
 def files_to_fetch(manifest: Manifest) -> list[str]:
-    """Returns the names of a run's files that the gate allows. A peer never asks for others."""
-    return [name for name in manifest.files if gate.is_run_file(name)]
+    """Returns the names of a run's files that the sanitiser allows. No peer asks for others."""
+    return [name for name in manifest.files if sanitiser.is_run_file(name)]
 
 
 def small_files_to_fetch(manifest: Manifest) -> list[str]:
