@@ -36,6 +36,7 @@ from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import log, serialization
 from decentra.protocol.auth.credentials import (
     Admission,
+    Certificate,
     Join,
     pack_credentials,
     sign_bytes,
@@ -566,6 +567,24 @@ def test_a_peer_that_the_service_does_not_know_joins_again(has_token: bool) -> N
             host.skip_wait()
             await assert_can_connect(client)
             assert host.peer_ids == [ALICE.peer_id]
+
+    run(scenario())
+
+
+def test_an_admission_of_a_replaced_host_gives_no_rights() -> None:
+    async def scenario() -> None:
+        async with local_service() as host:
+            run_id = host.manifest.run_id()
+            old_key = Keypair.generate()
+            certificate = sign_statement(RUN_KEY, run_id, Certificate(old_key.public, bytes(32)))
+            admission = Admission(MALLORY.peer_id, Role.TRAINER, log.Rights("x", is_trusted=True))
+            credentials = pack_credentials(certificate, sign_statement(old_key, run_id, admission))
+
+            uninvited = host.client(MALLORY, token=b"", credentials=credentials)
+            with pytest.raises(Refused, match="invited peers only"):
+                await uninvited.join(Role.TRAINER, "p", "mallory")
+            await host.client(MALLORY, credentials=credentials).join(Role.TRAINER, "p", "mallory")
+            assert not host.service.coordinator.state.is_trusted(MALLORY.peer_id)
 
     run(scenario())
 
