@@ -34,6 +34,7 @@ from decentra.protocol.addresses import is_relayed
 from decentra.protocol.auth.credentials import Certificate, TrustChain, sign_statement
 from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.bounds import MAX_TIME_S
+from decentra.protocol.messages import Term
 from decentra.runtime.transport import limits
 from decentra.runtime.transport.hostnames import split_address
 from decentra.runtime.transport.protobuf import dump, parse
@@ -42,7 +43,7 @@ from decentra.runtime.transport.streams import accepts_connections
 # Longer than the service's own deadline, whose error can name the reason for the delay.
 UNARY_CALL_S = rpc.WRITE_S + timing.CALL_S
 STREAMING_CALL_S = 6 * timing.CALL_S
-DIRECT_PROBE_S = 1.5  # for a direct address, if a relay can be tried instead
+DIRECT_PROBE_S = 1.5 * timing.RETRY_S  # for a direct address, if a relay can be tried instead
 
 
 class Pipes(Protocol):
@@ -108,7 +109,11 @@ class PinnedChannel:
 
 
 async def open_channel(
-    addresses: Sequence[str], trust: TrustChain, wall: Callable[[], float], pipes: Pipes | None
+    addresses: Sequence[str],
+    trust: TrustChain,
+    wall: Callable[[], float],
+    pipes: Pipes | None,
+    term: Term,
 ) -> PinnedChannel:
     """Connects to the first address at which the run's service answers.
 
@@ -119,6 +124,7 @@ async def open_channel(
         trust: The run that the service has to prove it belongs to.
         wall: Returns this machine's Unix time.
         pipes: Leads to relayed addresses.
+        term: The highest known term. Hosts that it has replaced are passed over.
 
     Raises:
         ConfigError: There is no address.
@@ -138,7 +144,11 @@ async def open_channel(
             # Most direct addresses of such a host are those of its home network, and stay silent.
             if has_relay and not await _is_worth_trying(address):
                 continue
-            return await _connect(address, trust, wall, pipes)
+            pinned = await _connect(address, trust, wall, pipes)
+            if pinned.certificate.host >= term.host:
+                return pinned
+            await pinned.channel.close()
+            raise Unreachable(f"the host at {address} was replaced, and has not stopped")
         except DecentraError as error:
             errors.append(error)
     specific_errors = [error for error in errors if not isinstance(error, Unreachable)]

@@ -40,7 +40,15 @@ from decentra.protocol.auth.signed_log import SignedLog
 from decentra.protocol.coordination.views import RunStatus, merge_views
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.log import SignedEntries
-from decentra.protocol.messages import Diagnostics, Hello, PeerMessage, Role, SwarmView
+from decentra.protocol.messages import (
+    NO_TERM,
+    Diagnostics,
+    Hello,
+    PeerMessage,
+    Role,
+    SwarmView,
+    Term,
+)
 from decentra.protocol.requests import GetBlob, PutDeltas, PutLog, PutUpdates, TakeChunk
 from decentra.runtime.transport import limits
 from decentra.runtime.transport.protobuf import dump, parse
@@ -188,6 +196,7 @@ class AveragingClient:
         self._token = token
         self._pipes = pipes
         self._wall = wall
+        self._term = NO_TERM
         self._ownership = b"" if key is None else sign_statement(key, trust.run_id, Ownership())
         self._pinned: PinnedChannel | None = None  # shared by all calls but `connect`
         self._connect_lock = asyncio.Lock()
@@ -221,17 +230,24 @@ class AveragingClient:
             self._trust.check_credentials(credentials)
         self.credentials = credentials
 
-    async def connect(self, hello: Hello, addresses: Sequence[str] = ()) -> GrpcSession:
-        """Opens the peer's stream, and returns once the service has accepted the hello.
-
-        It joins again if necessary: a new term may have lost the peer's admission.
+    async def follow(self, term: Term, addresses: Sequence[str]) -> None:
+        """Tells the client of a verified term. From then on it calls no host that was replaced.
 
         Args:
-            hello: The first message.
-            addresses: Those in the peer's log. New ones are tried first.
+            term: The term.
+            addresses: Those of its service. New ones are tried first.
         """
         new = [address for address in addresses if address not in self.addresses]
         self.addresses = (*new, *self.addresses)[:MAX_ADDRESSES]
+        self._term = max(self._term, term)
+        if self._pinned is not None and self._pinned.certificate.host < self._term.host:
+            await self.close_channel()
+
+    async def connect(self, hello: Hello) -> GrpcSession:
+        """Opens the peer's stream, and returns once the service has accepted the hello.
+
+        It joins again if necessary: a new term may have lost the peer's admission.
+        """
         try:
             return await self._open_session(hello)
         except NotAdmitted:
@@ -247,9 +263,6 @@ class AveragingClient:
         session = GrpcSession(pinned, call)
         try:
             await session.send_hello(pinned.sign_fresh(self._key, hello))
-            if pinned.certificate.host < hello.position.term.host:
-                self.addresses = (*self.addresses[1:], pinned.address)
-                raise Unreachable(f"the host at {pinned.address} was replaced, and has not stopped")
         except BaseException:
             call.cancel()
             await asyncio.shield(pinned.channel.close())
@@ -368,7 +381,9 @@ class AveragingClient:
             raise
 
     async def _open_channel(self) -> PinnedChannel:
-        pinned = await open_channel(self.addresses, self._trust, self._wall, self._pipes)
+        pinned = await open_channel(
+            self.addresses, self._trust, self._wall, self._pipes, self._term
+        )
         # This address is tried first next time, because a dead one costs its whole deadline.
         others = [address for address in self.addresses if address != pinned.address]
         self.addresses = (pinned.address, *others)

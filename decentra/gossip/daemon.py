@@ -29,6 +29,7 @@ from decentra.gossip import hivemind_internals
 from decentra.gossip.address import Address, claim_ports, dialable, parse_multiaddr
 from decentra.gossip.guard import install_guard
 from decentra.ids import PeerId
+from decentra.protocol import timing
 from decentra.protocol.auth.keys import load_key
 from decentra.protocol.messages import Route
 from decentra.runtime.system import raise_file_limit
@@ -36,8 +37,8 @@ from decentra.runtime.transport.budget import Budget, holder_of_address
 from decentra.runtime.transport.listener import UNADMITTED_S
 from decentra.runtime.transport.relay_limits import RelayLimits
 
-STARTUP_S = 60.0
-CONTROL_S = 10.0  # for a request that p2pd answers without the network
+STARTUP_S = timing.HOST_START_S
+CONTROL_S = timing.CALL_S  # for a request that p2pd answers without the network
 READ_BUFFER_BYTES = 128 << 10
 MAX_DHT_MESSAGE_BYTES = 256 << 10
 MAX_REASON_CHARS = 600  # p2pd names each address that it has tried

@@ -24,6 +24,7 @@ from decentra.gossip import hivemind_internals
 from decentra.gossip.daemon import Daemon
 from decentra.gossip.guard import CLOCK_SLACK_S, MAX_TTL_S, RecordValidator
 from decentra.ids import PeerId
+from decentra.protocol import timing
 from decentra.runtime.transport.budget import Budget
 
 MAX_RECORDS = 2048  # with `guard.MAX_RECORD_BYTES` each, 4 MB in all
@@ -32,7 +33,7 @@ MAX_UNFINISHED_STORES = 16
 MAX_ROUTES = 1024
 # An answer up to this size is always sent. Larger ones share a budget for each time window.
 SMALL_ANSWER_BYTES = 8 << 10
-ANSWER_WINDOW_S = 10.0
+ANSWER_WINDOW_S = timing.CALL_S
 MAX_ANSWER_BYTES = 2 << 20
 MAX_ANSWER_BYTES_PER_PEER = 256 << 10
 

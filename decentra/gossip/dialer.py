@@ -25,13 +25,14 @@ from decentra.gossip import relay as relay_requests
 from decentra.gossip.address import Address, dialable, parse_multiaddr, parse_node_address
 from decentra.gossip.daemon import Daemon, Stream
 from decentra.ids import PeerId, short
+from decentra.protocol import timing
 from decentra.protocol.addresses import relays_in
 from decentra.protocol.messages import Route
 from decentra.runtime.transport.reach import Scope, scope_of, widest_scope
 from decentra.runtime.transport.streams import accepts_connections
 
 CALL_BACK_PROTOCOL = "/decentra/call-back"
-PROBE_S = 2.5  # enough to send a lost first packet again
+PROBE_S = timing.DIAL_S / 2  # enough to send a lost first packet again
 LOCAL_PROBE_S = PROBE_S / 5  # a private address answers quickly or not at all
 POLL_S = PROBE_S / 50
 MAX_RELAYS_PER_PEER = 4

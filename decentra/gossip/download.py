@@ -91,6 +91,7 @@ class Downloader:
         loop = asyncio.get_running_loop()
         transfer_s = timing.transfer_s(max_bytes)
         offset = len(blob.data)
+        began = loop.time()
 
         def take(chunk: bytes) -> None:
             if len(blob.data) == offset:
@@ -115,6 +116,10 @@ class Downloader:
                 raise
             # The false bytes may be those of an earlier source, so this one starts anew.
             return await self._complete(blob, source, request, max_bytes)
+        except Refused:
+            if loop.time() - began > timing.CALL_S:  # it has held the request for nothing
+                self._backoff.add(source, loop.time())
+            raise
         except (Unreachable, TimeoutError) as error:
             self._backoff.add(source, loop.time())
             raise Unreachable(str(error) or f"not within {transfer_s:.0f} s") from None

@@ -19,14 +19,15 @@ from hivemind.utils.multiaddr.codecs import domain
 from hivemind.utils.serializer import MSGPackSerializer
 
 from decentra.errors import RejectedPayload
+from decentra.protocol import timing
 from decentra.protocol.auth.keys import SIGNATURE_BYTES, Keypair, is_signed
 
 MAX_EXT_DEPTH = 8
 MAX_SUBKEYS = 128  # per DHT key
 MAX_STORED_BYTES = 128 << 10  # per DHT key, subkeys included
 MAX_RECORD_BYTES = 2 << 10  # key, subkey and value
-MAX_TTL_S = 600.0
-CLOCK_SLACK_S = 60.0  # a storing node's clock may be behind the publisher's
+MAX_TTL_S = timing.EXPIRY_S
+CLOCK_SLACK_S = timing.EXPIRY_S / 10  # a storing node's clock may be behind the publisher's
 PUBLISHER_PREFIX = b"by:"  # in a subkey, before the public key of the only node that may store
 RECORD_PURPOSE = "dht-record"
 

@@ -33,7 +33,7 @@ from decentra.gossip.reservations import Reservations
 from decentra.ids import PeerId
 from decentra.protocol.addresses import is_hidden, relayed_address
 from decentra.protocol.auth.keys import load_or_create_key
-from decentra.protocol.messages import Route
+from decentra.protocol.timing import CALL_S, DIAL_S, EXPIRY_S, FIRST_BACKOFF_S, GOSSIP_S, RETRY_S
 from decentra.runtime.system import EventSink, backoff
 from decentra.runtime.transport.relay_limits import RelayLimits
 
@@ -63,14 +63,14 @@ class Timing:
             a router, so its own retries decide how soon it is back after an outage.
     """
 
-    ping_s: float = 5.0
+    ping_s: float = DIAL_S
     max_missed_pings: int = 3
-    connect_s: float = 5.0
-    refresh_s: float = 30.0
-    routes_s: float = 900.0
-    renew_s: float = 30.0
-    retry_s: float = 1.0
-    retry_max_s: float = 10.0
+    connect_s: float = DIAL_S
+    refresh_s: float = 3 * GOSSIP_S
+    routes_s: float = 1.5 * EXPIRY_S
+    renew_s: float = FIRST_BACKOFF_S
+    retry_s: float = RETRY_S
+    retry_max_s: float = CALL_S
 
 
 class GossipNode:
@@ -234,17 +234,6 @@ class GossipNode:
         await self._dialer.connect(peer, candidates, timeout_s)
         if not is_hidden(addresses):
             self._address_book.remember(peer, addresses)
-
-    async def route_to(self, peer: PeerId) -> Route | None:
-        """Returns whether the connection to `peer` is direct or relayed; None if there is none.
-
-        `daemon.connections` answers for all peers at once.
-
-        Raises:
-            Unreachable: p2pd is being restarted.
-        """
-        routes = await self.daemon.connections()
-        return routes.get(peer)
 
     async def serve(self, protocol: str, handler: StreamHandler) -> None:
         """Passes each inbound stream of `protocol` to `handler`, also after a restart of p2pd.

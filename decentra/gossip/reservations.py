@@ -11,11 +11,12 @@ from decentra.gossip.address import Address
 from decentra.gossip.daemon import Daemon
 from decentra.gossip.dialer import BackingOff, Dialer
 from decentra.gossip.relay import reserve
+from decentra.protocol import timing
 from decentra.runtime.system import EventSink
 
 # A reservation ends unnoticed if the connection to the relay breaks and p2pd makes a new one.
 # Renewing it often also keeps that connection in the router's table.
-RENEW_S = 10.0
+RENEW_S = timing.GOSSIP_S
 RETRY_S = RENEW_S / 5
 REPORT_EVERY_S = 6 * RENEW_S
 FIRST_PATIENCE_S = 4 * RETRY_S  # with p2pd's backoff; after this, a new p2pd is quicker

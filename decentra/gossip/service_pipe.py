@@ -21,7 +21,9 @@ import psutil
 
 from decentra.errors import ConfigError, Unreachable
 from decentra.ids import PeerId
+from decentra.protocol import timing
 from decentra.protocol.addresses import split_relayed
+from decentra.runtime.system import DiscardedEvents
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address, multiaddress
 from decentra.runtime.transport.reach import Scope, scope_of
 from decentra.runtime.transport.streams import splice
@@ -31,7 +33,7 @@ if TYPE_CHECKING:
     from decentra.gossip.node import GossipNode
 
 PROTOCOL = "/decentra/service"
-CONNECT_S = 10.0
+CONNECT_S = timing.CALL_S
 
 
 async def serve_pipes(node: GossipNode, accept: Callable[[socket.socket, str], None]) -> None:
@@ -133,13 +135,6 @@ class ServicePipes:
         return await node.daemon.open_stream(host, PROTOCOL, CONNECT_S)
 
 
-class _Silence:
-    """An `EventSink` for the temporary node. Its failures reach the user as errors of calls."""
-
-    def emit(self, event: str, **fields: Any) -> None:
-        pass
-
-
 async def _start_temporary_node(stack: AsyncExitStack) -> GossipNode:
     try:
         from decentra.gossip.node import GossipNode
@@ -152,7 +147,9 @@ async def _start_temporary_node(stack: AsyncExitStack) -> GossipNode:
     folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="decentra-pipe-"))
     # On a public machine it listens, so that the host can call back and spare the relay.
     listen = [multiaddress(host, 0) for host in _public_ipv4_addresses()]
-    node = await GossipNode.start(Path(folder) / "pipe.key", listen=listen, events=_Silence())
+    node = await GossipNode.start(
+        Path(folder) / "pipe.key", listen=listen, events=DiscardedEvents()
+    )
     stack.push_async_callback(node.close)
     return node
 

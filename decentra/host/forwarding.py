@@ -9,15 +9,16 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from decentra.errors import Refused, Unreachable
+from decentra.protocol import timing
 from decentra.runtime.system import EventSink
 from decentra.runtime.transport.hostnames import MAX_PORT
 
 if TYPE_CHECKING:  # its library takes a moment to load, and most hosts have no router to ask
     from decentra.host.upnp import UpnpRouter
 
-OPEN_S = 5.0  # the longest time by which a router delays the host's start
-CLOSE_S = 3.0
-RENEW_EVERY_S = 60.0  # a router that restarts forgets its ports
+OPEN_S = timing.DIAL_S  # the longest time by which a router delays the host's start
+CLOSE_S = 3 * timing.RETRY_S
+RENEW_EVERY_S = timing.EXPIRY_S / 10  # a router that restarts forgets its ports
 # Another machine may have the port. These are tried in order, so that a restart gets the same one.
 PORT_OFFSETS = (0, 10, 20, 30)
 

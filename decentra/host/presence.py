@@ -7,10 +7,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from decentra.ids import PeerId
+from decentra.protocol import timing
 from decentra.protocol.messages import PeerView, Role
 from decentra.runtime.system import EventSink
 
-POLL_S = 0.5
+POLL_S = timing.RETRY_S / 2
 
 
 @dataclass

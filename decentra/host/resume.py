@@ -5,24 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import ExitStack
-from typing import Any
 
+from decentra.averaging.rpc import WRITE_S
 from decentra.errors import ConfigError, Unreachable
 from decentra.host.orders import Organiser
 from decentra.host.service import RunningService, averaging_service
 from decentra.runs.run_dir import LOG_FILE, RunDir
 from decentra.runtime.event_loop import locked_dir
-from decentra.runtime.system import shell_command
+from decentra.runtime.system import DiscardedEvents, shell_command
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address
-
-ORDER_TIMEOUT_S = 20.0
-
-
-class _NoEvents:
-    """The `EventSink` of a service that runs for one order, whose answer says all."""
-
-    def emit(self, event: str, **fields: Any) -> None:
-        pass
 
 
 async def resume_run(run: RunDir, services: Sequence[str] | None = None) -> str:
@@ -45,7 +36,7 @@ async def resume_run(run: RunDir, services: Sequence[str] | None = None) -> str:
         if services or not has_log or not _try_to_lock(stack, run):
             return await Organiser(run, services).resume()
         listen = join_address(LOOPBACK, 0)
-        async with averaging_service(run, manifest, listen, _NoEvents()) as running:
+        async with averaging_service(run, manifest, listen, DiscardedEvents()) as running:
             answer = await _give_order(running)
     return f"{answer}. Start its host as before: {shell_command('decentra', 'host', run.root)}"
 
@@ -61,7 +52,7 @@ def _try_to_lock(stack: ExitStack, run: RunDir) -> bool:
 
 async def _give_order(running: RunningService) -> str:
     try:
-        async with asyncio.timeout(ORDER_TIMEOUT_S):
+        async with asyncio.timeout(WRITE_S):
             return await running.service.command("resume", "")
     except TimeoutError:
         reason = running.service.blocked_reason or "its disk is too slow"

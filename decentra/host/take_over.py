@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 from decentra.config import Manifest, manifest_from_bytes
@@ -88,9 +89,9 @@ def _copy_state(peer: Folder, state: ReplicaState, run: RunDir, manifest: Manife
     model_files = [digest for parts in manifest.files.values() for digest in parts]
     _copy_blobs(stored, BlobStore(run.initial_checkpoint), [manifest.layout_digest, *model_files])
     weights = [digest for files in state.files for digest in files.digests]
-    weights += [change.digest for change in state.pending]
     _copy_blobs(stored, BlobStore(run.host / peer_state.BLOBS_DIR), weights)
-    Folder(run.host).replace(STATE_FILE, serialization.to_bytes(state))
+    # Pending changes are unsigned, and would make the host take any weights for the log's.
+    Folder(run.host).replace(STATE_FILE, serialization.to_bytes(replace(state, pending=())))
 
 
 def _copy_blobs(source: BlobStore, target: BlobStore, digests: Iterable[Digest]) -> None:

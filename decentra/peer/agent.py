@@ -326,10 +326,12 @@ class Agent:
             raise IntegrityError(f"entry {number} of the service does not continue this peer's log")
 
     def _follow_neighbour(self, continuation: Continuation) -> None:
-        term = self.view.state.term
-        self._follow(continuation)
-        self.session.changed.set()
-        if self.view.state.term != term:
+        view = self.view
+        terms = (view.state.term, view.later_term)
+        if not view.lacks_revocations(continuation):
+            self._follow(continuation)
+            self.session.changed.set()
+        if (view.state.term, view.later_term) != terms:
             self.session.reconnect()
 
     def _follow(self, continuation: Continuation) -> None:

@@ -8,7 +8,7 @@ from typing import Any, Protocol, TypeVar
 
 from decentra.gossip.ports import Network
 from decentra.ids import Buffer
-from decentra.protocol.messages import Hello, PeerMessage
+from decentra.protocol.messages import Hello, PeerMessage, Term
 from decentra.protocol.requests import GetBlob, PutDeltas, PutLog, PutUpdates, TakeChunk
 from decentra.runtime.system import EventSink
 from decentra.storage.files import BlobStore, Folder
@@ -46,7 +46,9 @@ class ServiceStream(Protocol):
 class AveragingService(Protocol):
     """The calls that a peer makes to the host. `averaging.client` documents them."""
 
-    async def connect(self, hello: Hello, addresses: Sequence[str], /) -> ServiceStream: ...
+    async def follow(self, term: Term, addresses: Sequence[str], /) -> None: ...
+
+    async def connect(self, hello: Hello, /) -> ServiceStream: ...
 
     async def get_blob(self, request: GetBlob, take: TakeChunk, /) -> None: ...
 

@@ -20,7 +20,7 @@ from decentra.peer.tasks import loop_time
 from decentra.peer.view import RunView
 from decentra.peer.weights.replica import Replica
 from decentra.protocol import serialization, timing, validation
-from decentra.protocol.messages import PeerView
+from decentra.protocol.messages import NO_PEER, PeerView
 from decentra.protocol.requests import (
     GetBlob,
     GetLog,
@@ -38,7 +38,7 @@ MAX_TRANSFERS = 8  # blobs that are in memory and being sent; further requests q
 
 @dataclass
 class RequestHandler:
-    """Implements `LocalPeer`. Each caller has one download and one upload at a time.
+    """Implements `LocalPeer`. Each member has one download at a time, and all observers have one.
 
     Attributes:
         view: Has the log, and says who may send what.
@@ -66,9 +66,12 @@ class RequestHandler:
         self, caller: PeerId, request: PeerRequest, read: ReadPacket, send: SendChunk
     ) -> None:
         """Answers a request of an admitted party, or raises a `DecentraError`."""
+        owner = caller
         if isinstance(request, GetBlob):
             await self._wait_for_blob(request)
-        async with self._turns.setdefault((caller, request.TAG), asyncio.Lock()):
+            if caller not in self.view.state.members:  # one party can make any number of observers
+                owner = NO_PEER
+        async with self._turns.setdefault((owner, request.TAG), asyncio.Lock()):
             match request:
                 case GetBlob():
                     await self._send_blob(request, send)

@@ -8,8 +8,9 @@ from functools import partial
 
 from decentra.ids import FragmentId, PeerId, is_trained, module_of_fragment
 from decentra.peer.tasks import loop_time
-from decentra.protocol.auth.signed_log import SignedLog
-from decentra.protocol.messages import PeerView, Plan, Role, SwarmView
+from decentra.protocol import log
+from decentra.protocol.auth.signed_log import Continuation, SignedLog
+from decentra.protocol.messages import NO_TERM, PeerView, Plan, Role, SwarmView, Term
 from decentra.protocol.placement import rendezvous
 from decentra.protocol.run_state import RunState
 from decentra.protocol.sources import Backoff
@@ -31,7 +32,8 @@ class RunView:
         is_current: The stream to the service is open. Otherwise its view may be outdated.
         backoff: The peers that have failed this one.
         holders: The neighbours that lately had all of this peer's log, the latest first.
-        later_addresses: The service's addresses in a later log that this peer may not follow.
+        later_term: The term of a later log that this peer may not follow.
+        later_addresses: The service's addresses in that log.
     """
 
     me: PeerId
@@ -43,6 +45,7 @@ class RunView:
     is_current: bool = False
     backoff: Backoff = field(default_factory=Backoff)
     holders: list[PeerId] = field(default_factory=list)
+    later_term: Term = NO_TERM
     later_addresses: tuple[str, ...] = ()
     _reducers: dict[FragmentId, PeerId] = field(default_factory=dict)
 
@@ -55,6 +58,21 @@ class RunView:
     def host(self) -> PeerId:
         return self.state.host
 
+    def lacks_revocations(self, continuation: Continuation) -> bool:
+        """Returns whether new entries begin with a snapshot that has forgotten a revocation.
+
+        This peer then keeps its log as the proof, and notes where the service is that needs it.
+        """
+        first = continuation.entries[0].entry
+        if not isinstance(first, log.Snapshot) or self.state.revoked <= set(first.revoked):
+            return False
+        if first.term >= self.later_term:
+            self.later_term = first.term
+            for verified in continuation.entries:
+                if isinstance(verified.entry, log.Snapshot | log.Advertised):
+                    self.later_addresses = verified.entry.addresses
+        return True
+
     def update(self, message: Plan | SwarmView) -> None:
         """Takes in a message of the service."""
         if isinstance(message, Plan):
@@ -63,7 +81,8 @@ class RunView:
             return
         for peer in message.peers:
             before = self.peer(peer.peer)
-            if peer.is_live and (not before.is_live or before.process != peer.process):
+            is_back = peer.is_live and (not before.is_live or before.process != peer.process)
+            if is_back and self.state.is_trusted(peer.peer):  # any other might restart to be asked
                 self.backoff.forget(peer.peer)
         if not message.is_incremental:
             self.peers = {}

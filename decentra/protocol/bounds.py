@@ -13,6 +13,8 @@ from typing import Annotated, Any, TypeVar
 
 from pydantic import AfterValidator, Field, WithJsonSchema
 
+from decentra.ids import MAX_EXPERTS
+
 T = TypeVar("T")
 
 MAX_COUNT = 1 << 53  # exact as a float, and so in a browser's JSON
@@ -21,7 +23,6 @@ MAX_LOSS = 1e12
 MAX_RATE = 1e18
 MAX_EPOCHS = 1e12
 MAX_TIME_S = 253_370_764_800.0  # the start of the year 9999
-MAX_EXPERTS = 4096  # as in the manifest
 MAX_FRAGMENTS = 1 << 16
 MAX_ITEMS = 1 << 20
 MAX_ADDRESSES = 32

@@ -9,6 +9,7 @@ A `Snapshot` stands for all entries before it. Each term begins with one.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum
@@ -27,6 +28,7 @@ from decentra.ids import (
     module_of_fragment,
 )
 from decentra.protocol import serialization
+from decentra.protocol.auth.keys import SIGNATURE_BYTES
 from decentra.protocol.bounds import (
     Addresses,
     Count,
@@ -55,7 +57,9 @@ from decentra.protocol.shards import DealtShard
 
 MAX_ENTRY_BYTES = 8 << 20
 MAX_NUMBER_DIGITS = 15  # an entry's number is then a `Count`
-SIGNATURE_BYTES = 64
+MAX_SNAPSHOT_HEAD_BYTES = 4096  # up to the end of its certificate
+
+_CERTIFICATE = re.compile(rb'"certificate":"((?:[0-9a-f]{2})+)"')
 MAX_HEADER_BYTES = SIGNATURE_BYTES + 120  # the signature, number, previous hash and tag
 
 
@@ -485,6 +489,12 @@ def is_snapshot(signed: bytes) -> bool:
     _number, _previous_hash, packed = _split(without_signature(signed[:MAX_HEADER_BYTES]))
     tag, _, _fields = packed.partition(b" ")
     return tag == Snapshot.TAG.encode()
+
+
+def certificate_in(signed: bytes) -> bytes:
+    """Returns the certificate of a signed snapshot without parsing it, or else nothing."""
+    found = _CERTIFICATE.search(signed[:MAX_SNAPSHOT_HEAD_BYTES])
+    return bytes.fromhex(found[1].decode()) if found else b""
 
 
 def signed_after(signed_entries: Iterable[bytes], after: int) -> list[bytes]:

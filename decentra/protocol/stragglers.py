@@ -21,14 +21,16 @@ from dataclasses import dataclass, field
 from statistics import median_low
 from typing import Generic, TypeVar
 
+from decentra.protocol import timing
+
 Source = TypeVar("Source", bound=Hashable)
 
 # Processes on busy machines are late by fractions of a second, which says nothing about them.
-MARGIN_S = 0.25
+MARGIN_S = timing.TICK_S
 NUM_ON_TIME_TO_RECOVER = 2
 # How long one of two sources waits for the other's first delta. Peers that are started together are
 # ready some seconds apart.
-FIRST_WAIT_S = 10.0
+FIRST_WAIT_S = timing.CALL_S
 # A source's usual duration is the longest of this many. After a late delta the next one comes at
 # once, which would make all other sources seem slow.
 NUM_DURATIONS = 4

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -66,6 +66,11 @@ class StatusSource:
             opening = open_survey(self._invite, find_admissions(self._invite))
             self._survey = await self._stack.enter_async_context(opening)
         result = await self._survey.ask()
+        state = result.status.state
+        if not set(state.addresses) <= set(self._client.addresses):  # the host may have moved
+            await self._client.follow(state.term, state.addresses)
+            with suppress(Unreachable):
+                return await self._ask_host()
         status = replace(result.status, diagnostics=Diagnostics("rounds wait for the host"))
         return build_status(status, view_of=result.name)
 

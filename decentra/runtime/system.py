@@ -39,6 +39,13 @@ class EventSink(Protocol):
         """Reports one event."""
 
 
+class DiscardedEvents:
+    """The `EventSink` of a temporary part, whose failures reach the user as errors of calls."""
+
+    def emit(self, event: str, **fields: Any) -> None:
+        """Does nothing."""
+
+
 def sync_file(file: int) -> None:
     """Makes what was written to this descriptor survive a power cut."""
     if sys.platform == "darwin":  # there, fsync leaves the data in the disk's cache

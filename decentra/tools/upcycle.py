@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from decentra.errors import ConfigError
+from decentra.ids import MAX_EXPERTS
 from decentra.models.checkpoints import ReadTensor
 from decentra.models.seeding import make_generator
 
@@ -37,7 +38,6 @@ NUM_EXPERTS_KEY = {
     "granitemoe": "num_local_experts",
     "gpt_oss": "num_local_experts",
 }
-MAX_EXPERTS = 4096
 DEFAULT_TOP_K = 2  # for a dense source
 BALANCING_LOSS_WEIGHT = 0.01
 # The standard deviation of router rows that tell experts apart and weigh them nearly alike.

@@ -56,7 +56,7 @@ def test_readers_and_orders_get_through_a_relay_that_a_stranger_uses_too(tmp_pat
 
             stranger = await nodes.start("stranger", listen=())
             await stranger.connect(host_id, [service], TIMEOUT_S)
-            assert await stranger.route_to(host_id) is Route.RELAYED
+            assert (await stranger.daemon.connections()).get(host_id) is Route.RELAYED
             async with open_reader(invite) as reader:
                 streams = await open_pipes(stranger, host_id, stack)
                 assert len(streams) == NUM_PIPES

@@ -47,6 +47,7 @@ from decentra.protocol.messages import (
 )
 from decentra.protocol.validation import num_parts
 from decentra.runs.run_dir import LOG_FILE, RunDir
+from decentra.runtime.system import DiscardedEvents
 from decentra.storage.log_store import LogStore
 from tests.bench.measure import (
     anonymous_bytes,
@@ -82,11 +83,6 @@ START_DEADLINE_S = 900.0
 class Startup:
     duration_s: float
     memory_bytes: int
-
-
-class DiscardedEvents:
-    def emit(self, event: str, **fields: Any) -> None:
-        pass
 
 
 async def run_inline(job: Callable[..., Any], *args: Any) -> Any:

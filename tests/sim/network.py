@@ -24,7 +24,7 @@ from decentra.ids import Buffer, PeerId
 from decentra.peer.agent import Agent
 from decentra.protocol import serialization
 from decentra.protocol.coordination.admission import Applicant
-from decentra.protocol.messages import Hello, PeerMessage
+from decentra.protocol.messages import NO_TERM, Hello, PeerMessage, Term
 from decentra.protocol.requests import GetBlob, PutDeltas, PutLog, PutUpdates, TakeChunk
 from tests.sim.clock import now
 from tests.sim.disk import Crash
@@ -185,9 +185,13 @@ class SimServiceClient:
         self._world = world
         self._machine = machine
         self._addresses = [address]
+        self._term = NO_TERM
 
-    async def connect(self, hello: Hello, addresses: Sequence[str]) -> _ServiceStream:
+    async def follow(self, term: Term, addresses: Sequence[str]) -> None:
         self._addresses[:0] = [address for address in addresses if address not in self._addresses]
+        self._term = max(self._term, term)
+
+    async def connect(self, hello: Hello) -> _ServiceStream:
         _, service = await self._reach()
         try:
             with suppress(NotAdmitted):
@@ -240,7 +244,12 @@ class SimServiceClient:
             raise ManifestMismatch("this run", "another one", what="the run served at the address")
         for address in self._addresses:
             host = world.hosts[PeerId(address)]
-            if host.service is not None and world.is_connected(self._machine.peer, None):
+            if host.service is None or not world.is_connected(self._machine.peer, None):
+                continue
+            if (
+                host.service.trust.check_certificate(host.service.certificate).host
+                >= self._term.host
+            ):
                 self._addresses.sort(key=lambda other: other != host.peer)
                 return host, host.service
         raise Unreachable("the averaging service does not answer")

@@ -256,10 +256,10 @@ def test_a_peer_gets_its_stream_although_gossip_overtakes_each_hello(
         connect = SimServiceClient.connect
         hellos = []
 
-        async def connect_late(client: SimServiceClient, hello: Hello, addresses: Any) -> Any:
+        async def connect_late(client: SimServiceClient, hello: Hello) -> Any:
             hellos.append(hello)
             await world.until(lambda: position_of(world, BEN) > hello.position)
-            return await connect(client, hello, addresses)
+            return await connect(client, hello)
 
         monkeypatch.setattr(SimServiceClient, "connect", connect_late)
         world.cut(BEN, None)

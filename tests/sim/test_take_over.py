@@ -93,3 +93,29 @@ def test_a_revocation_outlives_a_term_that_began_without_it(origin: str) -> None
         check_all(world)
 
     run(scenario())
+
+
+def test_a_revocation_that_only_the_old_host_has_does_not_split_the_run() -> None:
+    async def scenario() -> None:
+        world = await start_run(ANNA, step_s=1.0)
+        world.start(BEN, Role.STORAGE)
+        world.start(CLEO, Role.STORAGE)
+        await asyncio.sleep(2 * GOSSIP_S)
+        world.crash(BEN)
+        world.crash(CLEO)
+        former = world.host
+        await world.order("revoke", CLEO)
+        await world.until(lambda: CLEO in world.agent(ANNA).view.state.revoked, 60)
+
+        assert world.take_over(BEN)
+        for other in (ANNA, former.peer):
+            world.cut(other, world.host.peer)
+        await world.until(lambda: not world.service.blocked_reason, 60)
+        assert CLEO not in world.state.revoked
+
+        world.cuts.clear()
+        await world.until(lambda: former.has_stopped, 600)
+        assert CLEO in world.state.revoked
+        await world.until_all_move(2, 60)
+
+    run(scenario())

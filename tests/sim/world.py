@@ -11,7 +11,7 @@ import random
 import traceback
 from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -28,7 +28,8 @@ from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.messages import Hello, Role, next_number
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.run_state import RunState
-from decentra.storage.replica_state import read_replica_state
+from decentra.protocol.serialization import to_bytes
+from decentra.storage.replica_state import STATE_FILE, read_replica_state
 from tests.sim import probes
 from tests.sim.clock import now
 from tests.sim.disk import Crash, MemoryLogStore
@@ -376,6 +377,7 @@ class World:
         self.log_store.append(state.entries, first=first)
         self.machines[peer] = Machine(peer, Role.STORAGE, self.step_s)
         self.machines[peer].disk.files = dict(disk.files)
+        self.machines[peer].disk.files[STATE_FILE] = to_bytes(replace(state, pending=()))
         self.start_host()
         return True
 

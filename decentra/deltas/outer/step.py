@@ -21,7 +21,7 @@ much as in Adasum (arXiv 2006.02924),
 Unrelated deltas count in full, and equal ones `lr` times together. Up to 2, that is stable.
 
 A lone delta that these rules leave as it is becomes the update, byte for byte. Any other update is
-encoded, and its residual goes into the next one.
+encoded, and its residual goes into the next one of that kind.
 
 Only the reducer does this arithmetic. All other peers decode the update and add it.
 
@@ -100,22 +100,24 @@ def make_update(
     """
     update_N = _outer_step(fragment, manifest, deltas, active_fraction)
     lone, *others = deltas.values()
-    is_lone = not others and not residual and torch.equal(update_N, lone.delta.dense())
-    if is_lone and lone.packet and step_fraction == 1:
+    is_lone = not others and bool(lone.packet) and torch.equal(update_N, lone.delta.dense())
+    if is_lone and step_fraction == 1:
         magnitude = magnitude_of(update_N, fragment)
         if magnitude.ratio_to(limit) <= 1 - TOLERANCE:
-            return EncodedUpdate(lone.packet, lone.tokens, magnitude)
+            return EncodedUpdate(lone.packet, lone.tokens, magnitude, residual=residual)
 
     if step_fraction != 1:
         update_N.mul_(step_fraction)
-    if residual:
-        decode_packet(residual, fragment).add_to(update_N, 1.0)
+    carried = decode_packet(residual, fragment) if residual and not is_lone else None
+    if carried is not None:
+        carried.add_to(update_N, 1.0)
     delta_codecs = [deltas[peer].delta.codec for peer in sorted(deltas)]
     codec = _codec_of_update(fragment, manifest, delta_codecs)
-    if is_lone and lone.packet and codec != EXACT_CODEC:
-        codec = FINE_CODEC  # without a residual, the next delta is its own update again
+    if is_lone and codec != EXACT_CODEC:
+        codec = FINE_CODEC
 
     # A codec changes the length, so it is the decoded update that is measured.
+    kept_fraction = 1.0
     while True:
         packet = encode_packet(fragment, update_N, codec)
         decoded_N = decode_packet(packet, fragment).dense()
@@ -125,11 +127,16 @@ def make_update(
             break
         shortening = (1 - 5 * TOLERANCE) / excess
         update_N.mul_(shortening)
-        step_fraction *= shortening
+        kept_fraction *= shortening
+    step_fraction *= kept_fraction
 
-    residual = b""
     if codec not in (EXACT_CODEC, FINE_CODEC):
-        residual = encode_packet(fragment, update_N.sub_(decoded_N), FINE_CODEC)
+        left_out_N = update_N.sub_(decoded_N)
+        if carried is not None:  # trainers send the rest of their deltas again, but not of this
+            carried.add_to(left_out_N, 1 - kept_fraction)
+        residual = encode_packet(fragment, left_out_N, FINE_CODEC)
+    elif not is_lone:
+        residual = b""
     tokens_by_part = zip(*(delta.tokens for delta in deltas.values()), strict=True)
     tokens = tuple(sum(part_tokens) for part_tokens in tokens_by_part)
     return EncodedUpdate(packet, tokens, magnitude, step_fraction, residual=residual)

@@ -12,12 +12,13 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from decentra.errors import ConfigError, DecentraError, Refused, Unreachable
 from decentra.monitoring.doctor.finding import Finding, Level, failure
 from decentra.protocol.addresses import is_relayed
 from decentra.protocol.auth.invite import Invite
+from decentra.runtime.system import DiscardedEvents
 from decentra.runtime.transport.reach import Scope, describe_limit, widest_scope
 
 if TYPE_CHECKING:
@@ -43,13 +44,6 @@ _DO_NOT_JOIN = (
     "do not join; this may be another service or another version, "
     "so ask the organiser over another channel"
 )
-
-
-class DiscardedEvents:
-    """Implements `EventSink` by ignoring every event."""
-
-    def emit(self, event: str, **fields: Any) -> None:
-        pass
 
 
 # ---------------------------------------------------------------- p2p

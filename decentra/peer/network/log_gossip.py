@@ -18,7 +18,7 @@ from decentra.peer.network.neighbours import Neighbours
 from decentra.peer.ports import Ports
 from decentra.peer.tasks import TRANSIENT_ERRORS, describe_error, loop_time, report_failure
 from decentra.peer.view import RunView
-from decentra.protocol import log, timing
+from decentra.protocol import timing
 from decentra.protocol.auth.signed_log import Continuation
 from decentra.protocol.requests import GetLog
 from decentra.storage.contacts import Contact, read_contacts, write_contacts
@@ -105,19 +105,11 @@ class LogGossip:
     async def _compare(self, peer: PeerId, follow: Follow) -> None:
         signed_log = self._view.signed_log
         entries = await self._exchange.ask(peer, GetLog(signed_log.position))
+        position = signed_log.position
         continuation = signed_log.verify(entries)
-        if not continuation.entries:
-            return
-        first = continuation.entries[0].entry
-        if isinstance(first, log.Snapshot) and not signed_log.state.revoked <= set(first.revoked):
-            # This peer keeps its log as the proof, and looks for the service that lacks them.
-            self._view.later_addresses = first.addresses
-            for verified in continuation.entries:
-                if isinstance(verified.entry, log.Advertised):
-                    self._view.later_addresses = verified.entry.addresses
-            return
-        follow(continuation)
-        if not self._view.is_current:
+        if continuation.entries:
+            follow(continuation)
+        if signed_log.position > position and not self._view.is_current:
             name = self._view.peer(peer).name or short(peer)
             number = signed_log.position.number
             reason = f"has the log up to entry {number} from {name}"

@@ -129,14 +129,14 @@ class ServiceSession:
 
     async def _connect(self, make_hello: Callable[[], Hello]) -> ServiceStream:
         """Opens a stream. A service that asks for this peer's log gets it first."""
-        signed_log = self.view.signed_log
+        view = self.view
+        signed_log = view.signed_log
         while True:
-            # The host's own peer stays with the service beside it.
-            addresses = self.view.later_addresses + signed_log.state.addresses
+            if not view.is_host:  # the host's own peer stays with the service beside it
+                term = max(view.state.term, view.later_term)
+                await self._service.follow(term, view.later_addresses + view.state.addresses)
             try:
-                return await self._service.connect(
-                    make_hello(), () if self.view.is_host else addresses
-                )
+                return await self._service.connect(make_hello())
             except StillStarting:
                 pass
             except LogBehind:

@@ -8,10 +8,13 @@ from decentra.config import DatasetSpec
 from decentra.ipc.trainer_proxy import TrainerProxy
 from decentra.peer.network.session import ServiceSession
 from decentra.peer.tasks import loop_time
+from decentra.protocol import timing
 from decentra.protocol.shards import SHARDS_PER_READER, ShardReport, unread_rows
 
-POLL_S = 0.25  # longer than `shard_assigner.MIN_DEAL_INTERVAL_S`
-REPORT_INTERVAL_S = 1.0  # a machine that dies leaves the rows of this time to be read again
+POLL_S = timing.TICK_S  # longer than `shard_assigner.MIN_DEAL_INTERVAL_S`
+REPORT_INTERVAL_S = (
+    timing.RETRY_S
+)  # a machine that dies leaves the rows of this time to be read again
 
 
 async def report_shards(

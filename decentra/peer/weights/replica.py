@@ -323,7 +323,7 @@ class Replica:
         if store is None:
             return
         newest_state = self._state.fragment_states[files.fragment]
-        if store.digest == newest_state.weights:
+        if (store.entry, store.digest) == (newest_state.entry, newest_state.weights):
             self.weights.put(store, newest_state)
             return
         self.weights.put(store)

@@ -19,8 +19,8 @@ from decentra.config import Manifest
 from decentra.errors import IntegrityError, LogForked, Refused
 from decentra.ids import RunId, digest_of
 from decentra.protocol import log
-from decentra.protocol.auth.credentials import TrustChain, purpose_of
-from decentra.protocol.auth.keys import Keypair, is_signed
+from decentra.protocol.auth.credentials import Certificate, TrustChain, purpose_of
+from decentra.protocol.auth.keys import SIGNATURE_BYTES, Keypair, is_signed
 from decentra.protocol.messages import LogPosition, Term
 from decentra.protocol.run_state import FragmentStates, RunState
 
@@ -170,29 +170,37 @@ class SignedLog:
         term = start.term
         verified = []
         for signed in entries:
+            self._check_signature(signed, term)  # first, because parsing a large entry takes long
             accepted = chain.accept(log.without_signature(signed), may_skip=not chain.number)
             if isinstance(accepted.entry, log.Snapshot):
-                term = self._term_of(accepted.entry, after=term)
-            key = bytes.fromhex(term.service_key)
-            purpose = purpose_of(LOG_KIND, self._trust.run_id)
-            signature = signed[: log.SIGNATURE_BYTES]
-            if not is_signed(key, purpose, accepted.digest.encode(), signature):
-                raise IntegrityError(
-                    f"entry {accepted.number} of the log is not signed by the run's service"
-                )
+                term = self._term_of(accepted.entry, log.certificate_in(signed), after=term)
             self.state.check(accepted.entry)
             position = LogPosition(term, accepted.number, accepted.digest)
             verified.append(VerifiedEntry(signed, accepted.entry, position))
         return verified
 
-    def _term_of(self, snapshot: log.Snapshot, after: Term) -> Term:
-        try:
-            certificate = self._trust.check_certificate(snapshot.certificate)
-        except Refused as error:
-            raise IntegrityError(f"a snapshot is not of this run: {error}") from None
-        if snapshot.term.host != certificate.host or snapshot.term < after:
+    def _check_signature(self, signed: bytes, term: Term) -> None:
+        """A snapshot's certificate names the key. Any other entry has the key of its term."""
+        key = bytes.fromhex(term.service_key)
+        if log.is_snapshot(signed):
+            key = self._certified(log.certificate_in(signed)).service_public
+        encoded = log.without_signature(signed)
+        purpose = purpose_of(LOG_KIND, self._trust.run_id)
+        if not is_signed(key, purpose, digest_of(encoded).encode(), signed[:SIGNATURE_BYTES]):
+            number, _ = log.link_of(encoded)
+            raise IntegrityError(f"entry {number} of the log is not signed by the run's service")
+
+    def _term_of(self, snapshot: log.Snapshot, certificate: bytes, after: Term) -> Term:
+        is_certified = snapshot.term.host == self._certified(certificate).host
+        if not is_certified or snapshot.certificate != certificate or snapshot.term < after:
             raise IntegrityError("a snapshot names a term that its certificate does not allow")
         return snapshot.term
+
+    def _certified(self, certificate: bytes) -> Certificate:
+        try:
+            return self._trust.check_certificate(certificate)
+        except Refused as error:
+            raise IntegrityError(f"a snapshot is not of this run: {error}") from None
 
 
 def sign_entries(

@@ -83,11 +83,12 @@ class Coordinator:
         self.shard_assigner = ShardAssigner(self.membership, started_at=now)
         self.scheduler = Scheduler(self.membership)
         self.recovery = Recovery(self.membership)
-        self.ending = Ending(self.membership, committed_at=now)
+        self.ending = Ending(self.membership)
         self.clock = Clock(self.membership)
         self.views = ViewFeed(self.membership)
         self.clipping = ClippingHistory()
         self._reports: dict[FragmentId, UpdateReport] = {}  # of the current batch
+        self._committed_at = now  # or when the service started
 
     def load(self, state: RunState) -> None:
         """Copies the state that an earlier term has led to. No revocation is forgotten."""
@@ -268,7 +269,7 @@ class Coordinator:
         rounds_before = state.num_rounds
         effects = self._write(entry, now)
         self.clipping.record(entry)
-        self.ending.committed_at = now
+        self._committed_at = now
         if state.num_rounds > rounds_before:
             self.scheduler.on_round_end()
         return effects
@@ -309,4 +310,4 @@ class Coordinator:
 
     def waits_for(self, now: float) -> str:
         """Returns a sentence for people that says what the run is doing, or what it waits for."""
-        return describe_wait(self.recovery, self.ending, self.views.clock, now)
+        return describe_wait(self.recovery, self.views.clock, max(0.0, now - self._committed_at))

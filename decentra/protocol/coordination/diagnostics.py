@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 
 from decentra.ids import PeerId
 from decentra.protocol import log
-from decentra.protocol.coordination.ending import Ending
 from decentra.protocol.coordination.recovery import Recovery
 from decentra.protocol.messages import ClockView
 from decentra.protocol.names import list_peers
@@ -42,7 +41,7 @@ class ClippingHistory:
         return tuple(fractions)
 
 
-def describe_wait(recovery: Recovery, ending: Ending, clock: ClockView, now: float) -> str:
+def describe_wait(recovery: Recovery, clock: ClockView, round_age_s: float) -> str:
     """Returns a sentence that says what the run is doing, or what it waits for."""
     membership = recovery.membership
     state = membership.state
@@ -70,6 +69,5 @@ def describe_wait(recovery: Recovery, ending: Ending, clock: ClockView, now: flo
     if clock.waits_for:
         return f"peers that are ahead wait for {clock.waits_for}"
     if state.num_commits:
-        age_s = max(0.0, now - ending.committed_at)
-        return f"peers train; the newest round was {age_s:.0f} s ago"
+        return f"peers train; the newest round was {round_age_s:.0f} s ago"
     return "peers train"

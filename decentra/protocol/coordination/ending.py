@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from decentra.protocol import log
+from decentra.protocol import log, timing
 from decentra.protocol.coordination.membership import Membership
 
 BUDGET_USED = "the run has reached the end of its budget"
-DATE_GRACE_S = 60.0  # a wall clock that is wrong for a moment does not end a run
+DATE_GRACE_S = 6 * timing.CALL_S  # a wall clock that is wrong for a moment does not end a run
 
 
 def describe_over(reason: str) -> str:
@@ -29,11 +29,9 @@ class Ending:
 
     Attributes:
         membership: The peers.
-        committed_at: When the newest commit was made, or else when the service started.
     """
 
     membership: Membership
-    committed_at: float = 0.0
     _stopping_since: float | None = None
     _past_date_since: float | None = None
 
@@ -68,16 +66,16 @@ class Ending:
     def due_end(self, now: float) -> log.Ended | None:
         """Returns the last entry, once the trainers are done and the host has the last weights.
 
-        A present trainer may be in a long step, so it has the manifest's patience after each
-        commit, and `validation.MAX_LAST_DELTAS`. A host that has taken over may still lack weights.
+        A present trainer may be in a long step, so it has the manifest's patience for its last
+        deltas. A host that has taken over may still lack weights.
         """
         state = self.membership.state
         if state.stop_reason is None or state.is_over:
             return None
         if self._stopping_since is None:
             self._stopping_since = now
-        idle_s = now - max(self.committed_at, self._stopping_since)
-        if self.membership.active_trainers() and idle_s < state.manifest.patience_s:
+        deadline = self._stopping_since + state.manifest.patience_s
+        if self.membership.active_trainers() and now < deadline:
             return None
         if self._must_wait_for_host():
             return None

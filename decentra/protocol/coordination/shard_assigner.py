@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 
 from decentra.config import DatasetSpec
 from decentra.ids import PeerId
-from decentra.protocol import log
+from decentra.protocol import log, timing
 from decentra.protocol.coordination.membership import Membership
 from decentra.protocol.messages import Role
 from decentra.protocol.run_state import RunState
@@ -31,9 +31,9 @@ from decentra.protocol.shards import (
     unread_rows,
 )
 
-SAVE_INTERVAL_S = 60.0
-STALLED_S = 1800.0  # longer than a download on a slow link, or an evaluation
-MIN_DEAL_INTERVAL_S = 0.2
+SAVE_INTERVAL_S = timing.EXPIRY_S / 10
+STALLED_S = 3 * timing.EXPIRY_S  # longer than a download on a slow link, or an evaluation
+MIN_DEAL_INTERVAL_S = 0.8 * timing.TICK_S
 MAX_ROWS_PER_S = 5000.0  # more than a node of a cluster trains on
 
 

@@ -55,6 +55,7 @@ from decentra.protocol.messages import (
     Rejected,
     Role,
     SwarmView,
+    Term,
     UpdateReport,
 )
 from decentra.protocol.requests import DeltaHeader, GetBlob, PutDeltas, PutLog
@@ -585,6 +586,18 @@ def test_an_admission_of_a_replaced_host_gives_no_rights() -> None:
                 await uninvited.join(Role.TRAINER, "p", "mallory")
             await host.client(MALLORY, credentials=credentials).join(Role.TRAINER, "p", "mallory")
             assert not host.service.coordinator.state.is_trusted(MALLORY.peer_id)
+
+    run(scenario())
+
+
+def test_a_client_does_not_call_a_host_that_was_replaced() -> None:
+    async def scenario() -> None:
+        async with local_service() as host:
+            client = await host.trainer()
+            await client.follow(Term(generation=1), [host.address])
+            for call in (client.connect(hello()), client.describe()):
+                with pytest.raises(Unreachable, match="was replaced"):
+                    await call
 
     run(scenario())
 

@@ -21,6 +21,7 @@ from hypothesis import strategies as st
 
 from decentra.errors import ConfigError, IntegrityError, VersionMismatch
 from decentra.protocol import log
+from decentra.protocol.auth.keys import SIGNATURE_BYTES
 from decentra.protocol.messages import NO_PEER, NO_TERM
 from decentra.storage.log_store import LogStore
 
@@ -34,7 +35,7 @@ SYNCHRONOUS_FULL = 2
 def signed(*entries: log.Entry, first: int = 1) -> list[bytes]:
     """Returns entries as a service stores them, numbered from `first`, with blank signatures."""
     chain = log.HashChain(first - 1)
-    return [bytes(log.SIGNATURE_BYTES) + chain.append(entry) for entry in entries]
+    return [bytes(SIGNATURE_BYTES) + chain.append(entry) for entry in entries]
 
 
 def execute(path: Path, *statements: str) -> None:

@@ -73,17 +73,17 @@ def test_only_two_hidden_nodes_need_the_relay(tmp_path: Path) -> None:
             public = await start_user(nodes, "public", relay)
             assert is_hidden(anna.addresses)
             assert not is_hidden(public.addresses)
-            assert await anna.route_to(ben.peer_id) is None
+            assert (await anna.daemon.connections()).get(ben.peer_id) is None
 
             assert await echoes(anna, ben)
-            assert await anna.route_to(ben.peer_id) is Route.RELAYED
-            assert await ben.route_to(anna.peer_id) is Route.RELAYED
+            assert (await anna.daemon.connections()).get(ben.peer_id) is Route.RELAYED
+            assert (await ben.daemon.connections()).get(anna.peer_id) is Route.RELAYED
 
             # Whichever side wants to send, the hidden one dials out.
             for caller, callee, hidden in ((anna, public, anna), (public, ben, ben)):
                 await hidden.daemon.disconnect(public.peer_id)
                 assert await echoes(caller, callee)
-                assert await caller.route_to(callee.peer_id) is Route.DIRECT
+                assert (await caller.daemon.connections()).get(callee.peer_id) is Route.DIRECT
 
             await publish(anna, position=7)
             assert await positions_in_dht(ben) == [7]

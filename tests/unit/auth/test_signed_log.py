@@ -131,6 +131,13 @@ def test_a_replaced_host_cannot_write_on_in_the_log_of_its_successor() -> None:
             copy_of(written(TAKEN_OVER, entry))
 
 
+def test_an_unsigned_snapshot_is_not_parsed() -> None:
+    """Parsing megabytes would hold up the event loop. A parse would raise `RejectedPayload`."""
+    (snapshot,) = written([], new_term([], start=1))
+    with pytest.raises(IntegrityError, match="not signed"):
+        copy_of([snapshot + b"no JSON"])
+
+
 def test_no_entry_counts_before_a_snapshot() -> None:
     with pytest.raises(IntegrityError):
         copy_of(sign_entries(FIRST_KEY, RUN, LogPosition(), closed("a")))

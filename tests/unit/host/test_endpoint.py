@@ -9,7 +9,7 @@ import pytest
 
 from decentra.errors import ConfigError
 from decentra.host.endpoint import Endpoint, choose_address, open_endpoint
-from decentra.monitoring.doctor.network import DiscardedEvents
+from decentra.runtime.system import DiscardedEvents
 
 
 def endpoint_for(address: str) -> Endpoint:

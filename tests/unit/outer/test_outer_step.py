@@ -10,10 +10,10 @@ from torch import Tensor
 
 from decentra.config import Manifest, parse_config
 from decentra.deltas.compression.decoded import DecodedPacket
-from decentra.deltas.compression.packet import decode_packet
+from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.flatten import slot_views
 from decentra.deltas.outer.aggregation import HIDDEN_STEP
-from decentra.deltas.outer.clipping import WeightedDelta
+from decentra.deltas.outer.clipping import WeightedDelta, magnitude_of
 from decentra.deltas.outer.step import codec_of_deltas, make_update
 from decentra.ids import PeerId
 from tests.unit.compression.helpers import fragment_of, large_fragment, through_packet, vector
@@ -110,6 +110,36 @@ def test_the_residual_holds_what_a_sparse_update_leaves_out() -> None:
     update_N = decode_packet(update.packet, fragment).dense()
     residual_N = decode_packet(update.residual, fragment).dense()
     torch.testing.assert_close(update_N + residual_N, sent.dense(), atol=0.2, rtol=0.0)
+
+
+def test_a_shortened_step_loses_nothing_of_the_previous_residual() -> None:
+    fragment = large_fragment()
+    anna_N, ben_N, old_N = (vector(fragment.num_elements, seed) for seed in (1, 2, 3))
+    update = make_update(
+        fragment,
+        make_manifest("int4", rule="average", lr=2),
+        {
+            ANNA: WeightedDelta(through_packet(fragment, anna_N, "int4"), tokens=(1,)),
+            BEN: WeightedDelta(through_packet(fragment, ben_N, "int4"), tokens=(1,)),
+        },
+        residual=encode_packet(fragment, old_N, "int8"),
+        limit=magnitude_of(0.5 * anna_N, fragment),
+    )
+    assert update.step_fraction < 0.5
+    packets = (update.packet, update.residual)
+    total_N = sum(decode_packet(packet, fragment).dense() for packet in packets)
+    expected_N = update.step_fraction * (anna_N + ben_N) + old_N
+    assert (total_N - expected_N).norm() < 0.1 * old_N.norm()
+
+
+def test_a_lone_delta_is_its_own_update_and_leaves_the_residual_for_later() -> None:
+    fragment = large_fragment()
+    packet = encode_packet(fragment, vector(fragment.num_elements, seed=1), "int4")
+    residual = encode_packet(fragment, vector(fragment.num_elements, seed=2), "int8")
+    lone = WeightedDelta(decode_packet(packet, fragment), tokens=(1,), packet=packet)
+    manifest = make_manifest("int4", rule="average")
+    update = make_update(fragment, manifest, {ANNA: lone}, residual=residual)
+    assert (update.packet, update.residual) == (packet, residual)
 
 
 @pytest.mark.parametrize(("width", "codec_name"), [(128, "int2"), (96, "int4")])

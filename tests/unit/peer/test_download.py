@@ -50,11 +50,16 @@ class Sources:
                 for value in rest:
                     await asyncio.sleep(timing.IDLE_S / 2)
                     take(bytes([value]))
+            case "refuses late":
+                await asyncio.sleep(timing.IDLE_S - 1)
+                raise Refused("not here after all")
             case "is silent":
                 await asyncio.Event().wait()
 
 
-@pytest.mark.parametrize("source", ["breaks off", "lies", "floods", "trickles", "is silent"])
+@pytest.mark.parametrize(
+    "source", ["breaks off", "lies", "floods", "trickles", "refuses late", "is silent"]
+)
 def test_a_source_that_fails_costs_bounded_time_and_is_avoided(source: str) -> None:
     async def scenario() -> None:
         sources = Sources()

@@ -72,7 +72,7 @@ def test_a_run_ends_without_a_trainer_that_is_never_done() -> None:
 def test_a_trainer_that_sends_on_after_a_stop_has_two_deltas_and_a_deadline() -> None:
     coordinator, _ = started(manifest(), ANNA, BEN)
     coordinator.command(log.Stopping("enough"), 0.0)
-    deadline = 2 + int(coordinator.state.manifest.patience_s)
+    deadline = 1 + int(coordinator.state.manifest.patience_s)
     for sequence_number in range(1, deadline):
         coordinator.handle(ANNA, DONE, sequence_number)
         coordinator.handle(BEN, NOT_DONE, sequence_number)

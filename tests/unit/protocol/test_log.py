@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from decentra.errors import IntegrityError, RejectedPayload
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol import log
+from decentra.protocol.auth.keys import SIGNATURE_BYTES
 from decentra.protocol.messages import Role, Term
 from tests.digests import fake_digest
 
@@ -91,7 +92,7 @@ def test_a_reader_may_skip_to_a_later_snapshot_and_to_nothing_else() -> None:
 
 @pytest.mark.parametrize("entry", ENTRIES)
 def test_a_snapshot_is_recognised_without_parsing_it(entry: log.Entry) -> None:
-    signed = bytes(log.SIGNATURE_BYTES) + log.HashChain(998).append(entry)
+    signed = bytes(SIGNATURE_BYTES) + log.HashChain(998).append(entry)
     assert log.is_snapshot(signed) == (entry is SNAPSHOT)
 
 
