@@ -6,6 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from decentra.runs.run_dir import RunDir
+from decentra.storage.contacts import Contact, read_contacts
+from decentra.storage.files import Folder
 from tests.e2e.lost_host import SIDECAR_RESTART, LostHost
 from tests.e2e.processes import (
     STATUS_POLL_S,
@@ -20,6 +23,10 @@ pytestmark = [pytest.mark.trial, pytest.mark.timeout(290)]
 NAMES = ("anna", "ben")
 
 
+def contacts_of(run: RunDir) -> tuple[Contact, ...]:
+    return read_contacts(Folder(run.host))
+
+
 def test_a_run_goes_on_with_a_new_host_and_the_old_one_stops(tmp_path: Path) -> None:
     with LocalCluster(tmp_path) as cluster:
         old_run = cluster.init("rounds.min_interval_s=1")
@@ -30,6 +37,7 @@ def test_a_run_goes_on_with_a_new_host_and_the_old_one_stops(tmp_path: Path) -> 
         cluster.wait_for_rounds(old_host, 3)
         old_term = cluster.status(old_invite)["term"]
 
+        cluster.wait_for("the host to save its contacts", lambda: len(contacts_of(old_run)) > 2)
         old_host.kill()
         lost = LostHost(read_log(old_run), [tmp_path / name for name in NAMES])
         applied = cluster.wait_for("the trainers to save their state", lost.applied_entries)

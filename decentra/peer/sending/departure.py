@@ -86,7 +86,9 @@ class Departure:
         is_last = is_connected and not any(peer.is_live for peer in unfinished)
         if not self.trainer.waits_for_others:
             return 0.0
-        if not is_last or not self.replica.is_up_to_date:
+        state = self.session.view.state
+        is_end_near = state.is_stopping or state.progress == 1  # then it leaves with the last entry
+        if is_end_near or not is_last or not self.replica.is_up_to_date:
             return timing.EXPIRY_S  # if the log does not grow
         if unfinished:
             return self.lease_s  # they are absent, and may come back
