@@ -27,6 +27,7 @@ from decentra.errors import DecentraError
 from decentra.ids import Digest, FragmentId, PeerId, digest_of
 from decentra.peer.sending.delta_pusher import OutgoingDelta
 from decentra.peer.sending.delta_tracker import Delta
+from decentra.peer.weights.weight_table import WeightTable
 from decentra.protocol.messages import Heartbeat, IncludedDelta, UpdateReport
 from decentra.protocol.requests import PutUpdates
 from tests.sim.clock import run
@@ -219,13 +220,14 @@ def simulate(
         for attack in attacks:
             attack(mallory)
         await world.until_all_move(NUM_DELTAS // 2, 600)
+        applied = None
         if not is_basic and seed % 3 == 0:
-            await _replace_host(world, rng)
+            applied = await _replace_host(world, rng)
         await world.until_all_move(NUM_DELTAS // 2, 600)
         await world.let_trainers_catch_up()
         check_all(world)
         _check_weights(world)
-        _check_log(world)
+        _check_log(world, applied)
         await _check_stop(world)
 
     names = tuple(attack.__name__ for attack in attacks)
@@ -249,19 +251,26 @@ async def _start_peers(world: World, rng: random.Random, *, are_others_trusted: 
         world.start(peer, is_trusted=are_others_trusted).trainer.drift = DRIFT
 
 
-async def _replace_host(world: World, rng: random.Random) -> None:
-    """Takes over from any peer's folder. The former host may come back, and has to stop then."""
+async def _replace_host(world: World, rng: random.Random) -> Digest:
+    """Takes over from any peer's folder. The former host may come back, and has to stop then.
+
+    Returns:
+        The newest weights that an honest peer had.
+    """
     former = world.host
     world.crash_service()
     world.crash(HOST)
     await asyncio.sleep(rng.uniform(0, 20))
-    applied = max(world.agent(peer).replica.weights.num_rounds() for peer in HONEST)
+    newest = max((world.agent(peer).replica.weights for peer in HONEST), key=WeightTable.num_rounds)
+    applied = newest.num_rounds()
+    weights = newest[DENSE].digest
     assert world.take_over(rng.choice([MALLORY, *HONEST]))
     await world.until(lambda: not world.service.blocked_reason, 120)
     assert world.state.num_rounds >= applied, "a round that a reachable peer applied is lost"
     if rng.random() < 0.5:
         world.start_host(former)
         await world.until(lambda: former.has_stopped, 120)
+    return weights
 
 
 def _check_weights(world: World) -> None:
@@ -276,10 +285,11 @@ def _check_weights(world: World) -> None:
     assert distance <= MAX_DISTANCE * trained_progress, f"the weights are {distance:.3g} away"
 
 
-def _check_log(world: World) -> None:
+def _check_log(world: World, applied: Digest | None) -> None:
+    """If nobody got the last update of a lost host, the run goes on from `applied`."""
     stop_reason = world.state.stop_reason
     assert stop_reason is None, f"the run is ending: {stop_reason}"
-    rollbacks = world.rollbacks()
+    rollbacks = [entry for entry in world.rollbacks() if entry.weights != ((DENSE, applied),)]
     assert not rollbacks, f"the run went back: {rollbacks[0]}"
     num_steps = sum(process.trainer.num_steps for process in world.trainer_processes)
     max_tokens = 2 * TOKENS_PER_STEP * num_steps + MAX_EARLY_TOKEN_CLAIMS
