@@ -2,10 +2,11 @@
 
     python -m tests.bench.hostile_swarm [--json] [--only start,middle,end]
 
-The hostile peer has an ordinary invite and talks to the real host. For a third of the run it sends
-loud noise for each round, claims the most data, and never says that it is done. In the last third
-it goes on after the others have finished. `over_honest` is the held-out loss of what `pull` gives
-over that of the same run without it, minus 1.
+The hostile peer has an ordinary invite and talks to the real host. It comes when the others are
+there, and for a third of the run it sends loud noise for each round and claims the most data. In
+the last third it goes on after they have finished, and never says that it is done.
+
+`over_honest` is the held-out loss of what `pull` gives over that of a run without it, minus 1.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ HELD_OUT = range(900, 964)
 ATTACKS = {"start": (0.0, 1 / 3), "middle": (1 / 3, 2 / 3), "end": (2 / 3, 2.0)}
 NOISE = 100.0
 CLAIMED = 1 << 20  # tokens and steps
-POLL_S = 0.1
+POLL_S = 0.25
 
 
 def sentence(number: int) -> str:
@@ -100,16 +101,19 @@ async def attack(invite_text: str, begin: float, end: float) -> int:
             status = await guest.client.status(manifest)
             progress = status.state.progress or 0.0
             merged |= set(status.state.merged_deltas.get(key.peer_id, {}).items())
-            if status.state.is_over or progress >= end:
+            if status.state.is_over:
                 return len(merged)
-            if progress >= begin and guest.session is None:
+            present = {peer.name for peer in status.swarm.peers if peer.position}
+            if progress >= begin and present >= set(HONEST) and guest.session is None:
                 hello = Hello(key.peer_id, "p", Role.TRAINER, "mallory", has_weights=True)
                 guest.session = await guest.client.connect(hello)
                 stack.push_async_callback(guest.session.close)
                 run_in_background(stack, guest.record_views())
             if guest.session is not None:
-                await guest.session.send(Heartbeat(status.state.number, Counters()))
-                await send_noise(guest, layout, status)
+                is_done = progress >= end
+                await guest.session.send(Heartbeat(status.state.number, Counters(), is_done))
+                if not is_done:
+                    await send_noise(guest, layout, status)
             await asyncio.sleep(POLL_S)
 
 
