@@ -213,6 +213,8 @@ class Service:
         self.blocked_reason = ""
         start = next_number(self.signed_log.state.term.start, self.wall_clock())
         host = self.trust.check_certificate(self.certificate).host
+        if host != self.signed_log.state.term.host:  # its peers hear of it only now, by gossip
+            self._barrier.postpone(_now() + timing.GOSSIP_S)
         term = Term(*host, start, os.urandom(8).hex())
         await self._write(self.coordinator.begin_term(term, self.certificate, self.host, _now()))
         self._reporter = EntryReporter(self.events, self.signed_log.state.num_rounds)
@@ -346,19 +348,21 @@ class Service:
         Raises:
             Refused: The peer may not connect.
             LogBehind: The peer should call `take_log`, and then try again at once.
-            StillStarting: The term has not begun. The peer should try again at once too.
+            StillStarting: The host waits for other peers. The peer should try again at once too.
         """
         if hello.position > self.signed_log.position or not self.trust.revoked.issuperset(
             hello.revoked
         ):
             raise LogBehind("the host lacks entries that this peer has")
-        if not self._has_begun.is_set():
-            self._barrier.arrive(hello.peer, _now())
-            try:
-                # Gossip may bring the peer a newer log meanwhile, which its next hello shows.
-                await asyncio.wait_for(self._has_begun.wait(), timing.FLUSH_S)
-            except TimeoutError:
-                raise StillStarting(self.blocked_reason or STARTING) from None
+        self._barrier.arrive(hello.peer, _now())
+        try:
+            # Gossip may bring the peer a newer log meanwhile, which its next hello shows.
+            async with asyncio.timeout(timing.FLUSH_S):
+                await self._has_begun.wait()
+                if hello.peer != self.host:
+                    await self._barrier.wait()
+        except TimeoutError:
+            raise StillStarting(self.blocked_reason or STARTING) from None
         admission.check_hello(self.coordinator.membership, hello, _now())
         self._close_mailbox(hello.peer, "")  # the new stream takes over
         mailbox: Mailbox = await self._submit(

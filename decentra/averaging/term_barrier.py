@@ -1,7 +1,8 @@
 """Keeps a host from beginning its term until its peers are back.
 
 It may have started from an old backup, or from the folder of a peer that was behind. A term starts
-from the newest log that the host has seen by then. And the first peer should not merge alone.
+from the newest log that the host has seen by then. And the first peer should not merge alone, so
+a host that has taken over lets none in until the others have had the time to find it.
 """
 
 from __future__ import annotations
@@ -42,6 +43,8 @@ class TermBarrier:
 
     def arrive(self, peer: PeerId, now: float) -> None:
         """Notes that a peer is back, and has no newer log."""
+        if self._are_all_back() or now >= self._deadline:
+            return
         if peer == self._host and peer not in self._arrived:
             self._deadline = now + timing.TERM_WAIT_S
         self._arrived.add(peer)
@@ -53,7 +56,7 @@ class TermBarrier:
         self._changed.set()
 
     def postpone(self, now: float) -> None:
-        """Begins the wait anew, because a newer log could not be stored."""
+        """Begins the wait anew at this time."""
         self._deadline = max(self._deadline, now + timing.TERM_WAIT_S)
 
     def _are_all_back(self) -> bool:
@@ -62,7 +65,7 @@ class TermBarrier:
         return self._awaited <= self._arrived
 
     async def wait(self) -> None:
-        """Returns when the term may begin."""
+        """Returns when the peers are back, or at the deadline."""
         loop = asyncio.get_running_loop()
         while not self._are_all_back() and loop.time() < self._deadline:
             self._changed.clear()
