@@ -140,7 +140,7 @@ class ServiceSession:
             except StillStarting:
                 pass
             except LogBehind:
-                entries = signed_log.entries_after(None)
+                entries = signed_log.tail
                 request = PutLog(tuple(map(len, entries)))
                 await self._service.upload(request, Traffic().chunks(entries))
             await asyncio.sleep(timing.TICK_S)
