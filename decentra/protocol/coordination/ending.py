@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from decentra.protocol import log, timing
+from decentra.ids import PeerId, is_trained, module_of_fragment
+from decentra.protocol import log, timing, validation
 from decentra.protocol.coordination.membership import Membership
 
 BUDGET_USED = "the run has reached the end of its budget"
@@ -75,11 +76,22 @@ class Ending:
         if self._stopping_since is None:
             self._stopping_since = now
         deadline = self._stopping_since + state.manifest.patience_s
-        if self.membership.active_trainers() and now < deadline:
+        trainers = self.membership.active_trainers()
+        if now < deadline and any(self._may_send(trainer.peer) for trainer in trainers):
             return None
         if self._must_wait_for_host():
             return None
         return log.Ended(state.stop_reason)
+
+    def _may_send(self, trainer: PeerId) -> bool:
+        """Returns whether a trainer has a delta left for one of its fragments."""
+        state = self.membership.state
+        experts = state.members[trainer].experts
+        return any(
+            validation.has_deltas_left(state.newest_delta(trainer, fragment))
+            for fragment in state.fragment_states
+            if is_trained(module_of_fragment(fragment), experts)
+        )
 
     def _must_wait_for_host(self) -> bool:
         state = self.membership.state

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from decentra.config import StopSpec
+from decentra.ids import FragmentId, is_trained, module_of_fragment
 from decentra.protocol import log
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.ending import DATE_GRACE_S
@@ -10,6 +11,7 @@ from decentra.protocol.messages import Counters, Heartbeat, ResumePoint
 from tests.unit.protocol.coordinating import (
     ANNA,
     BEN,
+    DENSE,
     HOST,
     manifest,
     merge,
@@ -70,7 +72,8 @@ def test_a_run_ends_without_a_trainer_that_is_never_done() -> None:
 
 
 def test_a_trainer_that_sends_on_after_a_stop_has_two_deltas_and_a_deadline() -> None:
-    coordinator, _ = started(manifest(), ANNA, BEN)
+    """It holds back its deltas of a second fragment."""
+    coordinator, _ = started(manifest((DENSE, FragmentId("dense/1"))), ANNA, BEN)
     coordinator.command(log.Stopping("enough"), 0.0)
     deadline = 1 + int(coordinator.state.manifest.patience_s)
     for sequence_number in range(1, deadline):
@@ -78,8 +81,21 @@ def test_a_trainer_that_sends_on_after_a_stop_has_two_deltas_and_a_deadline() ->
         coordinator.handle(BEN, NOT_DONE, sequence_number)
         merge(coordinator, sequence_number, BEN, now=sequence_number)
         assert not is_over_at(coordinator, sequence_number)
-    assert coordinator.state.num_rounds == 2
+    assert coordinator.state.fragment_states[DENSE].num_updates == 2
     assert is_over_at(coordinator, deadline)
+
+
+def test_a_run_does_not_wait_for_a_trainer_that_has_no_delta_left() -> None:
+    coordinator, _ = started(manifest(), ANNA)
+    coordinator.command(log.Stopping("enough"), 0.0)
+    state = coordinator.state
+    experts = state.members[ANNA].experts
+    fragments = [f for f in state.fragment_states if is_trained(module_of_fragment(f), experts)]
+    for sequence_number in (1, 2):
+        assert not is_over_at(coordinator, 1.0)
+        for fragment in fragments:
+            merge(coordinator, sequence_number, ANNA, fragment=fragment, now=1.0)
+    assert is_over_at(coordinator, 1.0)
 
 
 def test_a_run_ends_only_when_the_host_has_the_last_weights() -> None:
