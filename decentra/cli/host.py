@@ -235,7 +235,7 @@ def _print_as_text(
         advice = "An invite admits one peer."
         if uses > 1:
             advice = f"Anyone who has this invite can take all its {uses} places."
-        paragraphs.append(f"{advice} To invite somebody else: {invite_command}")
+        paragraphs.append(f"{advice} To invite another peer: {invite_command}")
     paragraphs.append(_reminder(addresses, has_custom_loops=has_custom_loops))
     # One write, so that no log line comes in between.
     print("\n" + "\n\n".join(paragraphs) + "\n", flush=True)

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class HostOptions:
-    """Where a host listens, and whom it invites.
+    """The addresses and invites of a host.
 
     Attributes:
         address: The name or address under which others reach this machine.
@@ -160,7 +160,7 @@ def make_invites(
 
     Args:
         run: The run's directory, with the run key.
-        guests: Whom they admit.
+        guests: The peers that they admit.
         state: Knows which invites no longer work.
         bootstrap: The multiaddresses of the bootstrap node.
         services: The addresses of the averaging service.

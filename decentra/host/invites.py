@@ -17,7 +17,7 @@ INVITE_ID_CHARS = 16
 
 @dataclass(frozen=True)
 class Guests:
-    """Whom the organiser invites.
+    """The peers that the organiser invites.
 
     Attributes:
         names: Each gets an invite for one peer with that name. Without any there is one invite.
