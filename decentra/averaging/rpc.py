@@ -39,6 +39,10 @@ WRITE_S = timing.TERM_WAIT_S + timing.CALL_S
 KEEPALIVE_MS = 30_000
 KEEPALIVE_TIMEOUT_MS = 20_000  # a saturated home uplink can hold a ping back for seconds
 MAX_STREAMS_PER_CONNECTION = 64
+MAX_STRANGERS = 128  # connections that have not shown credentials yet
+# gRPC cancels new calls, also those of peers, once this many wait for a handler. There is room for
+# all calls of the strangers, and of as many strangers that have left.
+MAX_PENDING_CALLS = 2 * MAX_STRANGERS * MAX_STREAMS_PER_CONNECTION
 
 # Both sides limit the size of messages and metadata, and detect dead connections.
 _COMMON_OPTIONS = [
@@ -60,6 +64,8 @@ SERVER_OPTIONS = [
     # Otherwise another process could share the port.
     ("grpc.so_reuseport", 0),
     ("grpc.max_concurrent_streams", MAX_STREAMS_PER_CONNECTION),
+    ("grpc.server.max_pending_requests", MAX_PENDING_CALLS),
+    ("grpc.server.max_pending_requests_hard_limit", MAX_PENDING_CALLS),
     ("grpc.http2.min_recv_ping_interval_without_data_ms", KEEPALIVE_MS // 2),
     # A busy client's pings bunch up, those that measure bandwidth among them; the default ends its
     # connection ("too_many_pings").

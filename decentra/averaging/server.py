@@ -51,7 +51,6 @@ FRAME_PAUSE_S = 0.002
 USUAL_FRAME_BYTES = 2048
 MAX_MALFORMED_FRAMES = 20  # in one stream, before it is ended
 ENTRIES_PER_PAGE = 256
-MAX_STRANGERS = 128  # connections that have not shown credentials yet
 
 UnaryHandler = Callable[[bytes, CallMetadata, Any], Awaitable[Message]]
 StreamingHandler = Callable[[CallMetadata, Any], Awaitable[bytes | None]]
@@ -146,7 +145,7 @@ class AveragingServer:
         server_port = self._grpc_server.add_secure_port(join_address(LOOPBACK, 0), credentials)
         await self._grpc_server.start()
 
-        self._listener = Listener([listening], server_port, max_strangers=MAX_STRANGERS)
+        self._listener = Listener([listening], server_port, max_strangers=rpc.MAX_STRANGERS)
         is_open = self.service.manifest.admission.mode == "open"
         self._access = AccessControl(
             self._trust, self.service.wall_clock, self._listener, is_open=is_open

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from decentra.averaging.server import MAX_STRANGERS
+from decentra.averaging.rpc import MAX_STRANGERS
 from decentra.errors import Unreachable
 from decentra.gossip import service_pipe
 from decentra.gossip.daemon import Stream

@@ -26,7 +26,6 @@ from hivemind.utils.serializer import MSGPackSerializer
 from decentra.averaging import rpc
 from decentra.averaging.access_control import MAX_UNADMITTED_CALLS
 from decentra.averaging.client import GrpcSession
-from decentra.averaging.server import MAX_STRANGERS
 from decentra.errors import Refused, Unreachable
 from decentra.gossip import daemon, dht, guard, node, records
 from decentra.gossip.daemon import Stream
@@ -134,7 +133,7 @@ def test_peers_and_commands_get_through_a_flood(
             port = port_of(host.address)
             async with flood("service", port, num_connections, habits) as counts:
                 await until(lambda: counts.num_opened > 2 * num_connections)
-                assert num_accepted(port) <= MAX_STRANGERS
+                assert num_accepted(port) <= rpc.MAX_STRANGERS
                 await assert_heartbeat_arrives(host, session)
                 await session.close()
 
