@@ -1,13 +1,18 @@
 """LoRA adapters on single experts, and their conversion to and from the file that PEFT loads.
 
 PEFT adapts all experts of a fused tensor or none (`target_parameters`), and forms the adapted
-tensor in each forward pass. Peers therefore train with `experts.LoRA`, and PEFT gets the result.
+tensor in each forward pass. Peers therefore train adapters of our own, and PEFT gets the result.
 
-Shapes: E experts, R rank, O outputs, I inputs.
+Only B is trained (FFA-LoRA, arXiv 2403.12313). A follows from a layer's name, so it is the same at
+all peers, and the mean of their adapters is the mean of what they change. The experts of a layer
+share one A for each projection.
+
+Shapes: T tokens, E experts, R rank, O outputs, I inputs.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
@@ -18,12 +23,18 @@ from typing import Any
 
 import safetensors.torch
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 
 from decentra.errors import ConfigError
 from decentra.models.building import META, build_empty
 from decentra.models.checkpoints import ReadTensor
-from decentra.models.experts import LoRA, fused_modules, named_projections, projection_names
+from decentra.models.experts import (
+    ProjectionStack,
+    fused_modules,
+    projection_names,
+    projection_stacks,
+)
 from decentra.models.hf.adapter_loading import check_tensors_fit
 from decentra.models.hf.architecture import adapter_targets
 from decentra.models.hf.files import save_tensors
@@ -36,6 +47,27 @@ from decentra.models.hf.pretrained import (
 )
 from decentra.models.hf.sanitiser import ADAPTER_WEIGHTS, MAX_RANK
 from decentra.models.size import why_experts_stay_fused
+
+_EXPERT_NUMBER = re.compile(r"\.\d+(?=\.(gate_up|up|down)_proj$)")
+
+
+class LoRA(nn.Module):
+    """The adapter of a linear layer outside the experts: `x @ A.T @ B.T`."""
+
+    A: Tensor
+
+    def __init__(self, a_RI: Tensor, num_outputs: int) -> None:
+        super().__init__()
+        self.register_buffer("A", a_RI, persistent=False)
+        self.B = nn.Parameter(a_RI.new_zeros(num_outputs, len(a_RI)))
+        self.is_enabled = True
+
+    def forward(self, x_TI: Tensor, y_TO: Tensor) -> Tensor:
+        """Returns the output `y_TO` of the base layer plus the adapter's."""
+        if not self.is_enabled:
+            return y_TO
+        low_rank_TR = F.linear(x_TI.to(self.A.dtype), self.A)
+        return y_TO + F.linear(low_rank_TR, self.B).to(y_TO.dtype)
 
 
 def make_lora_config(
@@ -136,7 +168,7 @@ def _attention_layers(model: Any) -> list[str]:
 
 
 def add_adapters(model: Any, config: Any, max_parameters: int | None = None) -> None:
-    """Freezes a model with `Experts`, and adds adapters whose B is zero and trainable.
+    """Freezes a model with separated experts, and adds adapters whose B is zero and trainable.
 
     As with PEFT, `model.save_pretrained` then writes the adapter, and `model.disable_adapter()` is
     a context in which the base model answers.
@@ -153,20 +185,20 @@ def add_adapters(model: Any, config: Any, max_parameters: int | None = None) -> 
     if not isinstance(config.r, int) or not 1 <= config.r <= MAX_RANK:
         raise ConfigError(f"expected an adapter of rank 1 to {MAX_RANK}, got {config.r!r:.40}")
     targets = [name.rpartition(".")[2] for name in config.target_parameters or ()]
-    all_projections = named_projections(model)
-    projections = {name: all_projections[name] for name in _matching(all_projections, targets)}
+    all_stacks = projection_stacks(model)
+    stacks = {name: all_stacks[name] for name in _matching(all_stacks, targets)}
     linears = _linear_layers(model, config.target_modules or ())
     if max_parameters is not None:
-        widths = [sum(projection.shape) for projection in projections.values()]
+        widths = [len(stack.matrices) * sum(stack.shape) for stack in stacks.values()]
         widths += [linear.out_features + linear.in_features for linear in linears.values()]
         check_adapter_size(config.r * sum(widths), max_parameters)
 
     model.requires_grad_(False)
-    for name, projection in projections.items():
-        projection.lora = _make_lora(name, projection.shape, config.r, projection.weight.device)
+    for name, stack in stacks.items():
+        stack.add_adapter(_matrix_a_like(stack.matrices[0].weight, name, config.r, stack.shape[1]))
     for name, linear in linears.items():
-        shape = (linear.out_features, linear.in_features)
-        linear.lora = _make_lora(name, shape, config.r, linear.weight.device)
+        a_RI = _matrix_a_like(linear.weight, name, config.r, linear.in_features)
+        linear.lora = LoRA(a_RI, linear.out_features)
         linear.register_forward_hook(_apply_lora)
     model.save_pretrained = partial(_save_adapter, model, config)
     model.disable_adapter = partial(_adapters_disabled, model)
@@ -182,16 +214,16 @@ def _linear_layers(model: Any, names: Collection[str]) -> dict[str, nn.Linear]:
     return {name: modules[name] for name in names}
 
 
-def _make_lora(path: str, shape: tuple[int, int], rank: int, device: torch.device) -> LoRA:
-    num_outputs, num_inputs = shape
-    if device.type == "meta":
-        return LoRA(torch.empty(rank, num_inputs, device=device), num_outputs)
-    return LoRA(_matrix_a(path, rank, num_inputs).to(device), num_outputs)
+def _matrix_a_like(weight: Tensor, path: str, rank: int, num_inputs: int) -> Tensor:
+    """Returns `_matrix_a` on the device of a layer's weight."""
+    if weight.is_meta:
+        return torch.empty(rank, num_inputs, device=META)
+    return _matrix_a(path, rank, num_inputs).to(weight.device)
 
 
 def _matrix_a(path: str, rank: int, num_inputs: int) -> Tensor:
-    """Returns the fixed A of the layer with this name, fp32 [R, I]. It is never sent."""
-    return draw_lora_a(f"{path}.lora.A", (rank, num_inputs))
+    """Returns the fixed A of the layer or the expert's matrix with this name, fp32 [R, I]."""
+    return draw_lora_a(f"{_EXPERT_NUMBER.sub('', path)}.lora.A", (rank, num_inputs))
 
 
 def _apply_lora(linear: Any, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
@@ -201,7 +233,7 @@ def _apply_lora(linear: Any, inputs: tuple[Tensor, ...], output: Tensor) -> Tens
 
 @contextmanager
 def _adapters_disabled(model: nn.Module) -> Iterator[None]:
-    adapters = [module for module in model.modules() if isinstance(module, LoRA)]
+    adapters = [module for module in model.modules() if isinstance(module, LoRA | ProjectionStack)]
     for adapter in adapters:
         adapter.is_enabled = False
     try:
@@ -238,10 +270,10 @@ def write_adapter(
     """
     tensors = {}
     for layer in _peft_layers(model_config, config):
-        a_ERI = torch.stack([_matrix_a(path, config.r, layer.num_inputs) for path in layer.paths])
+        a_RI = _matrix_a(layer.paths[0], config.r, layer.num_inputs)
         b_ORE = torch.stack([b_matrices[f"{path}.lora.B"].float() for path in layer.paths], dim=-1)
         # In PEFT the expert is the slowest index of A and the fastest index of B.
-        tensors[f"{layer.name}.lora_A.weight"] = a_ERI.flatten(0, 1)
+        tensors[f"{layer.name}.lora_A.weight"] = a_RI.repeat(len(layer.paths), 1)
         tensors[f"{layer.name}.lora_B.weight"] = b_ORE.flatten(1, 2)
     save_tensors(folder / ADAPTER_WEIGHTS, tensors)
 
@@ -256,7 +288,8 @@ def load_adapter(model: Any, config: Any, folder: Path) -> None:
         folder: The adapter's folder.
 
     Raises:
-        ConfigError: A tensor of the adapter has no place in the model, or one is missing.
+        ConfigError: A tensor of the adapter has no place in the model, or one is missing, or the
+            experts of a layer differ in their A.
     """
     layers = list(_peft_layers(model.config, config))
     expected = {}
@@ -268,14 +301,21 @@ def load_adapter(model: Any, config: Any, folder: Path) -> None:
     found = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
     check_tensors_fit(found, expected, str(folder))
 
+    stacks = projection_stacks(model)
     for layer in layers:
         num_experts = len(layer.paths)
         a_ERI = tensors[f"{layer.name}.lora_A.weight"].view(num_experts, config.r, layer.num_inputs)
         b_ORE = tensors[f"{layer.name}.lora_B.weight"].view(-1, config.r, num_experts)
+        if not (a_ERI == a_ERI[0]).all():
+            raise ConfigError(
+                f"{folder}: expected one A for all experts of a layer, as decentra trains them; "
+                "merge this adapter into its base model with PEFT, and give the result"
+            )
+        first = layer.paths[0]
+        owner = stacks.get(_EXPERT_NUMBER.sub("", first)) or model.get_submodule(f"{first}.lora")
+        owner.A.copy_(a_ERI[0])  # type: ignore[union-attr]
         for number, path in enumerate(layer.paths):
-            lora = model.get_submodule(f"{path}.lora")
-            lora.A.copy_(a_ERI[number])
-            lora.B.copy_(layer.scale * b_ORE[..., number])
+            model.get_parameter(f"{path}.lora.B").copy_(layer.scale * b_ORE[..., number])
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Builds a model of transformers with `Experts` in it, and fills it one tensor at a time.
+"""Builds a model of transformers with separated experts, and fills it one tensor at a time.
 
 The fused tensors of transformers are never allocated, so loading needs no more memory than the
 model takes afterwards.
@@ -18,11 +18,11 @@ from torch import Tensor, nn
 
 from decentra.models.checkpoints import ReadTensor, write_model
 from decentra.models.experts import (
-    Experts,
     Projection,
     fused_modules,
     fused_tensors,
     named_projections,
+    separate_experts,
 )
 from decentra.models.frozen import FrozenStorage
 from decentra.models.hf.pretrained import build_meta_model
@@ -57,19 +57,17 @@ def build_empty(
     model = build_meta_model(config, dtype=dtype, **arguments)
     if fused_modules(model):
         model.save_pretrained = partial(_save_pretrained, model)
-    for path, fused in fused_modules(model).items():
-        model.set_submodule(path, Experts(fused, storage, device))
+        separate_experts(model, storage, device)
     if device != META:
         _allocate_dense_tensors(model, device)
     return model
 
 
 def replace_experts(model: Any, storage: FrozenStorage = EXACT) -> None:
-    """Puts `Experts` with the same values in the place of a loaded model's fused experts."""
+    """Separates the fused experts of a loaded model, and keeps their values."""
     tensors = list(fused_tensors(model))
     stacks = {fused.name: model.get_parameter(fused.name) for fused in tensors}
-    for path, module in fused_modules(model).items():
-        model.set_submodule(path, Experts(module, storage, module.down_proj.device))
+    separate_experts(model, storage, device=None)
     for fused in tensors:
         for name, values in zip(fused.expert_names, stacks.pop(fused.name), strict=True):
             write_tensor(model, name, fused.orient(values.detach()))
@@ -80,7 +78,7 @@ def load_tensors(model: nn.Module, names: Iterable[str], read: ReadTensor) -> No
     """Reads tensors into a model one at a time, and packs frozen experts at once.
 
     Args:
-        model: A model with `Experts`.
+        model: A model with separated experts.
         names: Some or all names of `checkpoints.tensor_shapes`.
         read: Returns the tensor with a name.
     """
@@ -110,12 +108,12 @@ def read_tensor(model: nn.Module, name: str) -> Tensor:
 
 
 def _save_pretrained(model: Any, save_directory: str | Path, **_ignored: Any) -> None:
-    """Stands in for `save_pretrained`, which would write the names of `Experts`.
+    """Stands in for `save_pretrained`, which would write the names of separated experts.
 
     Frozen experts are written with the rounding of their format. `decentra pull` gives exact ones.
     """
     matrices = named_projections(model).values()
-    if any(matrix.frozen is not None and matrix.storage.bits < 32 for matrix in matrices):
+    if any(matrix.is_frozen and matrix.copy.layer.storage.bits < 32 for matrix in matrices):
         warnings.warn(
             "other peers' experts are saved with the rounding of their frozen copies; "
             "'decentra pull' gives the exact model",

@@ -1,7 +1,7 @@
 """Reads and writes the weights of a Hugging Face folder under the names that peers use.
 
 A tensor can have three names. A file may call it `block_sparse_moe.experts.3.w2.weight`.
-transformers loads that into a slice of `mlp.experts.down_proj`. `Experts` calls the slice
+transformers loads that into a slice of `mlp.experts.down_proj`. Peers call the slice
 `mlp.experts.3.down_proj.weight`. This module goes between the first and the last, through the
 conversion mapping of transformers, and never holds more than one layer.
 """
@@ -31,6 +31,7 @@ from transformers.core_model_loading import (
 
 from decentra.errors import IntegrityError
 from decentra.models.experts import FusedTensor, fused_tensors
+from decentra.models.hf.dequantized import DequantizedFiles
 from decentra.models.hf.files import TensorFiles, write_weights
 from decentra.models.hf.pretrained import (
     build_meta_model,
@@ -38,6 +39,7 @@ from decentra.models.hf.pretrained import (
     find_saved_name,
     load_model_config,
 )
+from decentra.models.hf.quantization import is_dequantized, saved_quantization
 
 ReadTensor = Callable[[str], Tensor]
 StateDict = dict[str, Tensor]
@@ -68,6 +70,8 @@ def tensor_shapes(meta_model: Any) -> Shapes:
 class CheckpointReader:
     """The weights in a folder. Calling it with a name reads that tensor in the file's dtype.
 
+    A tensor in FP8 or MXFP4 is read in bf16.
+
     Args:
         folder: A Hugging Face folder with safetensors files.
 
@@ -86,6 +90,9 @@ class CheckpointReader:
         self.folder = folder
         self.weights = TensorFiles(folder)
         self.config = load_model_config(folder)
+        if is_dequantized(self.config):
+            self.weights.close()
+            self.weights = DequantizedFiles(folder, saved_quantization(self.config) or {})
         self._meta_model = build_meta_model(self.config)
         self._sources = _find_sources(self._meta_model, self.weights)
         self._converted: dict[str, Tensor] = {}  # the result of the newest conversion

@@ -1,198 +1,263 @@
 """The experts of one layer, each of which is trained or frozen by itself.
 
-transformers keeps a layer's experts in fused tensors, so that all of them have a gradient or
-none has. `Experts` takes the place of such a module and is called in the same way. Its tensors are
-named `<experts>.<number>.<projection>.weight`, `.bias` and `.lora.B`. A matrix is always [O, I],
-also where transformers keeps it transposed. This module needs only torch.
+transformers keeps a layer's experts in fused tensors, so that all of them have a gradient or none
+has. `separate_experts` keeps their module, and gives it other tensors and another forward pass.
+Each expert has parameters of its own, named `<experts>.<number>.<projection>.weight`, `.bias` and
+`.lora.B`; the forward pass multiplies with those of all experts at once (`grouped.py`). A matrix is
+always [O, I], also where transformers keeps it transposed.
 
 Shapes: T tokens, D hidden, E experts, K experts of a token, S = T * K slots sorted by expert,
-O outputs and I inputs of a projection, R rank of an adapter.
+O outputs and I inputs of a projection, F inputs of the second one, R rank of an adapter, L layers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from copy import deepcopy
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from decentra.models.frozen import FrozenMatrix, FrozenStorage
+from decentra.models.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
+from decentra.models.grouped import Grouping, Stack, best_grouping
+from decentra.models.offloading import Prefetcher
 
-
-class LoRA(nn.Module):
-    """Computes `x @ A.T @ B.T`, of which only B is trained (FFA-LoRA, arXiv 2403.12313).
-
-    A is the same at all peers, so the mean of their adapters is the mean of what they change.
-    """
-
-    A: Tensor
-
-    def __init__(self, a_RI: Tensor, num_outputs: int) -> None:
-        super().__init__()
-        self.register_buffer("A", a_RI, persistent=False)
-        self.B = nn.Parameter(a_RI.new_zeros(num_outputs, len(a_RI)))
-        self.is_enabled = True
-
-    def forward(self, x_TI: Tensor, y_TO: Tensor) -> Tensor:
-        """Returns the output `y_TO` of the base layer plus the adapter's."""
-        if not self.is_enabled:
-            return y_TO
-        low_rank_TR = F.linear(x_TI.to(self.A.dtype), self.A)
-        return y_TO + F.linear(low_rank_TR, self.B).to(y_TO.dtype)
+IMPLEMENTATION = "decentra"  # our name in transformers' interface for experts
 
 
 class Projection(nn.Module):
-    """One matrix of one expert: fp32 weights, or a frozen copy and perhaps an adapter.
+    """One matrix of one expert: fp32 weights, or a frozen copy and perhaps an adapter's B.
 
     `weight` is the same Parameter in both states, and has no rows while the matrix is frozen.
     So an optimizer that was made earlier trains an expert that is unfrozen later.
 
     Args:
-        shape: (O, I). The matrix begins frozen and zero.
+        copy: The place of the frozen copy, with which the matrix begins.
         has_bias: Whether a bias is added. It is small, and always fp32.
-        storage: The format and place of the frozen copy.
         device: Where the model computes.
     """
 
-    def __init__(
-        self,
-        shape: tuple[int, int],
-        has_bias: bool,
-        storage: FrozenStorage,
-        device: torch.device,
-    ) -> None:
+    lora: Any  # with an adapter, it has the parameter B
+
+    def __init__(self, copy: FrozenMatrix, has_bias: bool, device: torch.device) -> None:
         super().__init__()
-        self.shape = shape
-        self.storage = storage
-        self.weight = nn.Parameter(torch.empty(0, shape[1], device=device))
-        self.bias = nn.Parameter(torch.zeros(shape[0], device=device)) if has_bias else None
-        self.frozen: FrozenMatrix | None = FrozenMatrix(shape, storage, device)
-        self.lora: LoRA | None = None
+        self.copy = copy
+        self.shape = copy.shape
+        num_outputs, num_inputs = copy.shape
+        self.weight = nn.Parameter(torch.empty(0, num_inputs, device=device))
+        self.bias = nn.Parameter(torch.zeros(num_outputs, device=device)) if has_bias else None
 
     @property
-    def needs_gradient(self) -> bool:
-        """Whether the matrix or its adapter is trained."""
-        if self.lora is not None:
-            return self.lora.B.requires_grad
-        return self.frozen is None and self.weight.requires_grad
+    def is_frozen(self) -> bool:
+        return self.copy.place not in self.copy.layer.unused
 
     def read(self) -> Tensor:
         """Returns the matrix without its adapter, fp32 [O, I]. Do not write to it."""
-        if self.frozen is None:
-            return self.weight.detach()
-        return self.frozen.unpack(torch.float32, self.weight.device)
+        if self.is_frozen:
+            return self.copy.read().to(self.weight.device)
+        return self.weight.detach()
 
     @torch.no_grad()
     def write(self, values: Tensor, rows: slice = slice(None)) -> None:
         """Replaces some rows of the matrix, in whichever state it is."""
         values = values.to(self.weight.device)
-        if self.frozen is None:
-            self.weight[rows] = values
+        if self.is_frozen:
+            self.copy.write(values, rows)
         else:
-            self.frozen.write(values, rows)
+            self.weight[rows] = values
 
     def freeze(self) -> None:
         """Packs the weights, and frees them and their gradient."""
-        if self.frozen is not None:
+        if self.is_frozen:
             return
-        self.frozen = FrozenMatrix(self.shape, self.storage, self.weight.device)
-        self.frozen.write(self.weight)
+        self.copy.layer.acquire(self.copy.place, self.weight.device)
+        self.copy.write(self.weight)
         self.weight.grad = None
         self.weight.data = self.weight.new_empty(0, self.shape[1])
 
     def unfreeze(self) -> None:
         """Makes fp32 weights of the frozen copy. `write` the exact ones before training them."""
-        if self.frozen is None:
-            return
-        self.weight.data = self.read().contiguous().clone()
-        self.frozen = None
-
-    def forward(self, x_TI: Tensor) -> Tensor:
-        """Returns `x @ W.T` plus the bias and the adapter's output, [T, O]."""
-        if self.frozen is None:
-            y_TO = F.linear(x_TI, self.weight.to(x_TI.dtype))
-        else:
-            y_TO = self.frozen(x_TI)
-        if self.bias is not None:
-            y_TO = y_TO + self.bias.to(y_TO.dtype)
-        if self.lora is not None:
-            y_TO = self.lora(x_TI, y_TO)
-        return y_TO
+        if self.is_frozen:
+            self.weight.data = self.read().contiguous().clone()
+            self.copy.layer.release(self.copy.place)
 
 
-class Experts(nn.Module):
-    """Takes the place of a fused experts module of transformers.
+class ProjectionStack(nn.Module):
+    """Computes one projection of all experts of a layer.
 
-    The activation, and the norm that some families have after an expert, remain those of the
-    module that is replaced.
+    Its adapter is `x @ A.T @ B.T`, with one fixed A for all experts and a B for each.
 
     Args:
-        fused: The module to replace. It loses its matrices and biases, which are not copied.
-        storage: The format and place of frozen matrices.
+        matrices: That of each expert. They are not submodules of this one.
+
+    Attributes:
+        A: fp32 [R, I], or None without an adapter.
+        is_enabled: Whether the adapter is applied.
+    """
+
+    A: Tensor | None
+
+    def __init__(self, matrices: list[Projection]) -> None:
+        super().__init__()
+        self.matrices = matrices
+        self.shape = matrices[0].shape
+        self.register_buffer("A", None, persistent=False)
+        self.is_enabled = True
+
+    def add_adapter(self, a_RI: Tensor) -> None:
+        """Gives each expert a trainable B that is zero."""
+        self.A = a_RI
+        for matrix in self.matrices:
+            b_OR = nn.Parameter(a_RI.new_zeros(self.shape[0], len(a_RI)))
+            matrix.lora = nn.ParameterDict({"B": b_OR})
+
+    def forward(self, x_SI: Tensor, grouping: Grouping) -> Tensor:
+        """Returns `x @ W.T` plus the bias and the adapter's output, [S, O], in the dtype of x."""
+        y_SO = grouping.linear(x_SI, self._weights())
+        if self.matrices[0].bias is not None:
+            bias_EO = torch.stack([each.get_parameter("bias") for each in self.matrices])
+            y_SO = y_SO + bias_EO.to(y_SO.dtype).index_select(0, grouping.expert_S)
+        if self.A is not None and self.is_enabled:
+            low_rank_SR = F.linear(x_SI, self.A.to(x_SI.dtype))
+            y_SO = y_SO + grouping.linear(low_rank_SR, self._adapters())
+        return y_SO
+
+    def _weights(self) -> Stack:
+        by_number = enumerate(self.matrices)
+        exact = {number: each.weight for number, each in by_number if not each.is_frozen}
+        if len(exact) == len(self.matrices):
+            return Stack(len(self.matrices), exact)
+        copy = self.matrices[0].copy
+        return Stack(len(self.matrices), exact, frozen=partial(copy.layer.stack, copy.name))
+
+    def _adapters(self) -> Stack:
+        b_matrices = [matrix.lora.B for matrix in self.matrices]
+        return Stack(len(b_matrices), dict(enumerate(b_matrices)))
+
+
+class ExpertStacks(nn.Module):
+    """The forward pass of a layer's experts. It is the submodule `stacks` of transformers' module.
+
+    The activation, and the norm that some families have after an expert, remain those of that
+    module.
+
+    Args:
+        module: The module of transformers. It gets a submodule for each expert.
+        frozen: The frozen copies of its matrices.
         device: Where the model computes.
 
     Attributes:
-        num_tokens_E: The tokens that each expert has received in training mode.
+        grouping: Set it to choose how rows are multiplied. Default: `best_grouping`.
+        num_tokens_E: The tokens that each expert has passed gradients for.
     """
 
-    def __init__(self, fused: Any, storage: FrozenStorage, device: torch.device) -> None:
+    def __init__(self, module: Any, frozen: FrozenExperts, device: torch.device) -> None:
         super().__init__()
-        self.num_experts = len(fused.down_proj)
-        self.num_tokens_E = [0] * self.num_experts
-        shapes = {name: _matrix_shape(fused, name) for name in projection_names(fused)}
-        self._projections: list[tuple[Projection, ...]] = []
-        for number in range(self.num_experts):
-            projections = {
-                name: Projection(shape, fused.has_bias, storage, device)
-                for name, shape in shapes.items()
-            }
-            self.add_module(str(number), nn.ModuleDict(projections))
-            self._projections.append(tuple(projections.values()))
-        for name in _fused_parameter_names(fused):
-            setattr(fused, name, None)
-        for name, child in fused.named_children():
-            self.add_module(name, child)
-        # Bound methods, so that the replaced module is not a submodule of this one.
-        self._activate = fused._apply_gate if fused.has_gate else fused.act_fn.forward
-        self._normalize = None
-        if fused.has_post_expert_norm:
-            self._normalize = fused._apply_post_expert_norm
+        self.num_experts = len(module.down_proj)
+        self.frozen = frozen
+        self.grouping: type[Grouping] | None = None
+        self.num_tokens_E = torch.zeros(self.num_experts, dtype=torch.int64, device="cpu")
 
-    def forward(self, hidden_states: Tensor, top_k_index: Tensor, top_k_weights: Tensor) -> Tensor:
+        self.projections: Any = nn.ModuleDict()
+        for name in frozen.shapes:
+            copies = [FrozenMatrix(frozen, name, number) for number in range(self.num_experts)]
+            matrices = [Projection(copy, module.has_bias, device) for copy in copies]
+            self.projections[name] = ProjectionStack(matrices)
+        for number in range(self.num_experts):
+            own = {name: stack.matrices[number] for name, stack in self.projections.items()}
+            module.add_module(str(number), nn.ModuleDict(own))
+
+        # Bound methods, so that transformers' module is not a submodule of this one.
+        self._activate = module._apply_gate if module.has_gate else module.act_fn.forward
+        self._normalize = module._apply_post_expert_norm if module.has_post_expert_norm else None
+
+    def forward(self, x_TD: Tensor, experts_TK: Tensor, weights_TK: Tensor) -> Tensor:
         """Returns the weighted sum of each token's experts, [T, D].
 
         Args:
-            hidden_states: [T, D].
-            top_k_index: The experts that the router chose, int64 [T, K].
-            top_k_weights: Their weights, [T, K].
+            x_TD: The tokens.
+            experts_TK: The experts that the router chose, int64.
+            weights_TK: Their weights.
         """
-        expert_S, order_S = top_k_index.flatten().sort(stable=True)
-        token_S = order_S // top_k_index.shape[1]
-        counts_E = torch.bincount(expert_S, minlength=self.num_experts).tolist()
-        inputs = torch.split(hidden_states.index_select(0, token_S), counts_E)
+        expert_S, order_S = experts_TK.flatten().sort(stable=True)
+        token_S = order_S // experts_TK.shape[1]
+        x_SD = x_TD.to(_compute_dtype(x_TD)).index_select(0, token_S)
+        make_grouping = self.grouping or best_grouping(x_SD, self._shapes())
+        grouping = make_grouping(expert_S, self.num_experts)
 
-        outputs = []
-        for number, x_tD in enumerate(inputs):
-            up, down = self._projections[number]
-            # A trained expert runs without tokens as well. Otherwise a batch could leave the loss
-            # without a gradient, and DistributedDataParallel would wait for the missing ones.
-            if len(x_tD) or up.needs_gradient or down.needs_gradient:
-                outputs.append(down(self._activate(up(x_tD))))
-            if self.training:
-                self.num_tokens_E[number] += len(x_tD)
-
-        y_SD = torch.cat(outputs)
+        up, down = self.projections.values()
+        hidden_SF = self._activate(up(x_SD, grouping))
+        y_SD = down(hidden_SF.to(x_SD.dtype), grouping)
         if self._normalize is not None:
             y_SD = self._normalize(y_SD, expert_S)
-        weight_S1 = top_k_weights.flatten().index_select(0, order_S)[:, None]
-        weighted_SD = y_SD * weight_S1
+
         # Tokens are summed in a fixed order: index_add would use atomic additions on a GPU.
-        unsorted_SD = weighted_SD.index_select(0, order_S.argsort())
-        y_TD: Tensor = unsorted_SD.view(*top_k_index.shape, -1).sum(dim=1)
-        return y_TD.to(hidden_states.dtype)
+        y_TKD = y_SD.index_select(0, order_S.argsort()).view(*experts_TK.shape, -1)
+        y_TD: Tensor = (y_TKD * weights_TK[..., None]).sum(dim=1).to(x_TD.dtype)
+        if y_TD.requires_grad:
+            # Checkpointing repeats the forward pass, but there is only one backward pass.
+            y_TD.register_hook(partial(self._count, grouping.counts_E))  # type: ignore[no-untyped-call]
+        return y_TD
+
+    def _shapes(self) -> list[tuple[int, int, int]]:
+        """Returns (E, O, I) of each stack that the forward pass multiplies with."""
+        shapes = list(self.frozen.shapes.values())
+        for stack in self.projections.values():
+            if stack.A is not None:
+                shapes.append((self.num_experts, stack.shape[0], len(stack.A)))
+        return shapes
+
+    def _count(self, counts_E: Tensor, _grad_TD: Tensor) -> None:
+        self.num_tokens_E = self.num_tokens_E.to(counts_E.device) + counts_E
+
+
+def separate_experts(model: nn.Module, storage: FrozenStorage, device: torch.device | None) -> None:
+    """Gives each expert of a model parameters of its own. All begin frozen and zero.
+
+    Args:
+        model: A model of transformers. It loses its fused tensors, which are not copied.
+        storage: The format and place of frozen matrices.
+        device: Where the model computes. Default: where each layer's fused tensors are.
+    """
+    from transformers.integrations.moe import ExpertsInterface
+
+    ExpertsInterface.register(IMPLEMENTATION, _forward)  # type: ignore[no-untyped-call]
+    prefetcher = Prefetcher()
+    for module in fused_modules(model).values():
+        place = device or module.down_proj.device
+        num_experts = len(module.down_proj)
+        names = projection_names(module)
+        shapes = {name: (num_experts, *_matrix_shape(module, name)) for name in names}
+        frozen = FrozenExperts(shapes, storage, place, prefetcher)
+        module.stacks = ExpertStacks(module, frozen, place)
+
+        for name in _fused_parameter_names(module):
+            # Empty tensors remain, because a family's `_init_weights` writes to them.
+            no_experts = torch.empty(0, *getattr(module, name).shape[1:], device="cpu")
+            delattr(module, name)
+            setattr(module, name, no_experts)
+        # Its own copy, because `generate` changes the implementation in the model's.
+        module.config = deepcopy(module.config)
+        module.config._experts_implementation = IMPLEMENTATION
+
+
+def _forward(
+    module: Any, hidden_states: Tensor, top_k_index: Tensor, top_k_weights: Tensor
+) -> Tensor:
+    """The forward pass in transformers' interface, which names the arguments."""
+    y_TD: Tensor = module.stacks(hidden_states, top_k_index, top_k_weights)
+    return y_TD
+
+
+def _compute_dtype(x: Tensor) -> torch.dtype:
+    device_type = x.device.type
+    if torch.amp.is_autocast_available(device_type) and torch.is_autocast_enabled(device_type):
+        return torch.get_autocast_dtype(device_type)
+    return x.dtype
 
 
 @dataclass(frozen=True)
@@ -201,8 +266,8 @@ class FusedTensor:
 
     Attributes:
         name: Its name in the model of transformers.
-        expert_names: The name that `Experts` gives to each expert's slice.
-        shape: The shape of a slice in `Experts`.
+        expert_names: The name of each expert's slice after `separate_experts`.
+        shape: The shape of such a slice.
         is_transposed: The fused tensor is [E, I, O].
     """
 
@@ -212,7 +277,7 @@ class FusedTensor:
     is_transposed: bool
 
     def orient(self, values: Tensor) -> Tensor:
-        """Turns a slice of the fused tensor into the matrix of `Experts`, or back."""
+        """Turns a slice of the fused tensor into an expert's own matrix, or back."""
         return values.T if self.is_transposed else values
 
 
@@ -222,7 +287,7 @@ def fused_modules(model: nn.Module) -> dict[str, Any]:
 
 
 def fused_tensors(model: nn.Module) -> Iterator[FusedTensor]:
-    """Yields the fused tensors of a model whose experts have not been replaced."""
+    """Yields the fused tensors of a model whose experts have not been separated."""
     for path, fused in fused_modules(model).items():
         numbers = range(len(fused.down_proj))
         for projection in projection_names(fused):
@@ -237,10 +302,27 @@ def fused_tensors(model: nn.Module) -> Iterator[FusedTensor]:
 
 
 def count_experts(model: nn.Module) -> int:
-    """Returns the experts in a layer, fused or replaced; 0 for a model without such layers."""
+    """Returns the experts in a layer, fused or separated; 0 for a model without such layers."""
     fused = [len(module.down_proj) for module in fused_modules(model).values()]
-    replaced = [module.num_experts for module in model.modules() if isinstance(module, Experts)]
-    return max(fused + replaced, default=0)
+    separated = [layer.num_experts for layer in expert_layers(model).values()]
+    return max(fused + separated, default=0)
+
+
+def expert_layers(model: nn.Module) -> dict[str, ExpertStacks]:
+    """Returns the layers with separated experts, by the name of transformers' module."""
+    layers = {}
+    for name, module in model.named_modules():
+        if isinstance(module, ExpertStacks):
+            layers[name.rpartition(".")[0]] = module
+    return layers
+
+
+def projection_stacks(model: nn.Module) -> dict[str, ProjectionStack]:
+    """Returns the projections of all layers, by the name of the fused tensor that each replaces."""
+    stacks: dict[str, Any] = {}
+    for path, layer in expert_layers(model).items():
+        stacks |= {f"{path}.{name}": stack for name, stack in layer.projections.items()}
+    return stacks
 
 
 def named_projections(model: nn.Module) -> dict[str, Projection]:
@@ -256,9 +338,9 @@ def unfreeze_experts(model: nn.Module) -> None:
 
 
 def tokens_per_expert(model: nn.Module) -> list[int]:
-    """Returns the tokens that each expert has received in training, as a mean over layers."""
-    layers = [module.num_tokens_E for module in model.modules() if isinstance(module, Experts)]
-    return [sum(counts) // len(layers) for counts in zip(*layers, strict=False)]
+    """Returns the tokens that each expert was trained on, as a mean over layers."""
+    counts_LE = torch.stack([layer.num_tokens_E for layer in expert_layers(model).values()])
+    return (counts_LE.sum(dim=0) // len(counts_LE)).tolist()
 
 
 def projection_names(fused: Any) -> tuple[str, str]:

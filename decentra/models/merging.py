@@ -23,7 +23,7 @@ from decentra.models.hf.pretrained import load_model, load_model_config
 from decentra.models.hf.quantization import saved_quantization
 
 
-def merge_adapter(adapter: Path, base: Path, folder: Path) -> bytes:
+def merge_adapter(adapter: Path, base: Path, folder: Path) -> dict[str, Any]:
     """Writes the weights of a base model with an adapter merged into them.
 
     The model is in memory meanwhile. A quantised one is dequantised, since rounding the merged
@@ -35,13 +35,13 @@ def merge_adapter(adapter: Path, base: Path, folder: Path) -> bytes:
         folder: Gets the weights.
 
     Returns:
-        The config.json that goes with them: that of the base model, without its quantisation.
+        The settings in which their config.json differs from that of the base model.
 
     Raises:
         ConfigError: The base model cannot be loaded, or the adapter does not fit it.
         IntegrityError: Their files do not pass the sanitiser.
     """
-    settings = json.loads(sanitiser.read(base, CONFIG_FILE))
+    changes = {}
     is_plain = saved_quantization(load_model_config(base)) is None
     with TensorFiles(base) as originals:
         if is_plain:
@@ -53,13 +53,18 @@ def merge_adapter(adapter: Path, base: Path, folder: Path) -> bytes:
         state = merged.state_dict()
         if _has_become_untied(merged, state):
             merged.config.tie_word_embeddings = False
-            settings["tie_word_embeddings"] = False
+            changes["tie_word_embeddings"] = False
         tensors = dict(to_saved_names(merged.config, state.__getitem__, set(originals)))
         if is_plain:
             write_weights(folder, _with_originals(tensors, originals))
         else:
             write_weights(folder, tensors.items())
+    return changes
 
+
+def merged_config(base: Path, changes: Mapping[str, Any]) -> bytes:
+    """Returns the config.json of a base model, with changes and without its quantisation."""
+    settings = json.loads(sanitiser.read(base, CONFIG_FILE)) | dict(changes)
     for section in _sections(settings):
         section.pop("quantization_config", None)
     return json.dumps(settings, indent=2).encode()

@@ -29,7 +29,6 @@ from decentra.errors import ConfigError
 from decentra.ids import DENSE, STATISTICS, FragmentId, ModuleId
 from decentra.models import sharding
 from decentra.models.experts import Projection
-from decentra.models.frozen import FrozenMatrix
 from decentra.models.packing import is_worth_packing, packed_views, slot_sizes
 from decentra.models.staging import copy_to_host, to_device
 from decentra.runtime.ranks import Ranks
@@ -143,30 +142,30 @@ class SharedExpertMatrix(SharedTensor):
     @property
     def packed_bits(self) -> int | None:
         """The bits of its frozen copy, if the sidecar is to pack it. A GPU is faster by itself."""
-        bits = self.owner.storage.bits
+        bits = self.owner.copy.layer.storage.bits
         is_on_cpu = self.owner.weight.device.type == "cpu"
         return bits if is_on_cpu and is_worth_packing(self.shape, bits) else None
 
     def load_packed(self, values: Tensor, scales: Tensor, rows: Rows) -> None:
         """Replaces rows of the frozen copy."""
-        assert self.owner.frozen is not None, "a trained expert gets exact weights"
-        self.owner.frozen.write_packed(
+        assert self.owner.is_frozen, "a trained expert gets exact weights"
+        self.owner.copy.write_packed(
             values, scales, rows if isinstance(rows, slice) else slice(None)
         )
 
     def copy_to(self, values: Tensor, rows: Rows) -> None:
-        if self.owner.frozen is None:
+        if not self.owner.is_frozen:
             super().copy_to(values, rows)
         else:
             values.copy_(self.owner.read()[rows])
 
     def shift(self, values: Tensor, rows: Rows) -> None:
         # Shifting a frozen copy would add up its rounding. The exact weights come as a load.
-        if self.owner.frozen is None:
+        if not self.owner.is_frozen:
             super().shift(values, rows)
 
     def load(self, values: Tensor, rows: Rows) -> None:
-        if self.owner.frozen is None:
+        if not self.owner.is_frozen:
             super().load(values, rows)
         else:
             self.owner.write(values, rows if isinstance(rows, slice) else slice(None))
@@ -264,7 +263,7 @@ def _shared_parameter(model: nn.Module, owner: nn.Module, key: str) -> SharedTen
         return SharedTensor(owner, key, DENSE)
     if not is_sharded:
         return SharedExpertMatrix(owner, key, DENSE)
-    if owner.frozen is not None:
+    if owner.is_frozen:
         raise ConfigError(
             "FSDP2 fixes the shapes of parameters, so a packed expert could never be trained: "
             "call decentra.models.experts.unfreeze_experts(model) before fully_shard"
@@ -324,8 +323,6 @@ def frozen_matrices(
     shared_ids = {id(tensor.tensor) for tensor in shared.values()}
     matrices = {}
     for path, owner in model.named_modules():
-        if isinstance(owner, FrozenMatrix):  # its tensors depend on the number of bits
-            continue
         for key, parameter in owner.named_parameters(recurse=False):
             if id(parameter) not in shared_ids and parameter.ndim > 1 and parameter.numel():
                 matrices[_tensor_name(path, key)] = (owner, parameter)

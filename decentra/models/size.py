@@ -11,7 +11,7 @@ from decentra.config import ModelSize
 from decentra.ids import DENSE, ModuleId, expert_module
 from decentra.models.experts import count_experts, fused_modules, projection_names
 from decentra.models.hf.pretrained import count_parameters
-from decentra.models.hf.quantization import possible_bits, saved_quantization
+from decentra.models.hf.quantization import is_dequantized, possible_bits, saved_quantization
 
 # The names that configurations have for the number of experts of a token.
 _TOP_K_KEYS = ("num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k", "moe_top_k")
@@ -29,8 +29,8 @@ def why_experts_stay_fused(meta_model: Any) -> str | None:
     """
     config = meta_model.config
     if count_experts(meta_model):
-        is_quantized = saved_quantization(config) is not None
-        return "its checkpoint is quantised" if is_quantized else None
+        is_readable = saved_quantization(config) is None or is_dequantized(config)
+        return None if is_readable else "its checkpoint is quantised, and not in FP8 or MXFP4"
 
     text_config = config.get_text_config()
     counts = [getattr(text_config, key, None) for key in _EXPERT_COUNT_KEYS]
@@ -49,7 +49,7 @@ def measure_model_size(meta_model: Any, *, with_experts: bool = True) -> ModelSi
 
     Args:
         meta_model: The model with its fused experts, usually on the meta device.
-        with_experts: Whether `Experts` will take their place. If not, they count as dense.
+        with_experts: Whether they will be separated. If not, they count as dense.
     """
     config = meta_model.config.get_text_config()
     vocab_size, hidden_size = meta_model.get_input_embeddings().weight.shape
@@ -77,7 +77,7 @@ def measure_model_size(meta_model: Any, *, with_experts: bool = True) -> ModelSi
         hidden_size=hidden_size,
         vocab_size=vocab_size,
         layer_activations=activations // num_layers + NORM_COPIES * hidden_size,
-        possible_bits=possible_bits(meta_model.config),
+        possible_bits=() if expert_parameters else possible_bits(meta_model.config),
     )
 
 
@@ -98,7 +98,7 @@ def assign_modules(meta_model: Any, names: Iterable[str]) -> dict[str, ModuleId]
 
     Args:
         meta_model: The model with its fused experts.
-        names: The names of tensors in the same model with `Experts`.
+        names: The names of tensors in the same model with separated experts.
     """
     expert_paths = {}
     for path, fused in fused_modules(meta_model).items():

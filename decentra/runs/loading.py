@@ -148,7 +148,7 @@ def load_base(
     Args:
         source: A folder, or `name@commit` on the Hub.
         storage: The bits and the place of the experts, or else the bits of the whole model.
-        separates_experts: The model gets `Experts`. Otherwise transformers loads it as it is.
+        separates_experts: Each expert gets tensors of its own. Otherwise transformers loads it.
         device: Where it computes.
         dtype: What it computes in.
         **arguments: For transformers, such as `attn_implementation`.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,12 +20,11 @@ from decentra.models.adapters import (
     write_adapter,
 )
 from decentra.models.checkpoints import CheckpointReader, tensor_shapes, write_model
-from decentra.models.hf import sanitiser
 from decentra.models.hf.adapter_loading import check_tensors_fit
 from decentra.models.hf.card import ModelCard, TrainingRecord, write_card
 from decentra.models.hf.checkpoint_format import read_format
 from decentra.models.hf.export import write_listed_tensors, write_small_files
-from decentra.models.hf.files import CONFIG_FILE
+from decentra.models.hf.files import CONFIG_FILE, TensorFiles
 from decentra.models.hf.hub import download_weights
 from decentra.models.hf.pretrained import (
     build_meta_model,
@@ -32,9 +32,9 @@ from decentra.models.hf.pretrained import (
     config_from_bytes,
     load_model_config,
 )
-from decentra.models.hf.quantization import check_can_finetune
+from decentra.models.hf.quantization import check_can_finetune, saved_quantization
 from decentra.models.hf.sanitiser import CHECKPOINT_FORMAT_FILE, EXPORTED_TENSORS_FILE
-from decentra.models.merging import merge_adapter
+from decentra.models.merging import merge_adapter, merged_config
 from decentra.runs.initial_weights import adapter_weights
 from decentra.runs.size_check import check_size, max_adapter_parameters, max_weights_bytes
 
@@ -151,19 +151,32 @@ def write_merged(folder: Path, trained: TrainedModel, base: str) -> None:
     Raises:
         ConfigError: The base model cannot be downloaded or loaded.
     """
-    check_can_finetune(load_model_config(base), base, is_full=False)
+    config = load_model_config(base)
+    check_can_finetune(config, base, is_full=False)
     source = download_weights(base, max_weights_bytes(trained.manifest))
     files = {name: data for name, data in trained.files.items() if name != ADAPTER}
     if trained.manifest.has_experts:
         _merge_experts(folder, trained, source)
-        files[CONFIG_FILE] = sanitiser.read(source, CONFIG_FILE)
+        files[CONFIG_FILE] = merged_config(source, {})
     else:
         adapter_folder = folder.with_name("adapter")
         adapter_folder.mkdir()
         write_result(adapter_folder, trained, base)
-        files[CONFIG_FILE] = merge_adapter(adapter_folder, source, folder)
+        files[CONFIG_FILE] = merged_config(source, merge_adapter(adapter_folder, source, folder))
     write_small_files(folder, files, None)
     write_card(folder, trained.card())
+    if saved_quantization(config) is not None:
+        _warn_of_format(folder)
+
+
+def _warn_of_format(folder: Path) -> None:
+    with TensorFiles(folder) as merged:
+        dtype = str(merged.main_dtype()).removeprefix("torch.")
+    warnings.warn(
+        f"the base model is quantised, but the merged one is written in {dtype}: "
+        "rounding it again would lose much of what the adapter has learnt",
+        stacklevel=1,
+    )
 
 
 def _merge_experts(folder: Path, trained: TrainedModel, source: Path) -> None:

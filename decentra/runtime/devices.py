@@ -6,10 +6,15 @@ Reading an accelerator starts its driver, after which a process must not fork a 
 from __future__ import annotations
 
 import os
+import warnings
+import weakref
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 
 import torch
+from torch import Tensor
 
 # Schedulers such as Slurm grant devices through these. torch counts from 0 among the granted ones.
 VISIBILITY_VARIABLES = (
@@ -19,6 +24,7 @@ VISIBILITY_VARIABLES = (
     "ZE_AFFINITY_MASK",
 )
 _FIRST_CUDA_WITH_BF16 = 8  # the compute capability of Ampere; older cards emulate bf16 slowly
+_CUDA_WITH_GROUPED_KERNEL = (9, 10)  # Hopper, and the data centre cards of Blackwell
 _ROCM_WITHOUT_BF16 = ("gfx8", "gfx900", "gfx906", "gfx10")  # before CDNA and RDNA 3
 
 
@@ -114,6 +120,69 @@ def avoid_broken_links(device: str) -> None:
     if not check_cuda_p2p_ib_support():
         os.environ.setdefault("NCCL_P2P_DISABLE", "1")
         os.environ.setdefault("NCCL_IB_DISABLE", "1")
+
+
+@cache
+def has_grouped_kernel(device: torch.device) -> bool:
+    """Returns whether torch's grouped product of bf16 matrices is one kernel on a device."""
+    if device.type != "cuda" or torch.version.hip:
+        return False
+    major, _minor = torch.cuda.get_device_capability(device)
+    return major in _CUDA_WITH_GROUPED_KERNEL
+
+
+def pin(on_host: Tensor, device: torch.device) -> None:
+    """Pins a tensor's memory for as long as it lives, so that a GPU can copy it by itself.
+
+    `Tensor.pin_memory` would round the size up to a power of two. If the system refuses, this
+    warns, and copies are slower.
+    """
+    if device.type != "cuda":
+        return
+    runtime = torch.cuda.cudart()  # type: ignore[no-untyped-call]
+    storage = on_host.untyped_storage()
+    status = runtime.cudaHostRegister(storage.data_ptr(), storage.nbytes(), 0)
+    if status != runtime.cudaError.success:
+        with suppress(RuntimeError):  # the next kernel reports the same error, and clears it
+            torch.ones(1, device=device)
+        warnings.warn("memory could not be pinned, so offloading is slower", stacklevel=1)
+        return
+    unpin = weakref.finalize(on_host, lambda: runtime.cudaHostUnregister(storage.data_ptr()))
+    unpin.atexit = False
+
+
+@cache
+def _copy_stream(device: torch.device) -> torch.Stream | None:
+    return torch.Stream(device) if device.type in ("cuda", "xpu") else None
+
+
+def copy_in_background(on_host: Tensor, device: torch.device) -> Tensor:
+    """Begins a copy that runs beside the device's kernels, where it has streams for that.
+
+    Call `use_background_copies` before the result is read or dropped.
+    """
+    stream = _copy_stream(device)
+    if stream is None:
+        return on_host.to(device, copy=True)
+    on_device = torch.empty_like(on_host, device=device)
+    # Kernels that were launched earlier may still use this memory.
+    stream.wait_stream(torch.accelerator.current_stream(device))
+    with stream:
+        return on_device.copy_(on_host, non_blocking=True)
+
+
+def use_background_copies(device: torch.device) -> None:
+    """Makes later kernels wait for the copies that have begun. The CPU does not wait."""
+    stream = _copy_stream(device)
+    if stream is not None:
+        torch.accelerator.current_stream(device).wait_stream(stream)
+
+
+def finish_background_copies(device: torch.device) -> None:
+    """Returns when the copies that have begun no longer read host memory."""
+    stream = _copy_stream(device)
+    if stream is not None:
+        stream.synchronize()
 
 
 def is_out_of_memory(error: BaseException) -> bool:

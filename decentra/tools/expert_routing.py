@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from decentra.errors import ConfigError
 from decentra.models.building import EXACT
 from decentra.models.evaluate import check_tokens
-from decentra.models.experts import Experts, count_experts
+from decentra.models.experts import count_experts, expert_layers
 from decentra.models.folder import open_checkpoint
 from decentra.models.hf.architecture import count_positions
 from decentra.models.hf.pretrained import build_meta_model
@@ -27,8 +27,6 @@ from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.runs.loading import load_base
 from decentra.tools.sources import Report
 from decentra.tools.texts import tokenize
-
-_EXPERTS_ARGUMENTS = ("hidden_states", "top_k_index", "top_k_weights")
 
 
 @dataclass(frozen=True)
@@ -83,7 +81,7 @@ def route_text(source: Path, text: str) -> Report:
 
 @torch.inference_mode()
 def trace_routing(model: nn.Module, tokens_BT: Tensor) -> RoutingTrace:
-    """Runs a mixture, and reads the routers' choices from the calls of its `Experts`.
+    """Runs a mixture, and reads the routers' choices from the calls of its separated experts.
 
     Raises:
         ConfigError: The model has no embedding for one of the tokens.
@@ -91,25 +89,21 @@ def trace_routing(model: nn.Module, tokens_BT: Tensor) -> RoutingTrace:
     experts: list[Tensor] = []
     weights: list[Tensor] = []
 
-    def record(_module: nn.Module, args: tuple[Tensor, ...], kwargs: dict[str, Tensor]) -> None:
-        arguments = dict(zip(_EXPERTS_ARGUMENTS, args, strict=False)) | kwargs
-        experts.append(arguments["top_k_index"])
-        weights.append(arguments["top_k_weights"].float())
+    def record(_module: nn.Module, arguments: tuple[Tensor, ...]) -> None:
+        _x_TD, experts_TK, weights_TK = arguments
+        experts.append(experts_TK)
+        weights.append(weights_TK.float())
 
     check_tokens(model, tokens_BT)
     with ExitStack() as hooks:
-        for layer in _expert_layers(model):
-            hooks.enter_context(layer.register_forward_pre_hook(record, with_kwargs=True))
+        for layer in expert_layers(model).values():
+            hooks.enter_context(layer.register_forward_pre_hook(record))
         logits_BTV = model(tokens_BT, use_cache=False).logits
     return RoutingTrace(
         logits_BTV=logits_BTV,
         experts_LTK=torch.stack(experts),
         weights_LTK=F.normalize(torch.stack(weights), p=1, dim=-1),
     )
-
-
-def _expert_layers(model: nn.Module) -> list[Experts]:
-    return [module for module in model.modules() if isinstance(module, Experts)]
 
 
 def _decode_spans(

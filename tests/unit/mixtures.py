@@ -8,6 +8,8 @@ from typing import Any
 import safetensors.torch
 import torch
 
+from decentra.models.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
+from decentra.models.offloading import Prefetcher
 from tests.unit.pretrained import pretrained
 
 NUM_EXPERTS = 4
@@ -71,3 +73,9 @@ def save_mixture(folder: Path, family: str = "qwen3_moe", **settings: Any) -> Pa
             tensors[name] = 0.1 * torch.randn(tensor.shape, generator=generator)
     safetensors.torch.save_file(tensors, file, {"format": "pt"})
     return folder
+
+
+def frozen_matrix(shape: tuple[int, int], storage: FrozenStorage) -> FrozenMatrix:
+    """Returns the frozen matrix of a layer that has no other."""
+    layer = FrozenExperts({"only": (1, *shape)}, storage, torch.device("cpu"), Prefetcher())
+    return FrozenMatrix(layer, "only", 0)

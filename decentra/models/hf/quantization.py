@@ -5,6 +5,8 @@
 | bitsandbytes | as they are, in 4 or 8 bits | adapters |
 | FP8, MXFP4 | dequantised, since the kernels need certain GPUs and code from the Hub | adapters |
 | others | through a package that decentra does not install | none |
+
+The experts of a mixture in FP8 or MXFP4 are then packed and shared out like those of a plain one.
 """
 
 from __future__ import annotations
@@ -30,6 +32,12 @@ def saved_quantization(config: Any) -> dict[str, Any] | None:
 
 def _method(settings: Mapping[str, Any]) -> str:
     return str(settings.get("quant_method", BITSANDBYTES))  # its older files name none
+
+
+def is_dequantized(config: Any) -> bool:
+    """Returns whether a checkpoint is quantised, and gets plain weights while it is loaded."""
+    settings = saved_quantization(config)
+    return settings is not None and _method(settings) in DEQUANTIZED_METHODS
 
 
 def possible_bits(config: Any) -> tuple[Bits, ...]:

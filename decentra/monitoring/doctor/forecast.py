@@ -38,6 +38,8 @@ SIDECAR_COPIES = 2.0  # the committed weights and the vectors that the trainer c
 DISK_COPIES = 5.0  # two checkpoints, the updates since, and one being written; measured 4.7
 HOST_DISK_COPIES = DISK_COPIES + 5.0  # also the initial weights and four older checkpoints
 LOGITS_COPIES = 3.0  # the logits, their softmax and its gradient
+PREFETCHED_LAYERS = 2  # of offloaded experts, on the device
+UNPACKED_BYTES_PER_WEIGHT = 2 * 2 / 3  # of a layer's experts: their larger projection in 16 bits
 HEAP_FACTOR = 1.5  # the fragmentation of a CPU's heap by activations
 
 Place = Literal["device", "host", "disk"]
@@ -146,11 +148,9 @@ def _rank_memory(manifest: Manifest, workload: Workload) -> Memory:
     num_of_others = (1 - share) * size.trainable_experts
 
     trainer_bytes = FLOAT_BYTES * TRAINER_COPIES * num_trained
-    frozen_share = 1 - share
     if manifest.is_adapter:
-        frozen_share = 1.0
-        # Each B has an A of about its size, and other peers' B are there without a gradient.
-        trainer_bytes += FLOAT_BYTES * (num_trained + 2 * num_of_others)
+        # A dense layer's B has an A of about its size. Other peers' B have no gradient.
+        trainer_bytes += FLOAT_BYTES * (size.trainable_dense + num_of_others)
     trainer_bytes /= workload.num_shards
     if workload.is_replicated:  # DDP has buckets for all that may be trained
         trainer_bytes += FLOAT_BYTES * (num_trained + num_of_others)
@@ -159,16 +159,36 @@ def _rank_memory(manifest: Manifest, workload: Workload) -> Memory:
         is_packed = workload.bits < 16 and not size.expert_parameters
         trainer_bytes += dense_bytes / (1 if is_packed else workload.num_shards)
     trainer_bytes += activation_bytes(manifest, workload)
-    frozen_bytes = frozen_share * size.expert_parameters * BYTES_PER_WEIGHT[workload.bits]
+
+    # A stack has room for all experts of its layer, as long as one of them is frozen.
+    has_frozen = manifest.is_adapter or share < 1
+    frozen_bytes = _stacks_bytes(size, workload) if has_frozen else 0.0
     if not manifest.is_adapter:
         frozen_bytes /= workload.num_shards
-
     if workload.place == "device":
         trainer_bytes += frozen_bytes
+    elif workload.has_accelerator:
+        trainer_bytes += PREFETCHED_LAYERS * frozen_bytes / size.num_layers
+    if workload.has_accelerator:
+        trainer_bytes += UNPACKED_BYTES_PER_WEIGHT * size.expert_parameters / size.num_layers
     host_bytes = frozen_bytes if workload.place == "host" else 0.0
     if workload.has_accelerator:
         return Memory(trainer_bytes + DEVICE_CONTEXT_BYTES, host_bytes)
     return Memory(0.0, host_bytes + trainer_bytes)
+
+
+def _stacks_bytes(size: ModelSize, workload: Workload) -> float:
+    return size.expert_parameters * BYTES_PER_WEIGHT[workload.bits]
+
+
+def offloaded_bytes(manifest: Manifest, workload: Workload) -> float:
+    """Returns the most bytes of frozen experts that one micro-batch brings to the device.
+
+    Each layer comes once for the forward pass, and once for recomputation and the backward pass.
+    """
+    if workload.place == "device":
+        return 0.0
+    return 2 * _stacks_bytes(manifest.model.size, workload)
 
 
 def _building_bytes(manifest: Manifest, workload: Workload) -> float:
@@ -178,7 +198,7 @@ def _building_bytes(manifest: Manifest, workload: Workload) -> float:
         return 0.0
     if not manifest.is_adapter:
         return FLOAT_BYTES * (size.dense_parameters + size.expert_parameters)
-    expert_bytes = size.expert_parameters * BYTES_PER_WEIGHT[workload.bits]
+    expert_bytes = _stacks_bytes(size, workload)
     return frozen_dense_bytes(size, workload) + (0.0 if workload.place == "disk" else expert_bytes)
 
 
@@ -309,7 +329,7 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     num_on_host_disk = HOST_DISK_COPIES * num_trainable + num_mapped
     files_bytes = manifest.file_bytes
     if workload.place == "disk":
-        files_bytes += round(size.expert_parameters * BYTES_PER_WEIGHT[workload.bits])
+        files_bytes += round(_stacks_bytes(size, workload))
     figures = {
         "memory_bytes": peer_memory(manifest, workload).total_bytes,
         "disk_bytes": FLOAT_BYTES * (DISK_COPIES * num_trainable + num_mapped) + files_bytes,

@@ -5,7 +5,8 @@ The plan is the first way to train that fits the free memory. It gives up, in th
 1. speed: smaller micro-batches with gradient accumulation, and activation checkpointing;
 2. the precision of frozen weights;
 3. a whole model on each device: FSDP2 instead of DDP;
-4. frozen experts on the device: with one rank, they go to host memory, then to mapped files.
+4. frozen experts on the device: with one rank, they go to host memory, then to mapped files. There
+   they have the fewest bits, because every pass copies them.
 
 Every rank takes the run's batch in each step, whatever the micro-batch.
 """
@@ -27,6 +28,7 @@ from decentra.monitoring.doctor.forecast import (
     activation_bytes,
     default_batch,
     describe_memory,
+    offloaded_bytes,
     peer_memory,
 )
 from decentra.runtime.devices import Accelerator
@@ -141,7 +143,7 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
         _explain_precision(plan),
         _explain_strategy(plan, request),
         _explain_batch(plan),
-        _explain_frozen_weights(plan, candidates[0], request),
+        _explain_frozen_weights(manifest, plan, candidates[0], request),
         describe_memory(manifest, plan.workload, free),
     ]
     return replace(plan, reasons=tuple(reason for reason in reasons if reason))
@@ -276,10 +278,12 @@ def _layouts(
     """Yields the ways to hold the weights: the place of frozen ones, a strategy, and their bits."""
     all_bits = possible_bits(manifest.model.size, request.bits, has_accelerator=bool(accelerators))
     if num_ranks == 1:
-        places: list[Place] = ["device", "host", "disk"] if manifest.has_experts else ["device"]
-        for place, bits in product(places, all_bits):
-            if place != "disk" or bits <= 16 or len(all_bits) == 1:
-                yield place, "single", bits
+        for bits in all_bits:
+            yield "device", "single", bits
+        if manifest.has_experts and accelerators:
+            yield "host", "single", min(all_bits)
+        if manifest.has_experts:
+            yield "disk", "single", min(all_bits)
         return
 
     if manifest.has_experts and not manifest.is_adapter:
@@ -385,9 +389,15 @@ def _explain_batch(plan: DevicePlan) -> str:
     )
 
 
-def _explain_frozen_weights(plan: DevicePlan, preferred: DevicePlan, request: PlanRequest) -> str:
+def _explain_frozen_weights(
+    manifest: Manifest, plan: DevicePlan, preferred: DevicePlan, request: PlanRequest
+) -> str:
     if plan.workload.place != "device":
-        return "frozen experts do not fit the device, so each step fetches them, which is slow"
+        step_bytes = plan.accumulation_steps * offloaded_bytes(manifest, plan.workload)
+        return (
+            "frozen experts do not fit the device, "
+            f"so each step fetches up to {step_bytes / 1e9:.1f} GB of them, which is slow"
+        )
     if plan.workload.bits < preferred.workload.bits and not request.bits:
         return f"frozen weights do not fit in {preferred.workload.bits} bits, so they get fewer"
     return ""

@@ -17,12 +17,13 @@ from decentra.ids import FragmentId, is_trained
 from decentra.models.building import build_empty
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.experts import Projection, named_projections
-from decentra.models.frozen import FrozenMatrix, FrozenStorage
+from decentra.models.frozen import FrozenStorage
 from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.packing import pack_fragment
 from decentra.models.scratch import make_config
 from decentra.models.size import assign_modules
 from tests.integration.swarm.harness import Pair, in_event_loop, in_thread, paired
+from tests.unit.mixtures import frozen_matrix
 
 CONFIG = {"hidden_size": 64, "num_hidden_layers": 2, "moe_intermediate_size": 32, "num_experts": 4}
 EXPERT_1 = FragmentId("expert.1/0")
@@ -91,7 +92,7 @@ async def test_only_own_experts_have_exact_weights_gradients_and_optimizer_state
     async with owner_of_expert_0(bits=8) as peer:
         await in_thread(peer.step)
         for matrix in peer.matrices(0):
-            assert matrix.frozen is None
+            assert not matrix.is_frozen
             assert matrix.weight.grad is not None
             assert matrix.weight in peer.optimizer.state
         for matrix in (*peer.matrices(1), *peer.matrices(3)):
@@ -110,10 +111,10 @@ async def test_rounding_does_not_add_up_in_a_frozen_copy(bits: int) -> None:
             exact_N += 1e-3 * torch.randn_like(exact_N)
             await peer.load([EXPERT_1])
         for slot, values in slot_views(exact_N, peer.pair.layout[EXPERT_1]):
-            rounded_once = FrozenMatrix(slot.shape, FrozenStorage(bits), CPU)
+            rounded_once = frozen_matrix(slot.shape, FrozenStorage(bits))
             rounded_once.write(values)
             matrix = peer.model.get_submodule(slot.name.removesuffix(".weight"))
-            assert torch.equal(matrix.read(), rounded_once.unpack(torch.float32, CPU))
+            assert torch.equal(matrix.read(), rounded_once.read())
 
 
 @in_event_loop
@@ -127,7 +128,7 @@ async def test_an_adopted_expert_starts_from_exact_weights_and_fresh_optimizer_s
         await peer.assign([0])
         await peer.load([EXPERT_1])
         assert all(matrix.weight not in peer.optimizer.state for matrix in peer.matrices(1))
-        assert all(matrix.frozen is not None for matrix in peer.matrices(1))
+        assert all(matrix.is_frozen for matrix in peer.matrices(1))
 
         for group in peer.optimizer.param_groups:
             group["lr"] = 0.0

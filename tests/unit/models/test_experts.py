@@ -1,8 +1,9 @@
-"""`Experts` computes what transformers computes, and its results are ordinary files."""
+"""Separated experts compute what transformers computes, and their results are ordinary files."""
 
 from __future__ import annotations
 
 from copy import deepcopy
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -14,17 +15,23 @@ from bitsandbytes.functional import dequantize_4bit, quantize_4bit
 from torch import Tensor
 from transformers import AutoModelForCausalLM
 
-from decentra.errors import IntegrityError
+from decentra.errors import ConfigError, IntegrityError
 from decentra.models import adapters
 from decentra.models.building import build_empty, load_tensors, replace_experts
 from decentra.models.checkpoints import CheckpointReader, write_model
-from decentra.models.experts import named_projections, unfreeze_experts
-from decentra.models.frozen import FrozenMatrix, FrozenStorage
+from decentra.models.experts import (
+    expert_layers,
+    fused_tensors,
+    named_projections,
+    unfreeze_experts,
+)
+from decentra.models.frozen import FrozenStorage
+from decentra.models.grouped import Grouped, Grouping, Loop, Tiles
 from decentra.models.hf.pretrained import build_meta_model
-from tests.unit.mixtures import FAMILIES, save_mixture
+from tests.unit.mixtures import FAMILIES, frozen_matrix, save_mixture
 
 TOKENS_BT = torch.randint(1, 300, (2, 12), generator=torch.Generator().manual_seed(0))
-CPU = torch.device("cpu")
+any_grouping = pytest.mark.parametrize("grouping", [Loop, Tiles, Grouped])
 
 
 def logits(model: Any) -> Tensor:
@@ -37,6 +44,16 @@ def load(folder: Path, bits: int = 32) -> Any:
         model = build_empty(files.config, FrozenStorage(bits))
         load_tensors(model, files.shapes, files)
     return model
+
+
+def use_grouping(model: Any, grouping: type[Grouping]) -> Any:
+    for layer in expert_layers(model).values():
+        layer.grouping = grouping
+    return model
+
+
+def backward(model: Any) -> None:
+    model.eval()(TOKENS_BT, labels=TOKENS_BT, use_cache=False).loss.backward()
 
 
 def add_random_adapters(model: Any, *, with_dense: bool = False) -> Any:
@@ -56,21 +73,81 @@ def saved_names(folder: Path) -> set[str]:
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_logits_and_gradients_are_those_of_transformers(family: str, tmp_path: Path) -> None:
+    """A peer trains the whole weights of no expert, of two, or of all."""
     base = save_mixture(tmp_path, family)
-    reference = AutoModelForCausalLM.from_pretrained(base).eval()
-    frozen = load(base).eval()
-    trained = deepcopy(reference)
-    replace_experts(trained)
-    unfreeze_experts(trained)
+    reference = AutoModelForCausalLM.from_pretrained(base)
+    untouched = deepcopy(reference)
+    backward(reference)
+    expected = {"input": reference.get_input_embeddings().weight.grad}
+    for fused in fused_tensors(reference):
+        by_expert = map(fused.orient, reference.get_parameter(fused.name).grad)
+        expected |= dict(zip(fused.expert_names, by_expert, strict=True))
 
-    for model in (reference, frozen, trained):
-        model(TOKENS_BT, labels=TOKENS_BT, use_cache=False).loss.backward()
-    expected_gradient = reference.get_input_embeddings().weight.grad
-    for ours in (frozen, trained):
+    for grouping, own in product([Loop, Tiles, Grouped], ["", "13", "0123"]):
+        ours = deepcopy(untouched)
+        replace_experts(ours)
+        for name, matrix in named_projections(ours).items():
+            if name.split(".")[-2] in own:
+                matrix.unfreeze()
+        backward(use_grouping(ours, grouping))
+
         torch.testing.assert_close(logits(ours), logits(reference))
-        torch.testing.assert_close(ours.get_input_embeddings().weight.grad, expected_gradient)
-    assert all(matrix.weight.grad is None for matrix in named_projections(frozen).values())
-    assert all(matrix.weight.grad is not None for matrix in named_projections(trained).values())
+        torch.testing.assert_close(ours.get_input_embeddings().weight.grad, expected["input"])
+        for name, matrix in named_projections(ours).items():
+            weight_grad = None if matrix.is_frozen else expected[f"{name}.weight"]
+            torch.testing.assert_close(matrix.weight.grad, weight_grad)
+            if matrix.bias is not None:
+                torch.testing.assert_close(matrix.bias.grad, expected[f"{name}.bias"])
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_the_gradients_of_own_adapters_are_those_of_peft(family: str, tmp_path: Path) -> None:
+    base = save_mixture(tmp_path / "base", family)
+    ours = load(base)
+    config = add_random_adapters(ours)
+    ours.save_pretrained(tmp_path / "adapter")
+    plain = AutoModelForCausalLM.from_pretrained(base)
+    reference = peft.PeftModel.from_pretrained(plain, tmp_path / "adapter", is_trainable=True)
+    backward(reference)
+    b_matrices = {name: each for name, each in ours.named_parameters() if "lora.B" in name}
+    for name, b_OR in b_matrices.items():
+        b_OR.requires_grad_(".experts.1." in name or ".experts.3." in name)
+
+    for grouping in (Loop, Tiles, Grouped):
+        ours.zero_grad()
+        backward(use_grouping(ours, grouping))
+        torch.testing.assert_close(logits(ours), logits(reference))
+        assert all((each.grad is not None) == each.requires_grad for each in b_matrices.values())
+
+        # PEFT's file has the gradients in the order of PEFT's parameters.
+        gradients = {
+            name: torch.zeros_like(each) if each.grad is None else each.grad
+            for name, each in b_matrices.items()
+        }
+        adapters.write_adapter(tmp_path, ours.config, config, gradients)
+        written = safetensors.torch.load_file(tmp_path / "adapter_model.safetensors")
+        for name, parameter in reference.named_parameters():
+            if "lora_B" in name:
+                found_ORE = written[name.replace(".default", "")].unflatten(1, (config.r, -1))
+                expected_ORE = parameter.grad.view_as(found_ORE)
+                torch.testing.assert_close(found_ORE[..., 1::2], expected_ORE[..., 1::2])
+
+
+def test_generating_keeps_our_forward_pass(tmp_path: Path) -> None:
+    base = save_mixture(tmp_path)
+    ours = load(base)
+    ours.set_experts_implementation("batched_mm")
+    models = (ours, AutoModelForCausalLM.from_pretrained(base))
+    assert torch.equal(*(model.generate(TOKENS_BT, max_new_tokens=3) for model in models))
+
+
+def test_an_adapter_whose_experts_differ_in_a_is_refused(tmp_path: Path) -> None:
+    ours = load(save_mixture(tmp_path / "base"))
+    config = add_random_adapters(ours)
+    plain = AutoModelForCausalLM.from_pretrained(tmp_path / "base")
+    peft.get_peft_model(plain, deepcopy(config)).save_pretrained(tmp_path / "adapter")
+    with pytest.raises(ConfigError, match="one A for all experts"):
+        adapters.load_adapter(ours, config, tmp_path / "adapter")
 
 
 @pytest.mark.parametrize("with_dense", [False, True])
@@ -143,36 +220,34 @@ def test_a_frozen_matrix_has_the_size_and_error_of_its_bits(
     exact = torch.randn(48, 1000)  # the rows end within a block
     exact[7] = 0.0
     storage = FrozenStorage(bits, folder=tmp_path if is_mapped else None)
-    matrix = FrozenMatrix((48, 1000), storage, CPU)
+    matrix = frozen_matrix((48, 1000), storage)
     matrix.write(exact[:5], slice(0, 5))
     matrix.write(exact[5:], slice(5, 48))
 
-    unpacked = matrix.unpack(torch.float32, CPU)
+    unpacked = matrix.read()
     assert (unpacked - exact).norm() <= max_error * exact.norm()
     assert not unpacked[7].any()
-    num_bytes = sum(parameter.nbytes for parameter in matrix.parameters())
+    num_bytes = sum(parameter.nbytes for parameter in matrix.layer.parameters())
     assert num_bytes <= 1.2 * exact.numel() * bits / 8
     assert not list(tmp_path.iterdir()), "a killed process must leave no file behind"
 
 
 def test_four_bits_are_the_nf4_of_bitsandbytes() -> None:
     exact = torch.randn(16, 128, generator=torch.Generator().manual_seed(0))
-    matrix = FrozenMatrix((16, 128), FrozenStorage(4), CPU)
+    matrix = frozen_matrix((16, 128), FrozenStorage(4))
     matrix.write(exact)
     expected = dequantize_4bit(*quantize_4bit(exact, quant_type="nf4"))
-    assert torch.equal(matrix.unpack(torch.float32, CPU), expected)
+    assert torch.equal(matrix.read(), expected)
 
 
-def test_a_frozen_product_saves_nothing_for_the_backward_pass() -> None:
-    matrix = FrozenMatrix((8, 64), FrozenStorage(4), CPU)
-    matrix.write(torch.randn(8, 64))
-    x = torch.randn(3, 64, requires_grad=True)
-    saved: list[Tensor] = []
-    with torch.autograd.graph.saved_tensors_hooks(saved.append, lambda _: saved[0]):
-        y = matrix(x)
-    y.sum().backward()
-    assert saved == []
-    torch.testing.assert_close(x.grad[0], matrix.unpack(torch.float32, CPU).sum(dim=0))
+def test_a_layer_without_frozen_experts_frees_their_memory(tmp_path: Path) -> None:
+    model = load(save_mixture(tmp_path))
+    expected = logits(model)
+    unfreeze_experts(model)
+    assert all(each.is_floating_point() for each in model.parameters())
+    for matrix in list(named_projections(model).values())[::3]:
+        matrix.freeze()
+    assert torch.equal(logits(model), expected)
 
 
 def test_offloaded_experts_stay_on_the_host_when_the_model_moves(tmp_path: Path) -> None:
@@ -181,11 +256,14 @@ def test_offloaded_experts_stay_on_the_host_when_the_model_moves(tmp_path: Path)
     model.to("meta")
     for projection in named_projections(model).values():
         assert projection.weight.is_meta
-        assert projection.frozen.values.is_cpu
+        assert projection.copy.layer.packed_N.is_cpu
 
 
-def test_a_batch_that_reaches_no_own_expert_still_gives_gradients(tmp_path: Path) -> None:
-    model = load(save_mixture(tmp_path))
+@any_grouping
+def test_a_batch_that_reaches_no_own_expert_still_gives_gradients(
+    grouping: type[Grouping], tmp_path: Path
+) -> None:
+    model = use_grouping(load(save_mixture(tmp_path)), grouping)
     add_random_adapters(model)
     for name, parameter in model.named_parameters():
         parameter.requires_grad_(".experts.3." in name and name.endswith("lora.B"))

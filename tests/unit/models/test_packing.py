@@ -7,8 +7,10 @@ import torch
 from torch import nn
 
 from decentra.deltas.fragments.layout import build_layout
+from decentra.models.building import CPU
 from decentra.models.experts import Projection
-from decentra.models.frozen import FrozenStorage
+from decentra.models.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
+from decentra.models.offloading import Prefetcher
 from decentra.models.packing import pack_fragment
 from decentra.models.shared import SharedModel, shared_tensors
 from decentra.runtime.ranks import Ranks
@@ -20,12 +22,11 @@ def test_a_packed_load_equals_an_exact_one(bits: int, shape: tuple[int, int]) ->
     vectors = {}
     states = []
     for is_packed in (False, True):
-        storage = FrozenStorage(bits)
         # The rows of the second matrix would grow if they were packed.
-        matrices = [
-            Projection(size, True, storage, torch.device("cpu")) for size in (shape, (2, 1))
-        ]
-        module = nn.ModuleList(matrices)
+        shapes = {"up": (1, *shape), "down": (1, 2, 1)}
+        frozen = FrozenExperts(shapes, FrozenStorage(bits), CPU, Prefetcher())
+        matrices = [Projection(FrozenMatrix(frozen, name, 0), True, CPU) for name in shapes]
+        module = nn.ModuleList([*matrices, frozen])
         model = SharedModel(module, shared_tensors(module), None)
         assert model.packed_bits == {"0.weight": bits}
         layout = build_layout((name, shared.shape) for name, shared in model.shared.items())
@@ -41,6 +42,6 @@ def test_a_packed_load_equals_an_exact_one(bits: int, shape: tuple[int, int]) ->
                 values = pack_fragment(fragment, values, model.packed_bits)
             vector_N[: len(values)] = values
             model.transfer("load-packed" if is_packed else "load", fragment.id, Ranks())
-        assert all(matrix.frozen is not None and matrix.read().any() for matrix in matrices)
+        assert all(matrix.is_frozen and matrix.read().any() for matrix in matrices)
         states.append(module.state_dict())
     torch.testing.assert_close(*states, rtol=0, atol=0)

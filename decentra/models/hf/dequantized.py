@@ -1,0 +1,133 @@
+"""Reads a checkpoint in FP8 or MXFP4 as one in bf16, one tensor or one expert at a time.
+
+| format | a tensor NAME is saved as |
+|---|---|
+| FP8 | NAME in 8 bits, and NAME_scale_inv with a factor for each block (arXiv 2412.19437, 3.3.2) |
+| MXFP4 | NAME_blocks, [E, O, I / 32, 16] bytes, and NAME_scales, [E, O, I / 32] exponents |
+
+Shapes: E experts, O outputs, I inputs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from math import ceil
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentra.errors import IntegrityError
+from decentra.models.hf.files import TensorFiles
+
+DTYPE = torch.bfloat16
+FP8_SCALES = "_scale_inv"
+MXFP4_BLOCKS = "_blocks"
+MXFP4_SCALES = "_scales"
+MXFP4_BLOCK_BYTES = 16
+EXPONENT_BIAS = 127  # of a scale that is saved as one byte, E8M0
+_FP8_DTYPES = (torch.float8_e4m3fn, torch.float8_e5m2)
+_UNUSED_SUFFIX = "activation_scale"  # for kernels that quantise their input
+
+
+class DequantizedFiles(TensorFiles):
+    """The tensors of a quantised folder, under the names that they have in a plain one.
+
+    Args:
+        folder: The model's folder.
+        settings: Its `quantization_config`.
+    """
+
+    def __init__(self, folder: Path, settings: Mapping[str, Any]) -> None:
+        super().__init__(folder)
+        self._block_size = settings.get("weight_block_size")
+        self._saved = dict.fromkeys(super().__iter__())
+        self._names: dict[str, None] = {}
+        for name in self._saved:
+            if name.endswith(MXFP4_BLOCKS):
+                self._names[name.removesuffix(MXFP4_BLOCKS)] = None
+            elif not name.endswith((FP8_SCALES, MXFP4_SCALES, _UNUSED_SUFFIX)):
+                self._names[name] = None
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._names
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._names)
+
+    def __call__(self, name: str, rows: slice | None = None) -> Tensor:
+        """Reads a tensor, or only some of its rows.
+
+        Raises:
+            IntegrityError: Its scales are missing, or do not fit it.
+        """
+        if name not in self._saved:
+            return self._read_mxfp4(name, rows)
+        if name + FP8_SCALES in self._saved:
+            return self._read_fp8(name, rows)
+        tensor = super().__call__(name, rows)
+        if tensor.dtype in _FP8_DTYPES:
+            raise self._error(name, f"a tensor {name}{FP8_SCALES}", "none")
+        return tensor
+
+    def shape(self, name: str) -> tuple[int, ...]:
+        if name in self._saved:
+            return super().shape(name)
+        shape = super().shape(name + MXFP4_BLOCKS)
+        if len(shape) != 4 or shape[-1] != MXFP4_BLOCK_BYTES:
+            raise self._error(name, f"blocks of shape [E, O, I / 32, {MXFP4_BLOCK_BYTES}]", shape)
+        num_experts, num_outputs, num_blocks, block_bytes = shape
+        return num_experts, 2 * num_blocks * block_bytes, num_outputs
+
+    def _read_mxfp4(self, name: str, experts: slice | None) -> Tensor:
+        """Returns [E, I, O], as GPT-OSS keeps its matrices."""
+        from transformers.integrations.mxfp4 import convert_moe_packed_tensors
+
+        self.shape(name)  # checks it
+        expected = super().shape(name + MXFP4_BLOCKS)[:-1]
+        has_scales = name + MXFP4_SCALES in self._saved
+        found = super().shape(name + MXFP4_SCALES) if has_scales else "none"
+        if found != expected:
+            raise self._error(name, f"scales of shape {expected}", found)
+        blocks = super().__call__(name + MXFP4_BLOCKS, experts)
+        scales = super().__call__(name + MXFP4_SCALES, experts)
+        return convert_moe_packed_tensors(blocks, scales, dtype=DTYPE)
+
+    def _read_fp8(self, name: str, rows: slice | None) -> Tensor:
+        shape = self.shape(name)
+        is_stack = len(shape) == 3
+        values = super().__call__(name, rows if is_stack else None)
+        if values.dtype not in _FP8_DTYPES or values.ndim not in (2, 3):
+            raise self._error(name, "matrices in FP8", f"{values.dtype} of shape {shape}")
+        scales = super().__call__(name + FP8_SCALES)
+        if scales.dtype == torch.uint8:
+            scales = torch.exp2(scales.float() - EXPONENT_BIAS)
+        if scales.numel() == 1:
+            scales = scales.reshape(1, 1).expand(*shape[:-2], 1, 1)
+        if scales.ndim != len(shape) or scales.shape[:-2] != shape[:-2]:
+            raise self._error(name, "a scale for each block", f"shape {tuple(scales.shape)}")
+
+        factors = scales.float()[rows] if is_stack and rows else scales.float()
+        for dim in (-2, -1):
+            block_length = self._block_length(name, dim, factors.shape[dim])
+            factors = factors.repeat_interleave(block_length, dim).narrow(dim, 0, shape[dim])
+        tensor = (values.float() * factors).to(DTYPE)
+        return tensor if is_stack or rows is None else tensor[rows]
+
+    def _block_length(self, name: str, dim: int, num_blocks: int) -> int:
+        """The last block may be short, so the configuration's length comes first."""
+        size = self.shape(name)[dim]
+        match self._block_size:
+            case [int(), int()] as lengths if 0 < lengths[dim] <= size:
+                if ceil(size / lengths[dim]) == num_blocks:
+                    return int(lengths[dim])
+        if num_blocks == 0 or size % num_blocks:
+            raise self._error(name, f"blocks that cover {size} values", f"{num_blocks} blocks")
+        return size // num_blocks
+
+    def _error(self, name: str, expected: str, found: object) -> IntegrityError:
+        return IntegrityError(
+            f"{self.folder}: {name} cannot be dequantised: expected {expected}, got {found}. "
+            "Take the model that it was made from"
+        )
