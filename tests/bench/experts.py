@@ -1,10 +1,14 @@
 """Four peers each train a quarter of the experts of Granite 3.1 1B-A400M.
 
-    python -m tests.bench.experts [--json] [--only facts,step,whole]
+    python -m tests.bench.experts [--json] [--only counts,facts,step,whole,task]
     python -m tests.bench.experts --learning [--json]
     python -m tests.bench.experts --needs
 
 Figures:
+    ops_per_layer     The tensor operations of a layer with 128 experts in a step, on the path of a
+                      gaming GPU. `ops_per_layer_16` is for 16 experts.
+    syncs_per_layer   Its waits for the device.
+    offload_gb        What a micro-batch of Qwen3-30B-A3B copies to a GPU of 12 GB, computed.
     facts             How many of 32 made-up facts the pulled adapter answers in every token. Each
                       peer is a real `decentra join` with eight facts and frozen experts in 4 bits.
     without_own       How many of the first peer's 8 facts remain after `pull --without` that peer.
@@ -14,12 +18,13 @@ Figures:
     whole_weights_gb  The peak memory of a peer that trains the full weights of 4 experts with 256
                       tokens a step, and keeps the others in 4 bits. Mapped files do not count.
 
-It needs about 16 GB of memory and 30 GB of disk. `experts_learning.py` and `experts_needs.py`
-describe the other two modes.
+It needs about 16 GB of memory and 30 GB of disk. `task` runs only if it is asked for.
+`experts_task.py`, `experts_learning.py` and `experts_needs.py` describe it and the other two modes.
 """
 
 from __future__ import annotations
 
+import argparse
 import gc
 import json
 import random
@@ -43,7 +48,7 @@ from decentra.models.hf.hub import download_weights
 from decentra.models.hf.pretrained import build_meta_model
 from decentra.runs.defaults import LORA_RANK
 from decentra.runs.loading import load_base
-from tests.bench import experts_learning, experts_needs
+from tests.bench import experts_counts, experts_learning, experts_needs, experts_task
 from tests.bench.commands import hosted_run, run_decentra, scratch_folder
 from tests.bench.measure import (
     describe_machine,
@@ -242,8 +247,15 @@ def measure_full_weights(model: str, folder: Path, num_experts: int) -> dict[str
     }
 
 
-def measure_parts(parts: list[str], model: str, folder: Path, is_quick: bool) -> dict[str, Any]:
+def measure_parts(args: argparse.Namespace, model: str, folder: Path) -> dict[str, Any]:
+    parts = args.only.split(",")
+    is_quick = args.quick
     figures: dict[str, Any] = {}
+    if "counts" in parts:
+        figures |= experts_counts.measure()
+    if "task" in parts:
+        scale = 0.1 if is_quick else 1.0
+        figures |= experts_task.measure(model, args.arms, folder, args.keep or folder, scale)
     if "facts" in parts:
         figures |= measure_facts(model, folder, num_steps=2 if is_quick else NUM_STEPS)
         report_progress(json.dumps(figures))
@@ -257,7 +269,11 @@ def measure_parts(parts: list[str], model: str, folder: Path, is_quick: bool) ->
 
 def main() -> None:
     parser = make_parser(__doc__)
-    parser.add_argument("--only", default="facts,step,whole")
+    parser.add_argument("--only", default="counts,facts,step,whole")
+    parser.add_argument(
+        "--arms", nargs="*", choices=experts_task.ARMS, default=experts_task.USUAL_ARMS
+    )
+    parser.add_argument("--keep", type=Path, help="a folder for the results of the task's arms")
     parser.add_argument("--learning", action="store_true", help="compare ways to adapt instead")
     parser.add_argument("--needs", action="store_true", help="print computed needs instead")
     args = parser.parse_args()
@@ -272,7 +288,7 @@ def main() -> None:
         if args.learning:
             figures = experts_learning.measure(model)
         else:
-            figures = measure_parts(args.only.split(","), model, folder, args.quick)
+            figures = measure_parts(args, model, folder)
     print_result(figures | {"machine": describe_machine()}, args.json)
 
 

@@ -4,7 +4,7 @@ Four peers in one process each translate into one language of the system's gette
 take turns on one copy of the model in 32 bits; there is no codec and no delay. Run it with
 `python -m tests.bench.experts --learning`.
 
-Shapes: B rows, T tokens, E experts.
+Shapes: B rows, T tokens, L layers, E experts, K experts of a token.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ from transformers import AutoTokenizer
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import build_empty, load_tensors
 from decentra.models.checkpoints import CheckpointReader
-from decentra.models.experts import Experts
+from decentra.models.experts import count_experts, expert_layers
 from decentra.models.hf.hub import resolve_model
 from decentra.models.hf.pretrained import build_meta_model
+from decentra.tools.expert_routing import trace_routing
 from tests.bench.measure import report_progress
 from tests.bench.translations import read_messages
 
@@ -83,17 +84,13 @@ def answer_loss(model: Any, rows: Sequence[Row]) -> Tensor:
 
 def experts_by_use(model: Any, rows: Sequence[Row], count: int) -> list[str]:
     """Returns the experts that the router uses most in each layer (ESFT, arXiv 2407.01906)."""
-    layers = {name: module for name, module in model.named_modules() if isinstance(module, Experts)}
-    for layer in layers.values():
-        layer.num_tokens_E = [0] * layer.num_experts
-    model.train()
-    with torch.no_grad():
-        for row in rows:  # one at a time, so that no padding is counted
-            answer_loss(model, [row])
+    # One row at a time, so that no padding is counted.
+    traces = [trace_routing(model, torch.tensor([row.prompt + row.answer])) for row in rows]
+    experts_LTK = torch.cat([trace.experts_LTK for trace in traces], dim=1)
     prefixes = []
-    for name, layer in layers.items():
-        most_used = torch.tensor(layer.num_tokens_E).topk(count).indices.tolist()
-        prefixes += [f"{name}.{expert}." for expert in most_used]
+    for name, experts_TK in zip(expert_layers(model), experts_LTK, strict=True):
+        counts_E = experts_TK.flatten().bincount(minlength=count_experts(model))
+        prefixes += [f"{name}.{expert}." for expert in counts_E.topk(count).indices.tolist()]
     return prefixes
 
 

@@ -1,0 +1,108 @@
+"""Counts what one layer of a mixture asks of a GPU in a training step. No GPU is needed.
+
+The model has the 128 experts of Qwen3-30B-A3B, in 4 bits, with adapters on a quarter of them and
+activation checkpointing. It is narrow, since no count depends on the width. It takes the path of a
+gaming GPU, on which each tensor operation that is no view is about one kernel launch.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+import torch
+import transformers
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from decentra.models.adapters import add_adapters, make_lora_config
+from decentra.models.building import CPU, META, build_empty
+from decentra.models.experts import expert_layers, named_projections
+from decentra.models.frozen import FrozenStorage
+from decentra.models.grouped import Tiles
+from decentra.models.hf.pretrained import build_meta_model
+from decentra.monitoring.doctor.forecast import offloaded_bytes
+from decentra.monitoring.doctor.plan import Machine, PlanRequest, plan_device
+from decentra.runs.defaults import LORA_RANK, NUM_SHARES
+from decentra.runtime.devices import Accelerator
+from tests.bench.experts_needs import adapter_run
+
+WITHOUT_KERNEL = ("empty", "_unsafe_view", "detach", "split", "lift_fresh")
+GAMING_PC = Machine(30 << 30, (Accelerator("cuda:0", "12 GB", 11 << 30),))  # what is free of both
+
+
+class Counting(TorchDispatchMode):
+    """Counts operations. On the meta device it also counts what would cross to or from a GPU.
+
+    Attributes:
+        counts: "ops", "waits" for the device, and "uploaded_bytes".
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.counts = Counter[str]()
+
+    def __torch_dispatch__(
+        self, function: Any, types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        if not function.is_view and not any(word in str(function) for word in WITHOUT_KERNEL):
+            self.counts["ops"] += 1
+        # Any other way to wait, such as `nonzero`, raises on the meta device.
+        if function is torch.ops.aten._local_scalar_dense.default and args[0].is_meta:
+            self.counts["waits"] += 1
+            return 0
+        if function is torch.ops.aten._to_copy.default and args[0].is_cpu:
+            self.counts["uploaded_bytes"] += args[0].nbytes * (kwargs.get("device") == META)
+        return function(*args, **kwargs)
+
+
+def narrow_mixture(
+    num_layers: int, num_experts: int, device: torch.device, *, is_offloaded: bool = False
+) -> Any:
+    config = transformers.Qwen3MoeConfig(
+        vocab_size=256,
+        hidden_size=64,
+        moe_intermediate_size=64,
+        num_hidden_layers=num_layers,
+        num_attention_heads=2,
+        num_key_value_heads=1,
+        head_dim=32,
+        num_experts=num_experts,
+        num_experts_per_tok=8,
+    )
+    model = build_empty(config, FrozenStorage(4, is_offloaded), device=device, dtype=torch.bfloat16)
+    add_adapters(model, make_lora_config(build_meta_model(config), LORA_RANK))
+    for name, projection in named_projections(model).items():
+        projection.lora.B.requires_grad_(int(name.split(".")[-2]) < num_experts // NUM_SHARES)
+    for layer in expert_layers(model).values():
+        layer.grouping = Tiles
+    model.train().activation_checkpointing_enable()
+    return model
+
+
+def count_step(model: Any) -> Counter[str]:
+    """Returns the counts of the second micro-batch, which adds its gradients to the first's."""
+    for _ in range(2):
+        tokens_BT = torch.zeros((2, 256), dtype=torch.int64, device=model.device)
+        with Counting() as counting:
+            with torch.autocast("cpu", torch.bfloat16):
+                loss = model(tokens_BT, labels=tokens_BT, use_cache=False).loss
+            loss.backward()
+    return counting.counts
+
+
+def count_layer(num_experts: int, device: torch.device) -> Counter[str]:
+    one_layer, two_layers = (narrow_mixture(depth, num_experts, device) for depth in (1, 2))
+    return count_step(two_layers) - count_step(one_layer)
+
+
+def measure() -> dict[str, Any]:
+    manifest = adapter_run("Qwen3-30B-A3B")
+    plan = plan_device(GAMING_PC, manifest, PlanRequest())
+    return {
+        "ops_per_layer": count_layer(128, CPU)["ops"],
+        "ops_per_layer_16": count_layer(16, CPU)["ops"],
+        "syncs_per_layer": count_layer(128, META)["waits"],
+        "offload_gb": offloaded_bytes(manifest, plan.workload) / 1e9,
+        "offload_plan": plan.reasons,
+    }
