@@ -22,10 +22,12 @@ from decentra.monitoring.doctor.finding import Finding, Level
 from decentra.monitoring.doctor.plan import PlanRequest
 from decentra.monitoring.doctor.survey import check_accelerators, plan_here
 from decentra.runs.create import create_run
+from decentra.runs.loading import DTYPES, own_device
 from decentra.runs.run_dir import RunDir
 from decentra.runtime import activity
 from decentra.storage.files import Folder
 from decentra.tools.child_command import HOST_OPTIONS, PEER_OPTIONS, ChildCommand
+from decentra.tools.mixture_speed import time_mixture
 
 SETTINGS = (
     'name="doctor"',
@@ -65,7 +67,11 @@ async def check_training(device: str) -> list[Finding]:
             await asyncio.to_thread(create_run, run.root, settings=parse_settings(SETTINGS))
         plan = plan_here(run.manifest(), PlanRequest(device=device))
         findings.append(Finding("plan", Level.OK, "; ".join(plan.reasons)))
-        return findings + await _run_swarm(root, device)
+        findings += await _run_swarm(root, device)
+    if all(finding.level is not Level.FAIL for finding in findings):
+        with activity.step("timing a mixture"):
+            findings.append(time_mixture(own_device(plan), DTYPES[plan.precision]))
+    return findings
 
 
 def _describe_software() -> Finding:

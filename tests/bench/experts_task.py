@@ -37,14 +37,7 @@ SWARM_ARMS = ("shares", "shared", "overlapping")
 ARMS = (*SWARM_ARMS, "pooled", *DESKS)
 USUAL_ARMS = ("shares", "pooled", *DESKS)
 # These save a CPU time and memory, and change no result: the checkpoint has 16 bits.
-JOIN_OPTIONS = [
-    "--bits",
-    "16",
-    "--sft",
-    "activation_checkpointing=false",
-    "--sft",
-    "padding_free=true",
-]
+JOIN_OPTIONS = ("--bits=16", "--sft=activation_checkpointing=false", "--sft=padding_free=true")
 
 
 def train(

@@ -34,6 +34,7 @@ from tests.bench.lab import (
     start_weights,
 )
 from tests.bench.measure import describe_machine, make_parser, print_result
+from tests.unit.mixtures import frozen_matrix
 
 SHARES = ((0, 1, 2, 3), (4, 5, 6, 7), (0, 2, 4, 6), (1, 3, 5, 7))
 INNER_STEPS = 10
@@ -47,15 +48,15 @@ class SharingPeer(Peer):
         self, manifest: Manifest, index: int, start: Mapping[str, Tensor], bits: int
     ) -> None:
         super().__init__(manifest, DOMAINS[index], start)
+        self._storage = FrozenStorage(bits)
         self._exact_weights: dict[FragmentId, Tensor] = {}  # of the frozen fragments
         for fragment in layout_for(manifest).fragments:
             if is_trained(fragment.module, SHARES[index]):
                 continue
             self._exact_weights[fragment.id] = flatten(start, fragment)
             for slot in fragment.slots:
-                matrix = self._matrix(slot.name)
-                matrix.storage = FrozenStorage(bits)
-                matrix.freeze()
+                self._matrix(slot.name).freeze()
+                self._write_rounded(slot.name, start[slot.name])
 
     def offer(
         self, fragment: Fragment, weights_N: Tensor, round_number: int
@@ -72,7 +73,12 @@ class SharingPeer(Peer):
             return
         exact_N = self._exact_weights[fragment.id].add_(update_N)
         for slot, values in slot_views(exact_N, fragment):
-            self._matrix(slot.name).write(values)
+            self._write_rounded(slot.name, values)
+
+    def _write_rounded(self, name: str, exact: Tensor) -> None:
+        rounded = frozen_matrix(exact.shape, self._storage)
+        rounded.write(exact)
+        self._matrix(name).write(rounded.read())
 
     def _matrix(self, tensor_name: str) -> Any:
         return self.model.get_submodule(tensor_name.removesuffix(".weight"))

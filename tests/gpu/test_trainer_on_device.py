@@ -15,6 +15,7 @@ from decentra.ipc.messages import Transfer
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import CPU, build_meta_model
 from decentra.models.evaluate import evaluate
+from decentra.models.experts import named_projections
 from decentra.models.frozen import FrozenStorage
 from decentra.models.generate import generate
 from decentra.models.packing import pack_fragment
@@ -36,7 +37,7 @@ STORAGES = [
     FrozenStorage(16),
     FrozenStorage(8),
     FrozenStorage(4),
-    FrozenStorage(8, is_offloaded=True),
+    FrozenStorage(4, is_offloaded=True),
 ]
 
 
@@ -122,6 +123,24 @@ def test_gradients_pass_frozen_experts(storage: FrozenStorage, device: torch.dev
         return gradients_of(model)
 
     assert_as_on_cpu(gradients, device)
+
+
+@pytest.mark.parametrize("storage", STORAGES[-2:], ids=name_of)
+def test_own_and_frozen_experts_in_16_bits(storage: FrozenStorage, device: torch.device) -> None:
+    """On a GPU that has the grouped kernel, this is the test that takes it."""
+
+    def gradients(on: torch.device) -> Tensor:
+        model = build_model(make_config(CONFIG | {"num_hidden_layers": 4}), 0, storage, on).train()
+        for projection in named_projections(model).values():
+            if projection.copy.number == 1:
+                projection.unfreeze()
+        for _ in range(2):
+            with torch.autocast(on.type, torch.bfloat16, enabled=on != CPU):
+                loss = model(TOKENS_BT1.to(on), labels=TOKENS_BT1.to(on), use_cache=False).loss
+            loss.backward()
+        return gradients_of(model)
+
+    assert_as_on_cpu(gradients, device, tolerance=0.05)
 
 
 def test_pretraining_steps_in_16_bits(

@@ -6,8 +6,10 @@ import math
 from typing import Any
 
 import pytest
+import torch
 
 from decentra.monitoring.doctor.finding import Level
+from decentra.tools.mixture_speed import time_mixture
 from decentra.tools.training_check import compare_peers
 
 REFERENCE = {"num_steps": 12, "initial_held_out_loss": 5.5, "held_out_loss": 4.0, "weights": "ab"}
@@ -27,3 +29,8 @@ REFERENCE = {"num_steps": 12, "initial_held_out_loss": 5.5, "held_out_loss": 4.0
 def test_a_device_is_judged_by_the_cpu(differences: dict[str, Any], failed: list[str]) -> None:
     findings = compare_peers(REFERENCE | differences, REFERENCE, duration_s=1.0)
     assert [finding.check for finding in findings if finding.level is Level.FAIL] == failed
+
+
+def test_a_mixture_is_timed_beside_that_of_transformers() -> None:
+    finding = time_mixture(torch.device("cpu"), torch.float32)
+    assert "ms with adapters" in finding.detail

@@ -88,12 +88,12 @@ def test_a_checkpoint_is_exported_in_its_own_format_whatever_its_config_says(
     torch.testing.assert_close(exported_tensors, tensors, rtol=0, atol=0)
 
 
-def test_a_quantised_mixture_is_fine_tuned_like_a_dense_model_with_a_warning(
+def test_a_mixture_of_bitsandbytes_is_fine_tuned_like_a_dense_model_with_a_warning(
     tmp_path: Path,
 ) -> None:
     base = save_mixture(tmp_path / "base")
     config = json.loads((base / "config.json").read_text())
-    quantized = config | {"quantization_config": {"quant_method": "fp8"}}
+    quantized = config | {"quantization_config": {"quant_method": "bitsandbytes", "bits": 4}}
     (base / "config.json").write_text(json.dumps(quantized))
     with pytest.raises(ConfigError, match="none to share out: its checkpoint is quantised"):
         create_run(tmp_path / "run", str(base), sharing=Sharing(2, num_experts=2))
@@ -106,19 +106,20 @@ def test_a_quantised_mixture_is_fine_tuned_like_a_dense_model_with_a_warning(
 @pytest.fixture(scope="module")
 def manifest(tmp_path_factory: pytest.TempPathFactory) -> Manifest:
     folder = tmp_path_factory.mktemp("forecast")
-    return create_run(folder / "run", str(save_mixture(folder / "base")), is_full=True)
+    base = save_mixture(folder / "base", num_hidden_layers=6)  # a device holds two offloaded ones
+    return create_run(folder / "run", str(base), is_full=True)
 
 
 def test_memory_and_upload_grow_linearly_with_the_share(manifest: Manifest) -> None:
     by_share = {}
-    for num_experts in (1, 2, 4):
+    for num_experts in (1, 2, 3):
         workload = replace(default_workload(manifest), num_experts=num_experts)
         by_share[num_experts] = forecast_resources(manifest, workload)
 
-    assert by_share[4]["up_bytes_per_round"] == 4 * by_share[1]["up_bytes_per_round"]
+    assert by_share[3]["up_bytes_per_round"] == 3 * by_share[1]["up_bytes_per_round"]
     bytes_per_expert = by_share[2]["memory_bytes"] - by_share[1]["memory_bytes"]
     assert bytes_per_expert > 0
-    growth_bytes = by_share[4]["memory_bytes"] - by_share[2]["memory_bytes"]
+    growth_bytes = by_share[3]["memory_bytes"] - by_share[1]["memory_bytes"]
     assert growth_bytes == pytest.approx(2 * bytes_per_expert)
     # The first download also includes the frozen dense parameters.
     assert by_share[1]["first_download_bytes"] > 4 * manifest.model.size.trainable_experts
@@ -129,7 +130,7 @@ def test_frozen_experts_lose_bits_before_they_leave_the_device(
 ) -> None:
     request = PlanRequest(batch_size=1, is_checkpointed=True)
     workload = Workload(manifest.experts_per_peer, 1024, is_checkpointed=True, has_accelerator=True)
-    for bits, place in [(16, "device"), (8, "device"), (4, "device"), (16, "host"), (16, "disk")]:
+    for bits, place in [(16, "device"), (8, "device"), (4, "device"), (4, "host"), (4, "disk")]:
         need = peer_memory(manifest, replace(workload, bits=bits, place=place))
         gpu = Accelerator("cuda:0", "GPU", ceil(need.device_bytes / USABLE_DEVICE_FRACTION))
         chosen = plan_device(Machine(ceil(need.host_bytes), (gpu,)), manifest, request).workload

@@ -1,0 +1,107 @@
+"""Grouped products are right for any routing, and ask little of a device."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch import Tensor
+
+from decentra.models.building import CPU, META
+from decentra.models.experts import expert_layers
+from decentra.models.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
+from decentra.models.grouped import Grouped, Grouping, Loop, Stack, Tiles
+from decentra.models.offloading import Prefetcher
+from decentra.monitoring.doctor.plan import PlanRequest, plan_device
+from tests.bench.experts_counts import GAMING_PC, count_layer, count_step, narrow_mixture
+from tests.bench.experts_needs import adapter_run
+
+NUM_EXPERTS = 6
+SHAPE = (8, 16)
+experts = st.integers(0, NUM_EXPERTS - 1)
+
+
+def frozen_layer(bits: int) -> tuple[FrozenExperts, list[Tensor]]:
+    """Returns a layer with one random projection, and its matrices as they were rounded."""
+    layer = FrozenExperts({"up": (NUM_EXPERTS, *SHAPE)}, FrozenStorage(bits), CPU, Prefetcher())
+    matrices = [FrozenMatrix(layer, "up", number) for number in range(NUM_EXPERTS)]
+    for matrix in matrices:
+        matrix.write(torch.randn(SHAPE))
+    return layer, [matrix.read() for matrix in matrices]
+
+
+@pytest.mark.parametrize("grouping", [Loop, Tiles, Grouped])
+@given(
+    routing=st.lists(experts, min_size=1, max_size=40).map(sorted),
+    trained=st.sets(experts),
+    bits=st.sampled_from([32, 8, 4]),
+)
+def test_each_row_meets_the_matrix_of_its_expert(
+    grouping: type[Grouping], routing: list[int], trained: set[int], bits: int
+) -> None:
+    torch.manual_seed(0)
+    layer, matrices = frozen_layer(bits)
+    exact = {number: torch.randn(SHAPE, requires_grad=True) for number in sorted(trained)}
+    stack = Stack(NUM_EXPERTS, exact, lambda device: layer.stack("up", device))
+    x_SI = torch.randn(len(routing), SHAPE[1], requires_grad=True)
+
+    y_SO = grouping(torch.tensor(routing), NUM_EXPERTS).linear(x_SI, stack)
+
+    own_matrices = [exact.get(number, matrices[number]) for number in routing]
+    expected_SO = torch.einsum("soi,si->so", torch.stack(own_matrices), x_SI)
+    torch.testing.assert_close(y_SO, expected_SO)
+    inputs = [x_SI, *exact.values()]
+    grad_SO = torch.randn_like(y_SO)
+    torch.testing.assert_close(
+        torch.autograd.grad(y_SO, inputs, grad_SO),
+        torch.autograd.grad(expected_SO, inputs, grad_SO, materialize_grads=True),
+    )
+
+
+def test_a_frozen_product_saves_nothing_for_the_backward_pass() -> None:
+    layer, _ = frozen_layer(bits=4)
+    stack = Stack(NUM_EXPERTS, {}, lambda device: layer.stack("up", device))
+    x_SI = torch.randn(3, SHAPE[1], requires_grad=True)
+    saved: list[Tensor] = []
+    with torch.autograd.graph.saved_tensors_hooks(saved.append, lambda _: saved[0]):
+        Tiles(torch.tensor([0, 0, 2]), NUM_EXPERTS).linear(x_SI, stack).sum().backward()
+    assert saved == []
+
+
+def test_a_layer_makes_few_operations_and_never_waits_for_the_device() -> None:
+    many, few = (count_layer(num_experts, META) for num_experts in (128, 16))
+    assert many["ops"] <= min(700, 1.5 * few["ops"])
+    assert many["waits"] == 0
+    assert many["uploaded_bytes"] == 0
+
+
+def test_an_offloaded_layer_is_copied_at_most_twice_in_a_micro_batch() -> None:
+    model = narrow_mixture(5, 8, META, is_offloaded=True)
+    layer_bytes = expert_layers(model)["model.layers.0.mlp.experts"].frozen.packed_N.nbytes
+    # At each of its two turns, the device already has two layers.
+    assert count_step(model)["uploaded_bytes"] // layer_bytes == 2 * 5 - 4
+
+
+def test_the_device_has_the_current_layer_and_the_next_one_and_none_that_is_outdated() -> None:
+    on_host = [torch.tensor([number]) for number in range(4)]
+    copied = []
+    prefetcher = Prefetcher()
+    for number, values in enumerate(on_host):
+        prefetcher.add_layer(lambda number=number, values=values: copied.append(number) or values)
+
+    for number in (0, 0, 1, 2, 3, 3, 2, 2, 1, 0):
+        assert prefetcher.fetch(number, CPU) == number
+    assert copied == [0, 1, 2, 3, 1, 0]
+
+    for number in (0, 1):
+        prefetcher.forget(number)
+        on_host[number] += 10
+        assert prefetcher.fetch(number, CPU) == number + 10
+
+
+def test_qwen3_30b_on_a_gaming_card_is_offloaded_in_4_bits() -> None:
+    manifest = adapter_run("Qwen3-30B-A3B")
+    plan = plan_device(GAMING_PC, manifest, PlanRequest())
+    assert (plan.workload.bits, plan.workload.place) == (4, "host")
+    assert any("each step fetches up to 130.5 GB" in reason for reason in plan.reasons)
