@@ -162,13 +162,14 @@ class ExpertStacks(nn.Module):
         self.grouping: type[Grouping] | None = None
         self.num_tokens_E = torch.zeros(self.num_experts, dtype=torch.int64, device="cpu")
 
-        self.projections: Any = nn.ModuleDict()
+        stacks = {}
         for name in frozen.shapes:
             copies = [FrozenMatrix(frozen, name, number) for number in range(self.num_experts)]
             matrices = [Projection(copy, module.has_bias, device) for copy in copies]
-            self.projections[name] = ProjectionStack(matrices)
+            stacks[name] = ProjectionStack(matrices)
+        self.projections: Any = nn.ModuleDict(stacks)
         for number in range(self.num_experts):
-            own = {name: stack.matrices[number] for name, stack in self.projections.items()}
+            own = {name: stack.matrices[number] for name, stack in stacks.items()}
             module.add_module(str(number), nn.ModuleDict(own))
 
         # Bound methods, so that transformers' module is not a submodule of this one.
@@ -225,7 +226,7 @@ def separate_experts(model: nn.Module, storage: FrozenStorage, device: torch.dev
     """
     from transformers.integrations.moe import ExpertsInterface
 
-    ExpertsInterface.register(IMPLEMENTATION, _forward)  # type: ignore[no-untyped-call]
+    ExpertsInterface.register(IMPLEMENTATION, _forward)
     prefetcher = Prefetcher()
     for module in fused_modules(model).values():
         place = device or module.down_proj.device
