@@ -60,7 +60,7 @@ class RunKind(StrEnum):
 class Manifest(FrozenConfig):
     """The frozen rules of a run. Their digest is the run's id."""
 
-    format: Literal[2] = 2
+    format: Literal[3] = 3
     nonce: int = Field(
         0,
         ge=0,

@@ -113,7 +113,7 @@ def _save_pretrained(model: Any, save_directory: str | Path, **_ignored: Any) ->
     Frozen experts are written with the rounding of their format. `decentra pull` gives exact ones.
     """
     matrices = named_projections(model).values()
-    if any(matrix.is_frozen and matrix.copy.layer.storage.bits < 32 for matrix in matrices):
+    if any(matrix.is_frozen and matrix.frozen_bits < 32 for matrix in matrices):
         warnings.warn(
             "other peers' experts are saved with the rounding of their frozen copies; "
             "'decentra pull' gives the exact model",

@@ -47,13 +47,14 @@ class Projection(nn.Module):
         super().__init__()
         self.copy = copy
         self.shape = copy.shape
+        self.frozen_bits = copy.layer.storage.bits
         num_outputs, num_inputs = copy.shape
         self.weight = nn.Parameter(torch.empty(0, num_inputs, device=device))
         self.bias = nn.Parameter(torch.zeros(num_outputs, device=device)) if has_bias else None
 
     @property
     def is_frozen(self) -> bool:
-        return self.copy.place not in self.copy.layer.unused
+        return self.copy.place not in self.copy.layer.trained
 
     def read(self) -> Tensor:
         """Returns the matrix without its adapter, fp32 [O, I]. Do not write to it."""
@@ -74,7 +75,7 @@ class Projection(nn.Module):
         """Packs the weights, and frees them and their gradient."""
         if self.is_frozen:
             return
-        self.copy.layer.acquire(self.copy.place, self.weight.device)
+        self.copy.layer.mark_frozen(self.copy.place, self.weight.device)
         self.copy.write(self.weight)
         self.weight.grad = None
         self.weight.data = self.weight.new_empty(0, self.shape[1])
@@ -83,7 +84,7 @@ class Projection(nn.Module):
         """Makes fp32 weights of the frozen copy. `write` the exact ones before training them."""
         if self.is_frozen:
             self.weight.data = self.read().contiguous().clone()
-            self.copy.layer.release(self.copy.place)
+            self.copy.layer.mark_trained(self.copy.place)
 
 
 class ProjectionStack(nn.Module):
@@ -97,6 +98,7 @@ class ProjectionStack(nn.Module):
     Attributes:
         A: fp32 [R, I], or None without an adapter.
         is_enabled: Whether the adapter is applied.
+        widths: O, I, and with an adapter R.
     """
 
     A: Tensor | None
@@ -105,12 +107,14 @@ class ProjectionStack(nn.Module):
         super().__init__()
         self.matrices = matrices
         self.shape = matrices[0].shape
+        self.widths: tuple[int, ...] = self.shape
         self.register_buffer("A", None, persistent=False)
         self.is_enabled = True
 
     def add_adapter(self, a_RI: Tensor) -> None:
         """Gives each expert a trainable B that is zero."""
         self.A = a_RI
+        self.widths = (*self.shape, len(a_RI))
         for matrix in self.matrices:
             b_OR = nn.Parameter(a_RI.new_zeros(self.shape[0], len(a_RI)))
             matrix.lora = nn.ParameterDict({"B": b_OR})
@@ -120,7 +124,8 @@ class ProjectionStack(nn.Module):
         y_SO = grouping.linear(x_SI, self._weights())
         if self.matrices[0].bias is not None:
             bias_EO = torch.stack([each.get_parameter("bias") for each in self.matrices])
-            y_SO = y_SO + bias_EO.to(y_SO.dtype).index_select(0, grouping.expert_S)
+            # Selected in fp32, in which the backward pass then sums each expert's rows.
+            y_SO = y_SO + bias_EO.index_select(0, grouping.expert_S).to(y_SO.dtype)
         if self.A is not None and self.is_enabled:
             low_rank_SR = F.linear(x_SI, self.A.to(x_SI.dtype))
             y_SO = y_SO + grouping.linear(low_rank_SR, self._adapters())
@@ -151,7 +156,7 @@ class ExpertStacks(nn.Module):
         device: Where the model computes.
 
     Attributes:
-        grouping: Set it to choose how rows are multiplied. Default: `best_grouping`.
+        grouping_type: Set it to choose how rows are multiplied. Default: `best_grouping`.
         num_tokens_E: The tokens that each expert has passed gradients for.
     """
 
@@ -159,7 +164,7 @@ class ExpertStacks(nn.Module):
         super().__init__()
         self.num_experts = len(module.down_proj)
         self.frozen = frozen
-        self.grouping: type[Grouping] | None = None
+        self.grouping_type: type[Grouping] | None = None
         self.num_tokens_E = torch.zeros(self.num_experts, dtype=torch.int64, device="cpu")
 
         stacks = {}
@@ -184,13 +189,15 @@ class ExpertStacks(nn.Module):
             experts_TK: The experts that the router chose, int64.
             weights_TK: Their weights.
         """
+        if not len(x_TD):
+            return x_TD
         expert_S, order_S = experts_TK.flatten().sort(stable=True)
         token_S = order_S // experts_TK.shape[1]
         x_SD = x_TD.to(_compute_dtype(x_TD)).index_select(0, token_S)
-        make_grouping = self.grouping or best_grouping(x_SD, self._shapes())
-        grouping = make_grouping(expert_S, self.num_experts)
-
         up, down = self.projections.values()
+        best_type = best_grouping(x_SD, self.num_experts, up.widths + down.widths)
+        grouping = (self.grouping_type or best_type)(expert_S, self.num_experts)
+
         hidden_SF = self._activate(up(x_SD, grouping))
         y_SD = down(hidden_SF.to(x_SD.dtype), grouping)
         if self._normalize is not None:
@@ -203,14 +210,6 @@ class ExpertStacks(nn.Module):
             # Checkpointing repeats the forward pass, but there is only one backward pass.
             y_TD.register_hook(partial(self._count, grouping.counts_E))  # type: ignore[no-untyped-call]
         return y_TD
-
-    def _shapes(self) -> list[tuple[int, int, int]]:
-        """Returns (E, O, I) of each stack that the forward pass multiplies with."""
-        shapes = list(self.frozen.shapes.values())
-        for stack in self.projections.values():
-            if stack.A is not None:
-                shapes.append((self.num_experts, stack.shape[0], len(stack.A)))
-        return shapes
 
     def _count(self, counts_E: Tensor, _grad_TD: Tensor) -> None:
         self.num_tokens_E = self.num_tokens_E.to(counts_E.device) + counts_E
@@ -241,7 +240,7 @@ def separate_experts(model: nn.Module, storage: FrozenStorage, device: torch.dev
             no_experts = torch.empty(0, *getattr(module, name).shape[1:], device="cpu")
             delattr(module, name)
             setattr(module, name, no_experts)
-        # Its own copy, because `generate` changes the implementation in the model's.
+        # Its own copy, since other models may be built from the configuration that it shares.
         module.config = deepcopy(module.config)
         module.config._experts_implementation = IMPLEMENTATION
 
@@ -340,7 +339,9 @@ def unfreeze_experts(model: nn.Module) -> None:
 
 def tokens_per_expert(model: nn.Module) -> list[int]:
     """Returns the tokens that each expert was trained on, as a mean over layers."""
-    counts_LE = torch.stack([layer.num_tokens_E for layer in expert_layers(model).values()])
+    device = next(model.parameters()).device  # a layer that never ran has its zeros on the CPU
+    layers = expert_layers(model).values()
+    counts_LE = torch.stack([layer.num_tokens_E.to(device) for layer in layers])
     return (counts_LE.sum(dim=0) // len(counts_LE)).tolist()
 
 

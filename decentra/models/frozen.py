@@ -88,7 +88,7 @@ class FrozenExperts(nn.Module):
         prefetcher: Brings the model's offloaded layers to the device.
 
     Attributes:
-        unused: The projection and the expert of each matrix that is trained.
+        trained: The projection and the expert of each matrix that is trained.
     """
 
     packed_N: nn.Parameter | None
@@ -105,7 +105,7 @@ class FrozenExperts(nn.Module):
         self.storage = storage
         self._prefetcher = prefetcher
         self._layer = prefetcher.add_layer(self._bytes)
-        self.unused: set[tuple[str, int]] = set()
+        self.trained: set[tuple[str, int]] = set()
 
         self._spans: dict[str, tuple[slice, slice]] = {}  # the bytes of the values and the scales
         self._num_bytes = 0
@@ -141,17 +141,17 @@ class FrozenExperts(nn.Module):
         self._prefetcher.forget(self._layer)
         return self.stack(name)
 
-    def acquire(self, place: tuple[str, int], device: torch.device) -> None:
+    def mark_frozen(self, place: tuple[str, int], device: torch.device) -> None:
         """Begins to use the place of a projection and an expert. `device` is the model's."""
         if self.packed_N is None:
             self._prefetcher.forget(self._layer)
             self.packed_N = self._allocate(device)
-        self.unused.remove(place)
+        self.trained.remove(place)
 
-    def release(self, place: tuple[str, int]) -> None:
+    def mark_trained(self, place: tuple[str, int]) -> None:
         """Stops using a place."""
-        self.unused.add(place)
-        if len(self.unused) == sum(num_experts for num_experts, _, _ in self.shapes.values()):
+        self.trained.add(place)
+        if len(self.trained) == sum(num_experts for num_experts, _, _ in self.shapes.values()):
             self._prefetcher.forget(self._layer)
             self.packed_N = None
 

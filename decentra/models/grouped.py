@@ -15,7 +15,7 @@ N experts with exact matrices or with a gradient.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from itertools import pairwise
@@ -29,9 +29,8 @@ from torch import Tensor
 from decentra.models.frozen import ExpertIndex, PackedStack
 from decentra.runtime import devices
 
-NUM_SLICES = 4  # `Tiles` unpacks a quarter of its matrices at a time
+NUM_SLICES = 4  # `Tiles` unpacks the matrices of a quarter of its tiles at a time
 GROUPED_ALIGNMENT = 8  # the grouped kernel takes rows of whole 16 bytes
-MAX_GROUPED_VALUES = 2**31  # `Grouped` unpacks a whole stack, and bitsandbytes counts in int32
 
 
 @dataclass(frozen=True)
@@ -206,6 +205,8 @@ class Grouped(Grouping):
 
     def gradients(self, grad_SO: Tensor, x_SI: Tensor, numbers: tuple[int, ...]) -> list[Tensor]:
         all_EOI = F.grouped_mm(grad_SO.contiguous().T, x_SI.contiguous(), offs=self._offsets_E)
+        # The kernel does not write the result of an expert without rows (pytorch issue 172439).
+        all_EOI.masked_fill_(self.counts_E[:, None, None] == 0, 0)
         return list(torch.stack([all_EOI[number] for number in numbers]).float().unbind())
 
     @cached_property
@@ -213,14 +214,15 @@ class Grouped(Grouping):
         return self.ends_E.int()
 
 
-def best_grouping(like: Tensor, shapes: Sequence[tuple[int, int, int]]) -> type[Grouping]:
-    """Returns the fastest way for rows like these, and for stacks of these shapes (E, O, I)."""
-    if like.is_cpu:
+def best_grouping(x_SI: Tensor, num_experts: int, widths: Iterable[int]) -> type[Grouping]:
+    """Returns the fastest way for these rows, and for matrices whose sides have these lengths."""
+    if x_SI.is_cpu:
         return Loop
-    is_aligned = all(size % GROUPED_ALIGNMENT == 0 for shape in shapes for size in shape[1:])
-    is_small = all(torch.Size(shape).numel() < MAX_GROUPED_VALUES for shape in shapes)
-    has_kernel = like.dtype == torch.bfloat16 and devices.has_grouped_kernel(like.device)
-    return Grouped if has_kernel and is_aligned and is_small else Tiles
+    if len(x_SI) < num_experts:  # as in generation: only the chosen experts are then unpacked
+        return Tiles
+    is_aligned = all(width % GROUPED_ALIGNMENT == 0 for width in widths)
+    has_kernel = x_SI.dtype == torch.bfloat16 and devices.has_grouped_kernel(x_SI.device)
+    return Grouped if has_kernel and is_aligned else Tiles
 
 
 class _GroupedLinear(torch.autograd.Function):

@@ -34,11 +34,14 @@ class Prefetcher:
         """Returns a layer's bytes on the device, for kernels that are launched from now on."""
         if layer != self._current:
             following = self._layer_after(layer)
-            self._start_copy(layer, device)
             devices.use_background_copies(device)
             kept = self._copies.keys() & {layer, following}
             self._copies = {number: self._copies[number] for number in kept}
-            self._start_copy(following, device)
+            if layer not in self._copies:
+                self._start_copy(layer, device)
+                devices.use_background_copies(device)
+            if following not in self._copies:
+                self._start_copy(following, device)
             self._current = layer
         return self._copies[layer]
 
@@ -55,5 +58,4 @@ class Prefetcher:
         return min(layer + 1, last) if is_rising else layer - 1
 
     def _start_copy(self, layer: int, device: torch.device) -> None:
-        if layer not in self._copies:
-            self._copies[layer] = devices.copy_in_background(self._layers[layer](), device)
+        self._copies[layer] = devices.copy_in_background(self._layers[layer](), device)

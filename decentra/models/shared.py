@@ -142,7 +142,7 @@ class SharedExpertMatrix(SharedTensor):
     @property
     def packed_bits(self) -> int | None:
         """The bits of its frozen copy, if the sidecar is to pack it. A GPU is faster by itself."""
-        bits = self.owner.copy.layer.storage.bits
+        bits = self.owner.frozen_bits
         is_on_cpu = self.owner.weight.device.type == "cpu"
         return bits if is_on_cpu and is_worth_packing(self.shape, bits) else None
 

@@ -19,7 +19,7 @@ import torch
 from decentra.config import parse_settings
 from decentra.data.domains import write_domain
 from decentra.monitoring.doctor.finding import Finding, Level
-from decentra.monitoring.doctor.plan import PlanRequest
+from decentra.monitoring.doctor.plan import DevicePlan, PlanRequest
 from decentra.monitoring.doctor.survey import check_accelerators, plan_here
 from decentra.runs.create import create_run
 from decentra.runs.loading import DTYPES, own_device
@@ -70,8 +70,15 @@ async def check_training(device: str) -> list[Finding]:
         findings += await _run_swarm(root, device)
     if all(finding.level is not Level.FAIL for finding in findings):
         with activity.step("timing a mixture"):
-            findings.append(time_mixture(own_device(plan), DTYPES[plan.precision]))
+            findings.append(_time_mixture(plan))
     return findings
+
+
+def _time_mixture(plan: DevicePlan) -> Finding:
+    try:
+        return time_mixture(own_device(plan), DTYPES[plan.precision])
+    except RuntimeError as error:
+        return Finding("experts", Level.WARN, f"a mixture could not be timed: {error!s:.300}", _FIX)
 
 
 def _describe_software() -> Finding:

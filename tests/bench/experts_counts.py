@@ -75,7 +75,7 @@ def narrow_mixture(
     for name, projection in named_projections(model).items():
         projection.lora.B.requires_grad_(int(name.split(".")[-2]) < num_experts // NUM_SHARES)
     for layer in expert_layers(model).values():
-        layer.grouping = Tiles
+        layer.grouping_type = Tiles
     model.train().activation_checkpointing_enable()
     return model
 

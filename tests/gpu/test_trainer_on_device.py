@@ -18,6 +18,7 @@ from decentra.models.evaluate import evaluate
 from decentra.models.experts import named_projections
 from decentra.models.frozen import FrozenStorage
 from decentra.models.generate import generate
+from decentra.models.grouped import Stack, best_grouping
 from decentra.models.packing import pack_fragment
 from decentra.models.scratch import build_model, make_config
 from decentra.models.shared import SharedModel, shared_tensors
@@ -141,6 +142,14 @@ def test_own_and_frozen_experts_in_16_bits(storage: FrozenStorage, device: torch
         return gradients_of(model)
 
     assert_as_on_cpu(gradients, device, tolerance=0.05)
+
+
+def test_an_expert_without_rows_has_a_gradient_of_zero(device: torch.device) -> None:
+    x_SI = torch.ones(16, 8, dtype=torch.bfloat16, device=device)
+    exact = {number: torch.ones(8, 8, device=device, requires_grad=True) for number in range(3)}
+    grouping = best_grouping(x_SI, 3, [8])(torch.tensor([0] * 5 + [2] * 11).to(device), 3)
+    grouping.linear(x_SI, Stack(3, exact)).sum().backward()
+    assert [matrix.grad.cpu().unique().tolist() for matrix in exact.values()] == [[5], [0], [11]]
 
 
 def test_pretraining_steps_in_16_bits(

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from decentra.errors import IntegrityError
 from decentra.models.hf.files import TensorFiles
+from decentra.models.hf.quantization import is_dequantized, saved_quantization
 
 DTYPE = torch.bfloat16
 FP8_SCALES = "_scale_inv"
@@ -28,7 +29,15 @@ MXFP4_SCALES = "_scales"
 MXFP4_BLOCK_BYTES = 16
 EXPONENT_BIAS = 127  # of a scale that is saved as one byte, E8M0
 _FP8_DTYPES = (torch.float8_e4m3fn, torch.float8_e5m2)
-_UNUSED_SUFFIX = "activation_scale"  # for kernels that quantise their input
+_OTHER_FP8_SCALES = (".scale", ".qscale_weight")  # in the place of ".weight_scale_inv"
+_UNUSED_SUFFIXES = ("activation_scale", ".qscale_act")  # for kernels that quantise their input
+
+
+def open_plain_weights(folder: Path, config: Any) -> TensorFiles:
+    """Opens a model's weights, and dequantises them if its configuration has FP8 or MXFP4."""
+    if is_dequantized(config):
+        return DequantizedFiles(folder, saved_quantization(config) or {})
+    return TensorFiles(folder)
 
 
 class DequantizedFiles(TensorFiles):
@@ -43,12 +52,14 @@ class DequantizedFiles(TensorFiles):
         super().__init__(folder)
         self._block_size = settings.get("weight_block_size")
         self._saved = dict.fromkeys(super().__iter__())
+        self._fp8_scales: dict[str, str] = {}  # the name of a tensor's scales, by its own
         self._names: dict[str, None] = {}
         for name in self._saved:
-            if name.endswith(MXFP4_BLOCKS):
+            scaled = _scaled_by(name)
+            if scaled in self._saved:
+                self._fp8_scales[scaled] = name
+            elif not name.endswith((MXFP4_SCALES, *_UNUSED_SUFFIXES)):
                 self._names[name.removesuffix(MXFP4_BLOCKS)] = None
-            elif not name.endswith((FP8_SCALES, MXFP4_SCALES, _UNUSED_SUFFIX)):
-                self._names[name] = None
 
     def __contains__(self, name: object) -> bool:
         return name in self._names
@@ -64,7 +75,7 @@ class DequantizedFiles(TensorFiles):
         """
         if name not in self._saved:
             return self._read_mxfp4(name, rows)
-        if name + FP8_SCALES in self._saved:
+        if name in self._fp8_scales:
             return self._read_fp8(name, rows)
         tensor = super().__call__(name, rows)
         if tensor.dtype in _FP8_DTYPES:
@@ -100,7 +111,7 @@ class DequantizedFiles(TensorFiles):
         values = super().__call__(name, rows if is_stack else None)
         if values.dtype not in _FP8_DTYPES or values.ndim not in (2, 3):
             raise self._error(name, "matrices in FP8", f"{values.dtype} of shape {shape}")
-        scales = super().__call__(name + FP8_SCALES)
+        scales = super().__call__(self._fp8_scales[name])
         if scales.dtype == torch.uint8:
             scales = torch.exp2(scales.float() - EXPONENT_BIAS)
         if scales.numel() == 1:
@@ -131,3 +142,10 @@ class DequantizedFiles(TensorFiles):
             f"{self.folder}: {name} cannot be dequantised: expected {expected}, got {found}. "
             "Take the model that it was made from"
         )
+
+
+def _scaled_by(name: str) -> str:
+    """Returns the FP8 tensor whose scales would have this name; "" if there can be none."""
+    if name.endswith(_OTHER_FP8_SCALES):
+        return f"{name.rpartition('.')[0]}.weight"
+    return name.removesuffix(FP8_SCALES) if name.endswith(FP8_SCALES) else ""

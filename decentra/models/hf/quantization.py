@@ -35,9 +35,11 @@ def _method(settings: Mapping[str, Any]) -> str:
 
 
 def is_dequantized(config: Any) -> bool:
-    """Returns whether a checkpoint is quantised, and gets plain weights while it is loaded."""
+    """Returns whether a checkpoint is in a format that `dequantized.py` reads."""
     settings = saved_quantization(config)
-    return settings is not None and _method(settings) in DEQUANTIZED_METHODS
+    if settings is None or _method(settings) not in DEQUANTIZED_METHODS:
+        return False
+    return settings.get("expert_dtype", getattr(config, "expert_dtype", None)) != "fp4"
 
 
 def possible_bits(config: Any) -> tuple[Bits, ...]:

@@ -40,6 +40,7 @@ HOST_DISK_COPIES = DISK_COPIES + 5.0  # also the initial weights and four older 
 LOGITS_COPIES = 3.0  # the logits, their softmax and its gradient
 PREFETCHED_LAYERS = 2  # of offloaded experts, on the device
 UNPACKED_BYTES_PER_WEIGHT = 2 * 2 / 3  # of a layer's experts: their larger projection in 16 bits
+UNPACKED_COPIES_OF_WHOLE_WEIGHTS = 3  # the frozen matrices, the own ones, and their gradients
 HEAP_FACTOR = 1.5  # the fragmentation of a CPU's heap by activations
 
 Place = Literal["device", "host", "disk"]
@@ -170,7 +171,9 @@ def _rank_memory(manifest: Manifest, workload: Workload) -> Memory:
     elif workload.has_accelerator:
         trainer_bytes += PREFETCHED_LAYERS * frozen_bytes / size.num_layers
     if workload.has_accelerator:
-        trainer_bytes += UNPACKED_BYTES_PER_WEIGHT * size.expert_parameters / size.num_layers
+        num_copies = 1 if manifest.is_adapter else UNPACKED_COPIES_OF_WHOLE_WEIGHTS
+        layer_parameters = size.expert_parameters / size.num_layers
+        trainer_bytes += num_copies * UNPACKED_BYTES_PER_WEIGHT * layer_parameters
     host_bytes = frozen_bytes if workload.place == "host" else 0.0
     if workload.has_accelerator:
         return Memory(trainer_bytes + DEVICE_CONTEXT_BYTES, host_bytes)

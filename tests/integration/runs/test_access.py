@@ -7,22 +7,35 @@ import shutil
 import time
 from collections.abc import Coroutine
 from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from decentra.averaging.client import AveragingClient
-from decentra.errors import ConfigError, Refused, Superseded
+from decentra.errors import ConfigError, IntegrityError, Refused, Superseded
 from decentra.host.app import make_invites
 from decentra.host.invites import Guests
 from decentra.host.service import RunningService, averaging_service, service_identity
+from decentra.host.take_over import take_over
+from decentra.ids import digest_of
+from decentra.protocol import serialization
 from decentra.protocol.auth.credentials import Token, TrustChain, token_of
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.log import SIGNATURE_BYTES
 from decentra.protocol.messages import Hello, Role
 from decentra.protocol.run_state import RunState
+from decentra.runs import peer_state
 from decentra.runs.run_dir import DAY_S, RunDir, expiry_after
+from decentra.storage.files import Folder
+from decentra.storage.replica_state import (
+    STATE_FILE,
+    PendingChange,
+    ReplicaState,
+    read_replica_state,
+)
 from tests.recorder import Recorder
 from tests.runs import scratch_run
 
@@ -191,3 +204,36 @@ def test_a_restarted_host_prints_the_same_invites_while_they_work(run: RunDir) -
 def test_an_invite_has_a_proper_name_or_is_for_many(names: tuple[str, ...], uses: int) -> None:
     with pytest.raises(ConfigError):
         Guests(names, uses)
+
+
+def test_a_take_over_believes_only_what_is_signed_in_a_peers_folder(
+    run: RunDir, tmp_path: Path
+) -> None:
+    peer = Folder(tmp_path / "peer")
+    peer.replace(peer_state.MANIFEST_FILE, run.manifest().canonical_bytes())
+    peer.replace(peer_state.RUN_KEY_FILE, run.run_key().public)
+    successor = RunDir(tmp_path / "successor")
+    Folder(successor.root).replace(run.run_key_file.name, run.run_key_file.read_bytes())
+
+    async def scenario() -> None:
+        async with serve(run) as server:
+            alice = connect(server, single_use_invite(run), Keypair.generate())
+            await alice.join(Role.TRAINER, PROCESS, "alice")
+            await alice.close()
+            signed_log = server.service.signed_log
+        fragment_state = next(iter(signed_log.state.fragment_states.values()))
+        invented = PendingChange(replace(fragment_state, weights=digest_of(b"invented")), None)
+        state = ReplicaState(signed_log.tail, files=(), pending=(invented,))
+
+        *earlier, last = signed_log.tail
+        forged = replace(state, entries=(*earlier, bytes(SIGNATURE_BYTES) + last[SIGNATURE_BYTES:]))
+        peer.replace(STATE_FILE, serialization.to_bytes(forged))
+        with pytest.raises(IntegrityError):
+            take_over(successor, peer.root)
+        assert not successor.host.exists()
+
+        peer.replace(STATE_FILE, serialization.to_bytes(state))
+        take_over(successor, peer.root)
+        assert read_replica_state(Folder(successor.host)) == replace(state, pending=())
+
+    run_scenario(scenario())

@@ -48,7 +48,7 @@ def load(folder: Path, bits: int = 32) -> Any:
 
 def use_grouping(model: Any, grouping: type[Grouping]) -> Any:
     for layer in expert_layers(model).values():
-        layer.grouping = grouping
+        layer.grouping_type = grouping
     return model
 
 

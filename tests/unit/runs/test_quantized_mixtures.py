@@ -18,7 +18,8 @@ from decentra.models.checkpoints import CheckpointReader
 from decentra.models.experts import expert_layers
 from decentra.models.frozen import FrozenStorage
 from decentra.models.hf.dequantized import DequantizedFiles
-from decentra.models.hf.pretrained import load_model
+from decentra.models.hf.pretrained import build_meta_model, load_model, load_model_config
+from decentra.models.size import why_experts_stay_fused
 from decentra.runs.loading import load_base
 from tests.unit.mixtures import save_mixture
 from tests.unit.models.test_experts import logits
@@ -90,14 +91,15 @@ def test_a_quantised_mixture_is_shared_out_and_merged(
     assert error.norm() < 0.2 * (logits(trained) - expected).norm()
 
 
-def test_the_last_block_of_an_fp8_matrix_may_be_short(tmp_path: Path) -> None:
+@pytest.mark.parametrize("scales", ["weight_scale_inv", "scale", "qscale_weight"])
+def test_the_last_block_of_an_fp8_matrix_may_be_short(scales: str, tmp_path: Path) -> None:
     values = torch.ones(5, 3).to(torch.float8_e4m3fn)
-    tensors = {"w": values, "w_scale_inv": torch.tensor([[2.0], [3.0]])}
+    tensors = {"up.weight": values, f"up.{scales}": torch.tensor([[2.0], [3.0]])}
     safetensors.torch.save_file(tensors, tmp_path / "model.safetensors")
     with DequantizedFiles(tmp_path, {"weight_block_size": [4, 4]}) as files:
-        assert list(files) == ["w"]
-        assert files("w")[:, 0].tolist() == [2, 2, 2, 2, 3]
-        assert files("w", slice(3, 5))[:, 0].tolist() == [2, 3]
+        assert list(files) == ["up.weight"]
+        assert files("up.weight")[:, 0].tolist() == [2, 2, 2, 2, 3]
+        assert files("up.weight", slice(3, 5))[:, 0].tolist() == [2, 3]
 
 
 @pytest.mark.parametrize("save", [save_in_fp8, save_in_mxfp4])
@@ -113,3 +115,8 @@ def test_missing_or_misshapen_scales_are_an_error(
     safetensors.torch.save_file(tensors, tmp_path / "model.safetensors")
     with CheckpointReader(tmp_path) as files, pytest.raises(IntegrityError, match="dequantised"):
         files.state()
+
+
+def test_experts_in_fp4_are_left_to_transformers(tmp_path: Path) -> None:
+    base = rewrite(tmp_path, read(save_mixture(tmp_path)), quant_method="fp8", expert_dtype="fp4")
+    assert "quantised" in why_experts_stay_fused(build_meta_model(load_model_config(base)))
