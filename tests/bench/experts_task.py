@@ -9,14 +9,13 @@ Every arm is a real run with the defaults, and is scored on 240 unseen rows:
     pooled       one peer with all rows and all experts
     desk-N       that desk alone with all experts
 
-`shares`, `pooled` and the desks alone each take about half an hour of one core. With `--keep`,
-finished arms are stored and not run again.
+`shares`, `pooled` and the three desks together each take about 45 minutes of one core. With
+`--keep`, finished arms are stored and not run again.
 """
 
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -24,12 +23,9 @@ from typing import Any
 from decentra.models.experts import count_experts
 from decentra.models.hf.hub import download_weights
 from decentra.models.hf.pretrained import build_meta_model, load_model_config
-from decentra.runs.defaults import EPOCHS
 from tests.bench.commands import hosted_run, join_together, run_decentra
 from tests.bench.measure import report_progress
 from tests.bench.translations import Row
-from tests.bench.worth import MIN_ALONE_STEPS
-from tests.bench.worth_baselines import BATCH_SIZE
 from tests.bench.worth_tasks import DESKS, Scores, accuracy, banking, compare, loss, score
 from tests.e2e.chats import write_jsonl
 
@@ -68,8 +64,6 @@ def run_arm(arm: str, model: str, folder: Path, scale: float) -> Scores:
         rows_by_peer = {arm: [row for rows in task.train.values() for row in rows]}
     elif arm in DESKS:
         rows_by_peer = {arm: task.train[arm]}
-        min_epochs = math.ceil(scale * MIN_ALONE_STEPS * BATCH_SIZE / len(task.train[arm]))
-        options = ["--epochs", str(max(EPOCHS, min_epochs))]
     adapter = train(model, rows_by_peer, options, folder)
     return score(download_weights(model), adapter, task.test)
 
