@@ -58,13 +58,20 @@ async def fetch_weights(reader: RunReader) -> FetchedWeights:
 async def _fetch_fragment(reader: RunReader, fragment: Fragment) -> tuple[bytes, FragmentState]:
     # Each attempt asks for the digest again, because a running swarm moves on meanwhile.
     status = await reader.status()
-    state = status.state.fragment_states[fragment.id]
-    request = GetBlob(state.weights, fragment.id, entry=state.entry)
-    try:
-        blob = await reader.fetch(request, FLOAT_BYTES * fragment.num_elements)
-    except Refused as error:  # the source is a moment behind the log, or has moved on
-        raise Unreachable(str(error)) from None
-    return blob, state
+    newest = status.state.fragment_states[fragment.id]
+    refusals = []
+    for state in (newest, *reader.earlier_states(fragment.id)):
+        request = GetBlob(state.weights, fragment.id, entry=state.entry)
+        try:
+            blob = await reader.fetch(request, FLOAT_BYTES * fragment.num_elements)
+        except Refused as error:  # the source is behind the log, or has moved on
+            refusals.append(str(error))
+            continue
+        if refusals:
+            reason = "no peer has the newest round, so the model lacks some of it"
+            reader.events.emit("reading-peers", reason=reason)
+        return blob, state
+    raise Unreachable(refusals[0])
 
 
 async def average_last_rounds(reader: RunReader, weights: FetchedWeights) -> int:

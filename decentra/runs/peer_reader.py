@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from decentra.errors import ConfigError, Refused, Unreachable
 from decentra.gossip.download import Downloader
+from decentra.ids import FragmentId
 from decentra.monitoring.logs import LogEvents
 from decentra.protocol import log, timing
 from decentra.protocol.auth.credentials import TrustChain
@@ -64,6 +65,10 @@ class PeerReader(RunReader):
                 raise Unreachable(str(error)) from None
 
         return await retry(attempt, RETRY_S, self.events)
+
+    def earlier_states(self, fragment: FragmentId) -> Sequence[log.FragmentState]:
+        """A host may go away after it has announced an update, and before a peer has fetched it."""
+        return self.newest.result.earlier_states[fragment][::-1]
 
     async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
         return log.signed_after(self.newest.result.entries, after)[:limit]

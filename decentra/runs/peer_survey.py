@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
+from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 
 from decentra.config import PeerConfig
@@ -18,9 +20,9 @@ from decentra.errors import DecentraError, Unreachable
 from decentra.gossip.exchange import Exchange
 from decentra.gossip.network import GossipNetwork
 from decentra.gossip.records import lookup_contacts
-from decentra.ids import PeerId, short
+from decentra.ids import FragmentId, PeerId, short
 from decentra.monitoring.logs import LogEvents
-from decentra.protocol import names, serialization, timing
+from decentra.protocol import log, names, serialization, timing
 from decentra.protocol.auth.credentials import TrustChain, lend_credentials
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.signed_log import SignedLog
@@ -53,6 +55,22 @@ class SurveyResult:
     status: RunStatus
     entries: tuple[bytes, ...]
     sources: tuple[PeerId, ...]
+
+    @cached_property
+    def earlier_states(self) -> dict[FragmentId, list[log.FragmentState]]:
+        """Each fragment's states from its last rollback to before its newest, oldest first."""
+        newest: dict[FragmentId, log.FragmentState] = {}
+        earlier = defaultdict[FragmentId, list[log.FragmentState]](list)
+        for signed in self.entries:
+            number, _, entry = log.parse_entry(log.without_signature(signed))
+            if isinstance(entry, log.Snapshot):
+                newest = {state.fragment: state for state in entry.fragment_states}
+            for fragment, state in log.fragment_states_after(newest, number, entry).items():
+                earlier[fragment].append(newest[fragment])
+                if state.num_rollbacks > newest[fragment].num_rollbacks:
+                    earlier[fragment].clear()
+                newest[fragment] = state
+        return earlier
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ from decentra.config import Manifest
 from decentra.errors import DecentraError, IntegrityError
 from decentra.gossip.download import Downloader
 from decentra.gossip.service_pipe import ServicePipes
-from decentra.ids import Digest
+from decentra.ids import Digest, FragmentId
 from decentra.models.hf import sanitiser
 from decentra.models.hf.auxiliary_files import (
     PART_BYTES,
@@ -33,6 +33,7 @@ from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation
+from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import Role, Share
 from decentra.protocol.requests import GetBlob
 from decentra.runs.access import HOST, host_downloader, retry
@@ -78,6 +79,10 @@ class RunReader(ABC):
     async def retry(self, request: Callable[[], Awaitable[T]]) -> T:
         """Makes a request, and repeats it for as long as that may help."""
         return await request()
+
+    def earlier_states(self, fragment: FragmentId) -> Sequence[FragmentState]:
+        """Returns what may stand in for weights that the source lacks, the newest first."""
+        return ()
 
     async def shares(self) -> Sequence[Share]:
         """Returns the fixed shares of all owners of experts."""

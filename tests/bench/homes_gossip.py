@@ -10,19 +10,22 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import signal
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from decentra.protocol import timing
+from decentra.protocol import serialization, timing
+from decentra.runs.run_dir import RunDir
 from decentra.storage.contacts import read_contacts
 from decentra.storage.files import Folder
-from decentra.storage.replica_state import read_replica_state
+from decentra.storage.replica_state import STATE_FILE, read_replica_state
 from tests.e2e.processes import Command, LocalCluster, final_weights, parse_entries, read_log
 from tests.netlab.homes import HomesLab, Uplink
 from tests.netlab.homes_swarm import RELAY, RelayedSwarm
@@ -74,6 +77,18 @@ def _saved_weights(root: Path, name: str) -> tuple[int, dict[str, str]]:
     return number, {files.fragment: files.newest_weights for files in state.files}
 
 
+def _kill_between_rounds(host: Command, run: RunDir, peer: Command) -> bool:
+    """Kills the host if a peer has all its updates. Peers cannot catch up with any other."""
+    host.signal(signal.SIGSTOP)
+    _, weights = _saved_weights(run.root.parent, peer.name)
+    has_all = weights == final_weights(read_log(run))
+    if has_all:
+        host.kill()
+    else:
+        host.signal(signal.SIGCONT)
+    return has_all
+
+
 def _wait_until_acquainted(cluster: LocalCluster, peers: Sequence[Command]) -> None:
     def are_acquainted() -> bool:
         for peer in peers:
@@ -99,7 +114,8 @@ def measure_spread(root: Path, num_peers: int = 8) -> Spread:
         for peer in others:
             peer.kill()
         cluster.wait_for_rounds(host, 3, DEADLINE_S)
-        host.kill()
+        kill_host = partial(_kill_between_rounds, host, run, anna)
+        cluster.wait_for("anna to have the last update", kill_host, DEADLINE_S)
         cluster.wait_for("anna to miss the host", lambda: anna.events("service-away"))
 
         oldest_entry = min(_saved_weights(root, peer.name)[0] for peer in others)
@@ -134,6 +150,37 @@ def measure_spread(root: Path, num_peers: int = 8) -> Spread:
         )
 
 
+def pull_without_last_update(root: Path) -> bool:
+    """Returns whether `pull` gives a peer's weights although its log has gone further."""
+    with _cluster(root) as cluster:
+        run = cluster.init("rounds.inner_steps=1", "rounds.min_interval_s=1")
+        host = cluster.host(run).start()
+        invite = cluster.invite_of(host)
+        anna = cluster.peer("join", invite, "anna").start()
+        store = cluster.peer("store", invite, "store").start()
+        _wait_until_acquainted(cluster, [anna, store])
+        store.kill()
+        cluster.wait_for_rounds(host, 2, DEADLINE_S)
+        host.kill()
+        anna.kill()
+        cluster.wait_for("her sidecar to end", lambda: anna.events("leaving"), DEADLINE_S)
+
+        folder = Folder(root / store.name)
+        state = read_replica_state(folder)
+        later = read_replica_state(Folder(root / anna.name))
+        assert state is not None
+        assert later is not None
+        with_later_log = replace(state, entries=later.entries, pending=())
+        folder.replace(STATE_FILE, serialization.to_bytes(with_later_log))
+        _, expected = _saved_weights(root, store.name)
+        assert expected != final_weights(parse_entries(later.entries))
+
+        contacts = read_contacts(folder)
+        store.start()
+        cluster.wait_for("its new address", lambda: read_contacts(folder) != contacts, DEADLINE_S)
+        return cluster.run("pull", invite, root / "model")["weights"] == expected
+
+
 def pull_between_hidden_peers(root: Path) -> bool:
     """Returns whether a restarted trainer, `status` and `pull` need no host and no open port."""
     uplinks = {
@@ -153,7 +200,8 @@ def pull_between_hidden_peers(root: Path) -> bool:
         swarm.wait_for("ben's sidecar to end", lambda: bool(ben.events("leaving")), DEADLINE_S)
         num_rounds = swarm.host.num_rounds() + 3
         swarm.wait_for("more rounds", lambda: swarm.host.num_rounds() >= num_rounds, DEADLINE_S)
-        swarm.host.kill()
+        kill_host = partial(_kill_between_rounds, swarm.host, RunDir(root / "run"), anna)
+        swarm.wait_for("anna to have the last update", kill_host, DEADLINE_S)
         ben.start()
 
         def has_caught_up() -> bool:

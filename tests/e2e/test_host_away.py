@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench.homes_gossip import measure_spread
+from tests.bench.homes_gossip import measure_spread, pull_without_last_update
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -18,3 +18,8 @@ def test_a_restarted_peer_catches_up_and_serves_pull_and_status(tmp_path: Path) 
     assert spread.pull_without_host
     assert spread.status["headline"].startswith("The host is away; this is the view of s1.")
     assert [peer["name"] for peer in spread.status["peers"] if peer["is_live"]] == ["s1"]
+
+
+@pytest.mark.trial
+def test_pull_goes_back_if_the_host_took_its_last_update_with_it(tmp_path: Path) -> None:
+    assert pull_without_last_update(tmp_path)

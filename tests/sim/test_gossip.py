@@ -89,6 +89,25 @@ def test_eight_peers_get_what_one_has_within_ten_intervals() -> None:
     run(scenario())
 
 
+def test_a_restarted_trainer_catches_up_if_a_neighbour_answers_before_the_host_fails(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def stay_silent(_client: SimServiceClient) -> None:
+        await asyncio.sleep(GOSSIP_S / 2)
+        raise Unreachable("the averaging service does not answer")
+
+    async def scenario() -> None:
+        world = await start_run(ANNA, BEN, step_s=1.0, is_trusted=False)
+        await leave_behind(world, BEN)
+        world.crash(BEN)
+        monkeypatch.setattr(SimServiceClient, "_reach", stay_silent)
+        world.start(BEN)
+        await world.until(lambda: world.events_of(BEN, "caught-up"), DEADLINE_S)
+        await world.until(lambda: has_same_weights(world, BEN, ANNA), GOSSIP_S)
+
+    run(scenario())
+
+
 @pytest.mark.parametrize("is_far", [False, True], ids=["near", "far"])
 def test_a_trainer_learns_from_a_neighbour_that_its_delta_was_merged(
     monkeypatch: pytest.MonkeyPatch, is_far: bool

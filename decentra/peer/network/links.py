@@ -82,7 +82,7 @@ class Links:
             await self.exchange.request(peer, request, lambda _chunk: None, chunks)
 
     async def download(self, request: GetBlob, max_bytes: int, origin: PeerId = NO_PEER) -> bytes:
-        """Returns a blob from the peers of higher rank, else the host, else any other peer.
+        """Asks the peers of higher rank for a blob, others if the host is away, and the host last.
 
         Args:
             request: The blob.
@@ -96,7 +96,7 @@ class Links:
         higher = higher_ranks(request.digest, view.me, view.reachable_peers(), origin)
         higher = [peer for peer in higher if peer not in view.avoided_peers()]
         host = [view.host] if view.host and not view.is_host else []
-        sources = list(dict.fromkeys(higher + host + view.other_sources()))
+        sources = list(dict.fromkeys(higher + view.other_sources() + host))
         return await self.downloader.download(request, max_bytes, sources, len(higher))
 
     async def _get_blob(self, peer: PeerId, request: GetBlob, take: TakeChunk) -> None:

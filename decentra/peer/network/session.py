@@ -48,7 +48,7 @@ class ServiceSession:
             the run's address is then taken for a temporary fault.
 
     Attributes:
-        changed: Is set after each message, and when a stream begins or ends.
+        changed: Is set after each message, and when a stream begins, ends or cannot be opened.
         is_heartbeat_due: Set it if the service should hear of this peer's state at once.
         has_failed: An attempt to reach the service has failed in this process.
     """
@@ -123,6 +123,7 @@ class ServiceSession:
                     raise
                 reason = str(error)
             self.has_failed = True
+            self.changed.set()
             pause_s = next(pauses_s)
             self._events.emit("service-away", reason=reason, retry_s=round(pause_s, 1))
             await asyncio.sleep(pause_s)
