@@ -280,7 +280,7 @@ def write_adapter(
 
 @torch.no_grad()
 def load_adapter(model: Any, config: Any, folder: Path) -> None:
-    """Reads what `write_adapter` wrote into a model.
+    """Reads what `write_adapter` or PEFT wrote into a model.
 
     Args:
         model: A model that has been through `add_adapters`.
@@ -288,8 +288,7 @@ def load_adapter(model: Any, config: Any, folder: Path) -> None:
         folder: The adapter's folder.
 
     Raises:
-        ConfigError: A tensor of the adapter has no place in the model, or one is missing, or the
-            experts of a layer differ in their A.
+        ConfigError: A tensor of the adapter has no place in the model, or one is missing.
     """
     layers = list(_peft_layers(model.config, config))
     expected = {}
@@ -306,14 +305,11 @@ def load_adapter(model: Any, config: Any, folder: Path) -> None:
         num_experts = len(layer.paths)
         a_ERI = tensors[f"{layer.name}.lora_A.weight"].view(num_experts, config.r, layer.num_inputs)
         b_ORE = tensors[f"{layer.name}.lora_B.weight"].view(-1, config.r, num_experts)
-        if not (a_ERI == a_ERI[0]).all():
-            raise ConfigError(
-                f"{folder}: expected one A for all experts of a layer, as decentra trains them; "
-                "merge this adapter into its base model with PEFT, and give the result"
-            )
         first = layer.paths[0]
-        owner = stacks.get(_EXPERT_NUMBER.sub("", first)) or model.get_submodule(f"{first}.lora")
-        owner.A.copy_(a_ERI[0])  # type: ignore[union-attr]
+        owner: Any = stacks.get(_EXPERT_NUMBER.sub("", first))
+        owner = owner or model.get_submodule(f"{first}.lora")
+        has_one_a = bool((a_ERI == a_ERI[0]).all())
+        owner.A = (a_ERI[0] if has_one_a else a_ERI).to(owner.A, copy=True)
         for number, path in enumerate(layer.paths):
             model.get_parameter(f"{path}.lora.B").copy_(layer.scale * b_ORE[..., number])
 

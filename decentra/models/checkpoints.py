@@ -31,7 +31,7 @@ from transformers.core_model_loading import (
 
 from decentra.errors import IntegrityError
 from decentra.models.experts import FusedTensor, fused_tensors
-from decentra.models.hf.dequantized import open_plain_weights
+from decentra.models.hf.dequantized import DequantizedFiles
 from decentra.models.hf.files import TensorFiles, write_weights
 from decentra.models.hf.pretrained import (
     build_meta_model,
@@ -39,6 +39,7 @@ from decentra.models.hf.pretrained import (
     find_saved_name,
     load_model_config,
 )
+from decentra.models.hf.quantization import is_dequantized, saved_quantization
 
 ReadTensor = Callable[[str], Tensor]
 StateDict = dict[str, Tensor]
@@ -87,8 +88,11 @@ class CheckpointReader:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        self.weights = TensorFiles(folder)
         self.config = load_model_config(folder)
-        self.weights = open_plain_weights(folder, self.config)
+        if is_dequantized(self.config):
+            self.weights.close()
+            self.weights = DequantizedFiles(folder, saved_quantization(self.config) or {})
         self._meta_model = build_meta_model(self.config)
         self._sources = _find_sources(self._meta_model, self.weights)
         self._converted: dict[str, Tensor] = {}  # the result of the newest conversion

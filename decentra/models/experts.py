@@ -96,7 +96,7 @@ class ProjectionStack(nn.Module):
         matrices: That of each expert. They are not submodules of this one.
 
     Attributes:
-        A: fp32 [R, I], or None without an adapter.
+        A: fp32 [R, I], or None without an adapter. One that PEFT has trained has [E, R, I].
         is_enabled: Whether the adapter is applied.
         widths: O, I, and with an adapter R.
     """
@@ -127,7 +127,10 @@ class ProjectionStack(nn.Module):
             # Selected in fp32, in which the backward pass then sums each expert's rows.
             y_SO = y_SO + bias_EO.index_select(0, grouping.expert_S).to(y_SO.dtype)
         if self.A is not None and self.is_enabled:
-            low_rank_SR = F.linear(x_SI, self.A.to(x_SI.dtype))
+            if self.A.ndim == 2:
+                low_rank_SR = F.linear(x_SI, self.A.to(x_SI.dtype))
+            else:
+                low_rank_SR = grouping.linear(x_SI, Stack(len(self.A), dict(enumerate(self.A))))
             y_SO = y_SO + grouping.linear(low_rank_SR, self._adapters())
         return y_SO
 

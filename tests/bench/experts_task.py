@@ -10,12 +10,14 @@ Every arm is a real run with the defaults, and is scored on 240 unseen rows:
     desk-N       that desk alone with all experts
 
 `shares`, `pooled` and the three desks together each take about 45 minutes of one core. With
-`--keep`, finished arms are stored and not run again.
+`--keep`, the adapters and scores of finished arms are stored
+and not made again.
 """
 
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -26,7 +28,7 @@ from decentra.models.hf.pretrained import build_meta_model, load_model_config
 from tests.bench.commands import hosted_run, join_together, run_decentra
 from tests.bench.measure import report_progress
 from tests.bench.translations import Row
-from tests.bench.worth_tasks import DESKS, Scores, accuracy, banking, compare, loss, score
+from tests.bench.worth_tasks import DESKS, Task, accuracy, banking, compare, loss, score
 from tests.e2e.chats import write_jsonl
 
 SWARM_ARMS = ("shares", "shared", "overlapping")
@@ -52,8 +54,8 @@ def train(
     return folder / "adapter"
 
 
-def run_arm(arm: str, model: str, folder: Path, scale: float) -> Scores:
-    task = banking(scale)
+def run_arm(arm: str, model: str, task: Task, folder: Path) -> Path:
+    """Returns the folder of the arm's adapter."""
     rows_by_peer = task.train
     options = []
     if arm == "shared":
@@ -64,8 +66,7 @@ def run_arm(arm: str, model: str, folder: Path, scale: float) -> Scores:
         rows_by_peer = {arm: [row for rows in task.train.values() for row in rows]}
     elif arm in DESKS:
         rows_by_peer = {arm: task.train[arm]}
-    adapter = train(model, rows_by_peer, options, folder)
-    return score(download_weights(model), adapter, task.test)
+    return train(model, rows_by_peer, options, folder)
 
 
 def measure(
@@ -73,10 +74,14 @@ def measure(
 ) -> dict[str, Any]:
     """Returns the figures of these arms, and of all that are stored in `keep`."""
     keep.mkdir(parents=True, exist_ok=True)
+    task = banking(scale)
     for arm in arms:
-        if not (keep / f"{arm}.json").exists():
+        adapter = keep / f"{arm}-adapter"
+        if not adapter.exists():
             report_progress(f"running {arm}")
-            scores = run_arm(arm, model, folder / arm, scale)
+            shutil.move(run_arm(arm, model, task, folder / arm), adapter)
+        if not (keep / f"{arm}.json").exists():
+            scores = score(download_weights(model), adapter, task.test)
             (keep / f"{arm}.json").write_text(json.dumps(scores))
 
     files = {arm: keep / f"{arm}.json" for arm in ARMS}

@@ -1,6 +1,6 @@
 """The tasks of `tests.bench.worth`, and how a model is scored on them.
 
-Shapes: B batch, T tokens, D hidden size, V vocabulary, A answer tokens of a batch.
+Shapes: B batch, T tokens, V vocabulary, A answer tokens of a batch.
 """
 
 from __future__ import annotations
@@ -134,8 +134,7 @@ def _score_batch(model: Any, examples: Sequence[tuple[Tensor, Tensor]]) -> Score
     ids, masks = zip(*examples, strict=True)
     ids_BT = pad_sequence(list(ids), batch_first=True)
     is_answer_BT = pad_sequence(list(masks), batch_first=True)[:, 1:]
-    hidden_BTD = model.get_decoder()(input_ids=ids_BT[:, :-1]).last_hidden_state
-    logits_AV = model.get_output_embeddings()(hidden_BTD[is_answer_BT])
+    logits_AV = model(ids_BT[:, :-1], use_cache=False).logits[is_answer_BT]
     targets_A = ids_BT[:, 1:][is_answer_BT]
     lengths = is_answer_BT.sum(dim=1).tolist()
     scores = []

@@ -20,7 +20,6 @@ from torch import Tensor
 
 from decentra.errors import IntegrityError
 from decentra.models.hf.files import TensorFiles
-from decentra.models.hf.quantization import is_dequantized, saved_quantization
 
 DTYPE = torch.bfloat16
 FP8_SCALES = "_scale_inv"
@@ -31,13 +30,6 @@ EXPONENT_BIAS = 127  # of a scale that is saved as one byte, E8M0
 _FP8_DTYPES = (torch.float8_e4m3fn, torch.float8_e5m2)
 _OTHER_FP8_SCALES = (".scale", ".qscale_weight")  # in the place of ".weight_scale_inv"
 _UNUSED_SUFFIXES = ("activation_scale", ".qscale_act")  # for kernels that quantise their input
-
-
-def open_plain_weights(folder: Path, config: Any) -> TensorFiles:
-    """Opens a model's weights, and dequantises them if its configuration has FP8 or MXFP4."""
-    if is_dequantized(config):
-        return DequantizedFiles(folder, saved_quantization(config) or {})
-    return TensorFiles(folder)
 
 
 class DequantizedFiles(TensorFiles):

@@ -15,7 +15,7 @@ from bitsandbytes.functional import dequantize_4bit, quantize_4bit
 from torch import Tensor
 from transformers import AutoModelForCausalLM
 
-from decentra.errors import ConfigError, IntegrityError
+from decentra.errors import IntegrityError
 from decentra.models import adapters
 from decentra.models.building import build_empty, load_tensors, replace_experts
 from decentra.models.checkpoints import CheckpointReader, write_model
@@ -139,15 +139,6 @@ def test_generating_keeps_our_forward_pass(tmp_path: Path) -> None:
     ours.set_experts_implementation("batched_mm")
     models = (ours, AutoModelForCausalLM.from_pretrained(base))
     assert torch.equal(*(model.generate(TOKENS_BT, max_new_tokens=3) for model in models))
-
-
-def test_an_adapter_whose_experts_differ_in_a_is_refused(tmp_path: Path) -> None:
-    ours = load(save_mixture(tmp_path / "base"))
-    config = add_random_adapters(ours)
-    plain = AutoModelForCausalLM.from_pretrained(tmp_path / "base")
-    peft.get_peft_model(plain, deepcopy(config)).save_pretrained(tmp_path / "adapter")
-    with pytest.raises(ConfigError, match="one A for all experts"):
-        adapters.load_adapter(ours, config, tmp_path / "adapter")
 
 
 @pytest.mark.parametrize("with_dense", [False, True])
