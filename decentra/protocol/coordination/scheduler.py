@@ -1,7 +1,7 @@
 """Keeps the plan: who reduces, and whose turn it is. No I/O, no clock, no randomness.
 
-Trusted peers with an open port share the fragments with the host. Every other fragment is the
-host's, and so are those of a reducer that has failed a trainer.
+Trusted peers with an open port share the fragments with the host, or without it if it has none.
+Every other fragment is the host's, and so are those of a reducer that has failed a trainer.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from decentra.ids import FragmentId, PeerId, is_trained, module_of_fragment
+from decentra.protocol.addresses import is_hidden
 from decentra.protocol.coordination.membership import Membership
 from decentra.protocol.coordination.turns import Turns, turn_size
 from decentra.protocol.messages import Plan
@@ -54,16 +55,19 @@ class Scheduler:
                 reducers.add(record.peer)
         if len(reducers) == 1:
             return ()
+        host = self.membership.peers.get(state.host)
+        if host is not None and is_hidden(host.addresses):
+            reducers.remove(state.host)  # its deltas would pass the relay
 
         reducer_of = {}
         shared = []
         for fragment in state.fragment_states:
             module = module_of_fragment(fragment)
             senders = [trainer.peer for trainer in trainers if is_trained(module, trainer.experts)]
-            if len(senders) > 1:
-                shared.append(fragment)
-            elif senders and senders[0] in reducers:
+            if len(senders) == 1 and senders[0] in reducers:
                 reducer_of[fragment] = senders[0]  # a third party would only add a transfer
+            elif len(senders) > 1 or (senders and state.host not in reducers):
+                shared.append(fragment)
         reducer_of |= _spread(shared, reducers)
 
         excluded = {state.host}.union(*(trainer.failed_peers for trainer in trainers))

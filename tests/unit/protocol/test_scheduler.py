@@ -8,9 +8,10 @@ import pytest
 
 from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log
+from decentra.protocol.addresses import relayed_address
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.turns import MIN_TURN_SIZE, Turns
-from decentra.protocol.messages import Counters, Goodbye, Heartbeat
+from decentra.protocol.messages import Counters, Goodbye, Heartbeat, Role
 from tests.unit.protocol.coordinating import (
     ANNA,
     BEN,
@@ -38,6 +39,13 @@ def with_two_reducers() -> Coordinator:
     for peer in (ANNA, BEN):
         greet(coordinator, peer, rights=TRUSTED, has_open_port=True)
     return coordinator
+
+
+def test_a_host_behind_a_relay_leaves_all_fragments_to_peers_with_an_open_port() -> None:
+    coordinator = with_two_reducers()
+    relayed = relayed_address(f"/ip4/203.0.113.7/tcp/7410/p2p/{CLEO}", HOST)
+    greet(coordinator, HOST, role=Role.STORAGE, addresses=(relayed,))
+    assert loads(coordinator) == {ANNA: 3, BEN: 3}
 
 
 @pytest.mark.parametrize("lacks", ["trust", "an open port", "weights"])
