@@ -25,7 +25,8 @@ from decentra.storage.mapped import mapped_zeros
 NF4_BLOCK_SIZE = 64  # values that share one scale
 INT8_MAX = 127
 DTYPES_BY_BITS = {32: torch.float32, 16: torch.bfloat16, 8: torch.int8, 4: torch.uint8}
-ALIGNMENT_BYTES = 256  # of each stack's values and scales; kernels read several values at once
+# Kernels read several values at once, so values and scales start at a multiple of this.
+ALIGNMENT_BYTES = 256
 
 ExpertIndex = int | slice | Tensor  # one expert, a range, or the numbers of some as int64 [G]
 

@@ -38,8 +38,9 @@ SIDECAR_COPIES = 2.0  # the committed weights and the vectors that the trainer c
 DISK_COPIES = 5.0  # two checkpoints, the updates since, and one being written; measured 4.7
 HOST_DISK_COPIES = DISK_COPIES + 5.0  # also the initial weights and four older checkpoints
 LOGITS_COPIES = 3.0  # the logits, their softmax and its gradient
-PREFETCHED_LAYERS = 2  # of offloaded experts, on the device
-UNPACKED_BYTES_PER_WEIGHT = 2 * 2 / 3  # of a layer's experts: their larger projection in 16 bits
+PREFETCHED_LAYERS = 2  # The device holds this many layers of offloaded experts.
+# The larger projection has two thirds of a layer's expert weights, and is unpacked to 16 bits.
+UNPACKED_BYTES_PER_WEIGHT = 2 * 2 / 3
 UNPACKED_COPIES_OF_WHOLE_WEIGHTS = 3  # the frozen matrices, the own ones, and their gradients
 HEAP_FACTOR = 1.5  # the fragmentation of a CPU's heap by activations
 
