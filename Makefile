@@ -1,4 +1,4 @@
-# Eleven verbs, each makes the virtual environment it needs. PIP_ARGS reaches pip, PYTHON picks the interpreter, ARGS goes to demo, test and bench.
+# Each verb makes the virtual environment that it needs. PIP_ARGS reaches pip, PYTHON picks the interpreter, and ARGS goes to the verb's program.
 PYTHON ?= python3
 PIP_ARGS ?=
 ARGS ?=
@@ -6,17 +6,15 @@ BIN := .venv/bin
 PIP_INSTALL := $(BIN)/python -m pip install -q --disable-pip-version-check $(PIP_ARGS)
 PROTOS := decentra/pb/averaging.proto
 
-.PHONY: demo demo-finetune test test-gpu trials check bench acceptance chaos wheel proto
+.PHONY: demo test test-gpu trials check docs report wheel proto
 
 demo: .venv/.run ; $(BIN)/decentra demo $(ARGS)
-demo-finetune: .venv/.dev ; $(BIN)/python -m tests.bench.facts $(ARGS)
 test: .venv/.dev ; $(BIN)/python -m pytest -n 2 --dist worksteal $(ARGS)
 test-gpu: .venv/.dev ; $(BIN)/python -m pytest -m gpu -s tests/gpu $(ARGS)
 trials: .venv/.dev ; $(BIN)/python -m pytest -n 2 --dist worksteal -m '(trial or hypothesis) and not gpu' --hypothesis-profile random $(ARGS)
 check: .venv/.dev ; $(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/mypy && $(BIN)/lint-imports && $(BIN)/mkdocs build -q -f docs/mkdocs.yml
-bench: .venv/.dev .venv-torchft/.ready ; $(BIN)/python -m tests.bench.all $(ARGS)
-acceptance: .venv/.dev ; $(BIN)/python -m tests.acceptance.modularity $(ARGS)
-chaos: .venv/.dev ; $(BIN)/python -m tests.chaos.all $(ARGS)
+docs: .venv/.dev ; $(BIN)/python -m tests.documents.generate
+report: .venv/.dev .venv-torchft/.ready .venv-flower/.ready ; $(BIN)/python -m tests.bench.report $(ARGS)
 wheel: .venv/bin/python ; rm -rf build dist && $(BIN)/python -m pip wheel -q --disable-pip-version-check --no-deps $(PIP_ARGS) -w dist . && ls dist/*.whl
 proto: .venv-proto/.ready ; .venv-proto/bin/python -m grpc_tools.protoc -I proto --python_out=. --pyi_out=. $(PROTOS) && cat $(PROTOS:%=proto/%) | sha256sum | cut -c1-64 > decentra/pb/PROTO_SHA256
 
@@ -34,8 +32,12 @@ proto: .venv-proto/.ready ; .venv-proto/bin/python -m grpc_tools.protoc -I proto
 	$(PYTHON) -m venv .venv
 
 # Its own environment: a rival to measure against, with dependencies of its own. torchft 0.2.0 needs a class that left opentelemetry-sdk after 1.39.
-.venv-torchft/.ready: Makefile
+.venv-torchft/.ready:
 	$(PYTHON) -m venv .venv-torchft && .venv-torchft/bin/python -m pip install -q --disable-pip-version-check $(PIP_ARGS) 'torch>=2.10,<2.14' 'torchft==0.2.0' 'opentelemetry-sdk==1.39.*' numpy && touch $@
+
+# Its own environment: Flower caps protobuf, cryptography and typer below the versions that decentra runs with.
+.venv-flower/.ready:
+	$(PYTHON) -m venv .venv-flower && .venv-flower/bin/python -m pip install -q --disable-pip-version-check $(PIP_ARGS) 'torch>=2.10,<2.14' 'flwr==1.42.0' 'trl>=1.20,<2' 'peft>=0.22,<1' && touch $@
 
 # Its own environment: grpcio-tools wants another protobuf than the one decentra runs with.
 .venv-proto/.ready:

@@ -7,7 +7,7 @@
 
 Opacus clips the gradient of each row and adds noise (DP-SGD, arXiv 1607.00133). The peer sends
 only what follows from those noisy gradients, so the guarantee also holds against the organiser.
-Each start of this script spends EPSILON again. Read docs/private-text.md before you change it.
+Each start of this script spends EPSILON again. Read docs/privacy.md before you change it.
 
 Needs `pip install opacus scikit-learn`.
 """

@@ -1,8 +1,7 @@
-"""Runs the `decentra` command with an altered pretraining loss, for tests and benchmarks.
+"""Runs the `decentra` command with an altered pretraining loss, for tests.
 
-    python -m tests.altered pad_s=0.1 join INVITE
+    python -m tests.altered climbs=1 join INVITE
 
-pad_s=SECONDS      each training step also sleeps this long, so that many peers fit on one machine
 nan_steps=A-B      the loss of training steps A to B is NaN
 climbs=1           the gradients increase the loss
 """
@@ -10,7 +9,6 @@ climbs=1           the gradients increase the loss
 from __future__ import annotations
 
 import sys
-import time
 from itertools import takewhile
 from typing import Any
 
@@ -31,7 +29,7 @@ def altered(**changes: object) -> tuple[str, ...]:
     return ("-m", "tests.altered", *assignments)
 
 
-def alter(*, pad_s: str = "0", nan_steps: str = "", climbs: str = "") -> None:
+def alter(*, nan_steps: str = "", climbs: str = "") -> None:
     """Changes the loss with which this process pretrains."""
     first_nan, last_nan = map(int, (nan_steps or "0-0").split("-"))
     num_steps = 0
@@ -42,7 +40,6 @@ def alter(*, pad_s: str = "0", nan_steps: str = "", climbs: str = "") -> None:
         if not model.training:
             return TrainingLoss(total, cross_entropy)
         num_steps += 1
-        time.sleep(float(pad_s))
         if climbs:
             total = total - 2 * cross_entropy
         if first_nan <= num_steps <= last_nan:

@@ -34,26 +34,17 @@ def _own_state_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--full-length",
-        action="store_true",
-        help="run the tests marked 'long', and run shortened tests at their full length",
-    )
-    parser.addoption(
         "--other-torch",
         metavar="FOLDER",
         help="one peer uses the torch from 'pip install --target FOLDER torch==...'",
     )
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Skips long tests unless they are requested, and moves the swarm tests to the front.
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Moves the swarm tests to the front.
 
     With the slowest tests first, short ones fill the gaps and the workers finish together.
     """
-    if not config.getoption("--full-length"):
-        for item in items:
-            if item.get_closest_marker("long") is not None:
-                item.add_marker(pytest.mark.skip(reason="--full-length runs it"))
     items.sort(key=_is_quick)
     gc.freeze()
 

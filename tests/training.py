@@ -60,9 +60,9 @@ def as_batch(tokens_BT1: Tensor) -> dict[str, Tensor]:
     return {"input_ids": tokens_BT1, "labels": tokens_BT1}
 
 
-def backward(model: Any, tokens_BT1: Tensor, *, has_early_exits: bool = False) -> float:
+def backward(model: Any, tokens_BT1: Tensor) -> float:
     """Computes and clips the gradients of a batch, and returns its cross entropy."""
-    loss = training_loss(model, as_batch(tokens_BT1), has_early_exits=has_early_exits)
+    loss = training_loss(model, as_batch(tokens_BT1))
     loss.total.backward()
     torch.nn.utils.clip_grad_norm_(model.parameters(), MAX_GRAD_NORM)
     return loss.cross_entropy.item()
@@ -81,13 +81,12 @@ def train(
     *,
     lr: float = 1.4e-3,
     batch_size: int = 8,
-    elastic: bool = False,
 ) -> None:
     """Trains all weights of the model in place, and leaves it in evaluation mode."""
     unfreeze_experts(model)
     model.train()
     optimizer = make_optimizer(model, ARGUMENTS, is_orthogonal=False)
     for step in range(steps):
-        backward(model, source.next_batch(batch_size), has_early_exits=elastic)
+        backward(model, source.next_batch(batch_size))
         optimizer_step(optimizer, lr * min(1.0, (step + 1) / WARMUP_STEPS))
     model.eval()

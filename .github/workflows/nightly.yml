@@ -6,7 +6,7 @@ on:
 permissions:
   contents: read
 jobs:
-  acceptance:
+  trials:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:
@@ -21,10 +21,9 @@ jobs:
         run: |
           "$RUNNER_TEMP/bin/micromamba" create -y -p "$RUNNER_TEMP/ollama" -c conda-forge 'ollama=*=cpu*'
           echo "$RUNNER_TEMP/ollama/bin" >> "$GITHUB_PATH"
-      - run: make acceptance PYTHON=python
+      - run: make trials PYTHON=python
         env:
           PIP_ARGS: --extra-index-url https://download.pytorch.org/whl/cpu
-      - run: make trials PYTHON=python
   # The oldest Python, and the oldest version of each dependency, that pyproject.toml allows.
   lower-bounds:
     runs-on: ubuntu-24.04

@@ -1,4 +1,4 @@
-"""The privacy notices of `show` and `join`. docs/private-text.md has the details."""
+"""The privacy notices of `show` and `join`. docs/privacy.md has the details."""
 
 from __future__ import annotations
 

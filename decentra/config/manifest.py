@@ -60,18 +60,24 @@ class RunKind(StrEnum):
 class Manifest(FrozenConfig):
     """The frozen rules of a run. Their digest is the run's id."""
 
-    format: Literal[3] = 3
+    format: Literal[3] = 3  # that of 0.2.0, and the first that later versions must read
     nonce: int = Field(
         0,
         ge=0,
         lt=1 << 53,
         description="random, so that two runs with the same rules and weights have different ids",
     )
-    name: str = Field(min_length=1, max_length=64)
-    description: str = Field("", max_length=1000)
-    licence: str = Field("Apache-2.0", max_length=100)
-    organiser: str = Field("", max_length=200)
-    seed: int = Field(0, ge=0, lt=1 << 63)
+    name: str = Field(min_length=1, max_length=64, description="default: the name of the folder")
+    description: str = Field(
+        "", max_length=1000, description="what 'decentra show' says of the run"
+    )
+    licence: str = Field(
+        "Apache-2.0", max_length=100, description="the licence of the trained model"
+    )
+    organiser: str = Field("", max_length=200, description="how peers can contact you")
+    seed: int = Field(
+        0, ge=0, lt=1 << 63, description="for the initial weights and the order of rows"
+    )
     kind: RunKind = Field(RunKind.RECIPE, description="how peers train")
     model: ModelSpec = ModelSpec()
     dataset: DatasetSpec | None = Field(None, description="the public data set that peers read")

@@ -26,8 +26,11 @@ class PeerConfig(FrozenConfig):
         None,
         description="state directory; default: one for this run and name in the user's state",
     )
-    role: Literal["trainer", "storage", "observer"] = "trainer"
-    device: str = "auto"
+    role: Literal["trainer", "storage", "observer"] = Field(
+        "trainer",
+        description="the command sets it: join trains, store only stores, and status observes",
+    )
+    device: str = Field("auto", description="such as cpu, cuda:1 or mps; auto takes the best one")
     ranks: int | None = Field(
         None,
         ge=1,

@@ -123,7 +123,9 @@ class RoundSpec(FrozenConfig):
         gt=0,
         description="maximum time that a reducer waits for missing deltas",
     )
-    heartbeat_s: float = Field(5.0, gt=0)
+    heartbeat_s: float = Field(
+        5.0, gt=0, description="time between two reports of a peer to the host"
+    )
     lease_s: float = Field(
         15.0,
         gt=0,
@@ -230,8 +232,11 @@ class PlacementSpec(FrozenConfig):
 class AdmissionSpec(FrozenConfig):
     """The rules for admitting peers."""
 
-    mode: Literal["open", "invited"] = "invited"
-    max_peers: int = Field(64, ge=1, le=4096)
+    mode: Literal["open", "invited"] = Field(
+        "invited",
+        description="open: the run's address is enough to join; invited: each peer needs an invite",
+    )
+    max_peers: int = Field(64, ge=1, le=4096, description="the most peers that are admitted")
 
 
 class StopSpec(FrozenConfig):

@@ -1,7 +1,4 @@
-"""Strangers get a budget, and invited callers get through a flood from another address.
-
-`tests/bench/strangers.py` does the same to a host's process with 5,000 connections at each port.
-"""
+"""Strangers get a budget, and invited callers get through a flood from another address."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Combines the adapters of several owners into one model, which routes each question to one.
 
-    python -m tests.bench.adapters [--json] [--seeds 3] [--owners 4] [--draw docs/adapters.png]
+    python -m tests.bench.adapters [--json] [--seeds 3] [--owners 4]
 
 Each owner independently teaches SmolLM2-135M-Instruct four made-up facts.
 
@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import random
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -157,31 +157,10 @@ def measure(folder: Path, seed: int, num_owners: int) -> dict[str, float]:
     }
 
 
-def draw(path: Path, rows: Sequence[Mapping[str, float]]) -> None:
-    """Plots one point for each seed."""
-    from matplotlib.figure import Figure
-
-    labels = {
-        "own": "questions as they were taught",
-        "reworded": "the same in other words",
-        "general": "general questions left to the base model",
-    }
-    figure = Figure((7, 1.9), layout="constrained")
-    axes = figure.subplots()
-    for position, key in enumerate(labels):
-        percentages = [100 * row[key] for row in rows]
-        axes.scatter(percentages, [position] * len(rows), color="tab:green", alpha=0.6)
-    axes.set_yticks(range(len(labels)), list(labels.values()))
-    axes.set(xlabel="correct, %", xlim=(0, 103), ylim=(2.5, -0.5))
-    axes.grid(axis="x", alpha=0.3)
-    figure.savefig(path, dpi=120)
-
-
 def main() -> None:
     parser = make_parser(__doc__, quick_help="use one seed")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--owners", type=int, default=len(FACTS))
-    parser.add_argument("--draw", type=Path, help="a file for a plot")
     args = parser.parse_args()
 
     torch.set_num_threads(1)
@@ -191,8 +170,6 @@ def main() -> None:
         with tempfile.TemporaryDirectory(prefix="decentra-adapters-") as folder:
             rows.append({"seed": seed, **measure(Path(folder), seed, args.owners)})
         report_progress(str(rows[-1]))
-    if args.draw:
-        draw(args.draw, rows)
 
     means = {key: fmean(row[key] for row in rows) for key in rows[0] if key != "seed"}
     details = {"seeds": num_seeds, "owners": args.owners, "rows": rows}

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -64,25 +63,3 @@ def join_together(
 
     with ThreadPoolExecutor(len(options_by_name)) as pool:
         return dict(zip(options_by_name, pool.map(join, options_by_name), strict=True))
-
-
-def train_alone_command(invite: str, data: Sequence[str], num_steps: int) -> list[str]:
-    """Returns the command line of `tests.bench.train_alone`."""
-    module = [sys.executable, "-m", "tests.bench.train_alone"]
-    return [*module, invite, *data, "--steps", str(num_steps)]
-
-
-def train_alone(
-    invite: str, data_by_name: Mapping[str, Sequence[str]], num_steps: int, folder: Path
-) -> dict[str, Path]:
-    """Trains one model for each name without a swarm, two at a time, and returns their folders."""
-
-    def train(name: str) -> Path:
-        data = data_by_name[name]
-        command = train_alone_command(invite, data, num_steps)
-        command += ["--accumulation-steps", str(len(data)), "--save", str(folder / name)]
-        run_process(command, f"the training of '{name}'")
-        return folder / name
-
-    with ThreadPoolExecutor(2) as pool:
-        return dict(zip(data_by_name, pool.map(train, data_by_name), strict=True))

@@ -1,8 +1,6 @@
 """Four peers each train a quarter of the experts of Granite 3.1 1B-A400M.
 
-    python -m tests.bench.experts [--json] [--only counts,facts,step,whole,task]
-    python -m tests.bench.experts --learning [--json]
-    python -m tests.bench.experts --needs
+    python -m tests.bench.experts [--json] [--only counts,needs,facts,step,whole,task]
 
 Figures:
     ops_per_layer     The tensor operations of a layer with 128 experts in a step, on the path of a
@@ -19,7 +17,7 @@ Figures:
                       tokens a step, and keeps the others in 4 bits. Mapped files do not count.
 
 It needs about 16 GB of memory and 30 GB of disk. `task` runs only if it is asked for.
-`experts_task.py`, `experts_learning.py` and `experts_needs.py` describe it and the other two modes.
+`experts_task.py` describes it, and `experts_needs.py` the forecasts under `needs`.
 """
 
 from __future__ import annotations
@@ -48,7 +46,7 @@ from decentra.models.hf.hub import download_weights
 from decentra.models.hf.pretrained import build_meta_model
 from decentra.runs.defaults import LORA_RANK
 from decentra.runs.loading import load_base
-from tests.bench import experts_counts, experts_learning, experts_needs, experts_task
+from tests.bench import experts_counts, experts_needs, experts_task
 from tests.bench.commands import hosted_run, run_decentra, scratch_folder
 from tests.bench.measure import (
     describe_machine,
@@ -253,6 +251,8 @@ def measure_parts(args: argparse.Namespace, model: str, folder: Path) -> dict[st
     figures: dict[str, Any] = {}
     if "counts" in parts:
         figures |= experts_counts.measure()
+    if "needs" in parts:
+        figures["needs"] = experts_needs.measure()
     if "task" in parts:
         scale = 0.1 if is_quick else 1.0
         figures |= experts_task.measure(model, args.arms, folder, args.keep or folder, scale)
@@ -269,26 +269,18 @@ def measure_parts(args: argparse.Namespace, model: str, folder: Path) -> dict[st
 
 def main() -> None:
     parser = make_parser(__doc__)
-    parser.add_argument("--only", default="counts,facts,step,whole")
+    parser.add_argument("--only", default="counts,needs,facts,step,whole")
     parser.add_argument(
         "--arms", nargs="*", choices=experts_task.ARMS, default=experts_task.USUAL_ARMS
     )
     parser.add_argument("--keep", type=Path, help="a folder for the results of the task's arms")
-    parser.add_argument("--learning", action="store_true", help="compare ways to adapt instead")
-    parser.add_argument("--needs", action="store_true", help="print computed needs instead")
     args = parser.parse_args()
-    if args.needs:
-        print(experts_needs.table())
-        return
 
     torch.set_num_threads(1)
     logging.disable_progress_bar()
     with scratch_folder("experts") as folder:
         model = str(save_mixture(folder / "tiny", "granitemoe")) if args.quick else GRANITE
-        if args.learning:
-            figures = experts_learning.measure(model)
-        else:
-            figures = measure_parts(args, model, folder)
+        figures = measure_parts(args, model, folder)
     print_result(figures | {"machine": describe_machine()}, args.json)
 
 

@@ -1,7 +1,4 @@
-"""Computes the forecast of `decentra init` for three real mixtures, from their configurations.
-
-It prints the table of `docs/experts.md`. Run it with `python -m tests.bench.experts --needs`.
-"""
+"""Computes the forecast of `decentra init` for three real mixtures, from their configurations."""
 
 from __future__ import annotations
 
@@ -104,9 +101,6 @@ def figures_of(manifest: Manifest) -> dict[str, str]:
     }
 
 
-def table() -> str:
-    """Returns the figures of all models in Markdown."""
-    columns = [figures_of(adapter_run(name)) for name in MODELS]
-    rows = [["computed", *MODELS], ["---"] * (len(MODELS) + 1)]
-    rows += [[topic, *(column[topic] for column in columns)] for topic in columns[0]]
-    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+def measure() -> dict[str, dict[str, str]]:
+    """Returns the figures of each model."""
+    return {name: figures_of(adapter_run(name)) for name in MODELS}

@@ -10,8 +10,7 @@ Every arm is a real run with the defaults, and is scored on 240 unseen rows:
     desk-N       that desk alone with all experts
 
 `shares`, `pooled` and the three desks together each take about 45 minutes of one core. With
-`--keep`, the adapters and scores of finished arms are stored
-and not made again.
+`--keep`, the adapters and scores of finished arms are stored and not made again.
 """
 
 from __future__ import annotations
@@ -27,8 +26,7 @@ from decentra.models.hf.hub import download_weights
 from decentra.models.hf.pretrained import build_meta_model, load_model_config
 from tests.bench.commands import hosted_run, join_together, run_decentra
 from tests.bench.measure import report_progress
-from tests.bench.translations import Row
-from tests.bench.worth_tasks import DESKS, Task, accuracy, banking, compare, loss, score
+from tests.bench.worth_tasks import DESKS, Row, Task, accuracy, banking, compare, loss, score
 from tests.e2e.chats import write_jsonl
 
 SWARM_ARMS = ("shares", "shared", "overlapping")

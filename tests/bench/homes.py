@@ -27,7 +27,13 @@ from typing import Any
 
 from tests.bench import homes_crowd, homes_gossip, homes_relay
 from tests.bench.commands import scratch_folder
-from tests.bench.measure import describe_machine, make_parser, print_result, report_progress
+from tests.bench.measure import (
+    describe_machine,
+    leave_out,
+    make_parser,
+    print_result,
+    report_progress,
+)
 from tests.netlab.namespaces import lab_unavailable_reason
 
 
@@ -66,7 +72,7 @@ def main() -> None:
         parser.error(f"--only: expected some of {', '.join(PARTS)}, got {args.only}")
     reason = lab_unavailable_reason(needs_filter=True)
     if reason is not None:
-        raise SystemExit(reason)
+        leave_out(reason)
 
     result: dict[str, Any] = {}
     failed = []

@@ -1,20 +1,13 @@
 """Runs a swarm in one process, without a network, for questions about learning.
 
-    python -m tests.bench.lab [--json] [--steps 400] [--set outer.lr=2 ...]
-
 The loss, optimizer, schedule, codecs, clipping, limits and outer steps are those of the product.
 A plain loop stands in for the `Trainer`, so that the peers can take turns.
-
-Each row has the mean held-out loss over the four embedded domains, in nats per byte. The rows
-compare four peers that train alone on one domain each, the same peers together, and one machine
-with all their domains and batches.
 
 Shapes: N values of a fragment, B windows, T1 tokens of a window with its last target.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import count, islice
@@ -35,7 +28,6 @@ from decentra.ids import Digest, FragmentId, PeerId, experts_of
 from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.models.building import build_empty, load_tensors, read_tensor
 from decentra.models.checkpoints import tensor_shapes
-from decentra.models.evaluate import evaluate
 from decentra.models.experts import unfreeze_experts
 from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.optimizer import make_optimizer
@@ -49,7 +41,6 @@ from decentra.runs.initial_checkpoint import add_layout
 from decentra.runs.initial_weights import full_weights
 from decentra.runs.weight_average import to_state_dict
 from decentra.train.schedule import Schedule
-from tests.bench.measure import describe_machine, make_parser, print_result
 from tests.training import ARGUMENTS, WindowSampler, backward, optimizer_step
 
 DOMAINS = ("code", "prose", "headers", "math")
@@ -116,20 +107,13 @@ class Peer:
         manifest: The run's settings.
         domain: The embedded domain to train on, or None for all of them.
         start: The initial weights, by name.
-        batch_factor: Multiplies the run's batch size.
     """
 
-    def __init__(
-        self,
-        manifest: Manifest,
-        domain: str | None,
-        start: Mapping[str, Tensor],
-        batch_factor: int = 1,
-    ) -> None:
+    def __init__(self, manifest: Manifest, domain: str | None, start: Mapping[str, Tensor]) -> None:
         self.manifest = manifest
         self.peer_id = PeerId(domain or "all")
         self.source = domain_windows(manifest, domain, self.peer_id)
-        self.batch_size = manifest.batch_size * batch_factor
+        self.batch_size = manifest.batch_size
         self.model = trainable_model(manifest, start).train()
         self.parameters = dict(self.model.named_parameters())
         self.optimizer = optimizer_for(self.model, manifest)
@@ -291,64 +275,3 @@ def model_after(
     """Trains for a number of rounds, and returns the run's model."""
     weights = next(islice(run_rounds(manifest, peers, start), num_rounds - 1, None))
     return model_with(manifest, weights)
-
-
-def train_together(manifest: Manifest, domains: Sequence[str], num_steps: int) -> Any:
-    """Returns the model of a run with one peer for each domain, after `num_steps` of each."""
-    start = start_weights(manifest)
-    peers = [Peer(manifest, domain, start) for domain in domains]
-    return model_after(num_steps // manifest.rounds.inner_steps, manifest, peers, start)
-
-
-def mean_loss(manifest: Manifest, model: Any) -> float:
-    """Returns the mean held-out loss over the embedded domains, in nats per byte."""
-    texts = [read_embedded_domain(domain).held_out for domain in DOMAINS]
-    losses = [evaluate(model, text, manifest.max_length) for text in texts]
-    return sum(losses) / len(losses)
-
-
-def loss_alone(
-    manifest: Manifest, domain: str | None, num_steps: int, batch_factor: int = 1
-) -> float:
-    peer = Peer(manifest, domain, start_weights(manifest), batch_factor)
-    peer.train(num_steps)
-    return mean_loss(manifest, peer.model)
-
-
-def manifest_with(overrides: Sequence[str]) -> Manifest:
-    """Returns the benchmark's manifest, with overrides of the form `section.key=value`."""
-    settings: dict[str, Any] = {
-        "name": "lab",
-        "placement": {"experts_per_peer": 8},
-        "rounds": {"up": "1gbit"},
-    }
-    for override in overrides:
-        path, _, text = override.partition("=")
-        section, _, key = path.partition(".")
-        value = text if text[:1].isalpha() else json.loads(text)
-        settings.setdefault(section, {})[key] = value
-    return scratch_manifest(settings)
-
-
-def main() -> None:
-    parser = make_parser(__doc__)
-    parser.add_argument("--steps", type=int, default=400)
-    parser.add_argument("--set", action="append", default=[])
-    args = parser.parse_args()
-
-    torch.set_num_threads(1)
-    manifest = manifest_with(args.set)
-    num_steps = 20 if args.quick else args.steps
-    losses_alone = [loss_alone(manifest, domain, num_steps) for domain in DOMAINS]
-    pooled_loss = loss_alone(manifest, None, num_steps, batch_factor=len(DOMAINS))
-    swarm_loss = mean_loss(manifest, train_together(manifest, DOMAINS, num_steps))
-    rows = [
-        {"model": "each alone", "loss": sum(losses_alone) / len(losses_alone)},
-        {"model": "together", "loss": swarm_loss},
-        {"model": "one with all texts and batches", "loss": pooled_loss},
-    ]
-    print_result({"rows": rows, "steps": num_steps, "machine": describe_machine()}, args.json)
-
-
-if __name__ == "__main__":
-    main()

@@ -17,7 +17,7 @@ from decentra.runs.run_dir import RunDir
 from decentra.runtime.event_loop import die_with_parent
 from tests.bench.measure import cpu_s_by_pid, process_tree
 from tests.e2e.command_line import CLI, MANY_USES, REPOSITORY, loopback_options
-from tests.netlab.wan import WanLab
+from tests.netlab.namespaces import NetworkLab
 
 ORGANISER = "org"
 EXIT_TIMEOUT_S = 20.0
@@ -32,7 +32,7 @@ class Launcher:
         lab: The network lab in which the processes run. Without one they run on loopback.
     """
 
-    def __init__(self, folder: Path, lab: WanLab | None = None) -> None:
+    def __init__(self, folder: Path, lab: NetworkLab | None = None) -> None:
         self.folder = folder
         self.lab = lab
         self.processes: list[subprocess.Popen[str]] = []

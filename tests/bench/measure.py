@@ -10,15 +10,16 @@ import re
 import statistics
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import psutil
 import torch
 
 SIGNIFICANT_DIGITS = 4
+EXIT_LEFT_OUT = 3
 QUICK_HELP = "use a tiny model and few rounds; this only shows that the benchmark runs"
 _START_S = time.monotonic()
 
@@ -47,6 +48,22 @@ def print_result(result: dict[str, Any], as_json: bool) -> None:
     print(json.dumps(_rounded(result), indent=None if as_json else 2), flush=True)
 
 
+def leave_out(reason: str) -> NoReturn:
+    """Ends a benchmark that this machine cannot run."""
+    print_result({"left_out": reason}, as_json=True)
+    raise SystemExit(EXIT_LEFT_OUT)
+
+
+def stored(path: Path, measure: Callable[[], Any], *, is_wanted: bool = True) -> Any:
+    """Returns the JSON in a file. A missing one is measured first, or gives None if not wanted."""
+    if not path.exists() and is_wanted:
+        report_progress(f"running {path.stem}")
+        result = measure()
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(json.dumps(result))
+    return json.loads(path.read_text()) if path.exists() else None
+
+
 def describe_machine() -> str:
     cpu = platform.machine()
     with suppress(OSError):
@@ -61,32 +78,10 @@ def load_average() -> float:
     return os.getloadavg()[0]
 
 
-def percentile(values: Sequence[float], fraction: float) -> float:
-    ordered = sorted(values)
-    return ordered[min(len(ordered) - 1, int(fraction * len(ordered)))]
-
-
 def median_duration_s(call: Callable[[], object], num_repeats: int = 7) -> float:
     """Returns the median wall time of `call`, after one call to warm up."""
     call()
     return statistics.median(_duration_s(call) for _ in range(num_repeats))
-
-
-def duration_over_copy(
-    call: Callable[[], object], source_N: torch.Tensor, num_repeats: int = 7
-) -> float:
-    """Returns how many times longer `call` takes than a copy of `source_N`.
-
-    Each call is timed right after a copy and the median ratio counts, so that changes in the
-    machine's speed cancel.
-    """
-    target_N = torch.empty_like(source_N)
-    call()
-    ratios = []
-    for _ in range(num_repeats):
-        copy_s = min(_duration_s(lambda: target_N.copy_(source_N)) for _ in range(3))
-        ratios.append(_duration_s(call) / copy_s)
-    return statistics.median(ratios)
 
 
 def process_tree(pid: int | None = None) -> list[psutil.Process]:

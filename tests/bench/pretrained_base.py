@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.bench.measure import print_result
+from tests.bench.measure import leave_out
 from tests.smollm2 import ModelUnavailable, smollm2
 from tests.unit.pretrained import pretrained
 
@@ -20,8 +20,7 @@ def base_model(folder: Path, *, is_tiny: bool = False) -> Path:
     try:
         path = pretrained(folder / "tiny") if is_tiny else smollm2(folder / "SmolLM2-135M-Instruct")
     except ModelUnavailable as reason:
-        print_result({"left_out": str(reason)}, as_json=True)
-        raise SystemExit(0) from None
+        leave_out(str(reason))
     os.environ["HF_HUB_OFFLINE"] = "1"
     return path
 

@@ -1,4 +1,4 @@
-"""Times a round of decentra, and of three other ways to average the same number of parameters.
+"""Times a round of decentra, and of two other ways to average the same number of parameters.
 
     python -m tests.bench.round --json [--peers 4] [--params 10] [--experts 8]
     python -m tests.bench.round --json --rate-mbit 50 --rtt-ms 50
@@ -9,7 +9,6 @@ Figures:
     hivemind_s           The median time of `DecentralizedAverager.step` in fp16, which includes
                          matchmaking.
     torchft_s            The median time of a sync of `torchft.DiLoCo`, in fp32 over gloo.
-    star_s               The same for bare sockets to one server and back, in fp32, as in SPES.
     NAME_cpu_s           The CPU time of all processes in one round.
     NAME_load_before     The load average in the minute before the measurement.
     peak_bytes_per_peer  The peak memory of a peer's main process that no file backs.
@@ -38,12 +37,12 @@ from typing import Any
 
 import torch
 
-from tests.bench.deltas import SHAPE, TINY, bench_manifest
-from tests.bench.lab import layout_for
+from tests.bench.lab import layout_for, scratch_manifest
 from tests.bench.launcher import ORGANISER, Launcher, read_json_line
 from tests.bench.measure import (
     anonymous_bytes,
     describe_machine,
+    leave_out,
     load_average,
     make_parser,
     print_result,
@@ -56,17 +55,35 @@ from tests.runs import scratch_run
 
 BENCH_FOLDER = Path(__file__).parent
 TORCHFT_PYTHON = REPOSITORY / ".venv-torchft" / "bin" / "python"
-NO_TORCHFT = ".venv-torchft is missing; 'make bench' makes it"
+NO_TORCHFT = ".venv-torchft is missing; 'make report' makes it"
 LIGHTHOUSE_PORT = 29510
 LIGHTHOUSE_START_S = 2.0
 NUM_ROUNDS = 7
 NUM_WARMUP_ROUNDS = 2
-MIN_ROUNDS_AT_DEADLINE = 10
 DEADLINE_S = 900.0
 RIVAL_DEADLINE_S = 400.0
 POLL_S = 0.5
 MTU_BYTES = 9000  # with smaller packets the lab's thread could not keep up
-EXIT_NO_LAB = 3
+# A model of about 11 million parameters.
+SHAPE: dict[str, Any] = {
+    "hidden_size": 256,
+    "num_hidden_layers": 6,
+    "num_attention_heads": 8,
+    "num_key_value_heads": 4,
+    "head_dim": 32,
+    "moe_intermediate_size": 256,
+    "num_experts": 8,
+}
+# For `--quick`.
+TINY: dict[str, Any] = {
+    "hidden_size": 64,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 1,
+    "num_key_value_heads": 1,
+    "head_dim": 64,
+    "moe_intermediate_size": 64,
+    "num_experts": 2,
+}
 # Changes to `SHAPE`, by millions of parameters.
 MODELS: dict[int, dict[str, int]] = {
     10: {},
@@ -112,8 +129,7 @@ def make_lab(setup: Setup) -> WanLab:
     """Returns a lab for the setup. If this machine cannot build one, the benchmark is left out."""
     reason = wan_unavailable_reason()
     if reason is not None:
-        print_result({"left_out": f"no network lab: {reason}"}, as_json=True)
-        raise SystemExit(EXIT_NO_LAB)
+        leave_out(f"no network lab: {reason}")
     return WanLab(
         [ORGANISER, *setup.peer_names],
         Link(delay_s=setup.rtt_ms / 2000),
@@ -122,16 +138,13 @@ def make_lab(setup: Setup) -> WanLab:
     )
 
 
-def measure_decentra(
-    setup: Setup, shape: dict[str, Any], codec: str, deadline_s: float = DEADLINE_S
-) -> dict[str, Any]:
+def measure_decentra(setup: Setup, shape: dict[str, Any], codec: str) -> dict[str, Any]:
     """Times the rounds of a real host and real peers, which do no training in between.
 
     Args:
         setup: The peers and the network.
         shape: Keys of the model's configuration.
         codec: The name of the codec.
-        deadline_s: After this time, fewer rounds than requested are accepted.
     """
     settings = [
         *BACK_TO_BACK_ROUNDS,
@@ -150,10 +163,10 @@ def measure_decentra(
         for name in setup.peer_names:
             options = launcher.peer_options(name)
             launcher.start_module(name, "tests.bench.peer", invite, manifest_path, name, *options)
-        return watch_rounds(launcher, setup, deadline_s) | {"codec": codec}
+        return watch_rounds(launcher, setup) | {"codec": codec}
 
 
-def watch_rounds(launcher: Launcher, setup: Setup, deadline_s: float) -> dict[str, Any]:
+def watch_rounds(launcher: Launcher, setup: Setup) -> dict[str, Any]:
     """Follows the host's log until it has enough rounds with deltas of all peers."""
     start_s = time.monotonic()
     commits = EventLog(launcher.log_path("host"), "committed")
@@ -169,13 +182,11 @@ def watch_rounds(launcher: Launcher, setup: Setup, deadline_s: float) -> dict[st
             num_rounds_at_start = len(times_s)
             cpu_s_at_start = launcher.cpu_s()
 
-        is_late = time.monotonic() - start_s > deadline_s
-        min_rounds = min(setup.num_rounds, MIN_ROUNDS_AT_DEADLINE) if is_late else setup.num_rounds
-        if len(times_s) > min_rounds:
+        if len(times_s) > setup.num_rounds:
             break
         launcher.check_all_running()
-        if is_late:
-            raise SystemExit(f"only {len(times_s)} rounds in {deadline_s:g} s")
+        if time.monotonic() - start_s > DEADLINE_S:
+            raise SystemExit(f"only {len(times_s)} rounds in {DEADLINE_S:g} s")
         time.sleep(POLL_S)
 
     cpu_s = launcher.cpu_s() - cpu_s_at_start
@@ -232,17 +243,6 @@ def measure_torchft(setup: Setup, num_params: int) -> dict[str, Any]:
         return collect_rival("torchft", launcher, peers, setup, launcher.cpu_s())
 
 
-def measure_star(setup: Setup, num_params: int) -> dict[str, Any]:
-    script = [sys.executable, str(BENCH_FOLDER / "rival_star.py")]
-    with make_launcher(setup) as launcher:
-        args = [*setup.rival_args(num_params), launcher.address(ORGANISER)]
-        server = launcher.start("server", [*script, "server", *args])
-        port = read_json_line(server)["port"]
-        peer_command = [*script, "peer", *args, str(port)]
-        peers = [launcher.start(name, peer_command, host=name) for name in setup.peer_names]
-        return collect_rival("star", launcher, peers, setup, launcher.cpu_s())
-
-
 def collect_rival(
     name: str,
     launcher: Launcher,
@@ -294,7 +294,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--rate-mbit", type=float, default=0.0)
     parser.add_argument("--rtt-ms", type=float, default=0.0)
     parser.add_argument("--codec", default="int4")
-    parser.add_argument("--only", default="decentra,hivemind,torchft,star")
+    parser.add_argument("--only", default="decentra,hivemind,torchft")
     return parser.parse_args()
 
 
@@ -302,7 +302,8 @@ def main() -> None:
     args = parse_args()
     torch.set_num_threads(1)
     shape = TINY if args.quick else model_shape(args.params, args.experts)
-    num_params = layout_for(bench_manifest(**shape)).num_elements
+    manifest = scratch_manifest({"name": "bench", "model": {"config": shape}})
+    num_params = layout_for(manifest).num_elements
     setup = Setup(
         num_peers=2 if args.quick else args.peers,
         num_rounds=1 if args.quick else NUM_ROUNDS,
@@ -321,7 +322,6 @@ def main() -> None:
         "decentra": lambda: measure_decentra(setup, shape, args.codec),
         "hivemind": lambda: measure_hivemind(setup, num_params),
         "torchft": lambda: measure_torchft(setup, num_params),
-        "star": lambda: measure_star(setup, num_params),
     }
     for name, measure in measurements.items():
         if name not in args.only.split(","):

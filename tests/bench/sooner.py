@@ -1,6 +1,6 @@
 """Measures how much sooner several machines reach a loss than the best single machine does.
 
-    python -m tests.bench.sooner [--json] [--quick] [--seeds 1,2,3] [--picture FILE]
+    python -m tests.bench.sooner [--json] [--quick] [--seeds 1,2,3]
 
 The peers are those of `tests.bench.lab`. All read the same 50 MB of installed source code, in
 windows of 128 bytes. A single machine applies the same outer step to its own deltas, and gets the
@@ -65,7 +65,7 @@ from tests.training import WindowSampler
 
 PEER_BATCH_SIZE = 4
 STEPS_BY_BATCH_SIZE = {2: 2000, 4: 1250, 8: 750, 16: 600, 32: 400}  # of a single machine
-ROUND_S = 0.1  # a round with almost nothing to send, from `tests.bench.control`
+ROUND_S = 0.1  # a round with almost nothing to send; it is assumed
 UPLINKS = {"50 Mbit/s": "50mbit", "10 Mbit/s": "10mbit"}
 EVALUATION_STEPS = 40
 NUM_HELD_OUT_WINDOWS = 128
@@ -347,43 +347,13 @@ class Experiment:
         return self.curves[key][-1][1]
 
 
-def draw(path: Path, experiment: Experiment) -> None:
-    """Plots the loss over seconds, for the first seed and the faster link.
-
-    The single machine has the batch size that first reaches the smallest swarm's final loss.
-    """
-    from matplotlib.figure import Figure
-
-    seed = experiment.seeds[0]
-    link = next(iter(UPLINKS))
-    sizes = experiment.swarm_sizes
-    swarm_curves = {size: experiment.over_seconds(Swarm(size, link, seed)) for size in sizes}
-    _, target_loss = swarm_curves[sizes[0]][-1]
-    single_curve = min(experiment.single_curves(seed), key=partial(time_to_reach, target_loss))
-
-    figure = Figure((7, 3.6), layout="constrained")
-    axes = figure.subplots()
-    axes.plot(*zip(*single_curve, strict=True), label="1 machine")
-    for size, curve in swarm_curves.items():
-        axes.plot(*zip(*curve, strict=True), label=f"{size} machines")
-    axes.axhline(target_loss, color="grey", linewidth=0.8, linestyle=":")
-    axes.set_xlabel("seconds of training")
-    axes.set_ylabel("held-out loss, nats per byte")
-    axes.set_ylim(target_loss - 0.1, 2.6)
-    axes.legend(frameon=False)
-    figure.savefig(path, dpi=120)
-
-
 def main() -> None:
     parser = make_parser(__doc__, quick_help="4 and 8 machines, and one seed")
     parser.add_argument("--seeds", default="1,2,3,4,5")
-    parser.add_argument("--picture", type=Path)
     args = parser.parse_args()
 
     experiment = Experiment([int(seed) for seed in args.seeds.split(",")], args.quick)
     experiment.train_all()
-    if args.picture:
-        draw(args.picture, experiment)
 
     rows = []
     for num_peers in experiment.swarm_sizes:
@@ -396,6 +366,7 @@ def main() -> None:
         "rows": rows,
         "others": baselines,
         "step_s": experiment.step_s,
+        "peer_batch_size": PEER_BATCH_SIZE,
         "num_bytes": len(load_corpus().train),
         "machine": describe_machine(),
     }

@@ -1,9 +1,9 @@
 """Is it worth it to fine-tune together? Three peers with unequal data tune SmolLM2-135M-Instruct.
 
-    python -m tests.bench.worth --json [--task translation] [--keep DIR] [--only ARM ...]
+    python -m tests.bench.worth --json [--keep DIR] [--only ARM ...]
 
 The arms:
-    together  a real swarm with the defaults; for the translations with `join --personalise`
+    together  a real swarm with the defaults
     alone     plain TRL on each peer's rows, with the better rate and at the best epoch
     pooled    the same on all rows, for as many epochs as the swarm
     speeds    two swarms of a tiny model; in one, the smallest peer is 20 times as fast
@@ -16,14 +16,13 @@ The figures:
     eta_ratio        the time left that was announced at a quarter of the run, over the true one
     fast_over_equal  the loss with the fast peer over that with equal machines
 
-The help desks take about an hour of one core, and the translations three. With `--keep`, finished
-arms are stored and not run again; delete an arm's file to repeat it.
+It takes about an hour of one core. With `--keep`, finished arms are stored and not run again;
+delete an arm's file to repeat it.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import math
 import shlex
 from collections.abc import Callable
@@ -34,11 +33,10 @@ from typing import Any
 from decentra.runs.defaults import EPOCHS
 from tests.bench import worth_baselines as baselines
 from tests.bench.commands import scratch_folder
-from tests.bench.measure import describe_machine, make_parser, print_result, report_progress
+from tests.bench.measure import describe_machine, make_parser, print_result, stored
 from tests.bench.pretrained_base import base_model
-from tests.bench.translations import Row
 from tests.bench.worth_swarm import train_together
-from tests.bench.worth_tasks import TASKS, accuracy, banking, compare, forgetting, loss, score
+from tests.bench.worth_tasks import Row, accuracy, banking, compare, forgetting, loss, score
 from tests.unit.pretrained import pretrained
 
 Result = dict[str, Any]
@@ -55,11 +53,10 @@ class Arms:
     def __init__(self, args: argparse.Namespace, folder: Path) -> None:
         self.args = args
         self.folder = folder
-        self.task = TASKS[args.task](args.scale)
+        self.task = banking(args.scale)
         self.base = base_model(folder, is_tiny=args.quick)
-        setting = f"{args.task}-{self.base.name}-scale{args.scale:g}-epochs{args.epochs}"
+        setting = f"{self.base.name}-scale{args.scale:g}-epochs{args.epochs}"
         self.results = (args.keep or folder) / setting
-        self.results.mkdir(parents=True, exist_ok=True)
 
     def together(self) -> Result | None:
         return self._stored("together", "together", self._run_together)
@@ -69,30 +66,21 @@ class Arms:
 
     def pooled(self) -> Result | None:
         rows = [row for own_rows in self.task.train.values() for row in own_rows]
-        return self._best_rate("pooled", "all", rows, self.task.test, self.args.epochs)
+        return self._best_rate("pooled", "all", rows, self.args.epochs)
 
     def alone(self, peer: str) -> Result | None:
         rows = self.task.train[peer]
-        num_epochs = self.args.epochs
-        if self.task.is_personalised:
-            num_epochs += 1
-        num_epochs = max(num_epochs, math.ceil(MIN_ALONE_STEPS * baselines.BATCH_SIZE / len(rows)))
-        test = self.task.test[self.task.own_test[peer]]
-        return self._best_rate("alone", peer, rows, test, num_epochs)
+        min_epochs = math.ceil(MIN_ALONE_STEPS * baselines.BATCH_SIZE / len(rows))
+        return self._best_rate("alone", peer, rows, max(self.args.epochs, min_epochs))
 
     def _stored(self, arm: str, name: str, run: Callable[[Path], Result]) -> Result | None:
         path = self.results / f"{name}.json"
-        if not path.exists() and arm in self.args.only:
-            report_progress(f"running {name}")
-            path.write_text(json.dumps(run(self.folder / name)))
-        return json.loads(path.read_text()) if path.exists() else None
+        return stored(path, partial(run, self.folder / name), is_wanted=arm in self.args.only)
 
-    def _best_rate(
-        self, arm: str, owner: str, rows: list[Row], test: list[Row], num_epochs: int
-    ) -> Result | None:
+    def _best_rate(self, arm: str, owner: str, rows: list[Row], num_epochs: int) -> Result | None:
         def run(lr: float, folder: Path) -> Result:
             checkpoints = baselines.train(self.base, rows, lr, num_epochs, folder)
-            best, scores = baselines.best_checkpoint(self.base, checkpoints, test)
+            best, scores = baselines.best_checkpoint(self.base, checkpoints, self.task.test)
             result = {"scores": scores, "lr": lr, "epoch": checkpoints.index(best) + 1}
             if arm == "pooled":
                 result["forgetting"] = forgetting(self.base, best)
@@ -117,14 +105,8 @@ class Arms:
         earlier = {}
         for progress, adapter in run.earlier.items():
             earlier[f"{progress:.2f}"] = loss(score(self.base, adapter, task.test))
-        personalised = []
-        if task.is_personalised:
-            for name, peer in run.peers.items():
-                adapter = Path(peer["personalised"] or run.final)
-                personalised.append(score(self.base, adapter, task.test[task.own_test[name]]))
         return {
             "scores": score(self.base, run.final, task.test),
-            "personalised": personalised,
             "forgetting": forgetting(self.base, run.final),
             "earlier_losses": earlier,
             "eta_ratio": run.eta_ratio,
@@ -132,7 +114,7 @@ class Arms:
         }
 
     def _run_speeds(self, folder: Path) -> Result:
-        task = banking(self.args.scale)
+        task = self.task
         # With the usual small weights, the frozen head would leave an adapter little to learn.
         base = pretrained(folder / "tiny", initializer_range=0.2)
         slow_s = 0.0 if self.args.quick else SLOW_STEP_S
@@ -166,33 +148,25 @@ def measure(arms: Arms) -> Result:
     if together:
         losses = [figures["loss"]["together"], *together["earlier_losses"].values()]
         figures["final_over_best"] = losses[0] / min(losses)
-        figures["loss"]["personalised"] = [loss(scores) for scores in together["personalised"]]
-        figures["paired"] = _compare_arms(arms, together, pooled, alone)
+        figures["paired"] = _compare_arms(together, pooled, alone)
         figures |= {key: together[key] for key in ("earlier_losses", "eta_ratio", "num_steps")}
-    if arms.args.task == "banking" and (speeds := arms.speeds()):
+    if speeds := arms.speeds():
         figures["fast_over_equal"] = speeds["fast"] / speeds["equal"]
         figures["tiny_losses"] = speeds
     return figures
 
 
-def _compare_arms(
-    arms: Arms, together: Result, pooled: Result | None, alone: dict[str, Result]
-) -> Result:
+def _compare_arms(together: Result, pooled: Result | None, alone: dict[str, Result]) -> Result:
     paired = {}
     if pooled:
         paired["together, pooled"] = compare(together["scores"], pooled["scores"])
-    personalised = dict(zip(arms.task.train, together["personalised"], strict=False))
     for peer, result in alone.items():
-        own_scores = together["scores"][arms.task.own_test[peer]]
-        paired[f"together, {peer} alone"] = compare(own_scores, result["scores"])
-        if peer in personalised:
-            paired[f"personalised, {peer} alone"] = compare(personalised[peer], result["scores"])
+        paired[f"together, {peer} alone"] = compare(together["scores"], result["scores"])
     return paired
 
 
 def main() -> None:
     parser = make_parser(__doc__)
-    parser.add_argument("--task", choices=TASKS, default="banking")
     parser.add_argument("--only", nargs="*", choices=ARMS, default=ARMS, help="the arms to run")
     parser.add_argument("--keep", type=Path, help="a folder for the results of finished arms")
     parser.add_argument("--scale", type=float, default=1.0, help="the fraction of the rows to use")
@@ -205,7 +179,7 @@ def main() -> None:
         args.rates = args.rates[:1]
     with scratch_folder("worth") as folder:
         figures = measure(Arms(args, folder))
-    setting = {"task": args.task, "scale": args.scale, "epochs": args.epochs, "seeds": 1}
+    setting = {"scale": args.scale, "epochs": args.epochs, "seeds": 1}
     print_result(figures | setting | {"machine": describe_machine()}, args.json)
 
 

@@ -14,8 +14,7 @@ import peft
 import transformers
 import trl
 
-from tests.bench.translations import Row
-from tests.bench.worth_tasks import Scores, load_model, loss, score, tokenizer_of
+from tests.bench.worth_tasks import Row, Scores, load_model, loss, score, tokenizer_of
 
 LORA_RANK = 16
 BATCH_SIZE = 8

@@ -71,8 +71,6 @@ def train_together(
             program = [sys.executable, "-m", __name__, str(step_s[name])] if step_s else CLI
             data = write_jsonl(folder / f"{name}.jsonl", rows)
             command = [*program, "join", invite, "--name", name, "--data", str(data), "--json"]
-            if task.is_personalised:
-                command.append("--personalise")
             joins[name] = pool.submit(run_process, command, f"the peer '{name}'")
         if not step_s:
             _watch(invite, list(joins.values()), run)

@@ -1,4 +1,4 @@
-"""The tasks of `tests.bench.worth`, and how a model is scored on them.
+"""The task of the fine-tuning benchmarks, and how a model is scored on it.
 
 Shapes: B batch, T tokens, V vocabulary, A answer tokens of a batch.
 """
@@ -23,14 +23,14 @@ from torch.nn.utils.rnn import pad_sequence
 
 from decentra.data.domains import read_embedded_domain
 from decentra.models.evaluate import evaluate
-from tests.bench.translations import NUM_TRAIN_ROWS, Row, split_rows
 
 BANKING = Path(__file__).with_name("banking77")
 DESKS = ("desk-300", "desk-150", "desk-60")
-NUM_TEST_TRANSLATIONS = 200  # of each language
 GENERAL_WINDOW_TOKENS = 128
 NUM_GENERAL_WINDOWS = 8
 EVAL_BATCH_SIZE = 12
+
+Row = dict[str, Any]  # a prompt and its completion
 
 
 class RowScore(TypedDict):
@@ -51,14 +51,10 @@ class Task:
     Attributes:
         train: Each peer's rows.
         test: Rows that no peer has.
-        own_test: The part of `test` that each peer cares about.
-        is_personalised: Whether the peers join with `--personalise`.
     """
 
     train: dict[str, list[Row]]
     test: list[Row]
-    own_test: dict[str, slice]
-    is_personalised: bool = False
 
 
 def banking(scale: float) -> Task:
@@ -69,23 +65,8 @@ def banking(scale: float) -> Task:
         return [json.loads(line) for line in lines[: round(scale * len(lines))]]
 
     train = {desk: read(desk) for desk in DESKS}
-    return Task(train, read("test"), own_test=dict.fromkeys(DESKS, slice(None)))
+    return Task(train, read("test"))
 
-
-def translation(scale: float) -> Task:
-    """Three peers translate into a language each, so they have little to teach each other."""
-    num_rows = {language: round(scale * num) for language, num in NUM_TRAIN_ROWS.items()}
-    splits = split_rows(num_rows, round(scale * NUM_TEST_TRANSLATIONS), seed=1)
-    test: list[Row] = []
-    own_test = {}
-    for language, split in splits.items():
-        own_test[language] = slice(len(test), len(test) + len(split.test))
-        test += split.test
-    train = {language: split.train for language, split in splits.items()}
-    return Task(train, test, own_test, is_personalised=True)
-
-
-TASKS = {"banking": banking, "translation": translation}
 
 # ---------------------------------------------------------------- scoring
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import signal
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,8 +20,8 @@ from torch.utils.data import Dataset
 
 import decentra
 from decentra.runs.run_dir import RunDir
-from tests.bench import unequal
 from tests.bench.launcher import Launcher
+from tests.e2e import unequal_peers
 from tests.e2e.command_line import REPOSITORY
 from tests.e2e.plain_loop import Mixture, make_model, weights_digest
 from tests.e2e.processes import Command, LocalCluster
@@ -204,11 +203,7 @@ def test_a_killed_loop_loses_its_sidecar_and_can_rejoin(cluster: LocalCluster) -
 
 
 @pytest.mark.trial
-def test_loops_survive_a_pause_a_killed_sidecar_and_a_killed_host(
-    cluster: LocalCluster, request: pytest.FixtureRequest
-) -> None:
-    """With `--full-length`, the host stays away for a minute."""
-    outage_s = 60 if request.config.getoption("--full-length") else 0
+def test_loops_survive_a_pause_a_killed_sidecar_and_a_killed_host(cluster: LocalCluster) -> None:
     run = create_and_serve(cluster, make_model())
     anna = run.loop("anna").start()
     ben = run.loop("ben", *OTHER_CLASSES).start()
@@ -235,7 +230,6 @@ def test_loops_survive_a_pause_a_killed_sidecar_and_a_killed_host(
         return all("does not answer" in text for text in new_logs)
 
     run.host.kill()
-    time.sleep(outage_s)
     cluster.wait_for("both loops to miss the host", do_both_miss_the_host, deadline_s=90)
     cluster.restart_host(run.host, run.folder, run.invite)
     run.wait_for_rounds(3)
@@ -279,15 +273,13 @@ def serve_example(cluster: LocalCluster, script: Path) -> HostedRun:
     ("example", "names", "length"),
     [
         ("own_loop", ("serif", "sans"), 100),
-        pytest.param("own_table", ("west", "east"), 100, marks=pytest.mark.long),
+        ("own_table", ("west", "east"), 100),
         ("own_lightning", ("small", "large"), 3),
     ],
 )
 def test_an_example_runs_as_its_docstring_says(
     cluster: LocalCluster, example: str, names: tuple[str, str], length: int
 ) -> None:
-    if example == "own_lightning":
-        pytest.importorskip("lightning")
     script = shortened_example(example, cluster.root, length)
     run = serve_example(cluster, script)
     peers = [cluster.script(script, name, run.invite, name).start() for name in names]
@@ -329,14 +321,14 @@ def test_private_peers_keep_their_budget_and_report_no_loss(cluster: LocalCluste
 @pytest.mark.trial
 @pytest.mark.parametrize(
     ("loop", "min_accuracy"),
-    [("trainer", 0.65), pytest.param("plain", 0.85, marks=pytest.mark.long)],
+    [("trainer", 0.65), ("plain", 0.85)],
 )
 def test_the_run_remembers_the_data_of_a_peer_that_finished_first(
     tmp_path: Path, loop: str, min_accuracy: float
 ) -> None:
     """A run that forgot that peer would classify one in ten of its images correctly."""
     with Launcher(tmp_path) as launcher:
-        result = unequal.train_together(launcher, loop, seed=0)
+        result = unequal_peers.train_together(launcher, loop, seed=0)
     assert result["is_one_model"]
     assert min(result["on_a"], result["on_b"]) >= min_accuracy, result
 
@@ -373,7 +365,7 @@ def train_with_early_stopping(
         use_cpu=True,
     )
     trainer = transformers.Trainer(
-        unequal.make_model(seed=0),
+        unequal_peers.make_model(seed=0),
         args,
         train_dataset=dataset,
         eval_dataset=dataset.rows[:64],
@@ -389,11 +381,11 @@ def test_a_trainer_that_stops_early_ends_with_its_best_checkpoint(
 ) -> None:
     """A Trainer with its own seed also reads its rows in the same order as outside a run."""
     monkeypatch.setenv("XDG_STATE_HOME", str(cluster.root / "state"))
-    rows = unequal.training_rows("a")
+    rows = unequal_peers.training_rows("a")
     dataset_alone = RecordingDataset(rows)
     train_with_early_stopping(cluster.root, dataset_alone)
 
-    run = create_and_serve(cluster, unequal.make_model(seed=0), inner_steps=5)
+    run = create_and_serve(cluster, unequal_peers.make_model(seed=0), inner_steps=5)
     dataset = RecordingDataset(rows)
     callback = decentra.SwarmCallback(run.invite)
     trainer = train_with_early_stopping(cluster.root, dataset, callback)

@@ -1,9 +1,10 @@
-"""Runs the README's commands word for word, with real processes on the default ports."""
+"""Runs the commands of the documents word for word, with real processes on the default ports."""
 
 from __future__ import annotations
 
 import re
 import shlex
+from collections.abc import Iterator
 from pathlib import Path
 
 import peft
@@ -16,19 +17,14 @@ from tests.e2e.processes import STATUS_POLL_S, Command, LocalCluster
 from tests.unit.mixtures import save_mixture
 from tests.unit.pretrained import pretrained
 
-SECTIONS = (
-    "Train from scratch",
-    "Fine-tune a model together",
-    "Share out the experts of a mixture",
-)
 INVITE_PATTERN = re.compile(r"decentra2_[\w-]+")
 INVITE_FILE = "INVITE"
 
 
-def commands_in(title: str) -> list[list[str]]:
+def commands_in(page: str, title: str) -> list[list[str]]:
     """Returns the arguments of each command in the code blocks of one section."""
-    readme = (REPOSITORY / "README.md").read_text()
-    section = readme.split(f"\n## {title}\n")[1].split("\n## ")[0]
+    text = (REPOSITORY / page).read_text()
+    section = text.split(f"\n## {title}\n")[1].split("\n## ")[0]
     blocks = re.findall(r"```bash\n(.*?)```", section, re.DOTALL)
     lines = "".join(blocks).splitlines()
     assert all(line.startswith("decentra ") for line in lines)
@@ -65,8 +61,8 @@ def wait_for_end_of_run(cluster: LocalCluster, trainer: Command) -> None:
     cluster.wait_for("all peers to leave", have_all_left, poll_s=STATUS_POLL_S)
 
 
-def run_section(cluster: LocalCluster, title: str) -> None:
-    for args in commands_in(title):
+def run_section(cluster: LocalCluster, page: str, title: str) -> None:
+    for args in commands_in(page, title):
         verb = args[0]
         if verb == "host":
             host = start_host(cluster, args)
@@ -82,9 +78,9 @@ def run_section(cluster: LocalCluster, title: str) -> None:
     host.interrupt()
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(420)
-def test_the_commands_of_the_readme_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCluster]:
+    """Works in a folder with the files that the documents name."""
     monkeypatch.chdir(tmp_path)
     # Folders with the names of Hub models take the place of those models.
     pretrained(Path("HuggingFaceTB/SmolLM2-135M-Instruct"))
@@ -94,11 +90,27 @@ def test_the_commands_of_the_readme_work(tmp_path: Path, monkeypatch: pytest.Mon
     Path("my-texts/letters.txt").write_text("All work and no play makes a dull letter.\n" * 200)
 
     with LocalCluster(tmp_path) as cluster:
-        for title in SECTIONS:
-            run_section(cluster, title)
+        yield cluster
         cluster.assert_nothing_left()
 
-    tuned = peft.AutoPeftModelForCausalLM.from_pretrained("tuned-model")
-    assert tuned.active_adapter == "default"
-    tuned_mixture = peft.AutoPeftModelForCausalLM.from_pretrained("moe-tuned")
-    assert any(value.any() for name, value in tuned_mixture.named_parameters() if "lora_B" in name)
+
+def has_learnt(folder: str) -> bool:
+    model = peft.AutoPeftModelForCausalLM.from_pretrained(folder)
+    return any(value.any() for name, value in model.named_parameters() if "lora_B" in name)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+def test_the_commands_of_the_readme_work(cluster: LocalCluster) -> None:
+    run_section(cluster, "README.md", "Train with friends")
+    assert has_learnt("tuned-model")
+
+
+@pytest.mark.trial
+@pytest.mark.timeout(420)
+def test_the_commands_of_the_docs_work(cluster: LocalCluster) -> None:
+    run_section(cluster, "docs/organising.md", "Fine-tuning a pretrained model")
+    run_section(cluster, "docs/organising.md", "Training from scratch")
+    run_section(cluster, "docs/experts.md", "Sharing out a pretrained mixture")
+    assert has_learnt("tuned-model")
+    assert has_learnt("moe-tuned")

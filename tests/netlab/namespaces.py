@@ -83,6 +83,15 @@ class NetworkLab(ABC):
         """Returns the processes that run on a host."""
         return _pids_in(self.namespace(host))
 
+    def kill_processes(self, host: str) -> None:
+        """Kills all that runs on a host, as a power cut would."""
+        _kill_processes_in(self.namespace(host))
+
+    def sent_bytes(self, host: str) -> int:
+        """Returns what a host has sent over its link so far, with the headers of the packets."""
+        command = self.command(host, ["cat", "/sys/class/net/net0/statistics/tx_bytes"])
+        return int(subprocess.check_output(command, timeout=COMMAND_TIMEOUT_S))
+
     def outbound_only(self, host: str) -> None:
         """Lets a host open connections, but accept none.
 
@@ -230,11 +239,15 @@ def _pids_in(namespace: str) -> list[int]:
     return [int(pid) for pid in run_ip(f"netns pids {namespace}").split()]
 
 
+def _kill_processes_in(namespace: str) -> None:
+    for pid in _pids_in(namespace):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
 def _remove_namespace(namespace: str) -> None:
     with suppress(LabError, subprocess.TimeoutExpired):
-        for pid in _pids_in(namespace):
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        _kill_processes_in(namespace)
     with suppress(LabError, subprocess.TimeoutExpired):
         run_ip(f"netns del {namespace}")
 

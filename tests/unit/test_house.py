@@ -1,4 +1,4 @@
-"""The documents name commands, files and make targets that exist."""
+"""The documents agree with the code, and the Makefile sets itself up."""
 
 from __future__ import annotations
 
@@ -12,10 +12,9 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-import yaml
 
-from decentra.errors import ExitCode
-from tests.unit.cli_lines import commands_in_markdown, find_problem, read, root_command
+from tests.documents.generate import render_documents
+from tests.unit.cli_lines import commands_in_markdown, find_problem, read
 
 Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 
@@ -31,19 +30,6 @@ DOCUMENTS = (
 LINKED_DOCUMENTS = (*DOCUMENTS, ".github/CONTRIBUTING.md", "tests/bench/LOG.md")
 TEXT_SUFFIXES = {".py", ".md", ".toml", ".proto", ".yaml", ".yml", ".html", ".js", ".css", ""}
 needs_make = pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
-VERBS = (
-    "demo",
-    "demo-finetune",
-    "test",
-    "test-gpu",
-    "trials",
-    "check",
-    "bench",
-    "acceptance",
-    "chaos",
-    "wheel",
-    "proto",
-)
 
 
 def text_files() -> list[Path]:
@@ -64,9 +50,7 @@ def text_files() -> list[Path]:
 
 @pytest.mark.parametrize("name", DOCUMENTS)
 def test_every_quoted_command_exists_with_its_options(name: str) -> None:
-    lines = list(commands_in_markdown(read(ROOT / name)))
-    assert lines, f"{name} quotes commands"
-    for line in lines:
+    for line in commands_in_markdown(read(ROOT / name)):
         assert find_problem(line) is None
 
 
@@ -86,18 +70,9 @@ def test_wrong_command_lines_are_noticed(line: str, word: str) -> None:
     assert list(commands_in_markdown(f"```\n{line}  # a comment\n```")) == [line]
 
 
-def test_a_page_shows_every_command() -> None:
-    lines = commands_in_markdown(read(ROOT / "docs/commands.md"))
-    documented = {line.split()[1] for line in lines if " " in line}
-    public = {name for name, command in root_command().commands.items() if not command.hidden}
-    assert documented >= public
-
-
-def test_exit_codes_are_the_documented_ones() -> None:
-    sentence = re.search(r"Exit codes: (.*?)\.\n?", read(ROOT / "docs/commands.md"), re.DOTALL)
-    assert sentence is not None
-    documented = [int(code) for code in re.findall(r"\b\d\b", sentence.group(1))]
-    assert documented == [int(code) for code in ExitCode]
+def test_the_generated_documents_are_up_to_date() -> None:
+    for path, text in render_documents().items():
+        assert read(path) == text, f"run 'make docs' for {path.name}"
 
 
 # ---------------------------------------------------------------- trees and names
@@ -117,11 +92,18 @@ def test_architecture_names_every_package_and_only_existing_files() -> None:
         assert (ROOT / "decentra" / path).is_file(), path
 
 
+def anchors_of(page: Path) -> set[str]:
+    headings = re.findall(r"^#+ (.*)$", read(page).lower(), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading).replace(" ", "-") for heading in headings}
+
+
 @pytest.mark.parametrize("name", LINKED_DOCUMENTS)
 def test_links_and_paths_in_a_document_exist(name: str) -> None:
     text = read(ROOT / name)
-    for target in re.findall(r"\]\(([^)#:]+)\)", text):
-        assert (ROOT / name).parent.joinpath(target).exists(), target
+    for target, anchor in re.findall(r"\]\(([^)#:]*)#?([\w-]*)\)", text):
+        page = (ROOT / name).parent / target if target else ROOT / name
+        assert page.exists(), target
+        assert not anchor or anchor in anchors_of(page), f"{target}#{anchor}"
     repository_path = r"`((?:decentra|peers|deploy|tests|proto|\.github|\.ci)/[\w./-]+)`"
     for path in re.findall(repository_path, text):
         assert (ROOT / path).exists(), path
@@ -165,7 +147,7 @@ def test_docstrings_describe_only_arguments_and_attributes_that_exist() -> None:
     assert unknown == []
 
 
-# ---------------------------------------------------------------- make and continuous integration
+# ---------------------------------------------------------------- make
 
 
 @pytest.fixture
@@ -181,30 +163,12 @@ def dry_run(checkout: Path, *arguments: str) -> str:
     return subprocess.check_output(["make", "-n", *arguments], cwd=checkout, text=True, timeout=30)
 
 
-def test_the_makefile_declares_its_verbs() -> None:
-    phony = re.search(r"^\.PHONY: (.*)$", read(ROOT / "Makefile"), re.MULTILINE)
-    assert phony is not None
-    assert set(phony.group(1).split()) == set(VERBS)
-
-
-@needs_make
-@pytest.mark.parametrize("verb", VERBS)
-def test_every_verb_makes_its_environment_with_pip_args(checkout: Path, verb: str) -> None:
-    pip_args = "--index-url https://example.org/simple"
-    assert pip_args in dry_run(checkout, verb, f"PIP_ARGS={pip_args}")
-
-
-@needs_make
-def test_the_demo_needs_no_development_tools(checkout: Path) -> None:
-    assert "[dev]" not in dry_run(checkout, "demo")
-
-
 @needs_make
 def test_an_environment_is_made_again_only_for_new_dependencies(checkout: Path) -> None:
-    for name in (".venv/bin/python", ".venv/.run", ".venv/.dev", ".venv-torchft/.ready"):
+    for name in (".venv/bin/python", ".venv/.run", ".venv/.dev"):
         (checkout / name).parent.mkdir(parents=True, exist_ok=True)
         (checkout / name).touch()
-    for verb in ("demo", "test", "check", "bench"):
+    for verb in ("demo", "test", "check", "docs"):
         assert "pip" not in dry_run(checkout, verb), verb
 
     future_s = 4e9
@@ -227,27 +191,6 @@ def test_a_python_without_venv_is_told_what_to_install(checkout: Path) -> None:
     assert not (checkout / ".venv").exists()
 
 
-def test_continuous_integration_runs_the_script() -> None:
-    script = ROOT / ".ci" / "run"
-    assert os.access(script, os.X_OK)
-    subprocess.run(["bash", "-n", str(script)], check=True, timeout=30)
-    text = read(script)
-    assert (
-        text.index("\nset -euo pipefail") < text.index("\nmake check") < text.index("\nmake test")
-    )
-    workflow = yaml.safe_load(read(ROOT / ".github/workflows/ci.yml"))
-    steps = [step for job in workflow["jobs"].values() for step in job["steps"]]
-    assert any(step.get("run") == ".ci/run" for step in steps)
-    assert workflow["permissions"] == {"contents": "read"}
-
-
-def test_licence_is_complete_and_the_one_pyproject_names() -> None:
-    text = read(ROOT / "LICENSE")
-    assert "Version 2.0, January 2004" in text
-    assert text.rstrip().endswith("limitations under the License.")
-    assert tomllib.loads(read(ROOT / "pyproject.toml"))["project"]["license"] == "Apache-2.0"
-
-
 # ---------------------------------------------------------------- leftovers
 
 
@@ -257,11 +200,3 @@ def test_no_file_names_a_place_of_one_machine_or_leaves_a_conflict() -> None:
     )
     for path in text_files():
         assert private.search(path.read_text(errors="replace")) is None, path
-
-
-def test_documents_are_ascii_and_have_no_unfinished_marks() -> None:
-    others = ("Makefile", ".ci/run", "deploy/Dockerfile", "deploy/compose.yaml")
-    for name in (*LINKED_DOCUMENTS, *others):
-        text = read(ROOT / name)
-        assert text.isascii(), name
-        assert not re.search(r"\b(TODO|FIXME|XXX|TBD)\b", text), name

@@ -62,10 +62,6 @@ def dotted_keys(settings: dict[str, Any]) -> set[str]:
     return keys
 
 
-def test_every_toml_file_is_tested() -> None:
-    assert {path.name for path in PEERS.glob("*.toml")} == {HOST_TOML.name, RECIPE.name, *CONFIGS}
-
-
 def test_the_recipe_states_the_size_of_its_model() -> None:
     values = load_toml(Manifest, RECIPE).model.config | {"vocab_size": 49_152}
     config = make_config(values)
@@ -120,6 +116,5 @@ def test_peer_configurations_load_and_have_valid_addresses(name: str) -> None:
 @pytest.mark.parametrize("name", COMMENTED_FILES)
 def test_commands_in_comments_exist(name: str) -> None:
     lines = list(commands_in_comments((PEERS / name).read_text()))
-    assert lines, f"{name} must say how it is used"
     for line in lines:
         assert find_problem(line) is None

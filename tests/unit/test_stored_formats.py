@@ -1,9 +1,7 @@
-"""A log, a manifest and packets as an earlier commit wrote them.
+"""A log, a manifest and packets as 0.2.0 wrote them. All later versions must read these files.
 
-Tags and the names of fields are the format on disk and on the wire, so a rename changes it. After a
-change on purpose, raise `PROTOCOL_VERSION` and the log store's format, and write the files anew:
-
-    python -m tests.unit.test_stored_formats
+Tags and the names of fields are the format on disk and on the wire, so a rename changes it. A new
+format gets examples of its own beside these.
 """
 
 from __future__ import annotations
@@ -13,11 +11,10 @@ from pathlib import Path
 from typing import get_args
 
 import pytest
-import torch
 
 from decentra.config import Manifest, manifest_from_bytes
 from decentra.deltas.compression.codec import CODECS
-from decentra.deltas.compression.packet import decode_packet, encode_packet
+from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.fragments.layout import build_layout
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.ids import Digest, FragmentId, PeerId
@@ -91,19 +88,3 @@ def test_a_stored_packet_decodes_to_the_same_bits(codec: str) -> None:
     decoded = decode_packet(bytes.fromhex(stored["packet"]), FRAGMENT)
     assert decoded.codec == CODECS[codec].name
     assert digest_of_weights(decoded.dense()) == stored["digest"]
-
-
-def write_stored_files() -> None:
-    (STORED / "log.txt").write_bytes(b"".join(line + b"\n" for line in log_lines()))
-    (STORED / "manifest.json").write_bytes(MANIFEST.canonical_bytes())
-    values_N = torch.randn(FRAGMENT.num_elements, generator=torch.Generator().manual_seed(0))
-    packets = {}
-    for codec in STORED_CODECS:
-        packet = encode_packet(FRAGMENT, values_N, codec)
-        digest = digest_of_weights(decode_packet(packet, FRAGMENT).dense())
-        packets[codec] = {"packet": packet.hex(), "digest": digest}
-    (STORED / "packets.json").write_text(json.dumps(packets, indent=2) + "\n")
-
-
-if __name__ == "__main__":
-    write_stored_files()

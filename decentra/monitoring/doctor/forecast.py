@@ -1,6 +1,6 @@
 """The memory, disk and traffic that a run takes, and how far apart its rounds have to be.
 
-Arithmetic on the manifest only. `docs/experts.md` compares these figures with measured ones.
+Arithmetic on the manifest only. `docs/benchmarks.md` compares it with measurements.
 """
 
 from __future__ import annotations

@@ -121,7 +121,7 @@ class HeartbeatSender:
         if not self._replica.position:
             return "fetching weights"
         if self._sender is None:
-            state = "stores the model"
+            state = "storing"
         elif self._sender.has_sent_all:
             state = "done"
         elif self._sender.schedule.is_ahead:

@@ -174,7 +174,9 @@ class Clock:
         if num_missing:
             awaited = f"{num_missing} more of the {self.state.manifest.stop.peers} expected peers"
         else:
-            names = sorted(self.membership.peers[peer].name for peer in behind)
+            least_place = min(places[peer] for peer in behind)
+            last_peers = [peer for peer in behind if places[peer] == least_place]
+            names = sorted(self.membership.peers[peer].name for peer in last_peers)
             awaited = ", ".join(names[:MAX_LISTED_PEERS])
         minutes = max(1, math.ceil((self._deadline - now) / 60))
         return f"{awaited}, for at most {minutes} min"

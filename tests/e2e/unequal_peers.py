@@ -1,12 +1,9 @@
-"""Measures whether a run remembers the data of a peer that has far fewer steps than the other.
-
-    python -m tests.bench.unequal --json [--seeds 3]
+"""A run of two peers, of which one has far fewer steps than the other.
 
 Two real peers classify handwritten digits. Peer a has the original images and makes 100 steps.
 Peer b has the transposed images and makes 600. There is a round every 10 steps.
 
-Each row has the accuracy on the held-out images of each peer (`on_a`, `on_b`), and whether both
-peers ended with the same model. There is a row for each seed and each kind of loop:
+They train with one of two loops:
     plain    With `Swarm.batches`, peer a trains on until b has finished.
     trainer  With the `max_steps` of a `Trainer`, peer a stops. Until b has finished, it offers
              deltas that lead back to its last weights.
@@ -19,7 +16,6 @@ from __future__ import annotations
 import json
 import sys
 import tempfile
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -30,14 +26,12 @@ from torch.utils.data import DataLoader
 import decentra
 from decentra.runs.run_dir import RunDir
 from tests.bench.launcher import Launcher, final_result
-from tests.bench.measure import describe_machine, make_parser, print_result
 
 NUM_STEPS = {"a": 100, "b": 600}
 INNER_STEPS = 10
 BATCH_SIZE = 32
 LEARNING_RATE = 1e-3
 NUM_TRAINING_IMAGES = 1400
-LOOPS = ("plain", "trainer")
 # The peers wait for each round, so the result does not depend on the machine's speed.
 SETTINGS = ("rounds.overlap=false", "rounds.min_interval_s=0", "rounds.straggler_timeout_s=60")
 
@@ -130,46 +124,22 @@ def run_peer(loop: str, invite: str, name: str, seed: int) -> None:
 
 
 def train_together(launcher: Launcher, loop: str, seed: int) -> dict[str, Any]:
-    """Runs a host and both peers to their end, and returns one row."""
+    """Runs a host and both peers to their end, and returns the accuracy on the images of each."""
     run = RunDir(launcher.folder / f"{loop}-{seed}")
     decentra.Swarm.create(run.root, make_model(seed), inner_steps=INNER_STEPS, settings=SETTINGS)
     host, invite = launcher.start_host(run)
     peers = [
-        launcher.start_module(name, "tests.bench.unequal", "peer", loop, invite, name, str(seed))
-        for name in NUM_STEPS
+        launcher.start_module(name, __name__, loop, invite, name, str(seed)) for name in NUM_STEPS
     ]
     result_a, result_b = map(final_result, peers)
     host.terminate()
     host.wait()
     return {
-        "loop": loop,
-        "seed": seed,
         "on_a": result_a["accuracies"]["a"],
         "on_b": result_a["accuracies"]["b"],
         "is_one_model": result_a == result_b,
     }
 
 
-def main() -> None:
-    parser = make_parser(__doc__)
-    parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--loop", choices=LOOPS, help="default: both")
-    args = parser.parse_args()
-
-    loops = LOOPS if args.loop is None else [args.loop]
-    num_seeds = 1 if args.quick else args.seeds
-    rows = []
-    with (
-        tempfile.TemporaryDirectory(prefix="decentra-unequal-") as folder,
-        Launcher(Path(folder)) as launcher,
-    ):
-        for loop in loops:
-            rows += [train_together(launcher, loop, seed) for seed in range(num_seeds)]
-    print_result({"rows": rows, "steps": NUM_STEPS, "machine": describe_machine()}, args.json)
-
-
 if __name__ == "__main__":
-    if sys.argv[1:2] == ["peer"]:
-        run_peer(loop=sys.argv[2], invite=sys.argv[3], name=sys.argv[4], seed=int(sys.argv[5]))
-    else:
-        main()
+    run_peer(loop=sys.argv[1], invite=sys.argv[2], name=sys.argv[3], seed=int(sys.argv[4]))

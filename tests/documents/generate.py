@@ -1,0 +1,71 @@
+"""Writes the parts of the documents that are not typed by hand.
+
+    python -m tests.documents.generate     (make docs)
+
+`docs/benchmarks.md`, its plots and the README's table come from the results of `make report`.
+`docs/reference.md` comes from the commands and settings in the code.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import jinja2
+
+from tests.documents import plots, reference
+from tests.e2e.command_line import REPOSITORY
+
+README = REPOSITORY / "README.md"
+DOCS = REPOSITORY / "docs"
+RESULTS = DOCS / "benchmarks"
+TABLE_START = "<!-- 'make docs' writes this table -->\n"
+TABLE_END = "<!-- end of the table -->\n"
+
+_TEMPLATES = jinja2.Environment(
+    loader=jinja2.FileSystemLoader(Path(__file__).parent),
+    undefined=jinja2.StrictUndefined,
+    trim_blocks=True,
+    keep_trailing_newline=True,
+)
+_TEMPLATES.filters |= {
+    "fixed": lambda value, digits=2: f"{value:,.{digits}f}",
+    "percent": lambda value, digits=1: f"{100 * value:.{digits}f} %",
+    "mb": lambda num_bytes, digits=0: f"{num_bytes / 1e6:,.{digits}f} MB",
+    "yes": lambda is_true: "yes" if is_true else "**no**",
+}
+
+
+def read_results() -> dict[str, dict[str, Any]]:
+    """Returns what `make report` has stored, by the names of the benchmarks."""
+    return {path.stem: json.loads(path.read_text()) for path in sorted(RESULTS.glob("*.json"))}
+
+
+def render_documents() -> dict[Path, str]:
+    """Returns the text that each generated document should have."""
+    results = read_results()
+    figures = {name: result["figures"] for name, result in results.items()}
+
+    def render(template: str, **values: Any) -> str:
+        return _TEMPLATES.get_template(f"{template}.md.jinja").render(**values)
+
+    before, _, rest = README.read_text().partition(TABLE_START)
+    _, _, after = rest.partition(TABLE_END)
+    return {
+        README: before + TABLE_START + render("table", **figures) + TABLE_END + after,
+        DOCS / "benchmarks.md": render("benchmarks", results=results, **figures),
+        DOCS / "reference.md": render("reference", **reference.describe()),
+    }
+
+
+def write_documents() -> None:
+    for path, text in render_documents().items():
+        path.write_text(text)
+    for name, result in read_results().items():
+        if name in plots.PLOTS:
+            plots.PLOTS[name](result["figures"]).savefig(RESULTS / f"{name}.png", dpi=110)
+
+
+if __name__ == "__main__":
+    write_documents()
