@@ -9,7 +9,6 @@ import typer
 
 from decentra.cli.app import (
     JsonOpt,
-    RunDirArg,
     SftOpt,
     app,
     disable_progress_bars,
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
 @app.command()
 @activity.announce("creating the run")
 def init(
-    run_dir: RunDirArg,
+    run_dir: Annotated[Path, typer.Argument(metavar="RUN_DIR", help="a new folder for the run")],
     model: Annotated[
         str | None,
         typer.Option(

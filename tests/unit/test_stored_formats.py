@@ -12,12 +12,12 @@ from typing import get_args
 
 import pytest
 
-from decentra.config import Manifest, manifest_from_bytes
+from decentra.config import manifest_from_bytes
 from decentra.deltas.compression.codec import CODECS
 from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.fragments.layout import build_layout
 from decentra.deltas.fragments.magnitude import Magnitude
-from decentra.ids import Digest, FragmentId, PeerId
+from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log
 from decentra.protocol.messages import ResumePoint, Role, Term
 from decentra.protocol.shards import DealtShard
@@ -30,7 +30,6 @@ ANNA = PeerId("anna")
 FRAGMENT = build_layout([("up.weight", (8, 128)), ("norm.weight", (8,))])[DENSE]
 STORED_CODECS = ("int8", "int4", "int2", "topk256")
 
-MANIFEST = Manifest(name="stored", initial_checkpoint={DENSE: Digest("0" * 64)})
 LIMIT = Magnitude(0.01, 0.02)
 RIGHTS = log.Rights("invite", is_personal=True)
 UPDATE = log.Update(
