@@ -89,6 +89,7 @@ def make_lora_config(
         ConfigError: The rank or the targets do not fit the model.
     """
     from peft import LoraConfig
+    from transformers import Conv1D
 
     if not 1 <= rank <= MAX_RANK:
         raise ConfigError(f"--lora-rank: expected 1 to {MAX_RANK}, got {rank}")
@@ -106,11 +107,13 @@ def make_lora_config(
         layers = _matching(layers, targets)
     elif not with_dense:
         layers = []
+    is_transposed = any(isinstance(meta_model.get_submodule(name), Conv1D) for name in layers)
     return LoraConfig(
         r=rank,
         lora_alpha=rank,
         target_modules=layers,
         target_parameters=projections or None,
+        fan_in_fan_out=is_transposed,
         task_type="CAUSAL_LM",
     )
 

@@ -288,6 +288,7 @@ def test_settings_do_not_grow_without_bounds_in_the_sanitiser() -> None:
         sanitiser.sanitize("generation_config.json", nested)
 
 
+@pytest.mark.filterwarnings("ignore:.*corda_config")
 def test_an_adapter_does_not_pass_its_trial_by_failing_in_it(run: Run) -> None:
     """PEFT would fill the huge matrices first, and only then refuse."""
     update_json(run.folder / ADAPTER, rank_pattern={"q_proj": 10**8}, init_lora_weights="corda")

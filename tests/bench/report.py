@@ -105,6 +105,7 @@ def main() -> int:
         parser.error(f"expected some of {', '.join(BENCHMARKS)}, got {', '.join(sorted(unknown))}")
 
     commit = product_commit()
+    RESULTS.mkdir(exist_ok=True)
     finished = {name for name, result in read_results().items() if result["commit"] == commit}
     failed = []
     for name in names:

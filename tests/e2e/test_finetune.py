@@ -97,6 +97,7 @@ def test_two_peers_teach_one_model_their_chats(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(200)
+@pytest.mark.filterwarnings("ignore:'pin_memory' argument is set")
 def test_a_peer_has_exactly_the_losses_of_trl_until_its_first_round(tmp_path: Path) -> None:
     rows = [chat(f"{number} and {number}?", str(2 * number)) for number in range(12)]
     data = write_jsonl(tmp_path / "chats.jsonl", rows)

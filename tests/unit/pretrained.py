@@ -49,7 +49,10 @@ def pretrained(folder: Path, kind: str = "llama", **settings: Any) -> Path:
         **settings: Entries of the configuration, which override `SHAPE`.
     """
     torch.manual_seed(0)
-    config = transformers.AutoConfig.for_model(kind, **SHAPE | settings)
+    shape = dict(SHAPE)
+    if not hasattr(transformers.CONFIG_MAPPING[kind], "intermediate_size"):
+        del shape["intermediate_size"]  # as in GPT-2; decentra would warn of the unknown key
+    config = transformers.AutoConfig.for_model(kind, **shape | settings)
     model = transformers.AutoModelForCausalLM.from_config(config, dtype=torch.float32)
     model.save_pretrained(folder)
 

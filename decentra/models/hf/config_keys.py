@@ -223,9 +223,8 @@ def _known_keys(config_class: Any) -> frozenset[str]:
     keys = {name for name in named if not _is_part_of_class(config_class, name)}
     keys |= {field.name for field in dataclasses.fields(config_class)}
     keys |= {*config_class.attribute_map, *config_class.attribute_map.values(), *_COMMON_KEYS}
-    for (
-        section_class
-    ) in config_class.sub_configs.values():  # older files have these keys at the top
+    # Older files have the keys of the sections at the top.
+    for section_class in config_class.sub_configs.values():
         if dataclasses.is_dataclass(section_class):
             keys |= {field.name for field in dataclasses.fields(section_class)}
     return frozenset(key for key in keys if not _chooses_code(key))

@@ -86,6 +86,8 @@ _ANY_TEXT = re.compile(r".*", re.DOTALL)
 _DROPPED_SILENTLY = {
     "_commit_hash",
     "_from_model_config",
+    "_load_in_4bit",
+    "_load_in_8bit",
     "_name_or_path",
     "auto_mapping",
     "is_local",

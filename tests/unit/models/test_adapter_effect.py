@@ -24,6 +24,8 @@ from decentra.tools.adapter_routing import BASE_MODEL, RoutedAdapterModel, combi
 from tests.unit.mixtures import save_mixture
 from tests.unit.pretrained import multimodal, pretrained
 
+pytestmark = pytest.mark.filterwarnings("ignore:Setting `save_embedding_layers`")
+
 TOKENS_BT = torch.tensor([[1, 5, 9, 42, 7]])
 
 

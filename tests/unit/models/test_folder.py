@@ -68,7 +68,8 @@ def test_a_merge_with_itself_gives_the_model_back(tmp_path: Path, family: str) -
     (source / files.CONFIG_FILE).write_text(json.dumps(with_code))
 
     out = tmp_path / "out"
-    merge([source, source], out, MergeConfig(), None)
+    with pytest.warns(UserWarning, match="auto_map"):
+        merge([source, source], out, MergeConfig(), None)
     written = safetensors.torch.load_file(out / files.WEIGHTS_FILE)
     torch.testing.assert_close(written, tensors, atol=0, rtol=0)
     if "rope_parameters" in config:

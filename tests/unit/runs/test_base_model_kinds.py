@@ -97,6 +97,7 @@ def test_a_head_that_trl_would_skip_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("own", [{}, {"max_length": 512}, {"max_length": None}], ids=str)
+@pytest.mark.filterwarnings("ignore:the model has 16 positions")
 def test_rows_are_cut_to_the_positions_of_the_model(own: dict[str, Any], tmp_path: Path) -> None:
     source = pretrained(tmp_path / "source", "gpt2", max_position_embeddings=16)
     with pytest.warns(UserWarning, match="has 16 positions"):

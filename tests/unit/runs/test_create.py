@@ -48,6 +48,7 @@ def bases(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("config", [CONFIG, DENSE_CONFIG], ids=["mixture", "dense"])
+@pytest.mark.filterwarnings("ignore:the model has 128 positions")
 def test_a_model_from_scratch_is_an_ordinary_one(config: dict[str, Any], tmp_path: Path) -> None:
     run, _ = scratch_run(tmp_path / "run", [f"model.config={json.dumps(config)}"])
     folder = export(run, initial_state(run))

@@ -93,7 +93,8 @@ def test_a_mixture_of_bitsandbytes_is_fine_tuned_like_a_dense_model_with_a_warni
 ) -> None:
     base = save_mixture(tmp_path / "base")
     config = json.loads((base / "config.json").read_text())
-    quantized = config | {"quantization_config": {"quant_method": "bitsandbytes", "bits": 4}}
+    quantization = {"quant_method": "bitsandbytes", "load_in_4bit": True}
+    quantized = config | {"quantization_config": quantization}
     (base / "config.json").write_text(json.dumps(quantized))
     with pytest.raises(ConfigError, match="none to share out: its checkpoint is quantised"):
         create_run(tmp_path / "run", str(base), sharing=Sharing(2, num_experts=2))

@@ -134,6 +134,7 @@ def test_an_adapters_tokenizer_keeps_its_class(tmp_path: Path) -> None:
     ],
     ids=["default", "given"],
 )
+@pytest.mark.filterwarnings("ignore:the model has no chat template")
 def test_a_model_without_a_chat_template_gets_one(
     template: str | None, expected: str, source: Path, tmp_path: Path
 ) -> None:
