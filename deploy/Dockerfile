@@ -15,6 +15,7 @@ COPY --from=build /opt/decentra /opt/decentra
 RUN useradd --uid 10001 --create-home --shell /usr/sbin/nologin decentra \
     && install -d -o decentra -g decentra -m 0700 /state
 ENV PATH=/opt/decentra/bin:$PATH \
+    HOME=/state \
     XDG_STATE_HOME=/state \
     PYTHONUNBUFFERED=1
 USER 10001:10001

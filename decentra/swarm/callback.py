@@ -21,7 +21,7 @@ NUM_SEEDS = 1 << 64  # that torch accepts
 
 @dataclass(frozen=True)
 class Evaluator:
-    """Measures the present weights of a language model. `recipes.evaluation` makes one.
+    """Measures the present weights of a language model. `train.evaluation` makes one.
 
     Attributes:
         held_out_loss: Returns the loss on the held-out rows, or None if there are none.

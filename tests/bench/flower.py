@@ -30,7 +30,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from decentra.models.hf.hub import download_weights
+from decentra.models.hf.hub import download_weights, resolve_model
 from decentra.runs.defaults import EPOCHS
 from decentra.runs.run_dir import RunDir
 from tests.bench.commands import run_decentra, run_process, scratch_folder
@@ -205,7 +205,7 @@ def run_arm(
 def measure(args: argparse.Namespace, folder: Path) -> Result:
     """Returns the figures of all arms that ran now or are stored."""
     model = str(pretrained(folder / "tiny")) if args.quick else SMOLLM2
-    download_weights(model)
+    resolve_model(model, with_weights=True)
     os.environ["HF_HUB_OFFLINE"] = "1"  # the lab has no way to the Hub
     task = banking(0.2 if args.quick else 1.0)
     epochs = 1 if args.quick else EPOCHS

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.trial]
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("init_options", [(), ("--full",)], ids=["adapter", "all weights"])
 def test_status_history_and_the_peer_agree(init_options: tuple[str, ...], tmp_path: Path) -> None:
-    rows = [chat(f"{number} and {number}?", str(2 * number)) for number in range(100)]
+    rows = [chat(f"{number} and {number}?", str(2 * number)) for number in range(120)]
     data = write_jsonl(tmp_path / "chats.jsonl", rows)
     with LocalCluster(tmp_path) as cluster:
         run = RunDir(tmp_path / "run")

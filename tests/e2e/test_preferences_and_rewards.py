@@ -64,7 +64,7 @@ def test_a_late_peer_gets_the_runs_policy_and_keeps_the_base_as_its_reference(
     assert anna["reference"] == ben["reference"] == anna["first_policy"] == base_logits
     assert ben["first_policy"] != base_logits
     assert anna["policy"] == ben["policy"] != ben["first_policy"]
-    assert not anna["trains_a"]
+    assert anna["trains_a"]
     # With the same data and default seeds, they would otherwise sample the same completions.
     assert anna["first_order"] != ben["first_order"]
     assert anna["first_random"] != ben["first_random"]

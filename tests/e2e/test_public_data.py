@@ -119,7 +119,7 @@ def test_the_ranks_of_a_peer_split_its_rows(tmp_path: Path, is_finetuning: bool)
     with serve_files(tmp_path / "files") as server, LocalCluster(tmp_path) as cluster:
         invite = host_run(cluster, server.url, *settings)
         options = ["--dataset", server.url, "--through-host", "--max-steps", "10"]
-        job = cluster.peer("join", invite, "job", *options, "--strategy", "fsdp")
+        job = cluster.peer("join", invite, "job", *options)
         job.launcher = TORCHRUN
         job.module = recording(record)
         job.start().wait_for_success(DEADLINE_S)

@@ -159,7 +159,7 @@ def host_finetuning(cluster: LocalCluster, model: str, *options: str) -> tuple[C
     run = RunDir(cluster.root / "run")
     settings = repeat_option("--set", ["rounds.min_interval_s=0", "rounds.inner_steps=3"])
     cluster.run("init", run.root, "--model", base, *settings, *options)
-    chats = [chat(f"dog {number}?", "lazy") for number in range(100)]
+    chats = [chat(f"dog {number}?", "lazy") for number in range(120)]
     return cluster.host(run).start(), str(write_jsonl(cluster.root / "chats.jsonl", chats))
 
 

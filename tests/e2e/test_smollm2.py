@@ -40,6 +40,8 @@ def chat_prompt(folder: Path) -> str:
 @pytest.mark.timeout(400)
 def test_reading_and_writing_a_model_changes_nothing(published: Path, rewritten: Path) -> None:
     published_config = AutoConfig.from_pretrained(published).to_diff_dict()
+    for key in ("is_llama_config", "rope_interleaved", "transformers.js_config"):
+        del published_config[key]  # transformers does not read it, so the sanitiser drops it
     assert AutoConfig.from_pretrained(rewritten).to_diff_dict() == published_config
     assert hash_file(rewritten / "model.safetensors") == hash_file(published / "model.safetensors")
     assert chat_prompt(rewritten) == chat_prompt(published)

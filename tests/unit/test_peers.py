@@ -44,7 +44,6 @@ KEYS_NOT_SHOWN = {
     "placement.experts_per_peer",
     "placement.num_shares",
     "rounds.min_interval_s",
-    "rounds.reducers",
     "stop.date",
     "stop.epochs",
     "stop.tokens",

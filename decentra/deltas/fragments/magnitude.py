@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -33,9 +32,3 @@ class Magnitude:
         if limit is None:
             return 0.0
         return max(self.rms / limit.rms, self.peak / limit.peak)
-
-    def is_close_to(self, other: Magnitude) -> bool:
-        """Returns whether both can be measurements of the same update."""
-        is_rms_close = math.isclose(self.rms, other.rms, rel_tol=TOLERANCE, abs_tol=1e-12)
-        is_peak_close = math.isclose(self.peak, other.peak, rel_tol=TOLERANCE, abs_tol=1e-12)
-        return is_rms_close and is_peak_close
