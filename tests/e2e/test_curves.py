@@ -38,13 +38,13 @@ def test_status_history_and_the_peer_agree(init_options: tuple[str, ...], tmp_pa
     assert len(set(rounds)) >= 2
     assert rounds == sorted(rounds)
     assert "nats per token" in status["headline"]
-    assert "on 10 rows of anna" in status["headline"]
+    assert "on 12 rows of anna" in status["headline"]
 
     (anna,) = [peer for peer in status["peers"] if peer["name"] == "anna"]
     assert anna["held_out_loss"] == evaluations[-1]["held_out_loss"]
     assert anna["held_out_loss"] < anna["initial_held_out_loss"]
     assert anna["initial_held_out_loss"] > evaluations[0]["held_out_loss"], "of the base model"
-    assert anna["num_rows"] == 90
+    assert anna["num_rows"] == 108
     assert anna["epochs"] > 1
     assert anna["forgetting"] != 0
     for figure in ("num_rows", "epochs", "learning_rate", "forgetting", "initial_held_out_loss"):

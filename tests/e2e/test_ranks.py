@@ -193,7 +193,7 @@ def test_ranks_fine_tune_with_the_settings_of_a_full_gpu(
     options = ("--ranks", "2", "--max-restarts", "0", "--data", data)
     in_16_bits = ("--bits", "16", "--sft", "bf16=true")
     job = cluster.peer("join", cluster.invite_of(host), "job", *options, *in_16_bits, *FINETUNING)
-    job.env["DECENTRA_MAX_MICRO_BATCH"] = "4"
+    job.env["DECENTRA_MAX_MICRO_BATCH"] = "1"  # below the batch of a rank
     result = job.start().wait_for_success(DEADLINE_S)
     assert "activation checkpointing" in job.err
     assert result["held_out_loss"] < result["initial_held_out_loss"]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 
 import torch
-import transformers.utils
 
 from decentra.cli.main import run
 
@@ -20,8 +19,6 @@ def peak_device_bytes() -> int:
 
 
 if __name__ == "__main__":
-    if hasattr(torch, "toy"):  # transformers asks only the vendors that it knows
-        transformers.utils.is_torch_bf16_gpu_available = torch.toy.is_bf16_supported
     exit_code = run()
     print(f"{PREFIX}{peak_device_bytes()}", file=sys.stderr)
     sys.exit(exit_code)

@@ -157,8 +157,6 @@ def test_pretraining_steps_in_16_bits(
 ) -> None:
     """Four steps give every matrix its turn with the orthogonal step."""
     run = tiny_scratch_run(tmp_path)
-    if device.type == "toy":  # transformers asks only the vendors that it knows
-        monkeypatch.setattr("transformers.training_args.is_torch_bf16_gpu_available", lambda: True)
 
     def losses(on: torch.device) -> Tensor:
         monkeypatch.setenv("ACCELERATE_TORCH_DEVICE", str(on))  # the simulated device sets it
