@@ -230,7 +230,7 @@ def test_nodes_with_different_rows_are_refused(cluster: LocalCluster) -> None:
 def test_two_nodes_with_disks_of_their_own_are_one_peer(cluster: LocalCluster) -> None:
     host, data = host_finetuning(cluster, "dense")
     nodes = two_nodes(cluster, cluster.invite_of(host), [data, data])
-    nodes[1].env["DECENTRA_MAX_MICRO_BATCH"] = "2"  # both have to take as many micro-batches
+    nodes[1].env["DECENTRA_MAX_MICRO_BATCH"] = "1"  # both have to take as many micro-batches
     for node in nodes:
         node.start()
 
@@ -238,6 +238,6 @@ def test_two_nodes_with_disks_of_their_own_are_one_peer(cluster: LocalCluster) -
     nodes[1].wait_for_success(DEADLINE_S)
     assert result["held_out_loss"] < result["initial_held_out_loss"]
     assert "each of 2 ranks holds the whole model" in nodes[0].err
-    assert "micro-batches of 2" in nodes[0].err
+    assert "micro-batches of 1" in nodes[0].err
     assert not nodes[1].out
     assert not (cluster.root / "node1").exists(), "only rank 0 has a state directory"
