@@ -10,6 +10,7 @@ asynchronous kernels, so it shows no missing synchronisation.
 from __future__ import annotations
 
 import os
+import sys
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -69,7 +70,9 @@ def install() -> None:
     torch.accelerator.synchronize = lambda _device=None: None
     torch.accelerator.empty_cache = lambda: None
     os.environ["TORCH_COMPILE_DISABLE"] = "1"  # bitsandbytes would compile for this device
-    os.environ["ACCELERATE_TORCH_DEVICE"] = f"{NAME}:0"  # a Trainer would take the CPU
+    # A Trainer would take the CPU. This variable also overrules a peer that asks for the CPU.
+    wants_cpu = "--device cpu" in " ".join(sys.orig_argv)
+    os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu" if wants_cpu else f"{NAME}:0"
     torch.autograd.set_multithreading_enabled(False)
 
     fallbacks = torch.library.Library("_", "IMPL")
