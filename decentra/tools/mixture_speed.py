@@ -45,8 +45,9 @@ def time_mixture(device: torch.device, dtype: torch.dtype) -> Finding:
         num_experts_per_tok=8,
     )
     theirs = AutoModelForCausalLM.from_config(config, dtype=dtype)  # type: ignore[no-untyped-call]
-    theirs.requires_grad_(False).to(device)
-    ours = deepcopy(theirs)
+    theirs.requires_grad_(False)
+    ours = deepcopy(theirs).to(device)
+    theirs.to(device)
     replace_experts(ours, FrozenStorage(bits=8 * dtype.itemsize))
     add_adapters(ours, make_lora_config(theirs, LORA_RANK))
     for projection in named_projections(ours).values():
