@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Iterator
+import tempfile
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -24,12 +24,19 @@ settings.register_profile("random", _NO_CLOCK, derandomize=False, print_blob=Tru
 settings.load_profile("fixed")
 
 
-@pytest.fixture(scope="session", autouse=True)
-def _own_state_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Keeps what `status` and `pull` remember about a run out of the user's home."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
-        yield
+def pytest_configure(config: pytest.Config) -> None:
+    """Gives all processes of a test one folder for their state and their temporary files.
+
+    Killed processes cannot clean up. pytest's own folder is too long a path for a Unix socket.
+    """
+    os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", tempfile.gettempdir())  # `tmp_path` is kept
+    folder = tempfile.TemporaryDirectory(
+        dir=os.environ["PYTEST_DEBUG_TEMPROOT"], ignore_cleanup_errors=True
+    )
+    config.add_cleanup(folder.cleanup)
+    tempfile.tempdir = folder.name
+    for variable in ("TMPDIR", "XDG_STATE_HOME", "MPLCONFIGDIR", "HF_DATASETS_CACHE"):
+        os.environ[variable] = folder.name
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -15,7 +15,7 @@ def smollm2(folder: Path) -> Path:
     """Saves the model in a folder. It has bf16 weights, tied embeddings and a chat template.
 
     Raises:
-        Unavailable: The model cannot be downloaded.
+        ModelUnavailable: The model cannot be downloaded.
     """
     from transformers import AutoModelForCausalLM, AutoTokenizer
 

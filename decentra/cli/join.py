@@ -72,7 +72,7 @@ MaxRestartsOpt = Annotated[
 ]
 OutboundOnlyOpt = Annotated[
     bool,
-    typer.Option("--outbound-only", help="open no port; only other peers act as reducers"),
+    typer.Option("--outbound-only", help="open no port; this peer then passes no updates on"),
 ]
 ThroughHostOpt = Annotated[
     bool,

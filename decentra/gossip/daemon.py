@@ -7,6 +7,7 @@ hands to this process have a budget.
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -54,6 +55,8 @@ export GOMAXPROCS=1 GOGC=400
 exec "$@"
 """
 
+# A socket's path is part of a multiaddress, and has at most 104 bytes.
+_SOCKET_PARENT = re.compile(r"[\w/.-]{1,32}", re.ASCII)
 _NO_ANSWER = "p2pd does not answer"
 _ADDRESS_ERRORS = (MultiaddrError, ValueError, LookupError)
 # The binary forms of "/p2p" and "/p2p-circuit". p2pd refuses hivemind's encoding of a peer id.
@@ -141,8 +144,7 @@ class Daemon:
             raise ConfigError(f"announced addresses need their port, got {', '.join(announce)}")
 
         listen = claim_ports(listen)
-        # TMPDIR may be too long for the path of a Unix socket.
-        socket_folder = Path(tempfile.mkdtemp(prefix="decentra-p2p-", dir="/tmp"))
+        socket_folder = _make_socket_folder()
         is_router = bool(listen) and may_route
         p2p = await _start_p2pd(
             key_file, listen, announced, socket_folder, relay_limits, is_router=is_router
@@ -343,6 +345,14 @@ class Daemon:
                 writer.transport.abort()
                 raise
             return response, Stream(reader, writer)
+
+
+def _make_socket_folder() -> Path:
+    """Uses the folder for temporary files, unless p2pd could not name a socket there."""
+    parent = tempfile.gettempdir()
+    if not _SOCKET_PARENT.fullmatch(parent):
+        parent = "/tmp"
+    return Path(tempfile.mkdtemp(prefix="decentra-p2p-", dir=parent))
 
 
 async def _start_p2pd(

@@ -50,7 +50,7 @@ def take_over(run: RunDir, source: Path) -> None:
     if peer is None or state is None:
         raise ConfigError(
             f"{source} has no weights of a run; give the state directory of a trainer or a "
-            "storage peer, which 'decentra join --json' prints as state_dir"
+            "storage peer, which each prints at its start"
         )
     manifest = _manifest_of(run, peer)
     trust = TrustChain(manifest.run_id(), run.run_key().public)

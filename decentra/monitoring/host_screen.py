@@ -24,6 +24,7 @@ _MESSAGES = {
     "peer-left": "{name} has left ({num_peers} connected)",
     "committed": "round {number} is done; the page and 'decentra status' show the next ones",
     "service-resumed": "the run continues from its log",
+    "residual-lost": "{reason}",
     "router-state": "{reason}",
     "relay-attached": "{reason}",
     "relay-waiting": "{reason}",

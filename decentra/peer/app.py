@@ -83,7 +83,7 @@ async def run_peer(
             trainer = await TrainerProxy.connect(inherited, stop.set)
             stack.push_async_callback(trainer.close)
         root = claim_state_dir(invite.run_id, config)
-        config = config.model_copy(update={"name": config.name or default_peer_name()})
+        config = config.model_copy(update={"name": config.name or default_peer_name(invite)})
         events = LogEvents(run=invite.run_id[:8], peer=config.name)
         began_s = time.monotonic()
         wait_s = PREDECESSOR_EXIT_S if job.is_rank() else 0.0
@@ -96,6 +96,7 @@ async def run_peer(
         access = await run_while(lambda: trainer is None or not stop.event.is_set(), joining)
         if access is None:
             raise TrainingError(f"this peer ended before it was admitted ({stop.reason})")
+        events.emit("state-dir", reason=f"has its state directory in {root}")
         if trainer is not None:
             with naming_differences(access.manifest.libraries):
                 trainer.start(access.layout, access.key.peer_id)

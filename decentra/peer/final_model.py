@@ -15,7 +15,7 @@ from decentra.runtime.event_loop import locked_dir
 
 
 async def save_final_model(invite: Invite, manifest: Manifest, root: Path) -> dict[str, Any]:
-    """Pulls the model from the host, or else from the peer's own weights.
+    """Saves the model that the host names, or else the peer's own newest weights.
 
     Large snapshots and updates are deleted afterwards, unless the host is away and may lack them.
 
@@ -35,7 +35,7 @@ async def save_final_model(invite: Invite, manifest: Manifest, root: Path) -> di
     target = root / f"model-{invite.run_id[:8]}"
     with locked_dir(root):
         try:
-            summary = await export.pull(invite, target, asks_peers=False)
+            summary = await export.pull(invite, target, own_folder=root)
         except (Unreachable, Refused, IntegrityError) as error:
             reason = f"cannot pull from the host, so this peer takes its own weights ({error})"
             LogEvents(run=invite.run_id[:8]).emit("reading-folder", reason=reason)

@@ -55,7 +55,7 @@ async def pull(
     *,
     is_merged: bool = False,
     without: Sequence[str] = (),
-    asks_peers: bool = True,
+    own_folder: Path | None = None,
 ) -> dict[str, Any]:
     """Writes a run's model as a folder. Every download is verified against its digest.
 
@@ -64,7 +64,7 @@ async def pull(
         target: A folder that is new or empty, or that an earlier pull wrote.
         is_merged: Merge the adapter into its base model.
         without: Peers whose experts are reset to those of the base model.
-        asks_peers: Read from the run's peers if the host of an invite does not answer.
+        own_folder: See `open_source`.
 
     Returns:
         A summary, which `decentra pull --json` prints.
@@ -79,7 +79,7 @@ async def pull(
         is_merged=is_merged,
         without=without,
     )
-    async with open_source(source, asks_peers=asks_peers) as reader:
+    async with open_source(source, own_folder=own_folder) as reader:
         manifest = reader.manifest
         _check_options(manifest, options)
 

@@ -9,7 +9,7 @@ import shutil
 import tempfile
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from decentra.deltas.fragments.layout import Layout, unpack_layout
@@ -141,14 +141,15 @@ class PeerFolderReader(FolderReader):
 
 @asynccontextmanager
 async def open_source(
-    source: Invite | Path, *, asks_peers: bool = True
+    source: Invite | Path, *, own_folder: Path | None = None
 ) -> AsyncIterator[RunReader]:
     """Opens a run for reading.
 
     Args:
         source: An invite, a peer's state directory, or the run's folder. That folder is only read
             if its host does not answer, since the host may have moved to another machine.
-        asks_peers: Read from the run's peers if the host of an invite does not answer.
+        own_folder: The state directory of a peer that has just left the invite's run. It tells
+            where the host is now, and spares the download. No other peers are asked.
 
     Raises:
         ConfigError: The folder has no run, or no weights.
@@ -157,15 +158,26 @@ async def open_source(
     """
     async with AsyncExitStack() as stack:
         reader: RunReader
-        if isinstance(source, Invite) and asks_peers:
-            reader = await _open_host_or_peers(stack, source)
+        if isinstance(source, Invite) and own_folder is not None:
+            reader = await _open_host_with_folder(stack, source, own_folder)
         elif isinstance(source, Invite):
-            reader = await stack.enter_async_context(open_reader(source))
+            reader = await _open_host_or_peers(stack, source)
         elif (source / peer_state.RUN_KEY_FILE).is_file():
             reader = stack.enter_context(open_peer_folder(source))
         else:
             reader = await _open_host_or_folder(stack, RunDir(source))
         yield reader
+
+
+async def _open_host_with_folder(stack: AsyncExitStack, invite: Invite, root: Path) -> RunReader:
+    local = None
+    with suppress(DecentraError):  # the host has everything that a damaged folder lacks
+        local = stack.enter_context(open_peer_folder(root))
+        logged = local.stored.signed_log.state.addresses
+        new = [address for address in logged if address not in invite.services]
+        invite = replace(invite, services=(*new, *invite.services))
+    reader = await stack.enter_async_context(open_reader(invite))
+    return replace(reader, local=local)
 
 
 async def _open_host_or_peers(stack: AsyncExitStack, invite: Invite) -> RunReader:

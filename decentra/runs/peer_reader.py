@@ -107,7 +107,7 @@ async def open_peer_reader(
     async with open_survey(invite, admissions) as survey:
         result = await survey.ask()
         reason = (
-            f"the host is away, so the model comes from its peers: {result.name} has the log "
+            f"the invite's host is away, so the model comes from peers: {result.name} has the log "
             f"up to entry {result.status.state.number}"
         )
         events.emit("reading-peers", reason=reason)

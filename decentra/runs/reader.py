@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
@@ -137,10 +137,12 @@ class HostReader(RunReader):
     Attributes:
         client: Calls the averaging service.
         downloader: Fetches blobs with it.
+        local: A source on this machine. What it has is not downloaded.
     """
 
     client: AveragingClient
     downloader: Downloader
+    local: RunReader | None = None
 
     async def status(self) -> RunStatus:
         return await self.client.status(self.manifest, with_counters=False)
@@ -158,6 +160,9 @@ class HostReader(RunReader):
         return await self.client.log(after, limit)
 
     async def fetch(self, request: GetBlob, max_bytes: int) -> bytes:
+        if self.local is not None:
+            with suppress(DecentraError):
+                return await self.local.fetch(request, max_bytes)
         return await self.downloader.download(request, max_bytes, [HOST])
 
     async def retry(self, request: Callable[[], Awaitable[T]]) -> T:

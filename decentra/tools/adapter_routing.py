@@ -165,7 +165,7 @@ def combine_adapters(
         load: Loads the base model.
 
     Returns:
-        The report of `inspect` on the new folder.
+        A description of the new folder.
 
     Raises:
         ConfigError: An adapter does not fit the base model or has no examples, or the target

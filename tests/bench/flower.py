@@ -11,7 +11,7 @@ Figures of each arm:
     accuracy, loss   exact match, and nats per answer token, on unseen rows
     bytes            all that the four machines sent, with headers; the base model is in their cache
     bytes_per_round  the same over the number of rounds
-    seconds          from the first command until the last round is over; all share this machine
+    seconds          from the first command until the model is saved; all share this machine
     commands, lines  the commands that the users type, and the lines of code that they write
 
 With `--keep`, finished arms are stored and not run again.

@@ -4,9 +4,9 @@
 
 The benchmarks run one after the other, for some hours in all. Each result goes to
 `docs/benchmarks/NAME.json`, with the commit, the machine and its load. A benchmark that has a
-result for the present code is not run again, and long ones keep their finished parts in `.report`.
-So the same command goes on after an interruption. After a small fix, name the benchmarks that it
-can touch; `docs/benchmarks.md` gives the commit of each result.
+result for the present code runs again only if it is named, and long ones keep their finished parts
+in `.report`. So the same command goes on after an interruption. After a small fix, name the
+benchmarks that it can touch; `docs/benchmarks.md` gives the commit of each result.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("names", nargs="*", help=f"default: all of {', '.join(BENCHMARKS)}")
-    names = parser.parse_args().names or list(BENCHMARKS)
+    names = parser.parse_args().names
     if unknown := set(names) - BENCHMARKS.keys():
         parser.error(f"expected some of {', '.join(BENCHMARKS)}, got {', '.join(sorted(unknown))}")
 
@@ -108,9 +108,7 @@ def main() -> int:
     RESULTS.mkdir(exist_ok=True)
     finished = {name for name, result in read_results().items() if result["commit"] == commit}
     failed = []
-    for name in names:
-        if name in finished:
-            continue
+    for name in names or [name for name in BENCHMARKS if name not in finished]:
         report_progress(f"{name} ...")
         result = run_benchmark(name, commit)
         if result is None:

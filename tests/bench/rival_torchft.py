@@ -74,6 +74,9 @@ def main() -> None:
     outer_optimizer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
     manager = make_manager(num_peers, index, lighthouse, address, port)
 
+    print(json.dumps({"is_ready": True}), flush=True)
+    sys.stdin.readline()  # the CPU time counts from here
+
     durations_s = []
     with DiLoCo(manager, [model], inner_optimizer, outer_optimizer, sync_every=1, pin_memory=False):
         for _ in range(num_rounds):

@@ -214,11 +214,7 @@ def measure_hivemind(setup: Setup, num_params: int) -> dict[str, Any]:
             peer = launcher.start(name, [*script, *args, *addresses[:1]], host=name)
             peers.append(peer)
             addresses.append(read_json_line(peer)["maddr"])
-
-        cpu_s_at_start = launcher.cpu_s()
-        for peer in peers:
-            print("go", file=peer.stdin, flush=True)
-        return collect_rival("hivemind", launcher, peers, setup, cpu_s_at_start)
+        return collect_rival("hivemind", launcher, peers, setup)
 
 
 def measure_torchft(setup: Setup, num_params: int) -> dict[str, Any]:
@@ -240,7 +236,9 @@ def measure_torchft(setup: Setup, num_params: int) -> dict[str, Any]:
         for index, name in enumerate(setup.peer_names):
             args = [*setup.rival_args(num_params), str(index), url, launcher.address(name)]
             peers.append(launcher.start(name, [*script, *args], host=name))
-        return collect_rival("torchft", launcher, peers, setup, launcher.cpu_s())
+        for peer in peers:
+            read_json_line(peer)
+        return collect_rival("torchft", launcher, peers, setup)
 
 
 def collect_rival(
@@ -248,9 +246,11 @@ def collect_rival(
     launcher: Launcher,
     peers: Sequence[subprocess.Popen[str]],
     setup: Setup,
-    cpu_s_at_start: float,
 ) -> dict[str, Any]:
-    """Waits for a rival's peers, and returns the median over all peers and successful rounds."""
+    """Starts a rival's rounds, and returns the median over all peers and successful rounds."""
+    cpu_s_at_start = launcher.cpu_s()
+    for peer in peers:
+        print("go", file=peer.stdin, flush=True)
 
     def terminate_peers() -> None:
         for peer in peers:

@@ -400,7 +400,7 @@ class LocalCluster:
 
     def _record_socket_folders(self) -> None:
         for process in self.processes():
-            folders = re.findall(r"/tmp/decentra-p2p-\w+", _command_line_of(process))
+            folders = re.findall(r"/unix(/\S*decentra-p2p-\w+)", _command_line_of(process))
             self._socket_folders.update(map(Path, folders))
 
     def _assert_no_secret_in_logs(self) -> None:

@@ -72,6 +72,7 @@ def losses_of_trl_alone(
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.trial
 def test_two_peers_teach_one_model_their_chats(tmp_path: Path) -> None:
     """The pulled model answers in its own template, and ends with its own EOS token."""
     with LocalCluster(tmp_path) as cluster:

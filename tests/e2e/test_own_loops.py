@@ -318,19 +318,29 @@ def test_private_peers_keep_their_budget_and_report_no_loss(cluster: LocalCluste
     run.host.interrupt()
 
 
+known_limit_of_adam = pytest.mark.xfail(
+    reason="peers do not share Adam's second moment; see docs/own-loops.md", strict=True
+)
+
+
 @pytest.mark.trial
 @pytest.mark.parametrize(
-    ("loop", "min_accuracy"),
-    [("trainer", 0.65), ("plain", 0.85)],
+    ("loop", "optimizer"),
+    [
+        ("plain", "sgd"),
+        ("trainer", "sgd"),
+        pytest.param("plain", "adam", marks=known_limit_of_adam),
+    ],
 )
-def test_the_run_remembers_the_data_of_a_peer_that_finished_first(
-    tmp_path: Path, loop: str, min_accuracy: float
+def test_peers_with_few_and_many_steps_learn_what_one_machine_learns(
+    tmp_path: Path, loop: str, optimizer: str
 ) -> None:
-    """A run that forgot that peer would classify one in ten of its images correctly."""
     with Launcher(tmp_path) as launcher:
-        result = unequal_peers.train_together(launcher, loop, seed=0)
-    assert result["is_one_model"]
-    assert min(result["on_a"], result["on_b"]) >= min_accuracy, result
+        first, second = unequal_peers.train_together(launcher, loop, optimizer)
+    assert first == second
+    three_standard_errors = 0.06  # of an accuracy of 0.8 on 397 images
+    expected = unequal_peers.train_on_one_machine(optimizer)
+    assert first["accuracies"] == pytest.approx(expected, abs=three_standard_errors)
 
 
 class RecordingDataset(Dataset[dict[str, Tensor]]):

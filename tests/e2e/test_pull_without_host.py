@@ -12,15 +12,19 @@ from typing import Any
 import pytest
 
 from decentra.errors import ConfigError
+from decentra.ids import digest_of
 from decentra.peer.final_model import save_final_model
 from decentra.protocol import serialization
+from decentra.protocol.auth.invite import parse_invite
+from decentra.protocol.requests import GetBlob
+from decentra.runs.folder_reader import open_source
 from decentra.runs.run_dir import RunDir
 from decentra.storage.files import Folder
 from decentra.storage.replica_state import STATE_FILE, ReplicaState, read_replica_state
 from tests.e2e.in_process import decentra
 from tests.e2e.processes import LocalCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.trial, pytest.mark.timeout(400)]
 
 NUM_ROUNDS = 12  # enough for a mean over two rounds
 
@@ -103,6 +107,23 @@ def test_damaged_weights_are_refused(finished: FinishedRun, tmp_path: Path) -> N
 
 def test_join_leaves_the_model_that_pull_gives(finished: FinishedRun) -> None:
     assert weights_in(finished.joined["model"]) == weights_in(finished.pulled["dir"])
+
+
+def test_a_peer_does_not_download_the_weights_that_it_has(
+    finished: FinishedRun, tmp_path: Path
+) -> None:
+    run_folder, _ = copy_of_run(finished, tmp_path)
+    host = finished.cluster.host(RunDir(run_folder), name="later-host").start()
+    invite = parse_invite(finished.cluster.invite_of(host))
+
+    async def fetch_after_the_host_has_ended() -> None:
+        async with open_source(invite, own_folder=finished.state_dir) as reader:
+            host.interrupt()
+            for fragment, digest in finished.pulled["weights"].items():
+                weights = await reader.fetch(GetBlob(digest, fragment), max_bytes=1 << 30)
+                assert digest_of(weights) == digest
+
+    asyncio.run(fetch_after_the_host_has_ended())
 
 
 def test_without_a_host_a_peer_saves_its_own_weights_but_not_over_changed_files(

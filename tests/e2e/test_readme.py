@@ -104,6 +104,7 @@ def has_learnt(folder: str) -> bool:
 def test_the_commands_of_the_readme_work(cluster: LocalCluster) -> None:
     run_section(cluster, "README.md", "Train with friends")
     assert has_learnt("tuned-model")
+    assert any("anna: has its state directory in" in command.err for command in cluster.commands)
 
 
 @pytest.mark.trial

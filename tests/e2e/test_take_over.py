@@ -72,5 +72,6 @@ def test_a_run_goes_on_with_a_new_host_and_the_old_one_stops(tmp_path: Path) -> 
             assert result["weights"] == final_weights(entries)
         for peer in peers:
             assert not peer.events("log-lost")
+            assert "cannot pull from the host" not in peer.err
             assert SIDECAR_RESTART not in peer.err
         cluster.assert_nothing_left()

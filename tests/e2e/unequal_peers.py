@@ -1,12 +1,8 @@
 """A run of two peers, of which one has far fewer steps than the other.
 
 Two real peers classify handwritten digits. Peer a has the original images and makes 100 steps.
-Peer b has the transposed images and makes 600. There is a round every 10 steps.
-
-They train with one of two loops:
-    plain    With `Swarm.batches`, peer a trains on until b has finished.
-    trainer  With the `max_steps` of a `Trainer`, peer a stops. Until b has finished, it offers
-             deltas that lead back to its last weights.
+Peer b has the transposed images and makes 600. They keep pace, so they end together. The baseline
+is one machine that takes every seventh batch from a.
 
 Shapes: B images, D pixels, C classes.
 """
@@ -16,11 +12,13 @@ from __future__ import annotations
 import json
 import sys
 import tempfile
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
+from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 import decentra
@@ -30,7 +28,7 @@ from tests.bench.launcher import Launcher, final_result
 NUM_STEPS = {"a": 100, "b": 600}
 INNER_STEPS = 10
 BATCH_SIZE = 32
-LEARNING_RATE = 1e-3
+OPTIMIZERS = {"sgd": partial(torch.optim.SGD, lr=0.1), "adam": partial(torch.optim.AdamW, lr=1e-3)}
 NUM_TRAINING_IMAGES = 1400
 # The peers wait for each round, so the result does not depend on the machine's speed.
 SETTINGS = ("rounds.overlap=false", "rounds.min_interval_s=0", "rounds.straggler_timeout_s=60")
@@ -48,8 +46,8 @@ class DigitClassifier(nn.Module):
         return {"loss": cross_entropy(logits_BC, labels), "logits": logits_BC}
 
 
-def make_model(seed: int) -> DigitClassifier:
-    torch.manual_seed(seed)
+def make_model() -> DigitClassifier:
+    torch.manual_seed(0)
     return DigitClassifier()
 
 
@@ -78,10 +76,12 @@ def held_out_accuracy(model: DigitClassifier, peer: str) -> float:
     return round(is_correct_B.float().mean().item(), 3)
 
 
-def train_with_plain_loop(model: nn.Module, rows: Any, invite: str, name: str, seed: int) -> None:
-    torch.manual_seed(seed)
-    loader = DataLoader(rows, BATCH_SIZE, shuffle=True)
-    optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE)
+def held_out_accuracies(model: DigitClassifier) -> dict[str, float]:
+    return {peer: held_out_accuracy(model, peer) for peer in NUM_STEPS}
+
+
+def train_with_plain_loop(model: nn.Module, optimizer: Optimizer, invite: str, name: str) -> None:
+    loader = DataLoader(training_rows(name), BATCH_SIZE, shuffle=True)
     with decentra.Swarm(invite, model, optimizer, name=name, min_peers=2) as swarm:
         for batch in swarm.batches(loader, NUM_STEPS[name]):
             model(**batch)["loss"].backward()
@@ -89,7 +89,7 @@ def train_with_plain_loop(model: nn.Module, rows: Any, invite: str, name: str, s
             optimizer.zero_grad()
 
 
-def train_with_trainer(model: nn.Module, rows: Any, invite: str, name: str, seed: int) -> None:
+def train_with_trainer(model: nn.Module, optimizer: Optimizer, invite: str, name: str) -> None:
     from transformers import Trainer, TrainingArguments
 
     with tempfile.TemporaryDirectory() as folder:
@@ -97,49 +97,58 @@ def train_with_trainer(model: nn.Module, rows: Any, invite: str, name: str, seed
             output_dir=folder,
             max_steps=NUM_STEPS[name],
             per_device_train_batch_size=BATCH_SIZE,
-            learning_rate=LEARNING_RATE,
             lr_scheduler_type="constant",
-            seed=seed,
+            max_grad_norm=0.0,
             save_strategy="no",
             report_to=[],
             disable_tqdm=True,
             use_cpu=True,
             logging_steps=100,
         )
-        callback = decentra.SwarmCallback(invite, name=name, min_peers=2)
-        Trainer(model, args, train_dataset=rows, callbacks=[callback]).train()
+        trainer = Trainer(
+            model,
+            args,
+            train_dataset=training_rows(name),
+            optimizers=(optimizer, None),
+            callbacks=[decentra.SwarmCallback(invite, name=name, min_peers=2)],
+        )
+        trainer.train()
 
 
-def run_peer(loop: str, invite: str, name: str, seed: int) -> None:
+def run_peer(loop: str, optimizer_name: str, invite: str, name: str) -> None:
     """Trains in this process, and prints the accuracies and a fingerprint of the weights."""
     torch.set_num_threads(1)
-    model = make_model(seed)
+    model = make_model()
     train = train_with_plain_loop if loop == "plain" else train_with_trainer
-    train(model, training_rows(name), invite, name, seed=seed + ord(name))
-    result = {
-        "accuracies": {peer: held_out_accuracy(model, peer) for peer in NUM_STEPS},
-        "weights": [parameter.double().sum().item() for parameter in model.parameters()],
-    }
-    print(json.dumps(result))
+    train(model, OPTIMIZERS[optimizer_name](model.parameters()), invite, name)
+    weights = [parameter.double().sum().item() for parameter in model.parameters()]
+    print(json.dumps({"accuracies": held_out_accuracies(model), "weights": weights}))
 
 
-def train_together(launcher: Launcher, loop: str, seed: int) -> dict[str, Any]:
-    """Runs a host and both peers to their end, and returns the accuracy on the images of each."""
-    run = RunDir(launcher.folder / f"{loop}-{seed}")
-    decentra.Swarm.create(run.root, make_model(seed), inner_steps=INNER_STEPS, settings=SETTINGS)
-    host, invite = launcher.start_host(run)
-    peers = [
-        launcher.start_module(name, __name__, loop, invite, name, str(seed)) for name in NUM_STEPS
-    ]
-    result_a, result_b = map(final_result, peers)
-    host.terminate()
-    host.wait()
-    return {
-        "on_a": result_a["accuracies"]["a"],
-        "on_b": result_a["accuracies"]["b"],
-        "is_one_model": result_a == result_b,
-    }
+def train_together(launcher: Launcher, loop: str, optimizer_name: str) -> list[dict[str, Any]]:
+    """Runs a host and both peers to their end, and returns what the peers printed."""
+    run = RunDir(launcher.folder / "run")
+    decentra.Swarm.create(run.root, make_model(), inner_steps=INNER_STEPS, settings=SETTINGS)
+    _, invite = launcher.start_host(run)
+    arguments = (loop, optimizer_name, invite)
+    peers = [launcher.start_module(name, __name__, *arguments, name) for name in NUM_STEPS]
+    return [final_result(peer) for peer in peers]
+
+
+def train_on_one_machine(optimizer_name: str) -> dict[str, float]:
+    """Makes the steps of both peers, evenly mixed, and returns the accuracy on their images."""
+    model = make_model()
+    optimizer = OPTIMIZERS[optimizer_name](model.parameters())
+    digits = {peer: shuffled_digits(peer) for peer in NUM_STEPS}
+    places = [(step / total, peer) for peer, total in NUM_STEPS.items() for step in range(total)]
+    for _, peer in sorted(places):
+        images, labels = digits[peer]
+        rows_B = torch.randint(NUM_TRAINING_IMAGES, (BATCH_SIZE,))
+        model(images[rows_B], labels[rows_B])["loss"].backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return held_out_accuracies(model)
 
 
 if __name__ == "__main__":
-    run_peer(loop=sys.argv[1], invite=sys.argv[2], name=sys.argv[3], seed=int(sys.argv[4]))
+    run_peer(*sys.argv[1:])

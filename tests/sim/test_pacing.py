@@ -82,6 +82,17 @@ def test_a_lone_fast_peer_waits_for_the_expected_one() -> None:
     run(scenario())
 
 
+def test_the_status_does_not_blame_a_peer_whose_delta_waits_for_its_round() -> None:
+    async def scenario() -> None:
+        world = hosted(2, rounds={"overlap": False, "inner_steps": 20, "straggler_timeout_s": 60})
+        world.start(ANNA, steps_per_epoch=50, step_s=0.1)
+        world.start(BEN, steps_per_epoch=47, step_s=8.0)  # rounding puts it ahead in the log
+        await world.until(lambda: steps_of(world, BEN) == 7)
+        assert "wait for ben," in world.coordinator.waits_for(now())
+
+    run(scenario())
+
+
 def test_restarts_of_a_peer_and_of_the_host_keep_the_place() -> None:
     async def scenario() -> None:
         world = hosted(2)

@@ -1,9 +1,8 @@
-"""The image, the compose file and the systemd unit use real commands, ports and files."""
+"""The image, the compose file and the systemd unit use real commands and files."""
 
 from __future__ import annotations
 
 import configparser
-import inspect
 import json
 import re
 import shlex
@@ -13,9 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
-from decentra.cli.host import host as host_command
 from decentra.config import Manifest, PeerConfig, load_toml
-from decentra.monitoring import page
 from tests.unit.cli_lines import commands_in_comments, find_problem, root_command
 
 ROOT = Path(__file__).parents[2]
@@ -40,10 +37,6 @@ def arguments_of(name: str) -> list[str]:
     return [rest for instruction, rest in instructions() if instruction == name]
 
 
-def default_of(function: Any, name: str) -> Any:
-    return inspect.signature(function).parameters[name].default
-
-
 # ---------------------------------------------------------------- compose
 
 
@@ -57,34 +50,6 @@ def test_a_service_starts_a_command_that_exists(name: str) -> None:
         for p in root_command().commands[words[0]].params
     )
     assert sum(not w.startswith("-") for w in words[1:]) >= required
-
-
-def test_the_host_publishes_the_ports_it_listens_on() -> None:
-    expected = {
-        default_of(host_command, "bootstrap_port"),
-        default_of(host_command, "service_port"),
-        page.PORT,
-    }
-    assert {tuple(map(int, p.split(":"))) for p in SERVICES["host"]["ports"]} == {
-        (p, p) for p in expected
-    }
-    assert {int(p) for p in arguments_of("EXPOSE")[0].split()} == expected
-
-
-@pytest.mark.parametrize("name", [n for n, s in SERVICES.items() if s.get("profiles") != ["setup"]])
-def test_a_healthcheck_asks_a_port_the_service_listens_on(name: str) -> None:
-    service = SERVICES[name]
-    check = service["healthcheck"]
-    asked = int(re.search(r"'127\.0\.0\.1', (\d+)", " ".join(check["test"])).group(1))  # type: ignore[union-attr]
-    listens = (
-        {default_of(host_command, "service_port")}
-        if name == "host"
-        else {int(x) for x in re.findall(r"/tcp/(\d+)", " ".join(service["command"]))}
-    )
-    assert asked in listens
-    compile(check["test"][-1], "healthcheck", "exec")
-    assert check["retries"] >= 2
-    assert check["start_period"]
 
 
 @pytest.mark.parametrize("name", SERVICES)

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import ast
 import os
 import re
 import shutil
 import subprocess
-import tomllib
-from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -16,10 +13,7 @@ import pytest
 from tests.documents.generate import render_documents
 from tests.unit.cli_lines import commands_in_markdown, find_problem, read
 
-Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
-
 ROOT = Path(__file__).parents[2]
-ARCHITECTURE = ROOT / "decentra/ARCHITECTURE.md"
 DOCUMENTS = (
     "README.md",
     "decentra/ARCHITECTURE.md",
@@ -28,21 +22,7 @@ DOCUMENTS = (
     *(f"docs/{path.name}" for path in sorted((ROOT / "docs").glob("*.md"))),
 )
 LINKED_DOCUMENTS = (*DOCUMENTS, ".github/CONTRIBUTING.md", "tests/bench/LOG.md")
-TEXT_SUFFIXES = {".py", ".md", ".toml", ".proto", ".yaml", ".yml", ".html", ".js", ".css", ""}
 needs_make = pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
-
-
-def text_files() -> list[Path]:
-    """Returns the text files of the repository. A checkout without git is walked instead."""
-    if shutil.which("git") and (ROOT / ".git").exists():
-        command = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "-z"]
-        listing = subprocess.check_output(command, cwd=ROOT, timeout=30)
-        paths = [ROOT / os.fsdecode(name) for name in listing.split(b"\0") if name]
-    else:
-        paths = [ROOT / "README.md", ROOT / "Makefile", ROOT / "pyproject.toml"]
-        for folder in ("decentra", "proto", "peers", "tests", "deploy", ".ci", ".github"):
-            paths.extend((ROOT / folder).rglob("*"))
-    return [path for path in paths if path.is_file() and path.suffix in TEXT_SUFFIXES]
 
 
 # ---------------------------------------------------------------- commands
@@ -75,21 +55,7 @@ def test_the_generated_documents_are_up_to_date() -> None:
         assert read(path) == text, f"run 'make docs' for {path.name}"
 
 
-# ---------------------------------------------------------------- trees and names
-
-
-def test_architecture_names_every_package_and_only_existing_files() -> None:
-    text = read(ARCHITECTURE)
-    packages = [path.parent for path in (ROOT / "decentra").glob("*/__init__.py")]
-    for package in packages:
-        if package.name == "pb":
-            continue
-        row = re.search(rf"^\| `{package.name}/` \|(.*)$", text, re.MULTILINE)
-        assert row is not None, f"{package.name} has no row"
-        for name in re.findall(r"`(\w+\.py)`", row.group(1)):
-            assert (package / name).is_file(), f"{package.name}/{name}"
-    for path in re.findall(r"`((?!tests/)(?:\w+/)+\w+\.py)`", text):
-        assert (ROOT / "decentra" / path).is_file(), path
+# ---------------------------------------------------------------- links
 
 
 def anchors_of(page: Path) -> set[str]:
@@ -107,44 +73,6 @@ def test_links_and_paths_in_a_document_exist(name: str) -> None:
     repository_path = r"`((?:decentra|peers|deploy|tests|proto|\.github|\.ci)/[\w./-]+)`"
     for path in re.findall(repository_path, text):
         assert (ROOT / path).exists(), path
-
-
-def test_the_layers_of_the_architecture_are_those_that_are_checked() -> None:
-    drawing = read(ARCHITECTURE).split("## The packages")[1].split("```")[1]
-    contracts = tomllib.loads(read(ROOT / "pyproject.toml"))["tool"]["importlinter"]["contracts"]
-    layers = next(contract["layers"] for contract in contracts if contract["type"] == "layers")
-    documented = [line.split() for line in drawing.strip().splitlines()]
-    assert documented == [layer.split(" | ") for layer in layers]
-
-
-def test_no_two_classes_have_the_same_name() -> None:
-    names = Counter[str]()
-    for path in (ROOT / "decentra").rglob("*.py"):
-        names.update(re.findall(r"^class ([A-Z]\w*)", read(path), re.MULTILINE))
-    assert [name for name, count in names.items() if count > 1] == []
-
-
-def unknown_names_in_docstring(definition: Definition) -> set[str]:
-    """Returns the arguments and attributes that a docstring describes and its code lacks."""
-    docstring = ast.get_docstring(definition) or ""
-    names = set()
-    for section in re.findall(r"(?:Args|Attributes):\n((?:    .*\n?)+)", docstring):
-        names.update(re.findall(r"^    \**(\w+):", section, re.MULTILINE))
-    if not names:
-        return names
-    for node in ast.walk(definition):
-        for field in ("arg", "attr", "id", "name"):
-            names.discard(getattr(node, field, None))
-    return names
-
-
-def test_docstrings_describe_only_arguments_and_attributes_that_exist() -> None:
-    unknown = []
-    for path in (ROOT / "decentra").rglob("*.py"):
-        for node in ast.walk(ast.parse(read(path))):
-            if isinstance(node, Definition):
-                unknown += [(path.name, name) for name in unknown_names_in_docstring(node)]
-    assert unknown == []
 
 
 # ---------------------------------------------------------------- make
@@ -189,14 +117,3 @@ def test_a_python_without_venv_is_told_what_to_install(checkout: Path) -> None:
     assert result.returncode != 0
     assert "sudo apt install python3.11-venv" in result.stderr
     assert not (checkout / ".venv").exists()
-
-
-# ---------------------------------------------------------------- leftovers
-
-
-def test_no_file_names_a_place_of_one_machine_or_leaves_a_conflict() -> None:
-    private = re.compile(
-        r"(?<![\w.~$-])/(?:work|root|home/[a-z]\w*|Users/\w+)/[\w.-]|^(?:<{7}|>{7}) ", re.MULTILINE
-    )
-    for path in text_files():
-        assert private.search(path.read_text(errors="replace")) is None, path

@@ -90,11 +90,14 @@ _DROPPED_SILENTLY = {
     "_load_in_8bit",
     "_name_or_path",
     "auto_mapping",
+    "is_llama_config",
     "is_local",
+    "js_config",  # the end of "transformers.js_config"
     "local_files_only",
     "megatron_core",
     "name_or_path",
     "prompt_tuning_init",
+    "rope_interleaved",
 }
 
 

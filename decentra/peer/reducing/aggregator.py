@@ -19,7 +19,7 @@ from decentra.peer.ports import Ports
 from decentra.peer.reducing.merge import MergeJob, merge_all
 from decentra.peer.reducing.reducer import SMALL_PACKET_BYTES, Reducer
 from decentra.peer.reducing.update_checker import ProposedUpdate, UpdateChecker
-from decentra.peer.tasks import Signal, loop_time, report_failure
+from decentra.peer.tasks import Signal, loop_time
 from decentra.peer.view import RunView
 from decentra.peer.weights.replica import Replica
 from decentra.protocol import limits, timing, validation
@@ -186,8 +186,8 @@ class Aggregator:
                 GetBlob(state.residual), max_bytes, sources
             )
         except DecentraError as error:
-            what = f"taking over the residual of {fragment}, which is lost"
-            report_failure(self._ports.events, what, error)
+            reason = f"the run goes on without the rounding error of the last update of {fragment}"
+            self._ports.events.emit("residual-lost", reason=reason, detail=str(error))
             return state.entry, b""
 
     async def _pin_residuals(self) -> None:

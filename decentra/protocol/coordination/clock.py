@@ -167,6 +167,12 @@ class Clock:
         beyond = [place for place in present if has_reached(place, self._gained_epochs)]
         return min(beyond, default=self.state.epochs)
 
+    def _reported_place(self, peer: PeerId, places: Places) -> float:
+        """The log lacks the steps of the open round. Reports are not verified, and move nothing."""
+        record = self.membership.peers[peer]
+        reported = record.counters.stats.epochs if record.is_live else None
+        return max(places[peer], reported or 0.0)
+
     def _describe_wait(self, places: Places, behind: list[PeerId], now: float) -> str:
         if self._deadline == math.inf:
             return ""
@@ -174,8 +180,9 @@ class Clock:
         if num_missing:
             awaited = f"{num_missing} more of the {self.state.manifest.stop.peers} expected peers"
         else:
-            least_place = min(places[peer] for peer in behind)
-            last_peers = [peer for peer in behind if places[peer] == least_place]
+            reported = {peer: self._reported_place(peer, places) for peer in behind}
+            least_place = min(reported.values())
+            last_peers = [peer for peer in behind if reported[peer] == least_place]
             names = sorted(self.membership.peers[peer].name for peer in last_peers)
             awaited = ", ".join(names[:MAX_LISTED_PEERS])
         minutes = max(1, math.ceil((self._deadline - now) / 60))

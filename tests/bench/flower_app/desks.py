@@ -1,8 +1,8 @@
 """What the help desks write to fine-tune together with Flower, for `tests.bench.flower`.
 
-The method is that of Flower's own example for language models: FedAvg on both LoRA matrices,
-weighted by rows, with a new optimizer in each round and a cosine decay over the rounds. Each desk
-reads an equal part of its epochs in every round.
+As in Flower's example for language models, it is FedAvg on both LoRA matrices, weighted by rows,
+with a new optimizer in each round and a cosine decay. That example gives all clients equal steps;
+here each desk reads an equal part of its epochs in every round, as with decentra.
 """
 
 import json

@@ -35,6 +35,7 @@ pytestmark = [
 
 TIMEOUT_S = 600
 NUM_TOKENS = 12
+TIE_LOGITS = 0.05  # Ollama computes in 16 bits
 SYSTEM_PROMPT = "You are a helpful assistant."
 QUESTIONS = (
     "Who keeps the bees?",
@@ -81,6 +82,7 @@ def ask_ollama(address: str, question: str) -> str:
 
 
 def ask_transformers(folder: Path) -> list[str]:
+    """Returns each greedy answer, up to its first tie between two tokens."""
     model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     tokenizer = AutoTokenizer.from_pretrained(folder)
     answers = []
@@ -89,7 +91,10 @@ def ask_transformers(folder: Path) -> list[str]:
             chat_for(question), add_generation_prompt=True, return_tensors="pt"
         )
         tokens_1T = model.generate(**prompt, do_sample=False, max_new_tokens=NUM_TOKENS)
-        answer_N = tokens_1T[0, prompt["input_ids"].shape[1] :]
+        start = prompt["input_ids"].shape[1]
+        best_N, second_N = model(tokens_1T).logits[0, start - 1 : -1].topk(2).values.T
+        is_before_tie_N = (best_N - second_N < TIE_LOGITS).cumsum(0) == 0
+        answer_N = tokens_1T[0, start:][is_before_tie_N]
         answers.append(tokenizer.decode(answer_N, skip_special_tokens=True).strip())
     return answers
 
@@ -113,4 +118,6 @@ def test_ollama_gives_the_greedy_answers_of_transformers(address: str, tmp_path:
     # Not the unmerged adapter: rounding the merged weights to bf16 can decide a tie between tokens.
     expected = ask_transformers(merged)
     assert expected != ask_transformers(base)
-    assert [ask_ollama(address, question) for question in QUESTIONS] == expected
+    assert all(expected)
+    for question, beginning in zip(QUESTIONS, expected, strict=True):
+        assert ask_ollama(address, question).startswith(beginning)
