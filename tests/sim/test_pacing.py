@@ -84,7 +84,8 @@ def test_a_lone_fast_peer_waits_for_the_expected_one() -> None:
 
 def test_the_status_does_not_blame_a_peer_whose_delta_waits_for_its_round() -> None:
     async def scenario() -> None:
-        world = hosted(2, rounds={"overlap": False, "inner_steps": 20, "straggler_timeout_s": 60})
+        rounds = {"overlap": False, "inner_steps": 20, "straggler_timeout_s": 60}
+        world = hosted(2, rounds=rounds, placement={"experts_per_peer": 2})
         world.start(ANNA, steps_per_epoch=50, step_s=0.1)
         world.start(BEN, steps_per_epoch=47, step_s=8.0)  # rounding puts it ahead in the log
         await world.until(lambda: steps_of(world, BEN) == 7)
