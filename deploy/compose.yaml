@@ -42,14 +42,8 @@ services:
   host:
     <<: *decentra
     command: ["host", "/state/run", "--address", "${DECENTRA_ADDRESS:-127.0.0.1}"]
-    ports: ["7410:7410", "7411:7411", "7412:7412"]
+    ports: ["7410:7410", "7411:7411", "127.0.0.1:7412:7412"]  # the page is not encrypted
     volumes: ["host:/state"]
-    healthcheck:
-      test: ["CMD", "python", "-c", "import socket; socket.create_connection(('127.0.0.1', 7411), 3).close()"]
-      interval: 30s
-      timeout: 5s
-      start_period: 60s
-      retries: 3
 
   bootstrap:
     <<: *decentra

@@ -24,7 +24,7 @@ ConfigOpt = Annotated[
 NameOpt = Annotated[
     str | None,
     typer.Option(
-        help="names this peer and its state directory; default: your name, or this machine's"
+        help="names this peer and its state directory; default: the invite's name, or yours"
     ),
 ]
 DirOpt = Annotated[

@@ -20,7 +20,7 @@ class PeerConfig(FrozenConfig):
 
     name: str | None = Field(
         None,
-        description="names the peer and its state directory; default: the user or the machine",
+        description="names the peer and its state directory; default: the invite's name, or yours",
     )
     dir: Path | None = Field(
         None,

@@ -12,6 +12,7 @@ from typing import ClassVar
 from decentra.protocol.messages import ClockView
 
 ROUNDING_EPOCHS = 1e-9  # places are sums of floats
+AHEAD_STATE = "ahead, waits"  # what a trainer reports after its `max_steps`
 
 
 def has_reached(epochs: float, target_epochs: float) -> bool:

@@ -9,7 +9,7 @@ import shutil
 import tempfile
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from decentra.deltas.fragments.layout import Layout, unpack_layout
@@ -171,13 +171,9 @@ async def open_source(
 
 async def _open_host_with_folder(stack: AsyncExitStack, invite: Invite, root: Path) -> RunReader:
     local = None
-    with suppress(DecentraError):  # the host has everything that a damaged folder lacks
+    with suppress(DecentraError, OSError):  # the host has everything that a damaged folder lacks
         local = stack.enter_context(open_peer_folder(root))
-        logged = local.stored.signed_log.state.addresses
-        new = [address for address in logged if address not in invite.services]
-        invite = replace(invite, services=(*new, *invite.services))
-    reader = await stack.enter_async_context(open_reader(invite))
-    return replace(reader, local=local)
+    return await stack.enter_async_context(open_reader(invite, local=local))
 
 
 async def _open_host_or_peers(stack: AsyncExitStack, invite: Invite) -> RunReader:

@@ -170,8 +170,15 @@ class HostReader(RunReader):
 
 
 @asynccontextmanager
-async def open_reader(invite: Invite, key: Keypair | None = None) -> AsyncIterator[HostReader]:
-    """Joins a run as an observer, with this key or a temporary one.
+async def open_reader(
+    invite: Invite, key: Keypair | None = None, local: RunReader | None = None
+) -> AsyncIterator[HostReader]:
+    """Joins a run as an observer.
+
+    Args:
+        invite: Leads to the run.
+        key: The observer's identity; default: a temporary one.
+        local: See `HostReader`. Its log tells where the host is now, and which hosts were replaced.
 
     Raises:
         Unreachable: The averaging service does not answer.
@@ -184,8 +191,11 @@ async def open_reader(invite: Invite, key: Keypair | None = None) -> AsyncIterat
         invite.services, trust, key=key, token=invite.token, pipes=ServicePipes()
     )
     try:
+        if local is not None:
+            known = await local.status()
+            await client.follow(known.state.term, known.state.addresses)
         manifest, _ = await client.describe()
         await client.join(Role.OBSERVER, os.urandom(8).hex(), "pull")
-        yield HostReader(manifest, events, trust, client, host_downloader(client))
+        yield HostReader(manifest, events, trust, client, host_downloader(client), local)
     finally:
         await client.close()

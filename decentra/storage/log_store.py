@@ -139,7 +139,7 @@ class LogStore:
             )
         mismatch = f"log {self._path} has format {file_format}, this version reads {_FORMAT}"
         if file_format > _FORMAT:
-            raise VersionMismatch(f"{mismatch}: pip install -U decentra")
+            raise VersionMismatch(f"{mismatch}: install a newer decentra")
         if 0 < file_format < _FORMAT:
             raise VersionMismatch(
                 f"{mismatch}: use the version that began the run, or pull the model with that "

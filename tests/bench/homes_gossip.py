@@ -1,21 +1,16 @@
 """Measures gossip with real processes, for `tests.bench.homes`.
 
-python -m tests.bench.homes_gossip [--peers 8]
-
 `pull_between_hidden_peers` needs network namespaces. `measure_spread` uses loopback.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
 import os
 import signal
-import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -213,17 +208,3 @@ def pull_between_hidden_peers(root: Path) -> bool:
         pulled = swarm.run_on("ben", "pull", invite, str(root / "model"))
         expected = final_weights(swarm.log_entries()[: status["log_entries"]])
         return status["is_host_away"] and status["num_live"] == 2 and pulled["weights"] == expected
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--peers", type=int, default=8, help="the number of peers")
-    args = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="decentra-") as folder:
-        result = asdict(measure_spread(Path(folder) / "spread", args.peers))
-        del result["status"]
-    print(json.dumps(result))
-
-
-if __name__ == "__main__":
-    main()

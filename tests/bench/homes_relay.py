@@ -1,11 +1,7 @@
-"""Measures runs whose machines are behind routers, and meet at a relay. It needs root.
-
-python -m tests.bench.homes_relay [NAME_OF_A_FUNCTION ...]
-"""
+"""Measures runs whose machines are behind routers, and meet at a relay. It needs root."""
 
 from __future__ import annotations
 
-import json
 import sys
 import tempfile
 import time
@@ -145,14 +141,3 @@ def _relayed_and_sent_bytes(lab: HomesLab, swarm: RelayedSwarm) -> tuple[int, in
     _, relayed_bytes = lab.traffic_bytes(RELAY)
     sent_bytes = sum(lab.traffic_bytes(peer.name)[0] for peer in swarm.peers)
     return relayed_bytes, sent_bytes
-
-
-def main() -> None:
-    measurements = (all_behind_nat, survives_relay_restart, survives_relay_resets, relay_share)
-    names = sys.argv[1:]
-    chosen = [measure for measure in measurements if measure.__name__ in names] or measurements
-    print(json.dumps({measure.__name__: measure() for measure in chosen}))
-
-
-if __name__ == "__main__":
-    main()

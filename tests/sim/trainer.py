@@ -15,7 +15,6 @@ from torch import Tensor
 from decentra.deltas.fragments.layout import Layout
 from decentra.ids import FragmentId, experts_of
 from decentra.ipc.trainer_proxy import TrainerProgress, TrainerTotals
-from decentra.protocol.evaluation import TrainingStats
 from decentra.protocol.pace import Pace
 
 T = TypeVar("T")
@@ -120,13 +119,11 @@ class SimTrainer:
 
     @property
     def totals(self) -> TrainerTotals:
-        epochs = self.pace.epochs_after(self.num_steps, self.steps_per_epoch)
         return TrainerTotals(
             self.num_steps,
             TOKENS_PER_STEP * self.num_steps,
             loss=1.0,
             steps_per_epoch=self.steps_per_epoch,
-            stats=TrainingStats(epochs=epochs),
         )
 
     @property

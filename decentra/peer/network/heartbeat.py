@@ -14,6 +14,7 @@ from decentra.peer.sending.delta_sender import DeltaSender
 from decentra.peer.weights.replica import Replica
 from decentra.protocol.bounds import clamp_count, clamp_rate, loss_or_none
 from decentra.protocol.messages import Counters, Heartbeat, Hello, PeerView
+from decentra.protocol.pace import AHEAD_STATE
 
 
 class HeartbeatSender:
@@ -125,7 +126,7 @@ class HeartbeatSender:
         elif self._sender.has_sent_all:
             state = "done"
         elif self._sender.schedule.is_ahead:
-            state = "ahead, waits"
+            state = AHEAD_STATE
         else:
             state = "training"
         if not self._session.is_open:

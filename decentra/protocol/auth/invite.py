@@ -174,7 +174,7 @@ def _explain_missing_invite(text: str) -> str:
     if other_prefix is not None:
         return (
             f"the invite has format {other_prefix.group(1)}, this version reads format 2; "
-            "update decentra (pip install -U decentra)"
+            "update decentra, or ask the organiser to, so that both have the same version"
         )
     return (
         f"an invite starts with {PREFIX!r}, got {text.strip()[:12]!r}; "

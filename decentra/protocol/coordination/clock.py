@@ -30,7 +30,7 @@ from decentra.protocol.bounds import MAX_TIME_S
 from decentra.protocol.coordination.membership import Membership
 from decentra.protocol.messages import ClockView, Role
 from decentra.protocol.names import MAX_LISTED_PEERS
-from decentra.protocol.pace import has_reached
+from decentra.protocol.pace import AHEAD_STATE, has_reached
 from decentra.protocol.run_state import RunState
 
 # Fractions of the budget.
@@ -167,11 +167,10 @@ class Clock:
         beyond = [place for place in present if has_reached(place, self._gained_epochs)]
         return min(beyond, default=self.state.epochs)
 
-    def _reported_place(self, peer: PeerId, places: Places) -> float:
-        """The log lacks the steps of the open round. Reports are not verified, and move nothing."""
+    def _reports_waiting(self, peer: PeerId) -> bool:
+        """The log lacks the steps of the open round, so such a trainer only seems to be behind."""
         record = self.membership.peers[peer]
-        reported = record.counters.stats.epochs if record.is_live else None
-        return max(places[peer], reported or 0.0)
+        return record.is_live and record.counters.state == AHEAD_STATE
 
     def _describe_wait(self, places: Places, behind: list[PeerId], now: float) -> str:
         if self._deadline == math.inf:
@@ -180,9 +179,9 @@ class Clock:
         if num_missing:
             awaited = f"{num_missing} more of the {self.state.manifest.stop.peers} expected peers"
         else:
-            reported = {peer: self._reported_place(peer, places) for peer in behind}
-            least_place = min(reported.values())
-            last_peers = [peer for peer in behind if reported[peer] == least_place]
+            training = [peer for peer in behind if not self._reports_waiting(peer)] or behind
+            least_place = min(places[peer] for peer in training)
+            last_peers = [peer for peer in training if places[peer] == least_place]
             names = sorted(self.membership.peers[peer].name for peer in last_peers)
             awaited = ", ".join(names[:MAX_LISTED_PEERS])
         minutes = max(1, math.ceil((self._deadline - now) / 60))
