@@ -244,6 +244,7 @@ def main() -> None:
     args = parser.parse_args()
     if args.quick:
         args.rates = args.rates[:1]
+        args.only = [arm for arm in args.only if "killed" not in arm]  # too short for an outage
     if reason := lab_unavailable_reason():
         leave_out(reason)
     if not FLOWER_BIN.exists():

@@ -375,7 +375,7 @@ def train_with_early_stopping(
         use_cpu=True,
     )
     trainer = transformers.Trainer(
-        unequal_peers.make_model(seed=0),
+        unequal_peers.make_model(),
         args,
         train_dataset=dataset,
         eval_dataset=dataset.rows[:64],
@@ -395,7 +395,7 @@ def test_a_trainer_that_stops_early_ends_with_its_best_checkpoint(
     dataset_alone = RecordingDataset(rows)
     train_with_early_stopping(cluster.root, dataset_alone)
 
-    run = create_and_serve(cluster, unequal_peers.make_model(seed=0), inner_steps=5)
+    run = create_and_serve(cluster, unequal_peers.make_model(), inner_steps=5)
     dataset = RecordingDataset(rows)
     callback = decentra.SwarmCallback(run.invite)
     trainer = train_with_early_stopping(cluster.root, dataset, callback)

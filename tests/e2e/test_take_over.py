@@ -29,7 +29,8 @@ def contacts_of(run: RunDir) -> tuple[Contact, ...]:
 
 def test_a_run_goes_on_with_a_new_host_and_the_old_one_stops(tmp_path: Path) -> None:
     with LocalCluster(tmp_path) as cluster:
-        old_run = cluster.init("rounds.min_interval_s=1")
+        # If the host dies before anyone has its last update, the run waits for a rollback.
+        old_run = cluster.init("rounds.min_interval_s=1", "rounds.rollback_timeout_s=20")
         old_host = cluster.host(old_run).start()
         old_invite = cluster.invite_of(old_host)
         peers = [cluster.peer("join", old_invite, name, "--verbose").start() for name in NAMES]
