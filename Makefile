@@ -16,7 +16,7 @@ check: .venv/.dev ; $(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN
 docs: .venv/.dev ; $(BIN)/python -m tests.documents.generate
 report: .venv/.dev .venv-torchft/.ready .venv-flower/.ready ; $(BIN)/python -m tests.bench.report $(ARGS)
 wheel: .venv/bin/python ; rm -rf build dist && $(BIN)/python -m pip wheel -q --disable-pip-version-check --no-deps $(PIP_ARGS) -w dist . && ls dist/*.whl
-proto: .venv-proto/.ready ; .venv-proto/bin/python -m grpc_tools.protoc -I proto --python_out=. --pyi_out=. $(PROTOS) && cat $(PROTOS:%=proto/%) | sha256sum | cut -c1-64 > decentra/pb/PROTO_SHA256
+proto: .venv-proto/.ready ; .venv-proto/bin/python -m grpc_tools.protoc -I proto --python_out=. --pyi_out=. $(PROTOS)
 
 # ---- environments: made once; installed again when pyproject.toml changes
 

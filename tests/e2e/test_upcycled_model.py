@@ -77,6 +77,7 @@ def assert_transformers_agrees(folder: Path) -> None:
 
 @pytest.mark.trial
 @pytest.mark.timeout(240)
+@pytest.mark.filterwarnings("ignore:the model has no chat template")
 def test_an_upcycled_model_is_trained_and_loads_in_transformers(tmp_path: Path) -> None:
     dense = save_model(tmp_path / "dense", tiny_model(DENSE_CONFIG | {"vocab_size": 384}))
     tokenizer_bytes = save_tokenizer(dense / "tokenizer.json").read_bytes()
