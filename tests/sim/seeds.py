@@ -301,6 +301,8 @@ async def _history(world: World, rng: random.Random, *, is_paced: bool, has_trus
     await asyncio.sleep(rng.uniform(0, 5))
 
     await _heal(world, faults.peers)
+    # Until its term begins, a new host copies the former one's rounds. Those prove nothing.
+    await world.until(lambda: world.state.host == world.host.peer, 400)
     await world.until_all_move(2, 400)
     await world.let_trainers_catch_up()
     check_all(world)
