@@ -9,7 +9,6 @@ Figures, as fractions:
     reworded     The reworded questions whose answer contains the keyword.
     routed       The reworded questions that reach their owner's adapter.
     general      The 40 general questions that are left to the base model.
-    common_cost  The rise of the loss on common text, relative to that of the base model.
 
 Shapes: B rows, T tokens.
 """
@@ -29,9 +28,8 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from decentra.data.domains import read_embedded_domain
 from decentra.runs.loading import load_for_inference
-from decentra.tools.adapter_routing import RoutedAdapterModel, combine_adapters, evaluate
+from decentra.tools.adapter_routing import RoutedAdapterModel, combine_adapters
 from tests.bench.measure import describe_machine, make_parser, print_result, report_progress
 from tests.bench.pretrained_base import base_model, greedy_answers
 from tests.bench.questions import FACT_TEMPLATES, FACTS, GENERAL_QUESTIONS, SYLLABLES, Fact
@@ -43,7 +41,6 @@ RANK = 16
 PAD_TOKEN = 2  # of SmolLM2
 IGNORED_LABEL = -100
 MAX_ANSWER_TOKENS = 24
-COMMON_TEXT_BYTES = 8000  # of each domain
 
 FactsByOwner = dict[str, list[Fact]]
 
@@ -128,15 +125,6 @@ def routed_answers(model: RoutedAdapterModel, questions: Sequence[str]) -> dict[
     return answers
 
 
-def cost_on_common_text(model_folder: Path) -> float:
-    texts = {}
-    for domain in ("prose", "code"):
-        held_out = read_embedded_domain(domain).held_out[:COMMON_TEXT_BYTES]
-        texts[domain] = bytes(held_out).decode(errors="ignore")
-    losses = evaluate(model_folder, texts, load_for_inference)
-    return losses["loss"] / losses["loss_of_base"] - 1
-
-
 def measure(folder: Path, seed: int, num_owners: int) -> dict[str, float]:
     facts_by_owner = make_facts(num_owners, seed)
     model_folder = build_routed_model(folder, str(base_model(folder)), facts_by_owner, seed)
@@ -153,7 +141,6 @@ def measure(folder: Path, seed: int, num_owners: int) -> dict[str, float]:
         "reworded": fmean(fact.keyword in answers[fact.reworded] for fact in facts),
         "routed": fmean(model.choose_owner(fact.reworded) == owner_of[fact] for fact in facts),
         "general": fmean(not model.choose_owner(question) for question in GENERAL_QUESTIONS),
-        "common_cost": cost_on_common_text(model_folder),
     }
 
 

@@ -168,14 +168,6 @@ class Peer:
 
 
 @dataclass(frozen=True)
-class Nesterov:
-    """The outer optimizer of DiLoCo (arXiv 2311.08105, algorithm 1), as a baseline."""
-
-    lr: float
-    momentum: float
-
-
-@dataclass(frozen=True)
 class FragmentUpdate:
     """A decoded update, the deltas that went into it, and the share of each that it applies."""
 
@@ -188,17 +180,13 @@ class FragmentUpdate:
 class OuterLoop:
     """Plays the reducer and the log of one fragment."""
 
-    def __init__(
-        self, manifest: Manifest, fragment: Fragment, weights_N: Tensor, nesterov: Nesterov | None
-    ) -> None:
+    def __init__(self, manifest: Manifest, fragment: Fragment, weights_N: Tensor) -> None:
         self.fragment = fragment
         self.weights_N = weights_N
         self._manifest = manifest
         self._clipper = Clipper(fragment)
         self._state = FragmentState(fragment.id, Digest(""))
         self._residual = b""
-        self._nesterov = nesterov
-        self._velocity_N = torch.zeros(())
 
     def step(self, deltas: Mapping[PeerId, WeightedDelta]) -> FragmentUpdate:
         """Clips the deltas, takes the outer step, and advances the weights and the limit."""
@@ -218,10 +206,6 @@ class OuterLoop:
         self._state = replace(self._state, limit=limit)
 
         update_N = decode_packet(encoded.packet, self.fragment).dense()
-        if self._nesterov is not None:
-            momentum = self._nesterov.momentum
-            self._velocity_N = momentum * self._velocity_N + update_N
-            update_N = self._nesterov.lr * (update_N + momentum * self._velocity_N)
         self.weights_N = self.weights_N + update_N
         return FragmentUpdate(self.fragment, update_N, deltas, encoded.step_fraction)
 
@@ -231,7 +215,6 @@ def run_rounds(
     peers: Sequence[Peer],
     start: Mapping[str, Tensor],
     delay_steps: int = 0,
-    nesterov: Nesterov | None = None,
 ) -> Iterator[FragmentWeights]:
     """Yields the run's weights after each round, without end.
 
@@ -240,10 +223,9 @@ def run_rounds(
         peers: The trainers.
         start: The initial weights, by name.
         delay_steps: The steps that a peer makes between sending a delta and receiving the update.
-        nesterov: An outer optimizer that is applied to each update.
     """
     loops = [
-        OuterLoop(manifest, fragment, flatten(dict(start), fragment), nesterov)
+        OuterLoop(manifest, fragment, flatten(dict(start), fragment))
         for fragment in layout_for(manifest).fragments
     ]
     updates: list[FragmentUpdate] = []

@@ -9,9 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import decentra
-from decentra.deltas.fragments.layout import build_layout
-from decentra.deltas.fragments.vectors import FLOAT_BYTES
-from decentra.ids import DENSE
 from decentra.runs.run_dir import RunDir
 from tests.bench.launcher import Launcher
 from tests.bench.measure import report_progress
@@ -24,8 +21,6 @@ INNER_STEPS = 10
 # The peers wait for each round, so two runs have the same rounds however busy the machine is.
 SETTINGS = ("rounds.min_interval_s=0", "rounds.overlap=false")
 NUM_LARGE_LAYERS = 72  # 302 M parameters
-ALLOWED_FRAGMENTS = 3
-ALLOWED_EXTRA_MB = 100
 
 
 def measure(folder: Path, *, is_quick: bool) -> dict[str, Any]:
@@ -66,7 +61,7 @@ def measure_memory(folder: Path, *, is_quick: bool) -> dict[str, Any]:
     num_layers = 1 if is_quick else NUM_LARGE_LAYERS
     run = RunDir(folder / "run")
     model = make_stack(num_layers)
-    shapes = [(name, tuple(value.shape)) for name, value in model.named_parameters()]
+    num_params = sum(parameter.numel() for parameter in model.parameters())
     decentra.Swarm.create(run.root, model, inner_steps=2, settings=SETTINGS)
     del model
     with Launcher(folder) as launcher:
@@ -76,12 +71,9 @@ def measure_memory(folder: Path, *, is_quick: bool) -> dict[str, Any]:
         results = _results_of(job, launcher.log_path("job"))
 
     second = next(result for result in results if result["rank"] == 1)
-    layout = build_layout(shapes, module_of=lambda _name: DENSE)
-    fragment_mb = FLOAT_BYTES * max(fragment.num_elements for fragment in layout.fragments) / 1e6
     return {
         "second_rank_mb": second["added_bytes"] / 1e6,
-        "second_rank_allowed_mb": ALLOWED_FRAGMENTS * fragment_mb + ALLOWED_EXTRA_MB,
-        "sharded_params": layout.num_elements,
+        "sharded_params": num_params,
         "sharded_rounds": second["num_rounds"],
     }
 

@@ -46,7 +46,6 @@ from decentra.monitoring.doctor.forecast import up_bytes_per_round, with_round_d
 from decentra.runs.weight_average import num_averaged_rounds
 from tests.bench.lab import (
     FragmentWeights,
-    Nesterov,
     Peer,
     describe_run,
     model_with,
@@ -71,7 +70,6 @@ EVALUATION_STEPS = 40
 NUM_HELD_OUT_WINDOWS = 128
 HELD_OUT_FRACTION = 5 / 256  # of the files
 MAX_FILE_BYTES = 60_000
-EXACT_CODEC = {"codec": {"name": "fp32"}}
 
 Curve = list[tuple[float, float]]  # pairs of steps or seconds, and the held-out loss
 
@@ -90,7 +88,6 @@ class Job:
     num_peers: int
     num_steps: int
     delay_steps: int = 0
-    nesterov: Nesterov | None = None
 
 
 class Swarm(NamedTuple):
@@ -102,10 +99,9 @@ class Swarm(NamedTuple):
 
 
 class Baseline(NamedTuple):
-    """Identifies the job of a single machine by its batch size, or of DiLoCo by its peers."""
+    """Identifies the job of a single machine."""
 
-    kind: str
-    size: int
+    batch_size: int
     seed: int
 
 
@@ -177,7 +173,7 @@ def train(job: Job) -> Curve:
     windows_BT1 = held_out.next_batch(NUM_HELD_OUT_WINDOWS)
 
     inner_steps = manifest.rounds.inner_steps
-    rounds = run_rounds(manifest, peers, start, job.delay_steps, job.nesterov)
+    rounds = run_rounds(manifest, peers, start, job.delay_steps)
     history: deque[FragmentWeights] = deque(maxlen=num_averaged_rounds(10**6))
     curve: Curve = []
     for num_rounds, weights in enumerate(islice(rounds, ceil(job.num_steps / inner_steps)), 1):
@@ -257,21 +253,10 @@ def swarm_job(key: Swarm, step_s: float) -> Job:
 
 def single_job(key: Baseline) -> Job:
     settings = {
-        **EXACT_CODEC,
-        "sft": {"per_device_train_batch_size": key.size},
-    }  # one machine sends nothing
-    return Job(settings, key.seed, num_peers=1, num_steps=STEPS_BY_BATCH_SIZE[key.size])
-
-
-def diloco_job(key: Baseline) -> Job:
-    settings = {
-        **EXACT_CODEC,
-        "sft": {"per_device_train_batch_size": PEER_BATCH_SIZE},
-        "rounds": {"inner_steps": 50},
-        "outer": {"rule": "average", "merge": "mean"},
+        "codec": {"name": "fp32"},  # one machine sends nothing
+        "sft": {"per_device_train_batch_size": key.batch_size},
     }
-    nesterov = Nesterov(lr=0.7, momentum=0.9)
-    return Job(settings, key.seed, key.size, steps_of_swarm(key.size), nesterov=nesterov)
+    return Job(settings, key.seed, num_peers=1, num_steps=STEPS_BY_BATCH_SIZE[key.batch_size])
 
 
 def steps_of_swarm(num_peers: int) -> int:
@@ -291,20 +276,17 @@ class Experiment:
         self.jobs: dict[JobKey, Job] = {}
         self.curves: dict[JobKey, Curve] = {}
         for seed in self.seeds:
-            self._plan(seed, with_diloco=not is_quick)
+            self._plan(seed)
 
-    def _plan(self, seed: int, with_diloco: bool) -> None:
+    def _plan(self, seed: int) -> None:
         """Adds the jobs of one seed. Long ones come first, so that the workers end together."""
         for num_peers in reversed(self.swarm_sizes):
             for link in UPLINKS:
                 swarm = Swarm(num_peers, link, seed)
                 self.jobs[swarm] = swarm_job(swarm, self.step_s[PEER_BATCH_SIZE])
         for batch_size in reversed(self.batch_sizes):
-            single = Baseline("single", batch_size, seed)
+            single = Baseline(batch_size, seed)
             self.jobs[single] = single_job(single)
-        if with_diloco:
-            diloco = Baseline("DiLoCo", 4, seed)
-            self.jobs[diloco] = diloco_job(diloco)
 
     def train_all(self) -> None:
         with ProcessPoolExecutor(os.cpu_count()) as pool:
@@ -320,14 +302,14 @@ class Experiment:
         return [(num_steps * step_s, loss) for num_steps, loss in self.curves[key]]
 
     def single_curves(self, seed: int) -> list[Curve]:
-        return [self.over_seconds(Baseline("single", size, seed)) for size in self.batch_sizes]
+        return [self.over_seconds(Baseline(size, seed)) for size in self.batch_sizes]
 
     def row(self, num_peers: int, link: str) -> dict[str, Any]:
         speedups = []
         excess_losses = []
         for seed in self.seeds:
             swarm = Swarm(num_peers, link, seed)
-            union = Baseline("single", num_peers * PEER_BATCH_SIZE, seed)
+            union = Baseline(num_peers * PEER_BATCH_SIZE, seed)
             speedups.append(speedup(self.single_curves(seed), self.over_seconds(swarm)))
             excess_losses.append(self._final_loss(swarm) / self._final_loss(union) - 1)
         first = Swarm(num_peers, link, self.seeds[0])
@@ -361,7 +343,7 @@ def main() -> None:
     baselines = {}
     for key, curve in experiment.curves.items():
         if isinstance(key, Baseline):
-            baselines[f"{key.kind} {key.size} {key.seed}"] = curve
+            baselines[f"single {key.batch_size} {key.seed}"] = curve
     result = {
         "rows": rows,
         "others": baselines,

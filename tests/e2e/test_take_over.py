@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import shutil
 from pathlib import Path
 
 import pytest
 
+from decentra.errors import Unreachable
+from decentra.protocol.auth.invite import parse_invite
+from decentra.runs.folder_reader import open_source
 from decentra.runs.run_dir import RunDir
 from decentra.storage.contacts import Contact, read_contacts
 from decentra.storage.files import Folder
@@ -27,6 +32,11 @@ def contacts_of(run: RunDir) -> tuple[Contact, ...]:
     return read_contacts(Folder(run.host))
 
 
+async def read_as_a_leaving_peer(invite: str, state_dir: Path) -> None:
+    async with open_source(parse_invite(invite), own_folder=state_dir) as reader:
+        await reader.status()
+
+
 def test_a_run_goes_on_with_a_new_host_and_the_old_one_stops(tmp_path: Path) -> None:
     with LocalCluster(tmp_path) as cluster:
         # If the host dies before anyone has its last update, the run waits for a rollback.
@@ -40,6 +50,7 @@ def test_a_run_goes_on_with_a_new_host_and_the_old_one_stops(tmp_path: Path) -> 
 
         cluster.wait_for("the host to save its contacts", lambda: len(contacts_of(old_run)) > 2)
         old_host.kill()
+        backup = RunDir(shutil.copytree(old_run.root, tmp_path / "backup"))
         lost = LostHost(read_log(old_run), [tmp_path / name for name in NAMES])
         applied = cluster.wait_for("the trainers to save their state", lost.applied_entries)
 
@@ -66,6 +77,14 @@ def test_a_run_goes_on_with_a_new_host_and_the_old_one_stops(tmp_path: Path) -> 
         results = [peer.wait_for_success() for peer in peers]
         pulled = cluster.run("pull", new_invite, tmp_path / "model")
         new_host.interrupt()
+
+        # Now that all have ended, a copy of the old host cannot learn that it was replaced.
+        stale_host = cluster.host(backup, name="stale-host").start()
+        stale_invite = cluster.invite_of(stale_host)
+        asyncio.run(read_as_a_leaving_peer(stale_invite, tmp_path / "without-a-log"))
+        with pytest.raises(Unreachable):
+            asyncio.run(read_as_a_leaving_peer(stale_invite, tmp_path / "anna"))
+        stale_host.interrupt()
 
         entries = read_log(new_run)
         assert lost.lost_fragments(applied, entries) == []
