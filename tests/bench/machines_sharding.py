@@ -18,7 +18,7 @@ TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--np
 PEER_MODULE = ("-m", "tests.bench.ranks_peer")
 TIMEOUT_S = 1200.0
 INNER_STEPS = 10
-# The peers wait for each round, so two runs have the same rounds however busy the machine is.
+# The peers wait for each round. A round does not wait for a straggler, so two runs may differ.
 SETTINGS = ("rounds.min_interval_s=0", "rounds.overlap=false")
 NUM_LARGE_LAYERS = 72  # 302 M parameters
 

@@ -31,7 +31,7 @@ _TEMPLATES = jinja2.Environment(
 )
 _TEMPLATES.filters |= {
     "fixed": lambda value, digits=2: f"{value:,.{digits}f}",
-    "percent": lambda value, digits=1: f"{100 * value:.{digits}f} %",
+    "percent": lambda value, digits=1: f"{100 * value:z.{digits}f} %",
     "mb": lambda num_bytes, digits=0: f"{num_bytes / 1e6:,.{digits}f} MB",
     "yes": lambda is_true: "yes" if is_true else "**no**",
 }
