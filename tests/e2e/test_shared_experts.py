@@ -146,7 +146,11 @@ def test_peers_train_the_full_weights_of_their_experts(is_shared: bool, tmp_path
         host.interrupt()
         cluster.assert_nothing_left()
 
-    assert anna_result["weights"] == ben_result["weights"] == pulled["weights"]
+    # With --max-steps a peer does not wait for the other's last update.
+    for result in (anna_result, ben_result):
+        (expert,) = result["experts"]
+        fragment = f"expert.{expert}/0"
+        assert result["weights"][fragment] == pulled["weights"][fragment]
     shared = {"shared"} if is_shared else set()
     (bens_expert,) = ben_result["experts"]
     assert changed_modules(tmp_path / "base", tmp_path / "all") == {"0", "1"} | shared
