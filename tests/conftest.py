@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
 import tempfile
+from collections.abc import Generator
+from types import FrameType
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -45,6 +48,27 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="FOLDER",
         help="one peer uses the torch from 'pip install --target FOLDER torch==...'",
     )
+
+
+class Timeout(pytest.fail.Exception, SystemExit):
+    """A failure that ends an event loop. asyncio would store another one in its task, and go on."""
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_timeout_set_timer() -> Generator[None, bool, bool]:
+    """Makes a timeout fail its test, even if it interrupts a task that nobody awaits."""
+    is_set = yield
+    fail_test = signal.getsignal(signal.SIGALRM)
+
+    def exit_test(number: int, frame: FrameType | None) -> None:
+        try:
+            fail_test(number, frame)
+        except pytest.fail.Exception as timeout:
+            raise Timeout(timeout.msg) from None
+
+    if callable(fail_test):  # `--timeout-method thread` uses no signal
+        signal.signal(signal.SIGALRM, exit_test)
+    return is_set
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
