@@ -22,6 +22,7 @@ from decentra.ids import STATISTICS
 from decentra.ipc.messages import StepReport, StopCalled
 from decentra.ipc.sidecar import DEFAULT_NAME, EXIT_TIMEOUT_S, launch_sidecar
 from decentra.ipc.sidecar_channel import SidecarChannel
+from decentra.models.hf.quantization import keep_differentiable
 from decentra.models.sharding import is_sharded
 from decentra.models.shared import SharedModel, shared_tensors
 from decentra.monitoring.progress_bar import format_bar
@@ -125,6 +126,7 @@ class Swarm:
         optimizer = getattr(optimizer, "original_optimizer", optimizer)
         _check_optimizer(optimizer)
 
+        keep_differentiable(model)
         self._model = SharedModel(model, shared_tensors(model, parameters), optimizer)
         if expected_batch_size is not None:
             _refuse_running_statistics(self._model)

@@ -26,7 +26,7 @@ from decentra.models.hf.files import CONFIG_FILE, INDEX_FILE, WEIGHTS_FILE, Tens
 from decentra.models.hf.hub import NO_WEIGHTS, download_config, download_weights
 from decentra.models.hf.hub_errors import map_hub_errors
 from decentra.models.hf.limits import run_with_limits
-from decentra.models.hf.quantization import prepare_loading
+from decentra.models.hf.quantization import keep_differentiable, prepare_loading
 
 MAX_LAYERS = 2048
 BUILD_CPU_S = 60
@@ -534,6 +534,7 @@ def add_lora(model: Any, config: Any) -> Any:
     """
     from peft import get_peft_model
 
+    keep_differentiable(model)
     return get_peft_model(model, config)
 
 

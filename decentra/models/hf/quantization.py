@@ -100,3 +100,24 @@ def prepare_loading(config: Any, arguments: Mapping[str, Any]) -> dict[str, Any]
         settings["bnb_4bit_compute_dtype"] = arguments["dtype"]
     config.quantization_config = settings
     return {key: value for key, value in arguments.items() if key != "quantization_config"}
+
+
+def keep_differentiable(model: Any) -> None:
+    """Keeps the 4-bit layers of a model fit for training.
+
+    On a CPU with AVX512-BF16, bitsandbytes would repack their weights at the first evaluation, for
+    a kernel without a backward pass. The layers below them would then get wrong gradients.
+
+    Raises:
+        ConfigError: That has happened already.
+    """
+    for layer in model.modules():
+        if not hasattr(layer, "support_avx512bf16_for_cpu"):
+            continue
+        layer.support_avx512bf16_for_cpu = False
+        if getattr(layer.weight.quant_state, "packing_format_for_cpu", False):
+            raise ConfigError(
+                "this 4-bit model was evaluated on the CPU, so bitsandbytes has repacked it and "
+                "its gradients would be wrong. Load it again, and evaluate it only once the Swarm "
+                "is made; for a Trainer, set eval_on_start=True"
+            )
