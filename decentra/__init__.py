@@ -6,6 +6,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from decentra.runtime.hub_kernels import block_bitsandbytes_kernels
+from decentra.runtime.telemetry import disable_telemetry
 
 __version__ = "0.2.0"
 __all__ = ["Swarm", "SwarmCallback"]
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
 
 # Here, because every process of decentra imports this module before it loads a model.
 block_bitsandbytes_kernels()
+disable_telemetry()
 
 _PLACES = {"Swarm": "decentra.swarm.swarm", "SwarmCallback": "decentra.swarm.callback"}
 
