@@ -125,7 +125,7 @@ class OrderHandler:
 
     def _names_with(self, invite: str) -> str:
         members = self.state.members.values()
-        return ", ".join(sorted(m.name for m in members if m.rights.invite == invite))
+        return ", ".join(sorted(m.name for m in members if m.has_used(invite)))
 
     def _find_peer(self, subject: Subject) -> PeerId:
         if subject.kind is SubjectKind.ID and is_peer_id(subject.value):

@@ -256,10 +256,15 @@ class AveragingServer:
         """
         applicant = Applicant(peer, join.role, join.process, join.name)
         if peer in self.service.coordinator.state.members:
+            with suppress(Refused):
+                applicant = self._with_invite(applicant, join)
             return applicant
         earlier = self._trust.earlier_admission(credentials, peer, self.identity.service_key.public)
         if earlier is not None and earlier.role is join.role:
             return replace(applicant, rights=self._trust.check_credentials(credentials).rights)
+        return self._with_invite(applicant, join)
+
+    def _with_invite(self, applicant: Applicant, join: Join) -> Applicant:
         if not join.token:
             return applicant
         token = self._trust.check_token(join.token, self.service.wall_clock())
@@ -274,6 +279,7 @@ class AveragingServer:
             rights=token.rights,
             max_uses=token.uses,
             is_replacement=token.is_replacement,
+            is_named=bool(token.name),
         )
 
     async def _command(self, request: bytes, _metadata: CallMetadata, context: Any) -> Message:

@@ -32,7 +32,7 @@ from decentra.protocol.auth.signed_log import (
     sign_entries,
 )
 from decentra.protocol.coordination import admission
-from decentra.protocol.coordination.admission import Applicant
+from decentra.protocol.coordination.admission import Applicant, admit
 from decentra.protocol.coordination.coordinator import Coordinator, Order
 from decentra.protocol.coordination.effects import Effect, Send, Write
 from decentra.protocol.messages import (
@@ -329,12 +329,11 @@ class Service:
             Refused: The peer may not join.
         """
         members = self.coordinator.state.members
-        if applicant.role is Role.OBSERVER or applicant.peer in members:
-            # Nothing has to be written, so neither a restart nor a full disk delays the answer.
-            self.coordinator.admit(applicant, _now())
-        elif 2 * self.signed_log.snapshot_bytes > log.MAX_ENTRY_BYTES:
-            raise Refused(f"the run is full: its log has no room beyond {len(members)} members")
-        else:
+        is_newcomer = applicant.role is not Role.OBSERVER and applicant.peer not in members
+        # If nothing has to be written, neither a restart nor a full disk delays the answer.
+        if is_newcomer or admit(self.coordinator.membership, applicant, _now()) is not None:
+            if 2 * self.signed_log.snapshot_bytes > log.MAX_ENTRY_BYTES:
+                raise Refused(f"the run is full: its log has no room beyond {len(members)} members")
             await self._submit(partial(self.coordinator.admit, applicant))
         member = self.coordinator.state.members.get(applicant.peer)
         return applicant.rights if member is None else member.rights

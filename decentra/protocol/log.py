@@ -88,7 +88,10 @@ NO_RIGHTS = Rights()
 
 @dataclass(frozen=True, slots=True)
 class Admitted:
-    """A peer has joined the run. It gets the experts and the place of the one it `replaces`."""
+    """A peer has joined the run, or a member has used another invite.
+
+    A newcomer gets the experts and the place of the member that it `replaces`.
+    """
 
     TAG: ClassVar[str] = "admitted"
 
@@ -315,10 +318,11 @@ class Member:
         peer: Its id.
         role: Its role.
         name: Its name, which no other member's resembles.
-        rights: What its invite allows.
+        rights: What its newest invite allows.
         experts: The experts that it trains.
         contributed: The number of commits up to its newest delta; 0 if it has none in the log.
         epochs: Its place after that delta, see `CommittedDelta`.
+        earlier_rights: Those of the invites that it used before.
     """
 
     peer: PeerId
@@ -328,6 +332,16 @@ class Member:
     experts: PerExpert[Expert] = ()
     contributed: Count = 0
     epochs: Epochs | None = None
+    earlier_rights: Many[Rights] = ()
+
+    @property
+    def all_rights(self) -> tuple[Rights, ...]:
+        """The rights of each invite that it has used, oldest first."""
+        return (*self.earlier_rights, self.rights)
+
+    def has_used(self, invite: str) -> bool:
+        """Returns whether it has used the invite with this id."""
+        return any(rights.invite == invite for rights in self.all_rights)
 
 
 @dataclass(frozen=True, slots=True)

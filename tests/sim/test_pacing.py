@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from decentra.ids import PeerId
+from decentra.ids import FragmentId, PeerId
+from decentra.peer.sending.delta_pusher import OutgoingDelta
 from decentra.protocol import log
+from decentra.protocol.bounds import MAX_EPOCHS
 from tests.sim.clock import now, run
 from tests.sim.invariants import check_all
 from tests.sim.small_run import ANNA, BEN, CLEO, HOST, experts_only
@@ -207,5 +210,74 @@ def test_stop_waits_for_the_last_step_of_a_present_peer() -> None:
         assert "waits for anna" in world.coordinator.waits_for(now())
         await until_over(world, world.manifest.patience_s)
         assert world.state.num_tokens == trainer.totals.num_tokens
+
+    run(scenario())
+
+
+def test_after_stop_and_resume_the_first_peer_back_waits_for_the_other() -> None:
+    async def scenario() -> None:
+        world = hosted(2, rounds={"overlap": False, "inner_steps": 20})
+        for peer in (ANNA, BEN):
+            world.start(peer, steps_per_epoch=50, step_s=1.0)
+        await until_progress(world, 0.3)
+        await asyncio.sleep(3)
+        await world.order("stop", "enough for today")
+        await until_over(world, 100)
+        await world.service.command("resume", "")
+        world.start(HOST, world.machines[HOST].role)
+        world.start(ANNA)
+        await asyncio.sleep(0.8 * PATIENCE_S)
+        assert world.state.progress <= 0.1
+
+    run(scenario())
+
+
+def test_many_peers_with_epochs_take_no_turns() -> None:
+    async def scenario() -> None:
+        world = hosted(18, shapes=[("embed.weight", (32, 16))], model={"num_experts": 1})
+        for index in range(18):
+            world.start(PeerId(f"peer{index}"), steps_per_epoch=50)
+        await until_progress(world, 0.05)
+        assert not world.coordinator.plan.current_trainers
+
+    run(scenario())
+
+
+def test_an_offline_peer_makes_no_more_steps_than_one_delta_counts_for() -> None:
+    async def scenario() -> None:
+        world = hosted(2, rounds={"overlap": False, "inner_steps": 10})
+        for peer in (ANNA, BEN):
+            world.start(peer, steps_per_epoch=2000, step_s=1.0)
+        await until_progress(world, 0.01)
+        world.cut(BEN, None)
+        num_steps = steps_of(world, BEN)
+        await asyncio.sleep(0.9 * PATIENCE_S)
+        assert steps_of(world, BEN) <= num_steps + 20
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("false_place", [None, 0.0, MAX_EPOCHS])
+def test_a_false_place_neither_falls_nor_leaps(false_place: float | None) -> None:
+    async def scenario() -> None:
+        world = World()
+        world.start_host()
+        for peer in (ANNA, BEN):
+            world.start(peer, steps_per_epoch=100, max_steps=100)
+        await world.until(lambda: world.state.epochs > 0.2)
+        before = world.state.members[BEN]
+        pusher = world.agent(BEN).sender.pusher
+        honest = pusher.outgoing
+
+        def forged(fragment: FragmentId, delta: Any) -> OutgoingDelta:
+            header, packet = honest(fragment, delta)
+            delta_id = replace(header.delta_id, epochs=false_place)
+            return OutgoingDelta(replace(header, delta_id=delta_id), packet)
+
+        pusher.outgoing = forged
+        await asyncio.sleep(20)
+        assert world.state.members[BEN].contributed > before.contributed
+        for claim in (world.state.members[BEN], *world.state.merged_deltas[BEN].values()):
+            assert 0.1 <= claim.epochs <= world.state.epochs + 1
 
     run(scenario())

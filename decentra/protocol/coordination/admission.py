@@ -28,6 +28,7 @@ class Applicant:
         rights: What its invite allows.
         max_uses: How many peers that invite admits; None if the peer was admitted before.
         is_replacement: Its invite gives it the place of the member that has this name.
+        is_named: The name is that on its invite.
     """
 
     peer: PeerId
@@ -37,6 +38,7 @@ class Applicant:
     rights: log.Rights = log.NO_RIGHTS
     max_uses: int | None = None
     is_replacement: bool = False
+    is_named: bool = False
 
 
 def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admitted | None:
@@ -44,7 +46,7 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
 
     Returns:
         The entry that admits a newcomer. If its name is taken, it gets one with a number. None
-        for an observer, of which no record is kept, and for a member, which keeps its name.
+        for an observer, of which no record is kept, and for a member without a new invite.
 
     Raises:
         Refused: The peer may not join.
@@ -60,9 +62,10 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
         raise RunOver(describe_over(state.stop_reason or ""))
     if member is not None:
         _check_single_process(membership, member, applicant.process, now)
-        if not is_observer:
-            _check_role(member, applicant.role)
-        return None
+        if is_observer:
+            return None
+        _check_role(member, applicant.role)
+        return _use_another_invite(state, member, applicant)
 
     if state.manifest.admission.mode == "invited" and not rights.invite:
         raise Refused("this run admits invited peers only; ask its organiser for an invite")
@@ -75,6 +78,24 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
         return log.Admitted(applicant.peer, former.role, former.name, rights, former.peer)
     _check_not_full(membership, now)
     return log.Admitted(applicant.peer, applicant.role, _free_name(state, applicant), rights)
+
+
+def _use_another_invite(
+    state: RunState, member: log.Member, applicant: Applicant
+) -> log.Admitted | None:
+    """An invite that a member shows is used up, so that it is revoked with that member."""
+    if applicant.max_uses is None or member.has_used(applicant.rights.invite):
+        return None
+    if applicant.is_named and state.member_named(applicant.name) != member:
+        raise Refused(
+            f"this invite is for {applicant.name}, but this state directory is {member.name}'s; "
+            "give another --dir"
+        )
+    try:
+        _check_invite_has_room(state, applicant)
+    except Refused:
+        return None  # it admits nobody, and a member needs none
+    return log.Admitted(member.peer, member.role, member.name, applicant.rights)
 
 
 def check_hello(membership: Membership, hello: Hello, now: float) -> None:

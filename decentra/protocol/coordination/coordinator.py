@@ -128,7 +128,7 @@ class Coordinator:
     # ------------------------------------------------------------ events
 
     def admit(self, applicant: Applicant, now: float) -> list[Effect]:
-        """Lets a peer into the run. Admitting a peer again changes nothing.
+        """Lets a peer into the run. Doing so again with the same invite changes nothing.
 
         Raises:
             Refused: The peer may not join.
@@ -240,13 +240,12 @@ class Coordinator:
         return effects
 
     def _revoke(self, order: log.Revocation, now: float) -> list[Effect]:
-        """Revokes a peer with its personal invite, or an invite with all that came with it."""
+        """Revokes a peer with its personal invites, or an invite with all that came with it."""
         subjects = [order.subject]
         for member in self.state.members.values():
-            if member.rights.invite == order.subject:
+            if member.peer == order.subject or member.has_used(order.subject):
                 subjects.append(member.peer)
-            if member.peer == order.subject and member.rights.is_personal:
-                subjects.append(member.rights.invite)
+                subjects += [rights.invite for rights in member.all_rights if rights.is_personal]
         effects = []
         for subject in subjects:
             if subject not in self.state.revoked:

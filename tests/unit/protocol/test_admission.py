@@ -39,6 +39,7 @@ def join(coordinator: Coordinator, peer: PeerId, token: Token) -> None:
         rights=token.rights,
         max_uses=token.uses,
         is_replacement=token.is_replacement,
+        is_named=bool(token.name),
     )
     coordinator.admit(applicant, 0.0)
     greet(coordinator, peer)
@@ -91,3 +92,28 @@ def test_nobody_replaces_the_host() -> None:
     join(coordinator, ANNA, replace(REPLACING, name=names.HOST_NAME))
     assert coordinator.state.is_trusted(HOST)
     assert coordinator.state.members[ANNA].name != names.HOST_NAME
+
+
+@pytest.mark.parametrize("revoked", ["peer", "first", "second"])
+@pytest.mark.parametrize("name", ["anna", ""])
+def test_a_members_second_invite_counts_and_is_revoked_with_it(name: str, revoked: str) -> None:
+    second = Token(1, 0, name=name, max_experts=16, is_replacement=bool(name))
+    coordinator, _ = started(manifest())
+    for token in (PERSONAL, second, PERSONAL):
+        join(coordinator, ANNA, token)
+    assert coordinator.state.members[ANNA].rights.max_experts == 16
+    with pytest.raises(Refused, match="used up"):
+        join(coordinator, BEN, second)
+
+    subjects = {"peer": ANNA, "first": PERSONAL.id, "second": second.id}
+    coordinator.command(log.Revocation(subjects[revoked], "out"), 0.0)
+    assert coordinator.state.revoked == set(subjects.values())
+
+
+def test_a_member_cannot_use_up_the_invite_of_another_name() -> None:
+    bens = Token(uses=1, expires_at_s=0, name="ben")
+    coordinator, _ = started(manifest())
+    join(coordinator, ANNA, PERSONAL)
+    with pytest.raises(Refused, match="for ben, but this state directory is anna's"):
+        join(coordinator, ANNA, bens)
+    join(coordinator, BEN, bens)
