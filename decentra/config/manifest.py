@@ -1,15 +1,17 @@
 """The manifest: the rules that all peers of a run share.
 
-The names of its fields are hashed into the run's id, so renaming one changes the format.
+A run's id is the digest of the manifest's bytes as `decentra init` wrote them. So a later version
+can add a setting without changing any id, if its default is what older runs did.
 """
 
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from enum import StrEnum
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, PrivateAttr, model_validator
 
 from decentra.config.dataset import DatasetSpec, is_pinned_hub_name
 from decentra.config.expert_groups import even_shares, fixed_groups, movable_groups
@@ -113,6 +115,8 @@ class Manifest(FrozenConfig):
         description="versions of the libraries with which 'decentra init' built the model",
     )
 
+    _written: bytes | None = PrivateAttr(None)  # None if `to_bytes` would give the same anyway
+
     @model_validator(mode="after")
     def _check(self) -> Manifest:
         for key, value in self.model_dump().items():
@@ -146,14 +150,32 @@ class Manifest(FrozenConfig):
         if len(set(self.placement.frozen_experts)) == num_experts:
             raise ValueError("placement.frozen_experts names all experts; leave one to train")
 
-    def canonical_bytes(self) -> bytes:
-        """Returns JSON with sorted keys and no spaces, so equal manifests give equal bytes."""
+    # ------------------------------------------------------------ identity
+
+    def written_as(self, data: bytes) -> Self:
+        """Returns this manifest with the bytes that it was parsed from."""
+        manifest = self.model_copy()
+        if data != self.to_bytes():
+            manifest._written = data
+        return manifest
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """Returns a copy. With other rules it has other bytes, and so another id."""
+        manifest = super().model_copy(update=update, deep=deep)
+        if update:
+            manifest._written = None
+        return manifest
+
+    def to_bytes(self) -> bytes:
+        """Returns the bytes as they were written; for a new manifest, JSON with sorted keys."""
+        if self._written is not None:
+            return self._written
         fields = self.model_dump(mode="json")
         return json.dumps(fields, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
 
     def run_id(self) -> RunId:
-        """Returns the digest of the canonical bytes."""
-        return RunId(digest_of(self.canonical_bytes()))
+        """Returns the digest of `to_bytes`."""
+        return RunId(digest_of(self.to_bytes()))
 
     # ------------------------------------------------------------ files
 
@@ -201,12 +223,13 @@ class Manifest(FrozenConfig):
         """The codec of deltas.
 
         On a slow link it is better to send the largest changes often than all changes rarely
-        (tests/bench/LOG.md, 22 December 2026).
+        (tests/bench/LOG.md, 22 December 2026). A run with epochs has too few rounds to deliver
+        what a sparse codec holds back.
         """
         if self.codec.name is not None:
             return self.codec.name
         is_slow = bytes_per_s(self.rounds.up) < bytes_per_s(FAST_UPLINK)
-        return "topk256" if is_slow else "int2"
+        return "topk256" if is_slow and self.stop.epochs is None else "int2"
 
     @property
     def has_pretraining_loss(self) -> bool:

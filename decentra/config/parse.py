@@ -119,7 +119,7 @@ def manifest_from_bytes(data: bytes, where: str = "manifest") -> Manifest:
         raise ConfigError(f"{where}: not JSON: {error}") from None
     if not isinstance(raw, dict):
         raise ConfigError(f"{where}: expected a JSON object, got {type(raw).__name__}")
-    return parse_config(Manifest, raw, where)
+    return parse_config(Manifest, raw, where).written_as(data)
 
 
 def _explain(cls: type[BaseModel], problem: Any) -> str:

@@ -190,7 +190,8 @@ class CodecSpec(FrozenConfig):
 
     name: CodecName | None = Field(
         None,
-        description="codec of deltas; default: chosen from the uplink",
+        description="codec of deltas; default: chosen from the uplink. With int2, a fragment with "
+        "embeddings whose width is no multiple of 128 takes int4",
     )
     updates: CodecName | None = Field(
         None,

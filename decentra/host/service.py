@@ -188,7 +188,7 @@ def _sign_credentials(run: RunDir, manifest: Manifest, certificate: Certificate)
 def _check_manifest_unchanged(run: RunDir, manifest: Manifest) -> None:
     """Saves a copy of the manifest at the first start, and compares with it at later ones."""
     folder = Folder(run.host)
-    current = manifest.canonical_bytes()
+    current = manifest.to_bytes()
     original = folder.read(MANIFEST_FILE)
     if original is None:
         folder.replace(MANIFEST_FILE, current)

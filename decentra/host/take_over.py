@@ -56,7 +56,7 @@ def take_over(run: RunDir, source: Path) -> None:
     trust = TrustChain(manifest.run_id(), run.run_key().public)
     SignedLog(manifest, trust).extend(state.entries)  # before anything is written
 
-    Folder(run.root).replace(MANIFEST_FILE, manifest.canonical_bytes())
+    Folder(run.root).replace(MANIFEST_FILE, manifest.to_bytes())
     with locked_dir(run.host, "stop the host that runs in this folder first"):
         signed_log = SignedLog(manifest, trust)
         with closing(LogStore(run.host / LOG_FILE)) as store:

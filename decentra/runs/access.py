@@ -179,7 +179,7 @@ async def open_access(
                 raise
             events.emit("waiting", reason=f"{error}; going on with what this peer has")
             return stored_manifest
-        folder.replace(MANIFEST_FILE, manifest.canonical_bytes())
+        folder.replace(MANIFEST_FILE, manifest.to_bytes())
         folder.replace(CREDENTIALS_FILE, client.credentials)
         return manifest
 

@@ -100,7 +100,7 @@ async def remember_as_observer(
         if not _has_observer_of(invite):
             if not client.credentials:
                 await client.join(Role.OBSERVER, os.urandom(8).hex(), "status")
-            folder.replace(MANIFEST_FILE, manifest.canonical_bytes())
+            folder.replace(MANIFEST_FILE, manifest.to_bytes())
             folder.replace(OBSERVER_FILE, key.seed, client.credentials)
         if contacts != read_contacts(folder):
             write_contacts(folder, contacts)

@@ -292,7 +292,7 @@ def _defaults(
         outer_loop = defaults.ALL_WEIGHTS
         lr = defaults.ALL_WEIGHTS_LR
     elif sharing.placement is None:
-        outer_loop = defaults.adapter(weights.num_parameters, rules.rounds.up)
+        outer_loop = defaults.adapter(weights.num_parameters, rules)
         if rules.stop.epochs is not None:
             outer_loop = merge_settings(outer_loop, defaults.PACED_ADAPTER)
         lr = defaults.adapter_lr(size.hidden_size)

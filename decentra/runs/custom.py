@@ -64,9 +64,9 @@ def create_custom_run(
     options = {} if inner_steps is None else {"rounds": {"inner_steps": inner_steps}}
     is_adapter = 2 * weights.num_parameters < count_parameters(model)
     chosen = read_rules(run, None, options, settings or {})
-    uplink = parse_early_rules(chosen).rounds.up
+    early = parse_early_rules(chosen)
     rules = merge_settings(
-        defaults.adapter(weights.num_parameters, uplink) if is_adapter else defaults.ALL_WEIGHTS,
+        defaults.adapter(weights.num_parameters, early) if is_adapter else defaults.ALL_WEIGHTS,
         defaults.CUSTOM,
         {"kind": RunKind.CUSTOM, "placement": {"experts_per_peer": ceil(weights.num_experts / 2)}},
         chosen,

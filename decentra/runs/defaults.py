@@ -5,7 +5,7 @@ They are written into the run's manifest, so a change here affects no existing r
 
 from __future__ import annotations
 
-from decentra.config import Settings, merge_settings
+from decentra.config import Manifest, Settings, merge_settings
 from decentra.config.sections import bytes_per_s
 from decentra.config.sft import PRETRAINING_DEFAULTS
 
@@ -90,14 +90,17 @@ PACED_ADAPTER: Settings = {
 }
 
 
-def adapter(num_parameters: int, uplink: str) -> Settings:
+def adapter(num_parameters: int, rules: Manifest) -> Settings:
     """Returns the outer loop for an adapter of this size, which all peers train.
 
-    Where the uplink has the time, deltas are dense.
+    Where the uplink has the time, deltas are dense. With epochs they always are, see
+    `Manifest.codec_name`.
     """
     # A longer step learns a little faster and forgets three times as much (27 December 2026).
     common = {"outer": {"rule": "average", "lr": 1}, "rounds": {"inner_steps": 5}}
     for codec, bits in DENSE_CODEC_BITS.items():
-        if num_parameters * bits / 8 <= MAX_UPLOAD_S * bytes_per_s(uplink):
+        if num_parameters * bits / 8 <= MAX_UPLOAD_S * bytes_per_s(rules.rounds.up):
             return merge_settings(common, {"codec": {"name": codec}})
+    if rules.stop.epochs is not None:
+        return merge_settings(common, {"codec": {"name": "int2"}})
     return merge_settings(common, {"codec": {"name": "topk128", "updates": "topk256"}})

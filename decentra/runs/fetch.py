@@ -139,7 +139,7 @@ async def _download(reader: RunReader, folder: Path, *, with_weights: bool) -> N
     check_resources(manifest, folder, disk_bytes, memory_bytes)
 
     sanitiser.write(folder, await reader.small_files())
-    Folder(folder.parent).replace(MODEL_MANIFEST, manifest.canonical_bytes())
+    Folder(folder.parent).replace(MODEL_MANIFEST, manifest.to_bytes())
     if not with_weights:
         return
     if INDEX_FILE in missing:

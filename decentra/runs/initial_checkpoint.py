@@ -235,7 +235,7 @@ def write_run(
     if not run.run_key_file.exists():
         save_key(run.run_key_file, Keypair.generate())
     # The manifest comes last, because it is what marks a folder as a run.
-    Folder(run.root).replace(MANIFEST_FILE, manifest.canonical_bytes())
+    Folder(run.root).replace(MANIFEST_FILE, manifest.to_bytes())
     return manifest
 
 

@@ -108,7 +108,7 @@ def create_hub_run(hub: FakeHub, **options: Any) -> Run:
         name: (root / "initial_checkpoint" / parts[0]).read_bytes() for name, parts in files.items()
     }
     sanitiser.write(folder, contents)
-    (folder.parent / MODEL_MANIFEST).write_bytes(manifest.canonical_bytes())
+    (folder.parent / MODEL_MANIFEST).write_bytes(manifest.to_bytes())
     return Run(folder, manifest)
 
 

@@ -59,7 +59,7 @@ def test_no_message_accepts_a_path_as_a_digest() -> None:
     ],
 )
 def test_a_manifest_with_a_path_is_refused(fields: dict[str, object]) -> None:
-    valid = json.loads(Manifest(name="run").canonical_bytes())
+    valid = json.loads(Manifest(name="run").to_bytes())
     with pytest.raises(ConfigError, match="pattern"):
         manifest_from_bytes(json.dumps(valid | fields).encode())
 

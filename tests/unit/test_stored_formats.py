@@ -17,7 +17,7 @@ from decentra.deltas.compression.codec import CODECS
 from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.fragments.layout import build_layout
 from decentra.deltas.fragments.magnitude import Magnitude
-from decentra.ids import FragmentId, PeerId
+from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.protocol import log
 from decentra.protocol.messages import ResumePoint, Role, Term
 from decentra.protocol.shards import DealtShard
@@ -78,7 +78,16 @@ def test_the_stored_log_is_read_and_written_byte_for_byte() -> None:
 
 def test_the_stored_manifest_keeps_its_bytes_and_so_its_run_id() -> None:
     stored = (STORED / "manifest.json").read_bytes()
-    assert manifest_from_bytes(stored).canonical_bytes() == stored
+    assert manifest_from_bytes(stored).to_bytes() == stored
+
+
+def test_a_manifest_from_before_a_setting_existed_keeps_its_run_id() -> None:
+    fields = json.loads((STORED / "manifest.json").read_bytes())
+    del fields["outer"]["max_weight"]
+    written = json.dumps(fields).encode()
+    manifest = manifest_from_bytes(written)
+    assert manifest.run_id() == digest_of(written)
+    assert manifest.model_copy(update={"name": "another"}).run_id() != manifest.run_id()
 
 
 @pytest.mark.parametrize("codec", STORED_CODECS)

@@ -59,7 +59,12 @@ def is_hidden_matrix(name: str, shape: Sequence[int]) -> bool:
     expert.
     """
     is_matrix = len(shape) == 2 and min(shape) > 1
-    return is_matrix and not _TOKEN_TABLE_NAME.search(name) and not is_router(name)
+    return is_matrix and not is_token_table(name) and not is_router(name)
+
+
+def is_token_table(name: str) -> bool:
+    """Returns whether a parameter is an embedding or an output head, by the usual names."""
+    return _TOKEN_TABLE_NAME.search(name) is not None
 
 
 def is_router(name: str) -> bool:

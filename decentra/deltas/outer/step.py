@@ -43,9 +43,9 @@ from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.fragments.magnitude import TOLERANCE, Magnitude
-from decentra.deltas.outer.aggregation import stretch
+from decentra.deltas.outer.aggregation import is_token_table, stretch
 from decentra.deltas.outer.clipping import WeightedDelta, magnitude_of
-from decentra.ids import DENSE, STATISTICS, PeerId
+from decentra.ids import STATISTICS, PeerId
 
 # For running statistics: a variance that rounding makes negative would ruin the model.
 EXACT_CODEC = "fp32"
@@ -218,13 +218,14 @@ def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = F
     if is_last and codec in COARSE_CODECS:
         return DENSE_CODEC
     # int2 has no zero. In a block that spans two rows, it would move embeddings of unseen tokens.
-    if codec == "int2" and fragment.module == DENSE and _has_blocks_across_rows(fragment):
+    if codec == "int2" and _has_blocks_across_tokens(fragment):
         return DENSE_CODEC
     return codec
 
 
-def _has_blocks_across_rows(fragment: Fragment) -> bool:
-    widths = [slot.shape[-1] for slot in fragment.slots if len(slot.shape) > 1]
+def _has_blocks_across_tokens(fragment: Fragment) -> bool:
+    tables = [slot for slot in fragment.slots if is_token_table(slot.name)]
+    widths = [table.shape[-1] for table in tables if len(table.shape) > 1]
     return any(width % BLOCK_ELEMENTS for width in widths)
 
 

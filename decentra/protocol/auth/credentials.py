@@ -280,7 +280,7 @@ def verify_statement(
 
 def sign_manifest(run_key: Keypair, manifest: Manifest) -> bytes:
     """Returns the manifest as a statement that the run key has signed."""
-    return sign_bytes(run_key, MANIFEST_KIND, manifest.run_id(), manifest.canonical_bytes())
+    return sign_bytes(run_key, MANIFEST_KIND, manifest.run_id(), manifest.to_bytes())
 
 
 def sign_token(run_key: Keypair, run: RunId, token: Token) -> bytes:

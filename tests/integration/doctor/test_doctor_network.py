@@ -73,7 +73,7 @@ async def serve_run(
     run, manifest = scratch_run(root / "run", SMALL_MODEL)
     if copied_manifest is not None:
         manifest = copied_manifest
-        (run.root / "manifest.json").write_bytes(manifest.canonical_bytes())
+        (run.root / "manifest.json").write_bytes(manifest.to_bytes())
     events = network.DiscardedEvents()
     async with averaging_service(run, manifest, "127.0.0.1:0", events) as running:
         service = f"127.0.0.1:{running.port}"

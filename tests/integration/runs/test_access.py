@@ -210,7 +210,7 @@ def test_a_take_over_believes_only_what_is_signed_in_a_peers_folder(
     run: RunDir, tmp_path: Path
 ) -> None:
     peer = Folder(tmp_path / "peer")
-    peer.replace(peer_state.MANIFEST_FILE, run.manifest().canonical_bytes())
+    peer.replace(peer_state.MANIFEST_FILE, run.manifest().to_bytes())
     peer.replace(peer_state.RUN_KEY_FILE, run.run_key().public)
     successor = RunDir(tmp_path / "successor")
     Folder(successor.root).replace(run.run_key_file.name, run.run_key_file.read_bytes())

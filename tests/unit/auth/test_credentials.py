@@ -194,7 +194,7 @@ def test_the_credentials_of_a_revoked_peer_are_refused() -> None:
 
 
 def test_the_run_id_is_the_digest_of_the_manifest() -> None:
-    assert digest_of(MANIFEST.canonical_bytes()) == RUN
+    assert digest_of(MANIFEST.to_bytes()) == RUN
 
 
 def test_only_the_manifest_of_the_run_signed_by_its_key_is_accepted() -> None:

@@ -8,7 +8,8 @@ import pytest
 from typer.testing import CliRunner
 
 from decentra.cli.commands import app
-from decentra.config import Manifest, load_toml
+from decentra.config import Manifest, StopSpec, load_toml
+from decentra.runs import defaults
 from decentra.runs.run_dir import RunDir
 
 
@@ -61,3 +62,11 @@ def test_a_toml_with_a_byte_order_mark_is_read(encoding: str, tmp_path: Path) ->
     source = tmp_path / "run.toml"
     source.write_text('name = "Zo\u00eb"\n', encoding)
     assert init(tmp_path / "run", "--from", str(source)).name == "Zo\u00eb"
+
+
+def test_a_run_with_epochs_gets_a_dense_codec_on_any_link(tmp_path: Path) -> None:
+    slow = ("--upload", "8kbit", "--epochs", "2")
+    assert init(tmp_path / "scratch", *slow).codec_name == "int2"
+
+    rules = Manifest(name="large", stop=StopSpec(epochs=3))
+    assert defaults.adapter(42_000_000, rules)["codec"] == {"name": "int2"}

@@ -154,6 +154,11 @@ def test_a_run_with_int2_does_not_move_embeddings_of_unseen_tokens(
     assert unseen_rows.abs().max() <= 1e-37
 
 
+def test_a_run_with_int2_sends_an_adapter_in_two_bits() -> None:
+    fragment = fragment_of({"q.lora_A.weight": (16, 576), "q.lora_B.weight": (576, 16)})
+    assert codec_of_deltas(fragment, make_manifest("int2")) == "int2"
+
+
 @pytest.mark.parametrize("coarse", ["int2", "topk64"])
 def test_an_update_is_dense_once_half_of_its_deltas_are(coarse: str) -> None:
     fragment = large_fragment()
