@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
@@ -16,15 +16,23 @@ from decentra.runtime import activity
 @activity.announce("loading the model")
 def generate(
     checkpoint: CheckpointArg,
-    prompt: Annotated[str, typer.Argument(help="text to continue")] = "The ",
+    prompt: Annotated[str, typer.Argument(help="a question, or a text to continue")] = "The ",
+    system: Annotated[
+        str | None,
+        typer.Option(help="the system prompt that your chats had"),
+    ] = None,
+    kind: Annotated[
+        Literal["chat", "completion", "text"] | None,
+        typer.Option("--format", help="only chat uses the template; default: as it was trained"),
+    ] = None,
     num_tokens: Annotated[
         int,
         typer.Option(min=1, max=100_000, help="the most tokens to add"),
     ] = 200,
     temperature: Annotated[
-        float,
-        typer.Option(min=0.0, help="0 always takes the likeliest token"),
-    ] = 0.8,
+        float | None,
+        typer.Option(min=0.0, help="default: 0, the likeliest token; for base models 0.8"),
+    ] = None,
     top_k: Annotated[
         int | None,
         typer.Option(min=1, help="sample from this many of the likeliest tokens"),
@@ -32,7 +40,7 @@ def generate(
     seed: Annotated[int, typer.Option(help="for sampling")] = 0,
     as_json: JsonOpt = False,
 ) -> None:
-    """Continue a text with a model, or ask a chat model a question.
+    """Ask a model a question or continue a text, in the format that it was trained on.
 
     Example: decentra generate my-model "Once upon a time"
     """
@@ -41,16 +49,21 @@ def generate(
     with activity.step(activity.LOADING_LIBRARIES):
         from decentra.tools.inference import generate_text
 
-    text = generate_text(
+    generation = generate_text(
         checkpoint,
         prompt,
         num_tokens=num_tokens,
         temperature=temperature,
         top_k=top_k,
         seed=seed,
+        kind=kind,
+        system=system,
         report=print_note,
     )
     if as_json:
-        print_json({"ok": True, "prompt": prompt, "text": text})
+        print_json(
+            {"ok": True, "prompt": prompt, "format": generation.kind, "text": generation.text}
+        )
     else:
-        print(prompt + without_escapes(text))
+        separator = "\n" if generation.kind == "chat" else ""
+        print(prompt + separator + without_escapes(generation.text))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 LEAVES_YOUR_MACHINE = (
     "changes of weights (deltas), computed from your data; "
-    "losses; counts of steps and tokens; your addresses and your name"
+    "losses; counts of steps and tokens; the format of your rows; your addresses and your name"
 )
 _ORGANISER = (
     "writes the program that reads your rows (model, tokenizer, chat template, batch size), "

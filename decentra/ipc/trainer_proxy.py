@@ -107,7 +107,7 @@ class TrainerProxy:
         memory: The vectors through which weights travel, from `start` on.
         totals: The trainer's newest report.
         trained: The fragments that this peer trains.
-        has_evaluated: Set when `totals` has a new evaluation. The peer clears it.
+        has_news: Set when `totals` has a new evaluation or format. The peer clears it.
         evaluation_wanted: Set when the trainer waits for `serve_evaluation`. The peer clears it.
         is_paused: True until `start_training`.
         shard_report: See `StepReport.shards`.
@@ -134,7 +134,7 @@ class TrainerProxy:
         self.trained: frozenset[FragmentId] = frozenset()
         self._on_steps: Callable[[], None] = lambda: None
         self.evaluation_wanted = asyncio.Event()
-        self.has_evaluated = asyncio.Event()
+        self.has_news = asyncio.Event()
         self.is_paused = True
         self.shard_report: ShardReport | None = None
         self.is_finished = False
@@ -274,8 +274,9 @@ class TrainerProxy:
     def _record(self, report: messages.StepReport) -> None:
         self.shard_report = report.shards
         measured = (_if_finite(report.held_out_loss), _if_finite(report.initial_held_out_loss))
-        if report.held_out_round != self.totals.held_out_round:
-            self.has_evaluated.set()
+        has_new_format = report.stats.prompt_format != self.totals.stats.prompt_format
+        if has_new_format or report.held_out_round != self.totals.held_out_round:
+            self.has_news.set()
         self.totals = replace(
             self.totals,
             held_out_losses=measured,

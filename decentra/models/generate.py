@@ -39,7 +39,7 @@ def generate(
         ConfigError: The model has no embedding for a token of the prompt.
     """
     check_tokens(model, prompt_T)
-    sampling: dict[str, Any] = {"do_sample": False}
+    sampling: dict[str, Any] = {"do_sample": False, "repetition_penalty": 1.0}
     if temperature:
         sampling = {"do_sample": True, "temperature": temperature, "top_k": top_k or 0}
     eos = model.generation_config.eos_token_id

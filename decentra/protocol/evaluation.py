@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import ClassVar
 
+from decentra.config.prompt_format import PromptFormat
 from decentra.ids import PeerId
 from decentra.protocol.bounds import Count, Label, Loss, Rate, Seconds
 
@@ -22,6 +23,7 @@ class TrainingStats:
         initial_general_loss: The loss of the base model on the same text.
         best_held_out_loss: Its lowest held-out loss so far.
         is_overfitting: See `swarm.evaluation.is_overfitting`.
+        prompt_format: The format of most of its rows.
     """
 
     num_rows: Count | None = None
@@ -32,6 +34,7 @@ class TrainingStats:
     initial_general_loss: Loss | None = None
     best_held_out_loss: Loss | None = None
     is_overfitting: bool = False
+    prompt_format: PromptFormat | None = None
 
     @property
     def forgetting(self) -> float | None:

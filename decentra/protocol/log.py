@@ -16,6 +16,7 @@ from enum import Enum
 from itertools import zip_longest
 from typing import ClassVar, get_args
 
+from decentra.config.prompt_format import PromptFormat
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.errors import IntegrityError
 from decentra.ids import (
@@ -128,6 +129,16 @@ class Placed:
 
     peer: PeerId
     experts: PerExpert[Expert]
+
+
+@dataclass(frozen=True, slots=True)
+class Declared:
+    """A trainer's deltas come from rows of this format from now on, by its own account."""
+
+    TAG: ClassVar[str] = "declared"
+
+    peer: PeerId
+    prompt_format: PromptFormat
 
 
 @dataclass(frozen=True, slots=True)
@@ -323,6 +334,7 @@ class Member:
         contributed: The number of commits up to its newest delta; 0 if it has none in the log.
         epochs: Its place after that delta, see `CommittedDelta`.
         earlier_rights: Those of the invites that it used before.
+        prompt_format: See `Declared`.
     """
 
     peer: PeerId
@@ -333,6 +345,7 @@ class Member:
     contributed: Count = 0
     epochs: Epochs | None = None
     earlier_rights: Many[Rights] = ()
+    prompt_format: PromptFormat | None = None
 
     @property
     def all_rights(self) -> tuple[Rights, ...]:
@@ -410,6 +423,7 @@ Entry = (
     | Admitted
     | InviteClosed
     | Placed
+    | Declared
     | Dealt
     | Revocation
     | Commit

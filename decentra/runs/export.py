@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
+import warnings
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
@@ -11,14 +13,17 @@ from pathlib import Path
 from typing import Any
 
 from decentra.config import Manifest
+from decentra.config.prompt_format import PromptFormat, usual_format
 from decentra.errors import ConfigError
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE, copy_model
+from decentra.models.hf.format_file import write_prompt_format
 from decentra.models.hf.pretrained import load_model_config
 from decentra.models.hf.tokenizer import check_chat_template_files
 from decentra.monitoring.doctor.forecast import FLOAT_BYTES
 from decentra.monitoring.doctor.machine import check_resources
 from decentra.protocol import log
 from decentra.protocol.auth.invite import Invite
+from decentra.protocol.run_state import RunState
 from decentra.runs.fetch import cache_model
 from decentra.runs.fetch_weights import (
     FetchedWeights,
@@ -126,6 +131,7 @@ async def _export(
     else:
         base = await _provide_base_model(reader, options, folder)
         details["base"] = write_result(folder, trained, base)
+    write_prompt_format(folder, _trained_format(status.state))
 
     return {
         "num_parameters": trained.count_parameters(is_merged=options.is_merged),
@@ -133,6 +139,21 @@ async def _export(
         "num_bytes": FLOAT_BYTES * weights.layout.num_elements,
         **details,
     }
+
+
+def _trained_format(state: RunState) -> PromptFormat | None:
+    """Returns the format that most peers trained on, and warns if others had another kind."""
+    members = [member for member in state.members.values() if member.peer not in state.revoked]
+    formats = Counter(member.prompt_format for member in members if member.prompt_format)
+    usual = usual_format(formats)
+    kinds = sorted({prompt_format.kind for prompt_format in formats})
+    if usual is not None and len(kinds) > 1:
+        warnings.warn(
+            f"the peers trained on different formats: {', '.join(kinds)}. "
+            f"'decentra generate' uses {usual.kind}, unless you give it --format",
+            stacklevel=1,
+        )
+    return usual
 
 
 def _has_base_model(manifest: Manifest) -> bool:

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from decentra.config import parse_settings
+from decentra.config.prompt_format import PromptFormat
 from decentra.errors import ConfigError, DecentraError, ExitCode
 from decentra.ids import STATISTICS
 from decentra.ipc.messages import StepReport, StopCalled
@@ -74,6 +75,7 @@ class Swarm:
             If False, run ahead, and leave as soon as the others have this peer's last steps.
         min_peers: `join` waits until the run has this many peers.
         timeout_s: How long the host may be silent. After that `join` raises and `finish` warns.
+        prompt_format: `PreparedRows.prompt_format`, in which `decentra generate` then asks.
         options: Further options of `decentra join`, such as `("--up", "5mbit")`, or
             `("--verbose",)` for a full log.
 
@@ -105,6 +107,7 @@ class Swarm:
         wait_for_others: bool = True,
         min_peers: int = 1,
         timeout_s: float = 120.0,
+        prompt_format: PromptFormat | None = None,
         options: Sequence[str] = (),
     ) -> None:
         self.loss: float | None = None
@@ -112,7 +115,7 @@ class Swarm:
         self.held_out_loss: float | None = None
         self.held_out_curve: list[tuple[int, float]] = []
         self.initial_held_out_loss: float | None = None
-        self.stats = TrainingStats()
+        self.stats = TrainingStats(prompt_format=prompt_format)
         self._evaluated_round = 0
         for steps in (total_steps, steps_per_epoch):
             if steps is not None and not 1 <= steps < math.inf:

@@ -38,6 +38,7 @@ from decentra.models.hf import sanitiser
 from decentra.models.hf.adapter_loading import add_isolated_adapter
 from decentra.models.hf.card import read_licence
 from decentra.models.hf.files import README_FILE, hash_file, read_json, save_tensors
+from decentra.models.hf.format_file import read_prompt_format, write_prompt_format
 from decentra.models.hf.hub import download_adapter, resolve_model
 from decentra.models.hf.pretrained import load_model
 from decentra.models.hf.sanitiser import ADAPTER_CONFIG, ADAPTER_WEIGHTS
@@ -404,6 +405,7 @@ def _peft_name(number: int) -> str:
 
 def _copy_adapter(source: Path, target: Path) -> None:
     sanitiser.write(target, {ADAPTER_CONFIG: sanitiser.read(source, ADAPTER_CONFIG)})
+    write_prompt_format(target, read_prompt_format(source))
     for name in (ADAPTER_WEIGHTS, README_FILE):
         if (source / name).is_file():
             shutil.copyfile(source / name, target / name)

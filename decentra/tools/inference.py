@@ -6,17 +6,33 @@ Shapes: T tokens of the prompt, N new tokens.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import torch
 import transformers
 from torch import Tensor
 
+from decentra.config.prompt_format import PromptFormat, PromptKind
 from decentra.errors import ConfigError
 from decentra.models.generate import generate
-from decentra.models.hf.tokenizer import check_chat_template, load_tokenizer
+from decentra.models.hf.format_file import read_prompt_format
+from decentra.models.hf.tokenizer import PLAIN_TEMPLATE, load_tokenizer
 from decentra.runs.loading import load_for_inference
 from decentra.tools import adapter_routing
+from decentra.train.encoding import make_encoder
+from decentra.train.prompts import encode_prompt
+
+TEXT_TEMPERATURE = 0.8  # with the likeliest tokens, a model that is only pretrained repeats itself
+
+
+@dataclass(frozen=True)
+class Generation:
+    """What a model wrote, and the kind of prompt that it got."""
+
+    text: str
+    kind: PromptKind
 
 
 def generate_text(
@@ -24,45 +40,80 @@ def generate_text(
     prompt: str,
     *,
     num_tokens: int,
-    temperature: float,
+    temperature: float | None,
     top_k: int | None,
     seed: int,
+    kind: PromptKind | None = None,
+    system: str | None = None,
     report: Callable[[str], None] = lambda _message: None,
-) -> str:
-    """Returns a model's continuation of a prompt, or its answer if it has a chat template.
+) -> Generation:
+    """Prompts a model in the format that it was trained on, and returns what it writes.
 
     Args:
         folder: A model, an adapter, or what `model add-expert` wrote.
         prompt: The text to continue, or the question.
         num_tokens: The most tokens to add.
-        temperature: 0 always takes the likeliest token.
+        temperature: 0 always takes the likeliest token. None is 0 for a model with a chat
+            template, as every fine-tuned one has, and else `TEXT_TEMPERATURE`.
         top_k: Sample from this many of the likeliest tokens. None samples from all.
         seed: For sampling.
-        report: Is told which weights were chosen, if the folder has several.
+        kind: Overrides the format that the folder names.
+        system: The system prompt of a chat.
+        report: Gets notes for the user.
 
     Raises:
         ConfigError: The folder holds no model that can read this prompt.
         IntegrityError: Its files are damaged.
     """
     prompt = prompt.encode(errors="replace").decode()  # arguments may hold bytes that are no UTF-8
-    tokenizer: Any
+    system = system and system.encode(errors="replace").decode()
+    model = None
     if adapter_routing.has_routed_adapters(folder):
         routed_model = adapter_routing.RoutedAdapterModel(folder, load_for_inference)
         owner = routed_model.choose_owner(prompt)
         report(f"answered by {owner or 'the base model'}")
         tokenizer = routed_model.encoder.tokenizer
-        prompt_T = _encode_prompt(tokenizer, prompt)
         model = routed_model.activate(owner)
+        folder = folder / adapter_routing.ADAPTERS_FOLDER / owner
     else:
         check_model_folder(folder)
         tokenizer = load_tokenizer(folder)
-        prompt_T = _encode_prompt(tokenizer, prompt)
-        model = load_for_inference(folder)
 
+    prompt_format = choose_format(folder, tokenizer, kind)
+    if prompt_format.has_system_prompt and system is None:
+        report("the model was trained with a system prompt; give yours with --system")
+    if prompt_format.kind == "chat":
+        tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE
+    if temperature is None:
+        is_tuned = tokenizer.chat_template or prompt_format.kind != "text"
+        temperature = 0.0 if is_tuned else TEXT_TEMPERATURE
+    encoder = make_encoder(tokenizer, {}, folder, len(tokenizer))
+    prompt_T = torch.tensor(encode_prompt(encoder, prompt_format, prompt, system))
+
+    if model is None:
+        model = load_for_inference(folder)
     transformers.set_seed(seed)
     new_N = generate(model, prompt_T, num_tokens, temperature=temperature, top_k=top_k)
-    text = str(tokenizer.decode(new_N, skip_special_tokens=True))
-    return f"\n{text}" if tokenizer.chat_template else text
+    text = _decode_continuation(tokenizer, prompt_T, new_N)
+    repeats_space = prompt.endswith(" ") and not tokenizer.decode(prompt_T).endswith(" ")
+    if prompt_format.kind == "chat" or repeats_space:
+        text = text.removeprefix(" ")
+    return Generation(text, prompt_format.kind)
+
+
+def choose_format(folder: Path, tokenizer: Any, kind: PromptKind | None = None) -> PromptFormat:
+    """Returns the format that a folder names, or else the one that its tokenizer suggests.
+
+    Args:
+        folder: A model or an adapter.
+        tokenizer: Its tokenizer.
+        kind: The user's choice, which goes before both.
+    """
+    trained = read_prompt_format(folder)
+    if trained is not None and kind in (None, trained.kind):
+        return trained
+    kind = kind or ("chat" if tokenizer.chat_template else "text")
+    return PromptFormat(kind, has_reasoning=True)  # that leaves it to the model
 
 
 def check_model_folder(folder: Path) -> None:
@@ -71,23 +122,9 @@ def check_model_folder(folder: Path) -> None:
         raise ConfigError(f"{folder}: no such folder; get a model with 'decentra pull'")
 
 
-def _encode_prompt(tokenizer: Any, prompt: str) -> Tensor:
-    """Returns the tokens, int64 [T], in the tokenizer's chat template if it has one."""
-    if tokenizer.chat_template:
-        chat = [{"role": "user", "content": prompt}]
-        check_chat_template(tokenizer, [chat])
-        try:
-            encoded = tokenizer.apply_chat_template(
-                chat,
-                add_generation_prompt=True,
-                return_tensors="pt",
-                return_dict=True,
-            )
-        except Exception as error:  # a template is a program, and can fail in any way
-            raise ConfigError(f"the model's chat template fails: {error!s:.500}") from None
-    else:
-        encoded = tokenizer(prompt, return_tensors="pt")
-    prompt_T: Tensor = encoded["input_ids"][0]
-    if len(prompt_T) == 0:
-        raise ConfigError("the prompt gives no tokens; does the model's folder have its tokenizer?")
-    return prompt_T
+def _decode_continuation(tokenizer: Any, prompt_T: Tensor, new_N: Tensor) -> str:
+    """Decodes new tokens after their prompt, since SentencePiece drops a space at the start."""
+    options = {"skip_special_tokens": True, "clean_up_tokenization_spaces": False}
+    before = tokenizer.decode(prompt_T, **options)
+    whole: str = tokenizer.decode(torch.cat([prompt_T, new_N]), **options)
+    return whole[len(before) :]

@@ -112,6 +112,18 @@ class RowEncoder:
             return EncodedRow(skip_reason=f"no answer within {self._describe_limit()}")
         return EncodedRow(skip_reason="no tokens to learn")
 
+    def encode_beginning(self, text: str, *, is_chat: bool) -> list[int]:
+        """Returns the first tokens of a row that begins with this text, or rendered chat.
+
+        A space at its end is left out, if the tokenizer joins it with the next word.
+        """
+        tokens, _ = self._tokenize(TrainingText(text, []))
+        if text.endswith(" "):
+            continued, _ = self._tokenize(TrainingText(f"{text}the", []))
+            tokens = tokens[: common_prefix_length(tokens, continued)]
+        has_bos = tokens[: len(self._bos_ids)] == self._bos_ids
+        return tokens if is_chat or has_bos else self._bos_ids + tokens
+
     def _describe_limit(self) -> str:
         return f"{self.max_length} tokens, which --sft max_length=N changes"
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import mmap
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
@@ -20,6 +21,7 @@ from uuid import uuid4
 
 import numpy as np
 
+from decentra.config.prompt_format import PromptFormat, usual_format
 from decentra.data.normalize import DataRow
 from decentra.data.report import RowReport
 from decentra.data.rows import read_rows
@@ -31,6 +33,7 @@ from decentra.models.hf.limits import run_with_limits
 from decentra.runtime import activity
 from decentra.train.encoding import EncodedRow, RowEncoder, TokenSequence
 from decentra.train.packing import make_batches, pack
+from decentra.train.prompts import count_formats
 
 MIN_TRAINING_TOKENS = 8192  # stands for `MIN_TRAINING_ROWS` where rows are packed
 PROGRESS_INTERVAL_S = 5.0
@@ -52,12 +55,14 @@ class PreparedRows:
         held_out: The same for evaluation. None if the data is too small to spare any.
         report: What was read, left out and cut.
         example: The first usable row before packing.
+        prompt_format: The format of most usable rows, for `Swarm`.
     """
 
     train: Any
     held_out: Any
     report: RowReport
     example: TokenSequence
+    prompt_format: PromptFormat | None
 
 
 def prepare_rows(data: Sequence[str | Path], encoder: RowEncoder, folder: Path) -> PreparedRows:
@@ -74,7 +79,9 @@ def prepare_rows(data: Sequence[str | Path], encoder: RowEncoder, folder: Path) 
     """
     report = RowReport()
     rows = read_rows(data, report, encoder.text_column)
-    usable = keep_usable(encode_rows(rows, encoder, folder), report)
+    formats: Counter[PromptFormat] = Counter()
+    encoded = count_formats(encode_rows(rows, encoder, folder), formats)
+    usable = keep_usable(encoded, report)
     first = next(usable, None)
     if first is None:
         raise DataError(f"no row can be trained on; {report}")
@@ -85,7 +92,7 @@ def prepare_rows(data: Sequence[str | Path], encoder: RowEncoder, folder: Path) 
     if encoder.max_length and (encoder.is_packing or (first.is_text and encoder.joins_documents)):
         min_training_rows = MIN_TRAINING_TOKENS // encoder.max_length
     train, held_out = _hold_out(sequences, min_training_rows)
-    return PreparedRows(train, held_out, report, example)
+    return PreparedRows(train, held_out, report, example, usual_format(formats))
 
 
 def keep_usable(

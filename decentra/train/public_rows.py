@@ -7,11 +7,13 @@ each trains on its part of a batch.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
 from decentra.config.dataset import MAX_HELD_OUT_ROWS
+from decentra.config.prompt_format import PromptFormat, usual_format
 from decentra.data.normalize import DataRow
 from decentra.data.public import DOWNLOADING, DatasetReader, locate
 from decentra.data.report import RowReport
@@ -23,6 +25,7 @@ from decentra.swarm.swarm import Swarm
 from decentra.train.encoding import EncodedRow, TokenSequence
 from decentra.train.packing import pack
 from decentra.train.preparation import add_to_report, encode_rows, keep_usable, store_sequences
+from decentra.train.prompts import count_formats
 from decentra.train.run import Run
 
 MAX_UNUSABLE_ROWS = 10_000  # in a row
@@ -43,6 +46,7 @@ class PublicRows:
         dataset: The run's data set.
         sample: A few prepared rows. TRL looks at rows before the peer has joined and has shards.
         held_out: The prepared rows that no peer trains on; None in a very small data set.
+        prompt_format: The format of most of these rows.
 
     Raises:
         ConfigError: The run has no data set, or it is not allowed or cannot be read.
@@ -57,6 +61,7 @@ class PublicRows:
         self._reader = DatasetReader(self.dataset, source, ranks.broadcast_bytes)
         self._encoder = run.row_encoder(overrides)
         self._folder = run.folder
+        self._formats: Counter[PromptFormat] = Counter()
 
         self.held_out = self._prepare(self.dataset.held_out_rows, RowReport())
         last_rows = range(self.dataset.num_training_rows)[-NUM_SAMPLE_ROWS:]  # no further download
@@ -64,6 +69,7 @@ class PublicRows:
         self.sample = self._prepare(last_rows, report)
         if self.sample is None:
             raise DataError(f"no row can be trained on; {report}")
+        self.prompt_format = usual_format(self._formats)
 
     def stream(self, swarm: Swarm) -> Iterator[TokenSequence]:
         """Yields the sequences of this peer's shards until the training is over.
@@ -83,6 +89,7 @@ class PublicRows:
     def _prepare(self, numbers: range, report: RowReport) -> Any:
         """Returns None if no row is usable. Of long texts it keeps a few windows."""
         rows = encode_rows(self._reader.read_all(numbers), self._encoder, self._folder)
+        rows = count_formats(rows, self._formats)
         sequences = store_sequences(pack(keep_usable(rows, report), self._encoder), self._folder)
         if len(sequences) == 0:
             return None

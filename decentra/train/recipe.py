@@ -43,11 +43,13 @@ def make_trainer(
         print(prepared.report, file=sys.stderr)
         rows = prepared.train
         held_out = prepared.held_out
+        prompt_format = prepared.prompt_format
         stream = None
     else:
         public = PublicRows(run, peer.sft, peer.dataset)
         rows = public.sample
         held_out = public.held_out
+        prompt_format = public.prompt_format
         stream = public.stream
 
     plan = run.plan(
@@ -77,6 +79,7 @@ def make_trainer(
         processing_class=run.tokenizer(),
         run=run,
         stream=stream,
+        prompt_format=prompt_format,
         swarm_options=swarm_options,
     )
 

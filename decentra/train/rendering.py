@@ -90,6 +90,19 @@ class ChatRenderer:
                 errors.append(error)
         raise errors[0]
 
+    def render_prompt(self, chat: Chat, *, may_reason: bool) -> str:
+        """Returns the text before the next answer of a chat, and raises as `render` does.
+
+        Args:
+            chat: It ends with a question.
+            may_reason: If False, the text goes up to the answer's first word. It then includes the
+                empty reasoning that some templates put before an answer.
+        """
+        text = self.render([*chat, {"role": "assistant", "content": _PROBE}], len(chat))[0].text
+        if may_reason:
+            return self._apply(chat, is_prompt=True)
+        return text.rpartition(_PROBE)[0]
+
     def _render_answers(self, chat: Chat, answers: list[int]) -> list[TrainingText]:
         texts: list[TrainingText] = []
         num_checked = 0
@@ -229,6 +242,12 @@ def common_prefix_length(first: Sequence[Any], second: Sequence[Any]) -> int:
         if left != right:
             return index
     return min(len(first), len(second))
+
+
+def has_reasoning(message: ChatMessage) -> bool:
+    """Returns whether a message has reasoning, in its own field or in think tags."""
+    reasoning, _ = _split_reasoning(message)
+    return bool(reasoning)
 
 
 def _find_answers(chat: Chat) -> Iterator[int]:

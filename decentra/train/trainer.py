@@ -11,14 +11,17 @@ import math
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from itertools import count, islice
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 from torch import Tensor
 from trl import SFTConfig, SFTTrainer
 
+from decentra.config.prompt_format import PromptFormat
 from decentra.errors import ConfigError
 from decentra.models.experts import unfreeze_experts
+from decentra.models.hf.format_file import write_prompt_format
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import training_loss
 from decentra.runtime.ranks import Ranks
@@ -40,6 +43,7 @@ class SwarmTrainer(SFTTrainer):
     Args:
         run: The run that the model and the arguments come from.
         stream: Yields the rows of a public data set. `train_dataset` is then only a sample.
+        prompt_format: The format of the rows. The run and each saved model record it.
         swarm_options: Keyword arguments of `decentra.Swarm`. With None, it trains alone for
             `max_steps`.
         **arguments: Those of `SFTTrainer`.
@@ -71,12 +75,14 @@ class SwarmTrainer(SFTTrainer):
         *,
         run: Run,
         stream: Callable[[Swarm], Iterator[Row]] | None = None,
+        prompt_format: PromptFormat | None = None,
         swarm_options: Mapping[str, Any] | None = None,
         **arguments: Any,
     ) -> None:
         super().__init__(**arguments)
         self.manifest = run.manifest
         self.stream = stream
+        self._prompt_format = prompt_format
         self._refuse_unused_arguments()
         _check_same_rows(self.train_dataset, self.eval_dataset)
         _train_in_fp32(self.model)
@@ -98,6 +104,7 @@ class SwarmTrainer(SFTTrainer):
                 evaluator=make_evaluator(self, self.manifest),
                 total_steps=None,
                 steps_per_epoch=self.steps_per_epoch,
+                prompt_format=prompt_format,
                 **swarm_options,
             )
             self.add_callback(self.swarm_callback)
@@ -144,6 +151,12 @@ class SwarmTrainer(SFTTrainer):
             return super().prediction_step(*args, **kwargs)
         finally:
             self.aux_loss_enabled = was_enabled
+
+    def save_model(self, output_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
+        """Also saves the format of the rows."""
+        super().save_model(output_dir, *args, **kwargs)
+        if self.args.should_save:
+            write_prompt_format(Path(output_dir or self.args.output_dir), self._prompt_format)
 
     def floating_point_ops(self, inputs: Any) -> int:
         """Counts nothing: the estimate visits every matrix of every expert in each step."""

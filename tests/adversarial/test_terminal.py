@@ -33,7 +33,9 @@ def test_generated_text_has_no_escapes(tmp_path: Path) -> None:
     replace = decoders.Replace("e", f"\u200d\t{WRITES_CLIPBOARD}")
     tokenizer.decoder = decoders.Sequence([decoders.Fuse(), replace])
     tokenizer.save(file)
-    text = decentra("generate", str(tmp_path), "Hello", "--num-tokens", "40").out
+    text = decentra(
+        "generate", str(tmp_path), "Hello", "--num-tokens", "40", "--temperature", "0.8"
+    ).out
     assert "\u200d\t?]52" in text, "joiners and tabs belong to ordinary text"
 
 

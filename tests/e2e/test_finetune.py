@@ -122,3 +122,19 @@ def test_a_peer_has_exactly_the_losses_of_trl_until_its_first_round(tmp_path: Pa
     expected_losses = losses_of_trl_alone(tmp_path / BASE_FOLDER, ordered, settings)
     assert result["losses"] == expected_losses
     assert len(set(expected_losses)) == 5
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.trial
+def test_generate_gives_a_learnt_completion_even_from_a_peers_folder(tmp_path: Path) -> None:
+    data = write_jsonl(tmp_path / "facts.jsonl", [{"prompt": "a dog?", "completion": " lazy"}])
+    with LocalCluster(tmp_path) as cluster:
+        host = start_host(cluster, "--peers", "1", "--sft", "learning_rate=3e-3")
+        peer = cluster.peer("join", cluster.invite_of(host), "anna", "--data", str(data))
+        saved = Path(peer.start().wait_for_success(240)["model"])
+        host.interrupt()
+        pull = cluster.command(
+            "anna", "pull", str(saved.parent), str(tmp_path / "pulled"), "--json"
+        )
+        pull.start().wait_for_success(120)
+        assert cluster.run("generate", tmp_path / "pulled", "a dog?")["text"] == " lazy"

@@ -13,6 +13,7 @@ from typing import get_args
 import pytest
 
 from decentra.config import manifest_from_bytes
+from decentra.config.prompt_format import PromptFormat
 from decentra.deltas.compression.codec import CODECS
 from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.fragments.layout import build_layout
@@ -52,6 +53,7 @@ ENTRIES: list[log.Entry] = [
     log.Admitted(ANNA, Role.TRAINER, "anna", RIGHTS),
     log.InviteClosed("invite"),
     log.Placed(ANNA, (0, 1)),
+    log.Declared(ANNA, PromptFormat("chat")),
     log.Dealt((DealtShard(0, ANNA, 7), DealtShard(1, ANNA))),
     log.Commit((log.CommittedDelta(ANNA, "process", 1, 9),), (UPDATE,)),
     log.Advanced(0.25),

@@ -117,7 +117,7 @@ def download_adapter(source: str) -> Path:
         sanitiser.read(
             folder, sanitiser.ADAPTER_CONFIG
         )  # refuses an adapter before its weights are fetched
-        _download_if_listed(name, folder, [README_FILE])
+        _download_if_listed(name, folder, [README_FILE, sanitiser.PROMPT_FORMAT_FILE])
         return _download(name, folder.name, [sanitiser.ADAPTER_WEIGHTS])
 
 

@@ -17,9 +17,10 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 from decentra.config import ADAPTER
+from decentra.config.prompt_format import PromptFormat, PromptKind
 from decentra.errors import IntegrityError
 from decentra.models.hf.config_keys import (
     Json,
@@ -35,6 +36,7 @@ GENERATION_CONFIG = "generation_config.json"
 TOKENIZER_FILE = "tokenizer.json"
 TOKENIZER_CONFIG = "tokenizer_config.json"
 TEMPLATE_FILE = "chat_template.jinja"
+PROMPT_FORMAT_FILE = "prompt_format.json"
 TEMPLATES_FOLDER = "additional_chat_templates"
 EXPORTED_TENSORS_FILE = (
     "names.json"  # a `result.ExportedTensor` for each tensor of the exported model
@@ -414,6 +416,18 @@ def _filter_generation_config(values: Json, dropped: list[str]) -> Json:
     return _select(values, _is_generation_setting, dropped)
 
 
+def _filter_prompt_format(values: Json, dropped: list[str]) -> Json:
+    names = {field.name for field in dataclasses.fields(PromptFormat)}
+    known = _select(values, lambda key, _value: key in names, dropped)
+    has_flags = all(isinstance(known[key], bool | None) for key in known.keys() - {"kind"})
+    if known.get("kind") not in get_args(PromptKind) or not has_flags:
+        raise IntegrityError(
+            f"the model's {PROMPT_FORMAT_FILE}: expected a kind of prompt and flags, "
+            f"got {known!r:.200}; fetch the model again"
+        )
+    return known
+
+
 def _filter_processor_config(values: Json, dropped: list[str]) -> Json:
     """decentra loads no processor, but the users of a multimodal model do."""
     tokens = {}
@@ -553,6 +567,7 @@ _ONLY_IN_RUNS = (ADAPTER, EXPORTED_TENSORS_FILE, CHECKPOINT_FORMAT_FILE)
 _FILTERS: dict[str, Callable[[Json, list[str]], Json]] = {
     CONFIG_FILE: filter_config,
     GENERATION_CONFIG: _filter_generation_config,
+    PROMPT_FORMAT_FILE: _filter_prompt_format,
     TOKENIZER_CONFIG: _filter_tokenizer_config,
     "special_tokens_map.json": _filter_tokenizer_config,  # transformers takes any key there too
     "chat_template.json": _filter_tokenizer_config,

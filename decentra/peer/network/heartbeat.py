@@ -69,8 +69,8 @@ class HeartbeatSender:
         """Sends each evaluation at once. A fast trainer makes several between two heartbeats."""
         assert self._trainer is not None
         while True:
-            await self._trainer.has_evaluated.wait()
-            self._trainer.has_evaluated.clear()
+            await self._trainer.has_news.wait()
+            self._trainer.has_news.clear()
             self.send()
 
     def describe(self, hello: Hello) -> PeerView:

@@ -266,11 +266,24 @@ class Coordinator:
         trained_experts = {expert for trainer in trainers for expert in trainer.experts}
         entry = build_commit(state, reports, trained_experts)
         rounds_before = state.num_rounds
-        effects = self._write(entry, now)
+        effects = self._declare_formats(entry, now)
+        effects += self._write(entry, now)
         self.clipping.record(entry)
         self._committed_at = now
         if state.num_rounds > rounds_before:
             self.scheduler.on_round_end()
+        return effects
+
+    def _declare_formats(self, commit: log.Commit, now: float) -> list[Effect]:
+        """Logs the new formats of a commit's senders. Heartbeats alone cannot grow the log."""
+        senders = {sender.peer for sender in commit.senders} & self.state.members.keys()
+        effects = []
+        for trainer in self.admitted_trainers():
+            reported = trainer.counters.stats.prompt_format
+            if reported is None or trainer.peer not in senders:
+                continue
+            if reported != self.state.members[trainer.peer].prompt_format:
+                effects += self._write(log.Declared(trainer.peer, reported), now)
         return effects
 
     def _counts(self, report: UpdateReport) -> bool:

@@ -1,0 +1,105 @@
+"""Finds the format of rows, and makes prompts that begin exactly as rows of a format did."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from typing import TypeVar
+
+from decentra.config.prompt_format import PromptFormat
+from decentra.data.normalize import DataRow, UnusableRow
+from decentra.errors import ConfigError
+from decentra.models.hf.limits import run_with_limits
+from decentra.models.hf.tokenizer import TEMPLATE_CPU_S, TEMPLATE_MEMORY_BYTES, Chat
+from decentra.train.encoding import EncodedRow, RowEncoder
+from decentra.train.rendering import ChatRenderer, has_reasoning
+
+T = TypeVar("T")
+
+
+def format_of(row: DataRow) -> PromptFormat:
+    """Returns the format of a usable row."""
+    values = row.values
+    if "text" in values:
+        return PromptFormat("text")
+    if isinstance(values.get("prompt"), str):
+        return PromptFormat("completion")
+    chat = values.get("messages") or values["prompt"] + values["completion"]
+    enable_thinking = values.get("chat_template_kwargs", {}).get("enable_thinking")
+    return PromptFormat(
+        "chat",
+        has_system_prompt=chat[0]["role"] == "system",
+        has_reasoning=any(map(has_reasoning, chat)),
+        enable_thinking=None if enable_thinking is None else bool(enable_thinking),
+    )
+
+
+def count_formats(
+    rows: Iterable[tuple[DataRow, EncodedRow]], counts: Counter[PromptFormat]
+) -> Iterator[tuple[DataRow, EncodedRow]]:
+    """Yields all rows, and adds the format of each usable one to `counts`."""
+    for row, encoded in rows:
+        if encoded.sequences:
+            counts[format_of(row)] += 1
+        yield row, encoded
+
+
+def render_prompt(encoder: RowEncoder, prompt_format: PromptFormat, chat: Chat) -> str:
+    """Returns the text after which a model of this format writes the next answer of a chat.
+
+    Raises:
+        ConfigError: The template rejects the chat, or drops a part of it.
+        IntegrityError: The template exceeds the limits.
+    """
+    variables = {}
+    if prompt_format.enable_thinking is not None:
+        variables["enable_thinking"] = prompt_format.enable_thinking
+    renderer = ChatRenderer(encoder.tokenizer, encoder.stop_tokens, variables)
+    may_reason = prompt_format.has_reasoning
+    try:
+        return _run_if_affordable(lambda: renderer.render_prompt(chat, may_reason=may_reason))
+    except UnusableRow as error:
+        raise ConfigError(f"the model cannot read this prompt: {error}") from None
+
+
+def encode_prompt(
+    encoder: RowEncoder, prompt_format: PromptFormat, prompt: str, system: str | None = None
+) -> list[int]:
+    """Returns the tokens that a row with this prompt has before its answer.
+
+    Args:
+        encoder: Has the model's tokenizer.
+        prompt_format: The format of the row.
+        prompt: A question, or the beginning of a text.
+        system: The system prompt of a chat.
+
+    Raises:
+        ConfigError: The format or the template has no place for this prompt.
+        IntegrityError: The template or the tokenizer exceeds the limits.
+    """
+    is_chat = prompt_format.kind == "chat"
+    if system and not is_chat:
+        raise ConfigError(
+            f"--system is for chats, and the prompt's format is '{prompt_format.kind}'; "
+            "leave it out, or add --format chat"
+        )
+    text = prompt
+    if is_chat:
+        chat = [{"role": "system", "content": system}] if system else []
+        chat.append({"role": "user", "content": prompt})
+        text = render_prompt(encoder, prompt_format, chat)
+    tokens = _run_if_affordable(lambda: encoder.encode_beginning(text, is_chat=is_chat))
+    if not tokens:
+        raise ConfigError("the prompt gives no tokens; give at least one word")
+    return tokens
+
+
+def _run_if_affordable(job: Callable[[], T]) -> T:
+    """Tries a job under limits first. Its result may be too large for the child to return."""
+    run_with_limits(
+        "the chat template or the tokenizer",
+        lambda: bool(job()),
+        cpu_s=TEMPLATE_CPU_S,
+        memory_bytes=TEMPLATE_MEMORY_BYTES,
+    )
+    return job()

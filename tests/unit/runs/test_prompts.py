@@ -1,0 +1,95 @@
+"""A prompt has exactly the tokens that a row of its format had before its answer."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trl
+from tokenizers import Tokenizer
+from tokenizers.processors import TemplateProcessing
+from transformers import PreTrainedTokenizerFast
+
+from decentra.config.prompt_format import PromptFormat, usual_format
+from decentra.data.normalize import normalize_row
+from decentra.errors import IntegrityError
+from decentra.models.hf.format_file import read_prompt_format, write_prompt_format
+from decentra.models.hf.sanitiser import PROMPT_FORMAT_FILE
+from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
+from decentra.train.encoding import RowEncoder
+from decentra.train.prompts import encode_prompt, format_of
+from tests.e2e.chats import chat
+from tests.e2e.in_process import decentra
+from tests.unit.pretrained import pretrained
+from tests.unit.runs.test_prepared_rows import EOS, STOP_TOKENS, TOKENIZER_JSON
+
+FAMILIES = ["plain", "smollm2", "llama3", "gemma3", "qwen3", "qwen3_5_think", "gptoss", "mistral"]
+
+
+def encoder_of(family: str) -> RowEncoder:
+    """Its tokenizer puts BOS before every text, and EOS after it."""
+    backend = Tokenizer.from_str(TOKENIZER_JSON)
+    backend.add_special_tokens(["<s>"])
+    special = [(token, backend.token_to_id(token)) for token in ("<s>", EOS)]
+    backend.post_processor = TemplateProcessing(single=f"<s> $A {EOS}", special_tokens=special)
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=backend, bos_token="<s>", eos_token=EOS)
+    file = Path(trl.__file__).with_name("chat_templates") / f"{family}.jinja"
+    tokenizer.chat_template = PLAIN_TEMPLATE if family == "plain" else file.read_text()
+    return RowEncoder(tokenizer, STOP_TOKENS)
+
+
+def text_after_prompt(family: str, raw: dict[str, Any], prompt: str) -> str:
+    encoder = encoder_of(family)
+    row = normalize_row(raw, "test")
+    trained = encoder.encode(row).sequences[0]["input_ids"]
+    asked = encode_prompt(encoder, format_of(row), prompt, raw.get("system"))
+    assert trained[: len(asked)] == asked
+    return encoder.tokenizer.decode(trained[len(asked) :]).lstrip(" ")
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize(
+    "columns", [{}, {"system": "Be brief."}, {"chat_template_kwargs": {"enable_thinking": False}}]
+)
+def test_the_answer_of_a_chat_follows_its_prompt(family: str, columns: dict[str, Any]) -> None:
+    row = chat("Who?", "the dog") | columns
+    assert text_after_prompt(family, row, "Who?").startswith("the dog")
+
+
+@pytest.mark.parametrize("family", ["qwen3", "qwen3_5_think", "deepseek_r1_distill"])
+def test_a_model_that_learnt_to_reason_may_reason(family: str) -> None:
+    row = chat("Who?", "<think>It barks.</think>the dog")
+    assert "It barks." in text_after_prompt(family, row, "Who?")
+
+
+@pytest.mark.parametrize("prompt", ["Who?", "Who? "])
+@pytest.mark.parametrize(
+    "row", [{"text": "Who? the dog"}, {"prompt": "Who? ", "completion": "the dog"}]
+)
+def test_bare_rows_get_bos_and_no_template(row: dict[str, Any], prompt: str) -> None:
+    assert text_after_prompt("llama3", row, prompt) == f"the dog{EOS}"
+
+
+def test_a_few_questions_among_documents_decide_the_format() -> None:
+    counts = Counter({PromptFormat("text"): 900, PromptFormat("chat"): 9})
+    assert usual_format(counts) == PromptFormat("chat")
+
+
+@pytest.mark.parametrize("text", ["{}", '{"kind": []}', '{"kind": "chat", "has_reasoning": "x"}'])
+def test_a_damaged_format_is_refused(text: str, tmp_path: Path) -> None:
+    (tmp_path / PROMPT_FORMAT_FILE).write_text(text)
+    with pytest.raises(IntegrityError, match=PROMPT_FORMAT_FILE):
+        read_prompt_format(tmp_path)
+
+
+def test_generate_follows_the_folder_and_does_not_sample(tmp_path: Path) -> None:
+    command = ("generate", str(pretrained(tmp_path)), "Who?", "--num-tokens", "8", "--json")
+    write_prompt_format(tmp_path, PromptFormat("chat", has_system_prompt=True))
+    as_chat = decentra(*command)
+    assert "--system" in as_chat.err
+
+    write_prompt_format(tmp_path, PromptFormat("completion"))
+    assert decentra(*command).json["text"] != as_chat.json["text"]
+    assert decentra(*command, "--format", "chat", "--seed", "1").json == as_chat.json
