@@ -50,6 +50,12 @@ def pull(
             metavar="PEER",
         ),
     ] = None,
+    round_number: Annotated[
+        int | None,
+        typer.Option(
+            "--round", min=0, help="an earlier round that 'status' calls better", metavar="ROUND"
+        ),
+    ] = None,
     as_json: JsonOpt = False,
     verbose: VerboseOpt = False,
 ) -> None:
@@ -70,6 +76,7 @@ def pull(
             target,
             is_merged=merge,
             without=without or (),
+            round_number=round_number,
         )
     )
     if as_json:

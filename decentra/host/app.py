@@ -244,7 +244,9 @@ async def open_storage_peer(
     Its p2p node is also a bootstrap node. With a `relay`, it also leads to the averaging service.
     """
     from decentra.gossip.service_pipe import serve_pipes
+    from decentra.monitoring.doctor.forecast import max_kept_rounds
     from decentra.peer.app import open_peer
+    from decentra.storage.kept_rounds import KeptRounds
 
     needs_initial_weights = not (run.host / STATE_FILE).exists()
     await asyncio.to_thread(
@@ -268,6 +270,8 @@ async def open_storage_peer(
             f"the host's p2p port is in use ({listen[0]}), perhaps by another host or by "
             "'decentra bootstrap'; give this host another one with --bootstrap-port (0: any)"
         ) from None
+    kept = KeptRounds(blobs, agent.replica.index_of, max_kept_rounds(access.manifest))
+    running.evaluations.keep_best_rounds(kept)
     if relay is not None:
         network: Any = agent.ports.network  # a storage peer always has a p2p node
         await serve_pipes(network.node, running.server.accept)

@@ -1,6 +1,7 @@
 """Records the losses that trainers report, in bounded space however long a run lasts.
 
-The records are for people. The log does not need them.
+The records are for people, and decide which earlier rounds the host keeps. The log does not
+need them.
 """
 
 from __future__ import annotations
@@ -11,15 +12,19 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from statistics import median
+from typing import TYPE_CHECKING
 
 from decentra.errors import RejectedPayload
-from decentra.ids import PeerId
+from decentra.ids import Digest, PeerId
 from decentra.protocol import serialization
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.membership import PeerRecord
-from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
+from decentra.protocol.evaluation import BestRound, PeerEvaluation, TrainingStats
 from decentra.runtime.system import EventSink
 from decentra.storage.files import Folder
+
+if TYPE_CHECKING:  # it imports torch, for which the service does not wait
+    from decentra.storage.kept_rounds import KeptRounds
 
 EVALUATIONS_FILE = "evaluations.log"
 SAMPLE_INTERVAL_S = 0.5  # trainers evaluate at most once a second
@@ -62,6 +67,7 @@ class EvaluationLog:
         self._events = events
         self._wall = wall
         self._curves: dict[PeerId, list[PeerEvaluation]] = {}
+        self._kept: KeptRounds | None = None
         self._must_rewrite = False
         self._last_write_failed = False
 
@@ -69,6 +75,14 @@ class EvaluationLog:
         """Reads the file of earlier processes. Blocks."""
         for evaluation in read_evaluations(self._folder):
             self._add(evaluation)
+
+    def keep_best_rounds(self, kept: KeptRounds) -> None:
+        """Keeps each trainer's best round from now on, also those of earlier processes."""
+        self._kept = kept
+        for curve in self._valid_curves():
+            newest = curve[-1]
+            if newest.best is not None and not kept.pin(newest.best.index):
+                curve[-1] = replace(newest, best=None)
 
     def read(self) -> list[PeerEvaluation]:
         """Returns the evaluations of all peers that are not revoked, each peer's oldest first."""
@@ -96,10 +110,32 @@ class EvaluationLog:
         for trainer in trainers:
             evaluation = self._new_evaluation(trainer)
             if evaluation is not None and self._make_room(trainer.peer, present):
+                evaluation = replace(evaluation, best=self._best_round(evaluation))
                 self._add(evaluation)
                 added.append(evaluation)
         if added:
             self._save(added)
+            if self._kept is not None:
+                self._kept.release_except(self._best_indexes().values())
+
+    def _best_indexes(self) -> dict[PeerId, Digest]:
+        newest = [curve[-1] for curve in self._valid_curves()]
+        return {item.peer: item.best.index for item in newest if item.best is not None}
+
+    def _best_round(self, evaluation: PeerEvaluation) -> BestRound | None:
+        """Returns the evaluated round if it is better and can be kept, else the best so far."""
+        curve = self._curves.get(evaluation.peer)
+        best = curve[-1].best if curve else None
+        loss = evaluation.held_out_loss
+        if self._kept is None or loss is None or (best is not None and loss >= best.held_out_loss):
+            return best
+        others = self._best_indexes()
+        others.pop(evaluation.peer, None)
+        try:
+            index = self._kept.keep(evaluation.round, others.values())
+        except OSError:  # `_save` reports a failing disk
+            return best
+        return best if index is None else BestRound(evaluation.round, loss, index)
 
     def _valid_curves(self) -> list[list[PeerEvaluation]]:
         revoked = self._coordinator.state.revoked

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from statistics import median
+from statistics import median, median_high
 
 from decentra.config import Manifest, RunKind
 from decentra.protocol.evaluation import PeerEvaluation
@@ -114,12 +114,29 @@ def _describe_coverage(covered: Sequence[PeerEvaluation]) -> str:
 
 
 def _describe_overfitting(covered: Sequence[PeerEvaluation]) -> str:
-    cases = [_describe_rise(item) for item in covered if item.stats.is_overfitting]
-    if not cases:
+    overfitted = [item for item in covered if item.stats.is_overfitting]
+    if not overfitted:
         return ""
+    cases = [_describe_rise(item) for item in overfitted]
     return (
         f"The model seems to overfit: the held-out loss has risen for {_join_names(cases)}. "
-        "Earlier weights were better on that data. More rows or a lower learning rate help."
+        f"More rows or a lower learning rate help. {_describe_better_rounds(overfitted)}"
+    )
+
+
+def _describe_better_rounds(overfitted: Sequence[PeerEvaluation]) -> str:
+    rounds = []
+    cases = []
+    for item in overfitted:
+        best = item.best
+        if best is not None and best.round < item.round:
+            rounds.append(best.round)
+            cases.append(f"round {best.round} for {item.name} ({best.held_out_loss:.3f})")
+    if not rounds:
+        return "The host has no better weights for that data."
+    return (
+        f"Earlier weights were better: {_join_names(cases)}. "
+        f"To get them: decentra pull INVITE best-model --round {median_high(rounds)}"
     )
 
 

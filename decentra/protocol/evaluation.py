@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 
 from decentra.config.prompt_format import PromptFormat
-from decentra.ids import PeerId
+from decentra.ids import Digest, PeerId
 from decentra.protocol.bounds import Count, Label, Loss, Rate, Seconds
 
 
@@ -45,6 +45,21 @@ class TrainingStats:
 
 
 @dataclass(frozen=True, slots=True)
+class BestRound:
+    """The round with a trainer's lowest held-out loss, among those that the host could keep.
+
+    Attributes:
+        round: The round.
+        held_out_loss: That loss.
+        index: The blob that lists the files of its weights, see `storage.kept_rounds`.
+    """
+
+    round: Count
+    held_out_loss: Loss
+    index: Digest
+
+
+@dataclass(frozen=True, slots=True)
 class PeerEvaluation:
     """A trainer's newest losses at one moment, as the host has recorded them.
 
@@ -58,6 +73,7 @@ class PeerEvaluation:
         stats: The trainer's other figures at that time.
         training_round: The run's round at that time.
         training_loss: Its recent training loss.
+        best: Its best round so far. The host keeps only that of the newest record.
     """
 
     TAG: ClassVar[str] = "peer-evaluation"
@@ -71,3 +87,4 @@ class PeerEvaluation:
     stats: TrainingStats = field(default_factory=TrainingStats)
     training_round: Count = 0
     training_loss: Loss | None = None
+    best: BestRound | None = None

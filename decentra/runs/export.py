@@ -52,6 +52,7 @@ class _PullOptions:
     target: Path
     is_merged: bool
     without: Sequence[str]
+    round_number: int | None
 
 
 async def pull(
@@ -60,6 +61,7 @@ async def pull(
     *,
     is_merged: bool = False,
     without: Sequence[str] = (),
+    round_number: int | None = None,
     own_folder: Path | None = None,
 ) -> dict[str, Any]:
     """Writes a run's model as a folder. Every download is verified against its digest.
@@ -69,6 +71,7 @@ async def pull(
         target: A folder that is new or empty, or that an earlier pull wrote.
         is_merged: Merge the adapter into its base model.
         without: Peers whose experts are reset to those of the base model.
+        round_number: A round that the host has kept, instead of the run's result.
         own_folder: See `open_source`.
 
     Returns:
@@ -83,6 +86,7 @@ async def pull(
         target=await asyncio.to_thread(target.absolute),
         is_merged=is_merged,
         without=without,
+        round_number=round_number,
     )
     async with open_source(source, own_folder=own_folder) as reader:
         manifest = reader.manifest
@@ -110,11 +114,11 @@ async def _export(
     """Downloads the weights and writes them into `folder`. Returns entries for the summary."""
     with activity.step("waiting for the run's last rounds"):
         await _wait_for_last_rounds(reader)
-    weights = await fetch_weights(reader)
+    weights = await fetch_weights(reader, options.round_number)
     details = _position_in_log(weights)
 
     num_averaged = 1
-    if reader.manifest.is_from_scratch:
+    if reader.manifest.is_from_scratch and options.round_number is None:
         num_averaged = await average_last_rounds(reader, weights)
     if options.without:
         details["without"] = asdict(await reset_experts(reader, weights, options.without))

@@ -12,9 +12,9 @@ from functools import partial
 
 from torch import Tensor
 
-from decentra.deltas.compression.packet import max_packet_bytes
+from decentra.deltas.compression.packet import decode_packet, max_packet_bytes
 from decentra.deltas.fragments.layout import Fragment, Layout, unpack_layout
-from decentra.errors import Refused, Unreachable
+from decentra.errors import ConfigError, IntegrityError, Refused, Unreachable
 from decentra.ids import FragmentId, experts_of
 from decentra.monitoring.doctor.forecast import FLOAT_BYTES
 from decentra.protocol import log
@@ -23,7 +23,8 @@ from decentra.protocol.removal import Removal, plan_removal
 from decentra.protocol.requests import GetBlob
 from decentra.runs.reader import RunReader
 from decentra.runs.weight_average import NUM_ENTRIES, mean_of_last, updates_before
-from decentra.storage.fragment_store import decode_weights
+from decentra.storage.fragment_store import FragmentFiles, decode_weights, digest_of_weights
+from decentra.storage.kept_rounds import MAX_INDEX_BYTES, RoundIndex
 
 
 @dataclass(frozen=True)
@@ -41,10 +42,19 @@ class FetchedWeights:
     states: dict[FragmentId, FragmentState]
 
 
-async def fetch_weights(reader: RunReader) -> FetchedWeights:
-    """Downloads the newest weights."""
+async def fetch_weights(reader: RunReader, round_number: int | None = None) -> FetchedWeights:
+    """Downloads the newest weights, or those of a round.
+
+    Raises:
+        ConfigError: The source has not kept that round.
+    """
     layout_file = await reader.blob(reader.manifest.layout_digest)
     layout = unpack_layout(layout_file, reader.manifest)
+    if round_number is not None:
+        status = await reader.status()
+        if round_number != status.state.num_rounds:
+            index = await _fetch_index(reader, round_number, status.state.num_rounds)
+            return await _fetch_kept_round(reader, layout, index, round_number)
 
     vectors = {}
     states = {}
@@ -72,6 +82,58 @@ async def _fetch_fragment(reader: RunReader, fragment: Fragment) -> tuple[bytes,
             reader.events.emit("reading-peers", reason=reason)
         return blob, state
     raise Unreachable(refusals[0])
+
+
+async def _fetch_index(reader: RunReader, round_number: int, newest_round: int) -> RoundIndex:
+    newest = {evaluation.peer: evaluation for evaluation in await reader.evaluations()}
+    choices = []
+    for evaluation in newest.values():
+        best = evaluation.best
+        if best is None:
+            continue
+        if best.round == round_number:
+            return RoundIndex.parse(await reader.blob(best.index, MAX_INDEX_BYTES))
+        choices.append(f"{best.round} (the best for {evaluation.name})")
+    choices.append(f"{newest_round} (the newest)")
+    raise ConfigError(
+        f"round {round_number} is not kept; choose from {', '.join(choices)}. Only the host keeps "
+        "earlier rounds: for each peer, the one with its lowest held-out loss"
+    )
+
+
+async def _fetch_kept_round(
+    reader: RunReader, layout: Layout, index: RoundIndex, round_number: int
+) -> FetchedWeights:
+    listed = {files.fragment: files for files in index.fragments if files.checkpoints}
+    weights = FetchedWeights(layout, {}, {})
+    for fragment in layout.fragments:
+        files = listed.get(fragment.id)
+        if files is None:
+            raise IntegrityError(f"the kept round lacks {fragment.id}; tell the run's organiser")
+        weights.vectors[fragment.id] = await _replay(reader, fragment, files)
+        weights.states[fragment.id] = FragmentState(
+            fragment.id,
+            files.newest_weights,
+            files.newest_entry,
+            num_updates=round_number,
+            round=round_number,
+        )
+    return weights
+
+
+async def _replay(reader: RunReader, fragment: Fragment, files: FragmentFiles) -> Tensor:
+    """Returns the weights that a checkpoint and its updates lead to, fp32 [N]."""
+    _, checkpoint = files.checkpoints[0]
+    blob = await reader.blob(checkpoint, FLOAT_BYTES * fragment.num_elements)
+    values_N = decode_weights(fragment, blob)
+    for step in files.steps:
+        packet = await reader.blob(step.update, max_packet_bytes(fragment, "fp32"))
+        values_N.add_(decode_packet(packet, fragment).dense())
+    if digest_of_weights(values_N) != files.newest_weights:
+        raise IntegrityError(
+            f"the kept weights of {fragment.id} do not match their digest; tell the run's organiser"
+        )
+    return values_N
 
 
 async def average_last_rounds(reader: RunReader, weights: FetchedWeights) -> int:

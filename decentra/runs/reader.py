@@ -90,7 +90,7 @@ class RunReader(ABC):
         return status.state.shares()
 
     async def blob(self, digest: Digest, max_bytes: int = PART_BYTES) -> bytes:
-        """Returns a blob that the manifest names."""
+        """Returns a blob that the manifest or a kept round names."""
         return await self.retry(lambda: self.fetch(GetBlob(digest), max_bytes))
 
     async def small_file(self, name: str) -> bytes:

@@ -90,6 +90,14 @@ class FragmentFiles:
         checkpoint_entry, _ = self.checkpoints[-1]
         return [step.update for step in self.steps if step.entry > checkpoint_entry]
 
+    def until(self, number: int) -> FragmentFiles | None:
+        """Returns the fewest files that give the weights after entry `number`, if any do."""
+        for entry, digest in reversed(self.checkpoints):
+            if entry <= number:
+                steps = tuple(step for step in self.steps if entry < step.entry <= number)
+                return FragmentFiles(self.fragment, ((entry, digest),), steps)
+        return None
+
     def weights_until(self, number: int) -> Digest | None:
         """Returns the newest weights on disk that are not newer than entry `number`."""
         after_steps = tuple((step.entry, step.weights) for step in self.steps)

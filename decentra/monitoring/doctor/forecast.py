@@ -37,6 +37,9 @@ TRAINER_COPIES = 4.0  # the weights, their gradient and two moments
 SIDECAR_COPIES = 2.0  # the committed weights and the vectors that the trainer copies into
 DISK_COPIES = 5.0  # two checkpoints, the updates since, and one being written; measured 4.7
 HOST_DISK_COPIES = DISK_COPIES + 5.0  # also the initial weights and four older checkpoints
+KEPT_ROUND_COPIES = 2.0  # a checkpoint, and updates of at most its size
+MAX_KEPT_ROUNDS = 8
+KEPT_ROUNDS_BYTES = 4e9
 LOGITS_COPIES = 3.0  # the logits, their softmax and its gradient
 PREFETCHED_LAYERS = 2  # The device holds this many layers of offloaded experts.
 # The larger projection has two thirds of a layer's expert weights, and is unpacked to 16 bits.
@@ -319,6 +322,12 @@ def _round_traffic(manifest: Manifest, num_experts: int) -> dict[str, float]:
     }
 
 
+def max_kept_rounds(manifest: Manifest) -> int:
+    """Returns how many earlier rounds the host keeps for `pull --round`; at least one."""
+    round_bytes = KEPT_ROUND_COPIES * max(1, manifest.model.size.trainable_bytes)
+    return max(1, min(MAX_KEPT_ROUNDS, int(KEPT_ROUNDS_BYTES / round_bytes)))
+
+
 def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> dict[str, float]:
     """Returns the bytes of memory, disk and traffic of a peer and of the host.
 
@@ -330,7 +339,8 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     num_trainable = size.trainable_dense + size.trainable_experts
     num_mapped = size.trainable_experts if _is_large(size) else 0
     num_in_host_memory = SIDECAR_COPIES * (num_trainable - num_mapped)
-    num_on_host_disk = HOST_DISK_COPIES * num_trainable + num_mapped
+    host_copies = HOST_DISK_COPIES + KEPT_ROUND_COPIES * max_kept_rounds(manifest)
+    num_on_host_disk = host_copies * num_trainable + num_mapped
     files_bytes = manifest.file_bytes
     if workload.place == "disk":
         files_bytes += round(_stacks_bytes(size, workload))

@@ -29,6 +29,7 @@ from decentra.protocol.auth.signed_log import Continuation
 from decentra.protocol.messages import NO_DIGEST
 from decentra.protocol.requests import GetBlob
 from decentra.storage.fragment_store import FragmentFiles
+from decentra.storage.kept_rounds import RoundIndex
 from decentra.storage.replica_state import (
     STATE_FILE,
     PendingChange,
@@ -37,6 +38,7 @@ from decentra.storage.replica_state import (
 )
 
 REQUEST_COST_BYTES = 16 << 10  # what could be sent in the time that one request takes
+NUM_RECENT_ROUNDS = 256  # more than the stored updates usually reach back
 
 
 class Replica:
@@ -78,6 +80,7 @@ class Replica:
         self._state = session.view.state
         self._ports = ports
         self._trainer_sync = trainer_sync
+        self._entry_of_round: dict[int, int] = {}
         self._to_verify: set[FragmentId] = set()
         self._has_unsaved_news = False
         self._saved_at = -timing.SAVE_S
@@ -141,6 +144,19 @@ class Replica:
                 digests[fragment] = digest
         return digests
 
+    def index_of(self, round_number: int) -> RoundIndex | None:
+        """Returns the host's files for a recent round, or None if it lacks any of them."""
+        entry = self._entry_of_round.get(round_number)
+        if entry is None or entry > self.position:
+            return None
+        fragments = []
+        for store in self.weights.values():
+            files = store.files.until(entry)
+            if files is None:
+                return None
+            fragments.append(files)
+        return RoundIndex(tuple(fragments))
+
     def _has_all_fragments(self) -> bool:
         return all(fragment in self.weights for fragment in self._state.fragment_states)
 
@@ -153,6 +169,8 @@ class Replica:
             moved = self._view.signed_log.append(verified)
             if continuation.is_jump:
                 continue
+            if moved and self._view.is_host:
+                self._record_round(verified.entry)
             updates = {
                 update.fragment: update.update for update, _ in log.updates_in(verified.entry)
             }
@@ -161,6 +179,15 @@ class Replica:
                     self._enqueue(self.backlog.newest_change(fragment, updates.get(fragment)))
         if continuation.is_jump:
             self.backlog.restart(list(filter(self._is_stale, self.weights)))
+
+    def _record_round(self, entry: log.Entry) -> None:
+        """With a dense module a round is counted when it is complete, and else when it opens."""
+        number = self._state.num_rounds
+        has_dense_module = log.has_dense_module(self._state.fragment_states)
+        is_complete = has_dense_module and number in self._entry_of_round
+        if not is_complete or isinstance(entry, log.Rollback):
+            self._entry_of_round[number] = self._state.number
+        self._entry_of_round.pop(number - NUM_RECENT_ROUNDS, None)
 
     def _is_stale(self, fragment: FragmentId) -> bool:
         has_newest = self.weights.state_of(fragment) == self._state.fragment_states[fragment]
