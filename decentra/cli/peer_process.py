@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from decentra.cli.app import configure_logging, parse_invite_argument
+from decentra.cli.app import configure_logging
 
 if TYPE_CHECKING:
     from decentra.config import PeerConfig
@@ -24,7 +24,8 @@ ConfigOpt = Annotated[
 NameOpt = Annotated[
     str | None,
     typer.Option(
-        help="names this peer and its state directory; default: the invite's name, or yours"
+        help="chooses among several invites; if the invite has no name, it names this peer and "
+        "its state directory"
     ),
 ]
 DirOpt = Annotated[
@@ -68,6 +69,14 @@ def peer_config(path: Path | None, overrides: dict[str, Any]) -> PeerConfig:
     return parse_config(PeerConfig, settings, "options")
 
 
+def identify_peer(invite: str, options: PeerOptions) -> tuple[Invite, PeerOptions]:
+    """Returns the peer's invite, and its options with the name on it. See `identify`."""
+    from decentra.runs.identity import identify
+
+    parsed_invite, config = identify(invite, options.config)
+    return parsed_invite, replace(options, config=config)
+
+
 def run_forked_sidecar(invite: Invite, options: PeerOptions, descriptors: Sequence[int]) -> None:
     """Runs the sidecar of `decentra join`, which first fetches the run's files."""
     from decentra.ipc.sidecar import forward_errors
@@ -83,7 +92,7 @@ def run_attached_sidecar(invite: str, options: PeerOptions, descriptors: Sequenc
 
     with forward_errors(descriptors[0]):
         # The invite may be a pipe, which can be read only once.
-        parsed_invite = parse_invite_argument(invite)
+        parsed_invite, options = identify_peer(invite, options)
         _set_up_sidecar_logging(parsed_invite, options)
         run_peer_process(parsed_invite, options, descriptors)
 

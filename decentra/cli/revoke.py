@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app, parse_invite_argument
+from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app
 from decentra.cli.output import print_answer
+from decentra.errors import InviteError
 from decentra.protocol.auth.invite import is_invite
 
 if TYPE_CHECKING:
@@ -42,9 +43,16 @@ def revoke(
 def _parse_subject(text: str) -> Subject:
     from decentra.protocol.auth.credentials import token_of
     from decentra.protocol.names import Subject, SubjectKind
+    from decentra.runs.run_dir import read_invites
 
     subject = Subject.parse(text)
     is_bare_name = subject.kind is SubjectKind.NAME and not text.startswith("name:")
     if is_bare_name and (is_invite(text) or os.path.isfile(text)):
-        return Subject(SubjectKind.INVITE, token_of(parse_invite_argument(text)).id)
+        invite, *others = read_invites(text)
+        if others:
+            raise InviteError(
+                f"expected one invite to revoke, got {1 + len(others)}; "
+                "give that one alone, or the peer's name"
+            )
+        return Subject(SubjectKind.INVITE, token_of(invite).id)
     return subject

@@ -11,7 +11,6 @@ from decentra.cli.app import (
     VerboseOpt,
     app,
     configure_logging,
-    parse_invite_argument,
 )
 from decentra.cli.output import print_json
 from decentra.cli.peer_process import (
@@ -47,16 +46,19 @@ def store(
     With a trusted invite and an open port, a storage peer also reduces. A new host can take
     the run over from its folder.
     """
+    from decentra.runs.identity import identify
+
     configure_logging(verbose, log_json)
     overrides = {
-        "name": name or "storage",
+        "name": name,
         "dir": state,
         "listen": listen,
         "announce": announce,
         "role": "storage",
     }
-    parsed_invite = parse_invite_argument(invite)
-    options = PeerOptions(peer_config(config, overrides), retry_for_s, verbose, log_json)
+    parsed_invite, settings = identify(invite, peer_config(config, overrides))
+    settings = settings.model_copy(update={"name": settings.name or "storage"})
+    options = PeerOptions(settings, retry_for_s, verbose, log_json)
     result = run_peer_process(parsed_invite, options)
     if as_json:
         print_json(result)

@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
-from decentra.cli.app import configure_plain_logging, parse_invite_argument
+from decentra.cli.app import configure_plain_logging
 from decentra.cli.dataset import agree_on_dataset
 from decentra.cli.launcher import launch_ranks, restart_join
-from decentra.cli.peer_process import PeerOptions, run_forked_sidecar
+from decentra.cli.peer_process import PeerOptions, identify_peer, run_forked_sidecar
 from decentra.cli.privacy import JOIN_NOTICE
 from decentra.data.files import check_locations
 from decentra.errors import ConfigError, DecentraError, OutOfMemory, TrainingError
@@ -54,9 +54,9 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
     Raises:
         DecentraError: The peer cannot take part.
     """
-    config = options.config
     with activity.announce(activity.LOADING_LIBRARIES):
-        parsed_invite = parse_invite_argument(invite)
+        parsed_invite, options = identify_peer(invite, options)
+        config = options.config
         check_locations(config.data)
 
         from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, fork_sidecar
@@ -104,7 +104,7 @@ def train_beside_first_rank(invite: str, options: PeerOptions) -> None:
     """Trains as one of the other ranks. It takes and raises what `train_as_first_rank` does."""
     from decentra.train.runner import run_recipe
 
-    parsed_invite = parse_invite_argument(invite)
+    parsed_invite, options = identify_peer(invite, options)
     job.connect(options.config.device)  # rank 0 comes when it has the run's files
     try:
         outcome = run_recipe(invite, options.config, sidecar=None, restart_options=())

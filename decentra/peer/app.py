@@ -83,7 +83,7 @@ async def run_peer(
             trainer = await TrainerProxy.connect(inherited, stop.set)
             stack.push_async_callback(trainer.close)
         root = claim_state_dir(invite.run_id, config)
-        config = config.model_copy(update={"name": config.name or default_peer_name(invite)})
+        config = config.model_copy(update={"name": config.name or default_peer_name()})
         events = LogEvents(run=invite.run_id[:8], peer=config.name)
         began_s = time.monotonic()
         wait_s = PREDECESSOR_EXIT_S if job.is_rank() else 0.0

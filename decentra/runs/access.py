@@ -23,7 +23,6 @@ from decentra.errors import (
     ConfigError,
     DecentraError,
     DuplicateProcess,
-    Refused,
     Revoked,
     RunOver,
     Unreachable,
@@ -35,7 +34,7 @@ from decentra.monitoring.doctor.forecast import FLOAT_BYTES
 from decentra.monitoring.doctor.machine import check_resources
 from decentra.protocol import timing
 from decentra.protocol.addresses import is_hidden
-from decentra.protocol.auth.credentials import TrustChain, token_of
+from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import Keypair, load_or_create_key
 from decentra.protocol.messages import Role
@@ -59,11 +58,8 @@ GENERIC_USER_NAMES = frozenset(
 T = TypeVar("T")
 
 
-def default_peer_name(invite: Invite) -> str:
-    """Returns the name on the invite, or the user's, or the machine's if the user's is generic."""
-    with suppress(Refused):  # an open run has no token, and the host refuses a forged one
-        if invited := token_of(invite).name:
-            return PeerConfig(name=invited[:MAX_NAME_CHARS]).peer_name
+def default_peer_name() -> str:
+    """Returns the user's name, or the machine's if the user's is generic."""
     with suppress(OSError, KeyError, ImportError):  # a container's user may have no name
         user = getpass.getuser()
         if user not in GENERIC_USER_NAMES:

@@ -20,12 +20,12 @@ from decentra.protocol.auth.credentials import TrustChain, token_of
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import KEY_BYTES, Keypair, load_key
 from decentra.protocol.messages import PeerView, Role
-from decentra.runs.cache import run_state_dir
+from decentra.runs.cache import peers_folder, run_state_dir
 from decentra.runs.peer_state import CREDENTIALS_FILE, KEY_FILE, MANIFEST_FILE
 from decentra.storage.contacts import Contact, read_contacts, write_contacts
 from decentra.storage.files import Folder
 
-# In the run's folder of this user. No peer's name begins with a dot.
+# In the run's folder of this user.
 OBSERVER_DIR = ".observer"
 ELSEWHERE_DIR = ".elsewhere"  # has a file with the path of each state directory that is not here
 OBSERVER_FILE = "admission"  # the private key and then the credentials, so that they always match
@@ -61,7 +61,8 @@ def find_admissions(invite: Invite) -> list[LocalAdmission]:
     So a peer that was revoked does not come back as the observer that it once was.
     """
     base = run_state_dir(invite.run_id)
-    roots = [path.parent for path in sorted(base.glob(f"*/{CREDENTIALS_FILE}"))]
+    saved = peers_folder(invite.run_id).glob(f"*/{CREDENTIALS_FILE}")
+    roots = [path.parent for path in sorted(saved)]
     admissions = []
     with suppress(OSError):
         for note in sorted(base.glob(f"{ELSEWHERE_DIR}/*")):

@@ -22,6 +22,11 @@ def run_state_dir(run: RunId) -> Path:
     return platformdirs.user_state_path("decentra") / run[:16]
 
 
+def peers_folder(run: RunId) -> Path:
+    """Returns the folder of the default state directories. An organiser chooses their names."""
+    return run_state_dir(run) / "peers"
+
+
 def model_folder(run: RunId) -> Path:
     """Returns the folder with the files of a run's model. All peers of a user share it."""
     return run_state_dir(run) / "model"

@@ -8,7 +8,7 @@ from pathlib import Path
 from decentra.config import Manifest, PeerConfig
 from decentra.errors import ConfigError
 from decentra.ids import RunId
-from decentra.runs.cache import run_state_dir
+from decentra.runs.cache import peers_folder
 from decentra.storage.files import Folder
 
 KEY_FILE = "identity.key"
@@ -25,7 +25,7 @@ _HARMLESS_NAMES = (KEY_FILE, "lost+found")
 
 def state_dir(run: RunId, config: PeerConfig) -> Path:
     """Returns the folder in which this peer keeps its key and weights."""
-    return config.dir or run_state_dir(run) / config.peer_name
+    return config.dir or peers_folder(run) / config.peer_name
 
 
 def claim_state_dir(run: RunId, config: PeerConfig) -> Path:

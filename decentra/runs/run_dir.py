@@ -16,7 +16,7 @@ from decentra.deltas.fragments.layout import Layout, unpack_layout
 from decentra.errors import ConfigError, IntegrityError, InviteError
 from decentra.ids import Digest, digest_of
 from decentra.protocol.addresses import is_relayed
-from decentra.protocol.auth.invite import PREFIX, Invite, is_invite, parse_invite
+from decentra.protocol.auth.invite import PREFIX, Invite, is_invite, parse_invite, parse_invites
 from decentra.protocol.auth.keys import Keypair, load_key
 from decentra.runtime.system import shell_command
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address, split_address
@@ -214,7 +214,18 @@ def check_initial_checkpoint(
 
 
 def read_invite(text: str) -> Invite:
-    """Returns the invite that a user gave. No error message contains an invite.
+    """Returns an invite with which to read a run. Of several for one run, any will do.
+
+    It takes and raises what `read_invites` does.
+    """
+    first, *others = read_invites(text)
+    if any(other.run_id != first.run_id for other in others):
+        raise InviteError("expected the invite of one run, got those of several; keep only one")
+    return first
+
+
+def read_invites(text: str) -> list[Invite]:
+    """Returns the invites that a user gave, at least one. No error message contains an invite.
 
     Args:
         text: An invite, the path of a file that holds one, or the path of the run's folder.
@@ -223,12 +234,12 @@ def read_invite(text: str) -> Invite:
         ConfigError: It is none of these.
     """
     if is_invite(text):
-        return parse_invite(text)
+        return parse_invites(text)
     text = text.strip()
     path = Path(os.path.expanduser(text))
     # Unlike the methods of Path, these functions do not raise for a name that is too long.
     if text and os.path.isdir(path):
-        return RunDir(path).invite()
+        return [RunDir(path).invite()]
     if text and os.path.exists(path):
         return _read_invite_file(path)
 
@@ -241,8 +252,8 @@ def read_invite(text: str) -> Invite:
     )
 
 
-def _read_invite_file(path: Path) -> Invite:
+def _read_invite_file(path: Path) -> list[Invite]:
     with open(path, "rb") as file:
         data = file.read(MAX_INVITE_FILE_BYTES)
     # Without its zero bytes, an invite in UTF-16 is ASCII.
-    return parse_invite(data.replace(b"\0", b"").decode(errors="replace"))
+    return parse_invites(data.replace(b"\0", b"").decode(errors="replace"))

@@ -13,6 +13,7 @@ from typing import Any
 from trl import SFTConfig
 
 from decentra.config import PeerConfig
+from decentra.runs.identity import identify
 from decentra.runs.loading import print_adoption_notice
 from decentra.runs.peer_state import expected_share_size
 from decentra.train import fetch_run
@@ -86,6 +87,7 @@ def make_trainer(
 
 if __name__ == "__main__":
     invite, *data = sys.argv[1:]
-    trainer = make_trainer(invite, PeerConfig(data=tuple(data)), swarm_options={})
+    _, peer = identify(invite, PeerConfig(data=tuple(data)))
+    trainer = make_trainer(invite, peer, swarm_options={})
     trainer.train()
     trainer.save_model("tuned-model")

@@ -89,18 +89,26 @@ class Invite:
 
 
 def parse_invite(text: str) -> Invite:
-    """Returns the first complete invite in a text, such as a mail. It may be wrapped or quoted.
+    """Returns the first of `parse_invites`, and raises as it does."""
+    return parse_invites(text)[0]
+
+
+def parse_invites(text: str) -> list[Invite]:
+    """Returns the different complete invites in a text, such as a mail, wrapped or quoted.
 
     Raises:
         InviteError: The text has no valid invite. The message says what is wrong.
     """
     # Chat and mail programs insert invisible formatting characters.
     text = "".join(char for char in text if unicodedata.category(char) != "Cf")
+    invites = []
     for prefix in _WRAPPED_PREFIX.finditer(text):
         payload = _decode_payload(text[prefix.end() : prefix.end() + MAX_TEXT_CHARS])
         if payload is not None:
-            return _unpack(payload)
-    raise InviteError(_explain_missing_invite(text))
+            invites.append(_unpack(payload))
+    if not invites:
+        raise InviteError(_explain_missing_invite(text))
+    return list(dict.fromkeys(invites))
 
 
 def is_invite(text: str) -> bool:

@@ -1,0 +1,52 @@
+"""Decides from an invite and `--name` who a peer is. No network."""
+
+from __future__ import annotations
+
+from decentra.config import PeerConfig
+from decentra.errors import InviteError, Refused
+from decentra.protocol import names
+from decentra.protocol.auth.credentials import token_of
+from decentra.protocol.auth.invite import Invite
+from decentra.runs.run_dir import read_invites
+
+
+def identify(text: str, config: PeerConfig) -> tuple[Invite, PeerConfig]:
+    """Returns a peer's invite, and its settings with the name on that invite.
+
+    Args:
+        text: As for `read_invites`. Of several invites, the peer's name chooses one.
+        config: The peer's settings.
+
+    Raises:
+        ConfigError: The text does not have exactly one invite for this peer.
+    """
+    invited = {invite: name_on(invite) for invite in read_invites(text)}
+    own = [invite for invite, name in invited.items() if _may_be_same(name, config.name)]
+    listing = ", ".join(name or "anybody" for name in invited.values())
+    if not own:
+        raise InviteError(
+            f"expected an invite for {config.name}, got one for {listing}; "
+            "ask for your own invite, or leave out --name"
+        )
+    if len(own) > 1:
+        raise InviteError(
+            f"expected one invite, got {len(invited)}, for {listing}; "
+            "choose yours with --name NAME, or save it in a file of its own"
+        )
+    (invite,) = own
+    return invite, config.model_copy(update={"name": invited[invite] or config.name})
+
+
+def name_on(invite: Invite) -> str | None:
+    """Returns the name on an invite, if it has one, in a form that is safe as a folder's name."""
+    try:
+        name = token_of(invite).name
+    except Refused:  # an open run has no token, and the host refuses a forged one
+        return None
+    return names.clean(name) if name else None
+
+
+def _may_be_same(invited: str | None, wanted: str | None) -> bool:
+    if invited is None or wanted is None:
+        return True
+    return names.skeleton(invited) == names.skeleton(wanted)
