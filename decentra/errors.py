@@ -50,6 +50,14 @@ class DataError(ConfigError):
     """Training text is missing, empty, binary or too short."""
 
 
+class UnclearColumns(DataError):
+    """A table does not say what the model should learn. `suggestion` is a value for --columns."""
+
+    def __init__(self, message: str, suggestion: str) -> None:
+        super().__init__(message)
+        self.suggestion = suggestion
+
+
 class PortTaken(ConfigError):
     """Another process already listens on a port."""
 

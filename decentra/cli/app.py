@@ -13,6 +13,7 @@ from decentra.cli.help import INTRODUCTION, CommandGroup, RootCommandGroup
 from decentra.errors import ConfigError
 
 if TYPE_CHECKING:
+    from decentra.config import ColumnMap
     from decentra.protocol.auth.invite import Invite
 
 app = typer.Typer(
@@ -27,7 +28,7 @@ app = typer.Typer(
 model_app = typer.Typer(
     cls=CommandGroup,
     rich_markup_mode=None,
-    help="For model builders: upcycle, merge, evaluate and inspect models.",
+    help="For model builders: upcycle, merge, combine and inspect models.",
 )
 app.add_typer(model_app, name="model")
 
@@ -42,9 +43,12 @@ RunDirArg = Annotated[
     Path,
     typer.Argument(help="run directory made by 'decentra init'", metavar="RUN_DIR"),
 ]
-CheckpointArg = Annotated[
-    Path,
-    typer.Argument(help="checkpoint folder made by 'decentra pull'", metavar="DIR"),
+ModelArg = Annotated[
+    str,
+    typer.Argument(
+        help="a model's folder, an invite or a file that holds it, or owner/name on the Hub",
+        metavar="MODEL",
+    ),
 ]
 JsonOpt = Annotated[
     bool,
@@ -61,6 +65,14 @@ SftOpt = Annotated[
     typer.Option(
         "--sft",
         help="for fine-tuning: argument of trl.SFTConfig, such as learning_rate=1e-4; repeatable",
+    ),
+]
+ColumnsOpt = Annotated[
+    str | None,
+    typer.Option(
+        "--columns",
+        help="what the columns of a table mean, such as prompt=Question,answer=Answer; "
+        "the other roles are system, messages and text",
     ),
 ]
 
@@ -136,6 +148,17 @@ def parse_sft_arguments(assignments: list[str] | None) -> dict[str, Any]:
         except ValueError:
             arguments[key.strip()] = _PYTHON_LITERALS.get(value, value)
     return arguments
+
+
+def parse_columns(text: str | None) -> ColumnMap | None:
+    """Parses the value of a `ColumnsOpt`.
+
+    Raises:
+        ConfigError: A role is unknown or missing.
+    """
+    from decentra.config import ColumnMap, parse_config
+
+    return None if text is None else parse_config(ColumnMap, text, f"--columns {text:.200}")
 
 
 def parse_integers(text: str | None, option: str) -> tuple[int, ...]:

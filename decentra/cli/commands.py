@@ -6,6 +6,7 @@ from decentra.cli import (  # noqa: F401
     bootstrap,
     demo,
     doctor,
+    evaluate,
     generate,
     history,
     host,

@@ -1,4 +1,4 @@
-"""`decentra generate`: continues a text with a model in a folder."""
+"""`decentra generate`: asks a model a question, or continues a text."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from decentra.cli.app import CheckpointArg, JsonOpt, app
+from decentra.cli.app import JsonOpt, ModelArg, app, configure_plain_logging, disable_progress_bars
 from decentra.cli.output import print_json, print_note
 from decentra.errors import ConfigError, without_escapes
 from decentra.runtime import activity
@@ -15,7 +15,7 @@ from decentra.runtime import activity
 @app.command()
 @activity.announce("loading the model")
 def generate(
-    checkpoint: CheckpointArg,
+    model: ModelArg,
     prompt: Annotated[str, typer.Argument(help="a question, or a text to continue")] = "The ",
     system: Annotated[
         str | None,
@@ -48,18 +48,22 @@ def generate(
         raise ConfigError("the prompt is empty; give at least one character")
     with activity.step(activity.LOADING_LIBRARIES):
         from decentra.tools.inference import generate_text
+        from decentra.tools.model_source import open_model
+    configure_plain_logging()
+    disable_progress_bars()
 
-    generation = generate_text(
-        checkpoint,
-        prompt,
-        num_tokens=num_tokens,
-        temperature=temperature,
-        top_k=top_k,
-        seed=seed,
-        kind=kind,
-        system=system,
-        report=print_note,
-    )
+    with open_model(model) as folder:
+        generation = generate_text(
+            folder,
+            prompt,
+            num_tokens=num_tokens,
+            temperature=temperature,
+            top_k=top_k,
+            seed=seed,
+            kind=kind,
+            system=system,
+            report=print_note,
+        )
     if as_json:
         print_json(
             {"ok": True, "prompt": prompt, "format": generation.kind, "text": generation.text}

@@ -25,6 +25,7 @@ GROUPS = {
         "join": "train with this machine",
         "status": "show peers, losses, and what the run waits for",
         "pull": "download the model",
+        "eval": "compare it with its base model on your test rows",
         "generate": "ask it a question, or continue a text",
     },
     "Peers": {
@@ -41,7 +42,7 @@ GROUPS = {
         "demo": "run a swarm on this machine",
     },
     "Model builders": {
-        "model": "upcycle, merge, combine, evaluate and inspect models",
+        "model": "upcycle, merge, combine and inspect models",
     },
 }
 

@@ -8,10 +8,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from decentra.cli.app import (
+    ColumnsOpt,
     JsonOpt,
     SftOpt,
     app,
     disable_progress_bars,
+    parse_columns,
     parse_sft_arguments,
 )
 from decentra.cli.output import print_json, print_note
@@ -114,6 +116,7 @@ def init(
     dataset_split: Annotated[
         str | None, typer.Option(help="its split; default: train, or all files at a URL")
     ] = None,
+    columns: ColumnsOpt = None,
     source: Annotated[
         Path | None,
         typer.Option(
@@ -141,7 +144,7 @@ def init(
     disable_progress_bars()
 
     overrides = parse_settings(settings or ())
-    options = _dataset_settings(dataset, dataset_config, dataset_split, model is not None)
+    options = _dataset_settings(dataset, dataset_config, dataset_split, columns, model is not None)
     if upload is not None:
         options["rounds"] = {"up": upload}
     if epochs is not None:
@@ -170,15 +173,25 @@ def init(
 
 
 def _dataset_settings(
-    names: list[str] | None, config: str | None, split: str | None, is_finetuning: bool
+    names: list[str] | None,
+    config: str | None,
+    split: str | None,
+    columns: str | None,
+    is_finetuning: bool,
 ) -> dict[str, Any]:
     from decentra.runs.dataset_listing import list_dataset
 
     if not names:
         if config or split:
             raise ConfigError("init: --dataset-config and --dataset-split need --dataset")
+        if columns:
+            raise ConfigError(
+                "init: --columns needs --dataset; for your own data, give it to 'join'"
+            )
         return {}
-    dataset = list_dataset(names, config, split, needs_text=not is_finetuning)
+    dataset = list_dataset(
+        names, config, split, parse_columns(columns), needs_text=not is_finetuning
+    )
     return {"dataset": dataset.model_dump(mode="json")}
 
 

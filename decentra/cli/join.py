@@ -13,12 +13,14 @@ from typing import Annotated
 import typer
 
 from decentra.cli.app import (
+    ColumnsOpt,
     InviteArg,
     JsonOpt,
     LogJsonOpt,
     SftOpt,
     VerboseOpt,
     app,
+    parse_columns,
     parse_integers,
     parse_sft_arguments,
 )
@@ -47,7 +49,7 @@ NumExpertsOpt = Annotated[
 DataOpt = Annotated[
     list[Path] | None,
     typer.Option(
-        help="text, JSONL or Parquet, file or folder; repeatable; default: the run's. "
+        help="text, CSV, JSONL or Parquet, file or folder; repeatable; default: the run's. "
         "The organiser and other peers can learn it: see 'decentra show'"
     ),
 ]
@@ -126,6 +128,7 @@ def join(
     experts: ExpertsOpt = None,
     num_experts: NumExpertsOpt = None,
     data: DataOpt = None,
+    columns: ColumnsOpt = None,
     dataset: DatasetOpt = None,
     device: DeviceOpt = None,
     ranks: RanksOpt = None,
@@ -159,6 +162,7 @@ def join(
         "experts": None if experts is None else parse_integers(experts, "--experts"),
         "num_experts": num_experts,
         "data": [str(path) for path in data or ()],
+        "columns": parse_columns(columns),
         "dataset": dataset,
         "device": device,
         "ranks": ranks,

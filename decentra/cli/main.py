@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import gc
 import os
+import shlex
 import sys
 
 from decentra.cli import environment
-from decentra.errors import ConfigError, DecentraError, is_disk_full
+from decentra.errors import ConfigError, DataError, DecentraError, UnclearColumns, is_disk_full
 from decentra.runtime import interrupts
 
 # With Python's default of 700, collecting during the imports would add half a second to the start.
@@ -66,6 +67,9 @@ def run() -> int:
 
 def _as_expected_error(error: Exception) -> DecentraError | OSError | None:
     """Returns the error to show to the user, or None for a bug, which deserves a traceback."""
+    if isinstance(error, UnclearColumns):
+        command = shlex.join(["decentra", *sys.argv[1:], "--columns", error.suggestion])
+        return DataError(f"{error}:\n{command}")
     if isinstance(error, DecentraError):
         return error
     if is_disk_full(error):

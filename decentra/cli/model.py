@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from decentra.cli.app import CheckpointArg, JsonOpt, model_app
+from decentra.cli.app import JsonOpt, model_app
 from decentra.cli.output import print_json, print_note, print_table
 from decentra.errors import ConfigError
 
@@ -23,30 +23,6 @@ TextOpt = Annotated[
         "or an embedded domain (code, prose, headers, math); repeatable",
     ),
 ]
-
-
-@model_app.command("eval")
-def evaluate(
-    checkpoint: CheckpointArg,
-    texts: TextOpt = None,
-    length: Annotated[
-        int | None, typer.Option(min=1, help="tokens that the model reads at a time; default: 128")
-    ] = None,
-    as_json: JsonOpt = False,
-) -> None:
-    """Measure a model's loss on your texts, or on the embedded ones.
-
-    Example: decentra model eval my-model --text notes=NOTES
-    """
-    from decentra.tools.checkpoint_loss import evaluate_checkpoint
-
-    result = evaluate_checkpoint(checkpoint, texts or (), length)
-    if as_json:
-        print_json(result)
-        return
-    rows = {name: f"{loss:.4f}" for name, loss in result["loss_per_domain"].items()}
-    rows["mean"] = f"{result['loss']:.4f} nats per token, {result['nats_per_byte']:.4f} per byte"
-    print_table(rows)
 
 
 @model_app.command()

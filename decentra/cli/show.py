@@ -8,11 +8,13 @@ import typer
 
 from decentra.cli import privacy
 from decentra.cli.app import (
+    ColumnsOpt,
     InviteArg,
     JsonOpt,
     SftOpt,
     app,
     configure_logging,
+    parse_columns,
     parse_invite_argument,
     parse_sft_arguments,
 )
@@ -37,6 +39,7 @@ RowsOpt = Annotated[
 def show(
     invite_source: InviteArg,
     data: RowsOpt = None,
+    columns: ColumnsOpt = None,
     sft: SftOpt = None,
     trust_tokenizer: TrustTokenizerOpt = False,
     as_json: JsonOpt = False,
@@ -50,10 +53,19 @@ def show(
     configure_logging()
     if data:
         arguments = parse_sft_arguments(sft)
-        show_rows(invite_source, data, arguments, trust_tokenizer=trust_tokenizer, as_json=as_json)
+        show_rows(
+            invite_source,
+            data,
+            parse_columns(columns),
+            arguments,
+            trust_tokenizer=trust_tokenizer,
+            as_json=as_json,
+        )
         return
-    if sft or trust_tokenizer:
-        raise ConfigError("--sft and --trust-tokenizer change how rows are shown; add --data FILE")
+    if columns or sft or trust_tokenizer:
+        raise ConfigError(
+            "--columns, --sft and --trust-tokenizer change how rows are shown; add --data FILE"
+        )
 
     from decentra.runtime.event_loop import run_once
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from decentra.cli.output import print_json
 from decentra.errors import without_escapes
+
+if TYPE_CHECKING:
+    from decentra.config import ColumnMap
 
 MAX_SHOWN_TOKENS = 2048
 
@@ -15,6 +18,7 @@ MAX_SHOWN_TOKENS = 2048
 def show_rows(
     invite: str,
     data: Sequence[str],
+    columns: ColumnMap | None,
     sft: Mapping[str, Any],
     *,
     trust_tokenizer: bool,
@@ -25,6 +29,7 @@ def show_rows(
     Args:
         invite: The invite, or a file with it.
         data: As for `decentra join`.
+        columns: What its columns mean.
         sft: The peer's own arguments of `SFTConfig`.
         trust_tokenizer: Use the run's tokenizer and chat template even if the Hub's differ.
         as_json: Print one JSON object.
@@ -33,7 +38,7 @@ def show_rows(
     from decentra.train.rows import decode_parts
 
     run = fetch_run(invite, trust_tokenizer=trust_tokenizer)
-    prepared = run.prepare_rows(data, sft)
+    prepared = run.prepare_rows(data, sft, columns)
     row = prepared.example
     num_tokens = len(row["input_ids"])
     parts = decode_parts(run.tokenizer(), row, MAX_SHOWN_TOKENS)

@@ -4,6 +4,7 @@
 `PeerConfig` holds the settings of one machine.
 """
 
+from decentra.config.columns import ColumnMap
 from decentra.config.dataset import DatasetFile, DatasetSpec, is_pinned_hub_name
 from decentra.config.manifest import ADAPTER, Manifest, RunKind
 from decentra.config.parse import (
@@ -34,6 +35,7 @@ __all__ = [
     "AdmissionSpec",
     "CodecName",
     "CodecSpec",
+    "ColumnMap",
     "DatasetFile",
     "DatasetSpec",
     "Manifest",

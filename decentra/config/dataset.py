@@ -1,18 +1,21 @@
 """The public data set of a run, as the manifest names it. The organiser may be hostile.
 
-Its rows are those of all files in order. The last ones are held out, and the others are cut into
-shards. Shard numbers never end: each pass has `num_shards` of them, in an order of its own.
+Its rows are numbered in the order of reading, and `DatasetSpec.stored_row` finds each in the files.
+The last numbers are held out, and the others are cut into shards. Shard numbers never end: each
+pass has `num_shards` of them, in an order of its own.
 """
 
 from __future__ import annotations
 
 import math
 import re
+from bisect import bisect_right
 from functools import cached_property
-from typing import Annotated, Literal
+from typing import Annotated
 
 from pydantic import Field, model_validator
 
+from decentra.config.columns import ColumnMap, ColumnName
 from decentra.config.sections import FrozenConfig
 from decentra.ids import digest_of
 
@@ -20,26 +23,6 @@ MAX_FILES = 4096
 MAX_FILE_BYTES = 1 << 40
 MAX_FILE_ROWS = 1 << 36
 MAX_HELD_OUT_ROWS = 64
-
-# A peer reads only these columns: those that `data.normalize` knows, and `content` for `text`.
-Column = Literal[
-    "text",
-    "content",
-    "messages",
-    "conversations",
-    "prompt",
-    "completion",
-    "instruction",
-    "input",
-    "context",
-    "output",
-    "response",
-    "history",
-    "system",
-    "system_prompt",
-    "tools",
-    "chat_template_kwargs",
-]
 
 _PINNED_HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}@[0-9a-f]{40}", re.ASCII)
 # No user name, query or escape can hide the host, and no second URL can follow.
@@ -89,8 +72,11 @@ class DatasetSpec(FrozenConfig):
     )
     config: _Name | None = Field(None, description="the configuration that chose the files")
     split: _Name | None = Field(None, description="the split that chose the files")
-    columns: tuple[Column, ...] = Field(min_length=1, max_length=16)
+    columns: tuple[ColumnName, ...] = Field(min_length=1, max_length=32)
+    column_map: ColumnMap | None = Field(None, description="what they mean, from --columns")
+    is_shuffled: bool = Field(False, description="peers keep all rows in memory, and mix them")
     num_held_out_rows: int = Field(0, ge=0, le=MAX_HELD_OUT_ROWS)
+    num_held_out_places: int = Field(1, ge=1, le=MAX_HELD_OUT_ROWS)
     num_shards: int = Field(ge=1)
     files: tuple[DatasetFile, ...] = Field(min_length=1, max_length=MAX_FILES)
 
@@ -123,17 +109,38 @@ class DatasetSpec(FrozenConfig):
         """The rows that are in no shard."""
         return range(self.num_training_rows, self.num_rows)
 
+    def stored_row(self, number: int) -> int:
+        """Returns the index of a row among those of all files. No two numbers give the same."""
+        gaps = self._held_out_gaps
+        if number in self.held_out_rows:
+            index = number - self.num_training_rows
+            return gaps[index] + index
+        if self.is_shuffled:
+            number = number * _even_stride(self.num_training_rows) % self.num_training_rows
+        return number + bisect_right(gaps, number)
+
+    @cached_property
+    def _held_out_gaps(self) -> list[int]:
+        """For each held-out row, the number of training rows before it in the files.
+
+        The files are cut into equal parts, each with one place. It is drawn, because equal
+        distances could meet the same label each time.
+        """
+        gaps = []
+        for index in range(self.num_held_out_rows):
+            part = index * self.num_held_out_places // self.num_held_out_rows
+            offset = _draw(f"part {part}") % self.num_training_rows
+            gaps.append((part * self.num_training_rows + offset) // self.num_held_out_places)
+        return gaps
+
     def rows_of_shard(self, number: int) -> range:
         """Returns the rows of a shard, of which there is at least one.
 
         Files are often sorted by date or topic, so a pass goes through them in long strides.
         """
         pass_number, position = divmod(number, self.num_shards)
-        draw = int(digest_of(f"pass {pass_number}".encode()), 16)
-        stride = round(self.num_shards * (math.sqrt(5) - 1) / 2)  # spreads most evenly
-        while math.gcd(stride, self.num_shards) != 1:
-            stride += 1
-        index = (draw + position * stride) % self.num_shards
+        first = _draw(f"pass {pass_number}")
+        index = (first + position * _even_stride(self.num_shards)) % self.num_shards
         num_rows = self.num_training_rows
         return range(index * num_rows // self.num_shards, (index + 1) * num_rows // self.num_shards)
 
@@ -143,3 +150,15 @@ class DatasetSpec(FrozenConfig):
         size_mb = sum(file.num_bytes for file in self.files) / 1e6
         size = f"{size_mb:.1f} MB" if size_mb < 1000 else f"{size_mb / 1000:.1f} GB"
         return f"{names}: {self.num_rows:,} rows in {size}, {self.num_held_out_rows} held out"
+
+
+def _draw(purpose: str) -> int:
+    return int(digest_of(purpose.encode()), 16)
+
+
+def _even_stride(size: int) -> int:
+    """Returns a stride that visits all of `range(size)`. The golden ratio spreads most evenly."""
+    stride = round(size * (math.sqrt(5) - 1) / 2)
+    while math.gcd(stride, size) != 1:
+        stride += 1
+    return stride

@@ -21,12 +21,12 @@ ConfigT = TypeVar("ConfigT", bound=BaseModel)
 Settings = Mapping[str, Any]  # some keys of a configuration, in nested tables as in its TOML file
 
 
-def parse_config(cls: type[ConfigT], raw: dict[str, Any], where: str) -> ConfigT:
+def parse_config(cls: type[ConfigT], raw: dict[str, Any] | str, where: str) -> ConfigT:
     """Validates a dictionary as a configuration.
 
     Args:
         cls: The type of the configuration.
-        raw: Its keys and values.
+        raw: Its keys and values, or a text if the type parses one.
         where: The file or command that they came from, for the error message.
 
     Raises:

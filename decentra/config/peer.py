@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
+from decentra.config.columns import ColumnMap
 from decentra.config.sections import FrozenConfig, bytes_per_s
 
 MAX_NAME_CHARS = 64
@@ -55,6 +56,10 @@ class PeerConfig(FrozenConfig):
         (),
         description="files or folders of text, JSONL or Parquet; default: the run's data set",
     )
+    columns: ColumnMap | None = Field(
+        None,
+        description="what the columns of the data mean, such as 'prompt=Question,answer=Answer'",
+    )
     dataset: str | None = Field(
         None,
         description="where to read the run's data set: its URL, a mirror, or a folder with a copy",
@@ -100,6 +105,8 @@ class PeerConfig(FrozenConfig):
     def _check(self) -> PeerConfig:
         if self.up is not None:
             bytes_per_s(self.up)
+        if self.columns is not None and not self.data:
+            raise ValueError("columns describes this peer's own rows: give them with --data")
         if self.personalise and not self.data:
             raise ValueError("personalise trains on this peer's own rows: give them with --data")
         if self.personalise and self.has_own_end:

@@ -10,6 +10,26 @@ from pathlib import Path
 from decentra.data.report import RowReport, add_to_tally
 from decentra.errors import DataError
 
+# What operating systems and office programs leave in folders, without a dot in front.
+_SYSTEM_FILE = re.compile(
+    r"""
+    .*[:\uf03a](Zone\.Identifier|SmartScreen|mshield|encryptable|AFP_\w+|(com|sec)\.\w+\.?.*)
+        (:\$DATA)?                          # streams of NTFS, as WSL2 copies them
+    | .*Zone\.Identifier
+    | desktop\.ini | autorun\.inf | (eh)?thumbs(_vista)?\.db | Icon\r
+    | __MACOSX | \$RECYCLE\.BIN | System\ Volume\ Information | lost\+found | @eaDir
+    | .*\.(lnk|url|webloc|desktop)          # shortcuts
+    | .*\.(crdownload|part)                 # unfinished downloads
+    | ~\$.* | ~.*\.tmp | .*~ | \#.*\#       # editors' locks and backups
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
+
+
+def is_system_file(path: Path) -> bool:
+    """Returns whether an operating system or an editor has left this file or folder."""
+    return _SYSTEM_FILE.fullmatch(path.name) is not None
+
 
 def expand_path(location: str | Path) -> Path:
     """Returns the path with `~` expanded, unless a file has exactly this name."""
@@ -57,6 +77,8 @@ def walk(folder: Path, report: RowReport) -> Iterator[Path]:
     for path in paths:
         if path.name.startswith("."):
             add_to_tally(report.unread, "hidden", str(path))
+        elif is_system_file(path):
+            add_to_tally(report.unread, "left by the operating system or an editor", str(path))
         elif not os.path.isdir(path) or is_saved_data_set(path):
             yield path
         elif path.is_symlink():

@@ -8,11 +8,20 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from decentra.config import ColumnMap
+
 EXPECTED_COLUMNS = "messages, conversations, prompt and completion, instruction and output, or text"
 
 _MEDIA_COLUMNS = ("images", "image", "videos", "video", "audio")
 _CHAT_COLUMNS = ("messages", "conversations", "contents")  # OpenAI's, ShareGPT's and Gemini's
 _SYSTEM_COLUMNS = ("system", "system_prompt", "systemInstruction", "system_instruction")
+KNOWN_COLUMNS = (
+    *_CHAT_COLUMNS,
+    *_SYSTEM_COLUMNS,
+    *("prompt", "completion"),
+    *("instruction", "input", "context", "output", "response", "history"),
+    *("tools", "functions", "chat_template_kwargs"),
+)
 _ROLES = {
     "human": "user",
     "gpt": "assistant",
@@ -60,12 +69,24 @@ class DataRow:
     starts_document: bool = True
     ends_document: bool = True
 
+    @property
+    def question(self) -> str:
+        """Its prompt, or the user's first message. Empty if it has neither."""
+        prompt = self.values.get("messages") or self.values.get("prompt", "")
+        if isinstance(prompt, str):
+            return prompt
+        return next((turn.get("content", "") for turn in prompt if turn["role"] == "user"), "")
 
-def find_format(columns: Collection[str], text_column: str | None = None) -> RowFormat | None:
+
+def find_column(names: Collection[str], wanted: str) -> str | None:
+    """Returns the column that a user means. Case counts only where it tells two apart."""
+    if wanted in names:
+        return wanted
+    return next((name for name in names if name.strip().lower() == wanted.lower()), None)
+
+
+def find_format(columns: Collection[str]) -> RowFormat | None:
     """Returns the format of a row with these columns, or None if it has no known one."""
-    if text_column is not None:  # the titles of a CSV file are in lower case
-        has_column = text_column in columns or text_column.lower() in columns
-        return "text" if has_column else None
     if any(column in columns for column in _CHAT_COLUMNS):
         return "chat"
     if "instruction" in columns and ("output" in columns or "response" in columns):
@@ -75,17 +96,20 @@ def find_format(columns: Collection[str], text_column: str | None = None) -> Row
     return "text" if "text" in columns else None
 
 
-def normalize_row(raw: Any, origin: str, text_column: str | None = None) -> DataRow:
+def normalize_row(raw: Any, origin: str, columns: ColumnMap | None = None) -> DataRow:
     """Returns a raw row in a format of TRL, or with the reason why it has none.
 
     Args:
         raw: Any value that a file holds as a row.
         origin: Its file and line.
-        text_column: The column with the text or chat. Default: those of the known formats.
+        columns: What its columns mean. Default: what they do in the known formats.
     """
     try:
         unused = {column: value for column, value in raw.items() if not _is_empty(value)}
-        values = _take_values(unused, find_format(raw, text_column), text_column or "text")
+        if columns is None:
+            values = _take_values(unused, find_format(raw))
+        else:
+            values = _take_mapped(unused, columns)
         as_json = json.dumps(values, ensure_ascii=False, default=str)
     except UnusableRow as error:
         return DataRow(origin, skip_reason=str(error))
@@ -104,9 +128,7 @@ def normalize_row(raw: Any, origin: str, text_column: str | None = None) -> Data
     return DataRow(origin, json.loads(encodable), notes=notes)
 
 
-def _take_values(
-    raw: dict[str, Any], row_format: RowFormat | None, text_column: str
-) -> dict[str, Any]:
+def _take_values(raw: dict[str, Any], row_format: RowFormat | None) -> dict[str, Any]:
     """Like all functions named `_take`, it removes from `raw` the columns that it uses."""
     if any(column in raw for column in _MEDIA_COLUMNS):
         raise UnusableRow("pictures or sound")
@@ -122,8 +144,32 @@ def _take_values(
         if isinstance(prompt, list) or isinstance(completion, list):
             return _take_chat(raw, prompt=prompt, completion=completion)
         return {"prompt": _to_string(prompt), "completion": _to_string(completion)}
-    text = _take_required(raw, text_column, text_column.lower())
+    text = _take_required(raw, "text")
     return _take_chat(raw, messages=text) if isinstance(text, list) else {"text": _to_string(text)}
+
+
+def _take_mapped(raw: dict[str, Any], columns: ColumnMap) -> dict[str, Any]:
+    """A prompt and its answer become a chat."""
+    cells = {name: raw.pop(found) for name in columns.names if (found := find_column(raw, name))}
+    if columns.text is not None:
+        return {"text": _to_string(_take_required(cells, columns.text))}
+    system = {"system": cells.get(columns.system or "")}
+    if columns.messages is not None:
+        chat = _take_chat(raw, messages=_parse(_take_required(cells, columns.messages)))
+        return chat | _take_chat(system, messages=chat["messages"])
+
+    assert columns.answer is not None
+    paragraphs = [_cell_text(cells[name]) for name in columns.prompt if name in cells]
+    if not paragraphs:
+        raise UnusableRow(f"no {columns.prompt[0]}")
+    question = {"role": "user", "content": "\n\n".join(paragraphs)}
+    answer = {"role": "assistant", "content": _cell_text(_take_required(cells, columns.answer))}
+    return _take_chat(system, messages=[question, answer])
+
+
+def _cell_text(value: Any) -> str:
+    """A cell may hold several labels."""
+    return ", ".join(map(_to_string, value)) if isinstance(value, list) else _to_string(value)
 
 
 def _take(raw: dict[str, Any], *columns: str) -> Any:

@@ -12,8 +12,11 @@ import os
 import sys
 import threading
 import time
+from bisect import bisect_right
 from collections import OrderedDict
+from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -66,7 +69,7 @@ class Block(BaseModel):
 
 @dataclass(frozen=True)
 class _RowGroup:
-    rows: range  # among those of the data set
+    rows: range  # among those of all files
     table: Any
 
 
@@ -80,19 +83,29 @@ class _BlockDecoder:
         self._retry_for_s = 0.0  # a data set that has never answered is reported at once
 
     def read(self, request: BlockRequest) -> Block:
-        group = self._group_with(request.start)
-        num_rows = min(BLOCK_ROWS, request.stop - request.start, group.rows.stop - request.start)
-        first = request.start - group.rows.start
+        dataset = self._setup.dataset
+        numbers = range(request.start, request.stop)[:BLOCK_ROWS]
+        if dataset.is_shuffled:
+            groups = self._all_groups
+        else:
+            groups = [self._group_with(dataset.stored_row(request.start))]
         block = Block()
         num_chars = 0
-        for index in range(first, first + num_rows):
-            (row,) = decode_table(group.table.slice(index, 1))
+        for index in map(dataset.stored_row, numbers):
+            group = groups[bisect_right(groups, index, key=lambda group: group.rows.start) - 1]
+            if index not in group.rows:
+                break
+            (row,) = decode_table(group.table.slice(index - group.rows.start, 1))
             text = json.dumps(row, default=str)
             block.rows.append(text if len(text) <= MAX_ROW_CHARS else None)
             num_chars += len(text)
             if num_chars >= BLOCK_CHARS:
                 break
         return block
+
+    @cached_property
+    def _all_groups(self) -> list[_RowGroup]:
+        return list(self._decode_from(0))
 
     def _group_with(self, row: int) -> _RowGroup:
         for group in self._groups:
@@ -102,26 +115,32 @@ class _BlockDecoder:
         while sum(group.table.nbytes for group in self._groups) > CACHE_BYTES:
             del self._groups[0]
 
+        self._groups.append(next(self._decode_from(row)))
+        return self._groups[-1]
+
+    def _decode_from(self, row: int) -> Iterator[_RowGroup]:
+        """Yields the group that has this row, and all later ones."""
         first_row = 0
         for file in self._setup.dataset.files:
             if row < first_row + file.num_rows:
-                break
+                yield from self._decode_file(file, first_row, row)
             first_row += file.num_rows
-        self._groups.append(self._decode_group(file, first_row, row))
-        return self._groups[-1]
 
-    def _decode_group(self, file: DatasetFile, first_row: int, row: int) -> _RowGroup:
+    def _decode_file(self, file: DatasetFile, first_row: int, row: int) -> Iterator[_RowGroup]:
         parquet = self._open(file)
         columns = list(self._setup.dataset.columns)
+        damage = f"{file.name} lacks rows that its footer announces; it is damaged"
+        rows = range(first_row)
         for index in range(parquet.num_row_groups):
-            rows = range(first_row, first_row + parquet.metadata.row_group(index).num_rows)
-            first_row = rows.stop
-            if row not in rows:
+            rows = range(rows.stop, rows.stop + parquet.metadata.row_group(index).num_rows)
+            if rows.stop <= row:
                 continue
             table = parquet.read_row_group(index, columns, use_threads=False)
-            if len(table) == len(rows):
-                return _RowGroup(rows, table)
-        raise DataError(f"{file.name} lacks rows that its footer announces; it is damaged")
+            if len(table) != len(rows):
+                raise DataError(damage)
+            yield _RowGroup(rows, table)
+        if rows.stop != first_row + file.num_rows:
+            raise DataError(damage)
 
     def _open(self, file: DatasetFile) -> Any:
         from pyarrow.parquet import ParquetFile

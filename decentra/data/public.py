@@ -193,7 +193,7 @@ class DatasetReader:
         block = Block.model_validate_json(answer)
         if block.error:
             raise DataError(f"the run's data set: {without_escapes(block.error)}")
-        numbered = enumerate(block.rows, rows.start)
+        numbered = zip(map(self.dataset.stored_row, rows), block.rows, strict=False)
         return [self._normalize(text, f"row {number}") for number, text in numbered]
 
     def read_all(self, rows: range) -> list[DataRow]:
@@ -211,8 +211,7 @@ class DatasetReader:
     def _normalize(self, text: str | None, origin: str) -> DataRow:
         if text is None:
             return DataRow(origin, skip_reason=f"longer than {MAX_ROW_CHARS} characters")
-        text_column = "content" if self.dataset.columns == ("content",) else None
-        return normalize_row(json.loads(text), origin, text_column)
+        return normalize_row(json.loads(text), origin, self.dataset.column_map)
 
     def _receive(self) -> bytes:
         self._requested = None

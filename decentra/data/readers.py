@@ -13,7 +13,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import lru_cache, partial
 from io import TextIOWrapper
 from itertools import chain, islice
 from pathlib import Path
@@ -103,9 +103,35 @@ def read_card(folder: Path, split: str | None) -> set[Path] | None:
 
 
 def decode_table(table: Any) -> Iterator[dict[str, Any]]:
-    """Yields the rows of an Arrow table as they were before they were stored."""
-    for row in table.to_pylist():
-        yield {field.name: _decode_value(row[field.name], field.type) for field in table.schema}
+    """Yields the rows of an Arrow table as they were before they were stored.
+
+    A class label of the datasets library becomes its name.
+    """
+    class_names = _class_names((table.schema.metadata or {}).get(b"huggingface", b"{}"))
+    for stored in table.to_pylist():
+        row = {field.name: _decode_value(stored[field.name], field.type) for field in table.schema}
+        for column in class_names.keys() & row.keys():
+            row[column] = _name_classes(row[column], class_names[column])
+        yield row
+
+
+@lru_cache(maxsize=1)
+def _class_names(metadata: bytes) -> dict[str, list[str]]:
+    """Returns the names for each column that has a `ClassLabel`, or a list of them."""
+    class_names = {}
+    for column, feature in json.loads(metadata).get("info", {}).get("features", {}).items():
+        item = feature[0] if isinstance(feature, list) else feature.get("feature", feature)
+        if isinstance(item, dict) and item.get("_type") == "ClassLabel":
+            class_names[column] = item["names"]
+    return class_names
+
+
+def _name_classes(value: Any, names: list[str]) -> Any:
+    if isinstance(value, list):
+        return [_name_classes(item, names) for item in value]
+    if not isinstance(value, int):
+        return value
+    return names[value] if 0 <= value < len(names) else None  # -1 stands for no label
 
 
 def _decode_value(value: Any, arrow_type: Any) -> Any:

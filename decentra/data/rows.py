@@ -9,19 +9,21 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, islice, pairwise
 from pathlib import Path
 
+from decentra.config import ColumnMap
+from decentra.data.columns import check_columns, is_self_explanatory
 from decentra.data.files import check_locations, is_saved_data_set, split_location, walk
-from decentra.data.normalize import EXPECTED_COLUMNS, DataRow, find_format, normalize_row
+from decentra.data.normalize import EXPECTED_COLUMNS, DataRow, find_column, normalize_row
 from decentra.data.readers import is_plain_text, read_card, read_passages, read_raw_rows
 from decentra.data.report import RowReport, add_to_tally
 from decentra.data.splits import find_evaluation_files, mentions_evaluation
-from decentra.errors import DataError
+from decentra.errors import DataError, UnclearColumns
 from decentra.runtime import activity
 
 NUM_SAMPLE_ROWS = 100  # one of them has to have known columns
 
 
 def read_rows(
-    locations: Sequence[str | Path], report: RowReport, text_column: str | None = None
+    locations: Sequence[str | Path], report: RowReport, columns: ColumnMap | None = None
 ) -> Iterator[DataRow]:
     """Yields all rows, also the unusable ones. A file that is named twice is read once.
 
@@ -29,7 +31,7 @@ def read_rows(
         locations: Files, folders, data sets from `save_to_disk`, or names on the Hugging Face Hub.
             `NAME:SPLIT` chooses a split of a data set.
         report: Gets the files and splits that are not read.
-        text_column: The column with the text or chat. Default: those of the known formats.
+        columns: What the columns mean. A file that has none of them needs a known format.
 
     Raises:
         DataError: A location cannot be read, or has no rows of a known format.
@@ -38,7 +40,7 @@ def read_rows(
     sources: dict[tuple[Path, str | None], Path] = {}  # the user's spelling of each real path
     for path, split in map(split_location, locations):
         if path.is_dir() and not is_saved_data_set(path):
-            files = _keep_usable(_find_split(path, split, report), report, text_column)
+            files = _keep_usable(_find_split(path, split, report), report, columns)
             if not files:
                 raise DataError(f"{path}: nothing to learn from was found; {report}")
             sources |= {(file.resolve(), None): file for file in files}
@@ -47,7 +49,7 @@ def read_rows(
         else:
             sources[path.resolve(), split] = path
     for (_, split), path in sources.items():
-        yield from _read_source(path, split, report, text_column)
+        yield from _read_source(path, split, report, columns)
 
 
 def _find_split(folder: Path, split: str | None, report: RowReport) -> Iterator[Path]:
@@ -70,17 +72,22 @@ def _find_split(folder: Path, split: str | None, report: RowReport) -> Iterator[
             yield path
 
 
-def _keep_usable(paths: Iterator[Path], report: RowReport, text_column: str | None) -> list[Path]:
+def _keep_usable(paths: Iterator[Path], report: RowReport, columns: ColumnMap | None) -> list[Path]:
     """Returns a folder's files of rows, or its plain texts if it has none."""
     row_files: list[Path] = []
     text_files: list[Path] = []
+    unclear: UnclearColumns | None = None
     for path in paths:
         try:
-            next(_read_source(path, None, RowReport(), text_column))
+            next(_read_source(path, None, RowReport(), columns))
         except DataError as error:
             add_to_tally(report.unread, str(error).removeprefix(f"{path}: "), str(path))
+            if isinstance(error, UnclearColumns) and path.suffix != ".json":  # often settings
+                unclear = unclear or error
         else:
             (text_files if is_plain_text(path) else row_files).append(path)
+    if not row_files and unclear is not None:
+        raise unclear
     if not row_files:
         return text_files
     for path in text_files:  # such as a README, a licence, or the script that made the rows
@@ -89,7 +96,7 @@ def _keep_usable(paths: Iterator[Path], report: RowReport, text_column: str | No
 
 
 def _read_source(
-    path: Path, split: str | None, report: RowReport, text_column: str | None
+    path: Path, split: str | None, report: RowReport, columns: ColumnMap | None
 ) -> Iterator[DataRow]:
     """Yields at least one row, or raises DataError."""
     if is_plain_text(path):
@@ -97,17 +104,16 @@ def _read_source(
         return
     raw_rows = read_raw_rows(path, split, report)
     sample = list(islice(raw_rows, NUM_SAMPLE_ROWS))
-    columns = dict.fromkeys(name for _, raw in sample if isinstance(raw, dict) for name in raw)
-    if not columns:
+    names = dict.fromkeys(name for _, raw in sample if isinstance(raw, dict) for name in raw)
+    if not names:
         raise DataError(f"{path}: no rows can be read; expected {EXPECTED_COLUMNS}")
-    if find_format(columns, text_column) is None:
-        raise DataError(
-            f"{path}: has the columns {', '.join(columns):.200}; "
-            f"expected {text_column or EXPECTED_COLUMNS}. "
-            "Rename them, or choose one with --sft dataset_text_field=NAME"
-        )
+    is_unrelated = columns and not any(find_column(names, name) for name in columns.names)
+    if is_unrelated and is_self_explanatory(names):
+        add_to_tally(report.notes, "a file has none of --columns, and is read as usual", str(path))
+        columns = None
+    check_columns(str(path), names, columns)
     for place, raw in chain(sample, raw_rows):
-        yield normalize_row(raw, f"{path}, {place}", text_column)
+        yield normalize_row(raw, f"{path}, {place}", columns)
 
 
 def _read_document(path: Path) -> Iterator[DataRow]:
@@ -132,7 +138,7 @@ def read_text(locations: Sequence[str | Path]) -> bytes:
     """
     report = RowReport()
     text = bytearray()
-    for row in read_rows(locations, report):
+    for row in read_rows(locations, report, ColumnMap(text="text")):
         report.add(row.origin, skip_reason=row.skip_reason)
         if row.values and "text" not in row.values:
             raise DataError(f"{row.origin}: is a chat or a prompt; plain text is needed here")

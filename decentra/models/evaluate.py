@@ -21,18 +21,9 @@ Tokens = Tensor | Sequence[int]  # token ids [N]
 DEFAULT_LENGTH = 128  # what a run from scratch trains on by default
 
 
-def window_length(config: Any, length: int | None = None) -> int:
-    """Returns the tokens to read at a time: `length`, or a default that the model can read.
-
-    Raises:
-        ConfigError: The model has fewer positions than `length`.
-    """
-    num_positions = count_positions(config)
-    if length is None:
-        return min(DEFAULT_LENGTH, num_positions or DEFAULT_LENGTH)
-    if length > (num_positions or length):
-        raise ConfigError(f"--length: expected at most the model's {num_positions}, got {length}")
-    return length
+def window_length(config: Any) -> int:
+    """Returns the tokens of plain text that a model reads at a time."""
+    return min(DEFAULT_LENGTH, count_positions(config) or DEFAULT_LENGTH)
 
 
 def compute_mean_loss(

@@ -14,17 +14,17 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from http.client import HTTPException
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 from urllib.parse import unquote
 
-from decentra.config import DatasetSpec, parse_config
+from decentra.config import ColumnMap, DatasetSpec, parse_config
 from decentra.config.dataset import (
     MAX_FILES,
-    Column,
     is_folder_url,
     is_parquet_name,
 )
-from decentra.data.normalize import EXPECTED_COLUMNS, find_format
+from decentra.data.columns import check_columns
+from decentra.data.normalize import KNOWN_COLUMNS, find_column, find_format
 from decentra.data.parquet_worker import CACHE_BYTES, MAX_GROUP_BYTES
 from decentra.data.public import hub_folder_url
 from decentra.data.remote_file import RemoteFile, open_url
@@ -74,6 +74,7 @@ class _Footer:
     num_bytes: int
     num_rows: int
     columns: tuple[str, ...]
+    column_map: ColumnMap | None
     unused_columns: set[str]
     piece_rows: int
     decoded_bytes: int
@@ -81,7 +82,12 @@ class _Footer:
 
 @activity.step("listing the files of the data set")
 def list_dataset(
-    names: Sequence[str], config: str | None, split: str | None, *, needs_text: bool
+    names: Sequence[str],
+    config: str | None,
+    split: str | None,
+    columns: ColumnMap | None = None,
+    *,
+    needs_text: bool,
 ) -> DatasetSpec:
     """Pins a public data set, and counts its rows. It sends no token, as peers will not.
 
@@ -90,11 +96,14 @@ def list_dataset(
             Parquet files, of folders with an index page, or with a `*` in their last part.
         config: The configuration; default: the data set's own. Below a URL, it is a subfolder.
         split: The split; default: "train". Below a URL, only files with this word in their names.
+        columns: What its columns mean, unless they have a known format.
         needs_text: The run pretrains, so it cannot use chats.
 
     Raises:
         ConfigError: There is no such data set, or peers could not train on it.
     """
+    if needs_text and columns is not None and columns.text is None:
+        raise ConfigError("--columns: a run from scratch reads documents; expected text=COLUMN")
     has_hub_name = len(names) == 1 and _HUB_NAME.fullmatch(names[0])
     if has_hub_name and not Path(names[0]).exists():
         listing = _list_hub(names[0], config, split)
@@ -105,10 +114,15 @@ def list_dataset(
             f"--dataset {names[0]}: expected 1 to {MAX_FILES} Parquet files, "
             f"got {len(listing.names)}; choose another --dataset-config or --dataset-split"
         )
-    footers = _read_footers(listing, needs_text=needs_text)
+    footers = _read_footers(listing, columns, needs_text=needs_text)
     unused_columns = sorted({name for footer in footers for name in footer.unused_columns})
     if unused_columns:
         activity.print_line(f"--dataset: unused columns: {', '.join(unused_columns)!r:.500}")
+    if not _fits_memory(footers):
+        activity.print_line(
+            "--dataset: it is too large to shuffle row by row, so its shards are shuffled; "
+            "if it is sorted by label, publish a shuffled copy"
+        )
     num_rows = sum(footer.num_rows for footer in footers)
     num_held_out_rows = count_held_out_rows(num_rows)
     fields = {
@@ -116,7 +130,10 @@ def list_dataset(
         "config": listing.config,
         "split": listing.split,
         "columns": footers[0].columns,
+        "column_map": footers[0].column_map,
+        "is_shuffled": _fits_memory(footers),
         "num_held_out_rows": num_held_out_rows,
+        "num_held_out_places": _num_held_out_places(footers, num_held_out_rows),
         "num_shards": _num_shards(footers, num_rows - num_held_out_rows),
         "files": [
             {"name": footer.name, "num_bytes": footer.num_bytes, "num_rows": footer.num_rows}
@@ -198,12 +215,14 @@ def _expand_url(pattern: str, config: str | None) -> list[str]:
     return [folder_url + link for link in names]
 
 
-def _read_footers(listing: _Listing, *, needs_text: bool) -> list[_Footer]:
+def _read_footers(
+    listing: _Listing, chosen: ColumnMap | None, *, needs_text: bool
+) -> list[_Footer]:
     """Returns the footers of the files that have rows."""
     pool = ThreadPoolExecutor(NUM_DOWNLOADS)
     try:
         jobs = [
-            pool.submit(_read_footer, listing.folder_url, name, needs_text=needs_text)
+            pool.submit(_read_footer, listing.folder_url, name, chosen, needs_text=needs_text)
             for name in listing.names
         ]
         footers = [job.result() for job in jobs if job.result().num_rows]
@@ -220,7 +239,9 @@ def _read_footers(listing: _Listing, *, needs_text: bool) -> list[_Footer]:
     return footers
 
 
-def _read_footer(folder_url: str, name: str, *, needs_text: bool) -> _Footer:
+def _read_footer(
+    folder_url: str, name: str, chosen: ColumnMap | None, *, needs_text: bool
+) -> _Footer:
     from pyarrow import ArrowException
     from pyarrow.parquet import ParquetFile
 
@@ -230,7 +251,9 @@ def _read_footer(folder_url: str, name: str, *, needs_text: bool) -> _Footer:
             parquet = ParquetFile(remote)
         except (ArrowException, OSError) as error:
             raise DataError(f"{url}: cannot be read as Parquet: {error!r:.200}") from None
-        columns = _choose_columns(url, parquet.schema_arrow.names, needs_text=needs_text)
+        names = parquet.schema_arrow.names
+        column_map = chosen or _text_column(names, needs_text=needs_text)
+        columns = _choose_columns(url, names, column_map)
         metadata = parquet.metadata
     groups = [metadata.row_group(index) for index in range(metadata.num_row_groups)]
     sizes = [_decoded_bytes(group, columns) for group in groups]
@@ -241,30 +264,52 @@ def _read_footer(folder_url: str, name: str, *, needs_text: bool) -> _Footer:
         )
     group_rows = max((group.num_rows for group in groups), default=0)
     piece_rows = group_rows if remote.has_ranges else metadata.num_rows
-    unused = set(parquet.schema_arrow.names) - set(columns)
-    return _Footer(name, remote.size, metadata.num_rows, columns, unused, piece_rows, sum(sizes))
+    unused = set(names) - set(columns)
+    return _Footer(
+        name, remote.size, metadata.num_rows, columns, column_map, unused, piece_rows, sum(sizes)
+    )
 
 
-def _choose_columns(url: str, names: list[str], *, needs_text: bool) -> tuple[str, ...]:
-    known = tuple(column for column in get_args(Column) if column in names)
-    texts = tuple(column for column in known if column in ("text", "content"))
-    if not needs_text and find_format(known) not in ("text", None):
-        return tuple(column for column in known if column not in texts)
-    if texts:
-        return texts[:1]
-    expected = "text or content" if needs_text else EXPECTED_COLUMNS
-    raise DataError(f"{url} has the columns {', '.join(names)!r:.300}; expected {expected}")
+def _text_column(names: list[str], *, needs_text: bool) -> ColumnMap | None:
+    """A run from scratch learns no answers, so other columns leave no doubt."""
+    if not needs_text:
+        return None
+    is_code = "content" in names and "text" not in names
+    return ColumnMap(text="content" if is_code else "text")
+
+
+def _choose_columns(url: str, names: list[str], column_map: ColumnMap | None) -> tuple[str, ...]:
+    """Returns the columns that peers download."""
+    check_columns(url, names, column_map)
+    if column_map is not None:
+        wanted = {find_column(names, name) for name in column_map.names}
+    else:
+        wanted = {"text"} if find_format(names) == "text" else set(KNOWN_COLUMNS)
+    return tuple(sorted(name for name in names if name in wanted))
 
 
 def _decoded_bytes(group: Any, columns: tuple[str, ...]) -> int:
     chunks = [group.column(index) for index in range(group.num_columns)]
-    wanted = [chunk for chunk in chunks if chunk.path_in_schema.partition(".")[0] in columns]
+    prefixes = tuple(f"{column}." for column in columns)
+    wanted = [chunk for chunk in chunks if f"{chunk.path_in_schema}.".startswith(prefixes)]
     return sum(chunk.total_uncompressed_size for chunk in wanted)
+
+
+def _fits_memory(footers: Sequence[_Footer]) -> bool:
+    return sum(footer.decoded_bytes for footer in footers) <= CACHE_BYTES
+
+
+def _num_held_out_places(footers: Sequence[_Footer], num_held_out_rows: int) -> int:
+    """Each place in a large data set costs every peer the download of a piece."""
+    if _fits_memory(footers):
+        return max(1, num_held_out_rows)
+    piece_bytes = max(each.decoded_bytes * each.piece_rows / each.num_rows for each in footers)
+    return max(1, min(num_held_out_rows, int(CACHE_BYTES / piece_bytes)))
 
 
 def _num_shards(footers: Sequence[_Footer], num_rows: int) -> int:
     shard_rows = min(MAX_SHARD_ROWS, max(MIN_SHARD_ROWS, num_rows // USUAL_NUM_SHARDS))
-    if sum(footer.decoded_bytes for footer in footers) > CACHE_BYTES:
+    if not _fits_memory(footers):
         # Otherwise a peer would download a large piece for each small shard.
         piece_rows = max(footer.piece_rows for footer in footers)
         shard_rows = max(shard_rows, min(piece_rows, num_rows // MIN_NUM_SHARDS))

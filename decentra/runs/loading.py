@@ -291,13 +291,22 @@ def load_for_inference(source: Path | str) -> Any:
     return model.eval()
 
 
-def _load_adapted(folder: Path) -> Any:
+def base_of_adapter(folder: Path) -> str:
+    """Returns the base model that an adapter names: a folder, or `name[@commit]` on the Hub.
+
+    Raises:
+        ConfigError: It names none.
+    """
     adapter = load_adapter_config(folder)
     base = adapter.base_model_name_or_path
     if not isinstance(base, str) or not base:
         raise ConfigError(f"{folder} is an adapter that does not name its base model")
-    if adapter.revision:
-        base = f"{base}@{adapter.revision}"
+    return f"{base}@{adapter.revision}" if adapter.revision else base
+
+
+def _load_adapted(folder: Path) -> Any:
+    adapter = load_adapter_config(folder)
+    base = base_of_adapter(folder)
     adapts_experts = bool(getattr(adapter, "target_parameters", None))
 
     with adapter_view(folder, load_model_config(base)):  # refuses before the base model is loaded

@@ -28,6 +28,7 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
+from decentra.config import ColumnMap
 from decentra.data.files import expand_path
 from decentra.data.questions import GENERAL_QUESTIONS
 from decentra.data.report import RowReport
@@ -52,8 +53,6 @@ STATES_FILE = "gate.safetensors"
 ADAPTERS_FOLDER = "parts"
 BASE_MODEL = ""  # stands for the base model where an owner is expected
 MAX_EXAMPLES = 200  # for each adapter
-EVAL_CHUNK_CHARACTERS = 1000
-MAX_EVAL_CHUNKS = 32  # for each text
 MAX_OWNER_CHARACTERS = 64
 
 _MEAN_KEY = "middle"
@@ -130,13 +129,6 @@ class RoutedAdapterModel:
         self._peft_model.base_model.enable_adapter_layers()
         self._peft_model.set_adapter(peft_name)
         return self._peft_model
-
-    @torch.no_grad()
-    def loss(self, text: str, owner: str) -> float:
-        """Returns the loss on a text with an owner's adapter, in nats per token."""
-        tokens_1N = torch.tensor([self.encoder.tokenize(text)], device=self.encoder.model.device)
-        model = self.activate(owner)
-        return float(model(input_ids=tokens_1N, labels=tokens_1N).loss)
 
     def _load_adapter(self, owner: str, peft_name: str) -> None:
         folder = self._folder / ADAPTERS_FOLDER / owner
@@ -254,41 +246,9 @@ def route_question(folder: Path, question: str, load: LoadModel = load_model) ->
     }
 
 
-def evaluate(folder: Path, texts: Mapping[str, str], load: LoadModel = load_model) -> Report:
-    """Returns the loss with routing and the loss of the base model, in nats per token.
-
-    Args:
-        folder: A folder that `combine_adapters` wrote.
-        texts: The texts by name. Each is read in chunks, and each chunk is routed by itself.
-        load: Loads the base model.
-    """
-    model = RoutedAdapterModel(folder, load)
-    losses = {name: _evaluate_text(model, text) for name, text in texts.items()}
-    routed_loss, base_loss = torch.stack(list(losses.values())).mean(dim=0).tolist()
-    return {
-        "ok": True,
-        "dir": str(folder),
-        "loss": routed_loss,
-        "loss_of_base": base_loss,
-        "loss_per_domain": {name: float(pair[0]) for name, pair in losses.items()},
-    }
-
-
-def _evaluate_text(model: RoutedAdapterModel, text: str) -> Tensor:
-    """Returns the loss with routing and the loss of the base model, [2]."""
-    text = text[: MAX_EVAL_CHUNKS * EVAL_CHUNK_CHARACTERS]
-    total_nats = torch.zeros(2)
-    total_tokens = 0
-    for start in range(0, len(text), EVAL_CHUNK_CHARACTERS):
-        chunk = text[start : start + EVAL_CHUNK_CHARACTERS]
-        num_predicted = len(model.encoder.tokenize(chunk)) - 1
-        if num_predicted < 1:
-            continue
-        routed_loss = model.loss(chunk, model.choose_owner(chunk))
-        base_loss = model.loss(chunk, BASE_MODEL)
-        total_nats += num_predicted * torch.tensor([routed_loss, base_loss])
-        total_tokens += num_predicted
-    return total_nats / total_tokens
+def base_of(folder: Path) -> str:
+    """Returns the base model of a folder that `combine_adapters` wrote."""
+    return str(_read_index(folder)["base"])
 
 
 def _choose_owner(margins: Mapping[str, float]) -> str:
@@ -351,15 +311,9 @@ def _read_examples(path: Path) -> list[str]:
     """Returns the lines of a text, or the first user message of each chat."""
     report = RowReport()
     questions: list[str] = []
-    for row in islice(read_rows([path], report), MAX_EXAMPLES):
+    for row in islice(read_rows([path], report, ColumnMap(text="text")), MAX_EXAMPLES):
         report.add(row.origin, skip_reason=row.skip_reason)
-        values = row.values
-        prompt = values.get("messages") or values.get("prompt") or values.get("text", "")
-        if isinstance(prompt, str):
-            questions += prompt.splitlines()
-        else:
-            user_messages = [message["content"] for message in prompt if message["role"] == "user"]
-            questions += user_messages[:1]
+        questions += [row.question] if row.question else row.values.get("text", "").splitlines()
     if report.unread or report.left_out:
         activity.print_line(str(report))
     questions = [question for question in questions if len(question.split()) > 1]

@@ -12,25 +12,29 @@ import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from decentra.averaging.client import AveragingClient
 from decentra.config import parse_settings
 from decentra.data.domains import embedded_domain_names, write_domain
 from decentra.errors import DecentraError, Unreachable
+from decentra.models.evaluate import evaluate, window_length
+from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.monitoring import reader
 from decentra.monitoring.status import RunReport
 from decentra.protocol.auth.invite import Invite, parse_invite
 from decentra.runs.create import create_run
 from decentra.runs.export import pull
+from decentra.runs.loading import load_for_inference
 from decentra.runs.run_dir import RunDir
 from decentra.runtime import activity
 from decentra.runtime.event_loop import StopRequest
 from decentra.storage.files import Folder
 from decentra.storage.output_folder import OutputFolder
-from decentra.tools.checkpoint_loss import evaluate_checkpoint
 from decentra.tools.child_command import HOST_OPTIONS, PEER_OPTIONS, ChildCommand
 from decentra.tools.demo_display import CRASH_STYLES, CrashPhase, DemoDisplay, DemoProgress
+from decentra.tools.texts import read_eval_texts, tokenize
 
 DEMO_SETTINGS = (
     'name="demo"',
@@ -370,4 +374,13 @@ def _write_texts(folder: Path, own_domain: str) -> None:
 
 async def _evaluate_folder(folder: Path) -> dict[str, Any]:
     with activity.step(f"evaluating {folder.name} on held-out text"):
-        return await asyncio.to_thread(evaluate_checkpoint, folder)
+        return await asyncio.to_thread(_losses_on_domains, folder)
+
+
+def _losses_on_domains(folder: Path) -> dict[str, Any]:
+    model = load_for_inference(folder)
+    tokenizer = load_tokenizer(folder)
+    losses = {}
+    for domain, text in read_eval_texts(()).items():
+        losses[domain] = evaluate(model, tokenize(tokenizer, text), window_length(model.config))
+    return {"loss": fmean(losses.values()), "loss_per_domain": losses}

@@ -15,12 +15,12 @@ import transformers
 from torch import Tensor
 
 from decentra.config.prompt_format import PromptFormat, PromptKind
-from decentra.errors import ConfigError
 from decentra.models.generate import generate
 from decentra.models.hf.format_file import read_prompt_format
-from decentra.models.hf.tokenizer import PLAIN_TEMPLATE, load_tokenizer
+from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
 from decentra.runs.loading import load_for_inference
 from decentra.tools import adapter_routing
+from decentra.tools.model_source import tokenizer_of
 from decentra.train.encoding import make_encoder
 from decentra.train.prompts import encode_prompt
 
@@ -76,8 +76,7 @@ def generate_text(
         model = routed_model.activate(owner)
         folder = folder / adapter_routing.ADAPTERS_FOLDER / owner
     else:
-        check_model_folder(folder)
-        tokenizer = load_tokenizer(folder)
+        tokenizer = tokenizer_of(folder)
 
     prompt_format = choose_format(folder, tokenizer, kind)
     if prompt_format.has_system_prompt and system is None:
@@ -114,12 +113,6 @@ def choose_format(folder: Path, tokenizer: Any, kind: PromptKind | None = None) 
         return trained
     kind = kind or ("chat" if tokenizer.chat_template else "text")
     return PromptFormat(kind, has_reasoning=True)  # that leaves it to the model
-
-
-def check_model_folder(folder: Path) -> None:
-    """Raises ConfigError if there is no such folder."""
-    if not folder.is_dir():
-        raise ConfigError(f"{folder}: no such folder; get a model with 'decentra pull'")
 
 
 def _decode_continuation(tokenizer: Any, prompt_T: Tensor, new_N: Tensor) -> str:

@@ -50,7 +50,7 @@ class EncodedRow:
 
 @dataclass(frozen=True)
 class RowEncoder:
-    """Encodes rows, and holds the settings for reading and packing them.
+    """Encodes rows, and holds the settings for packing them.
 
     Attributes:
         tokenizer: A tokenizer of transformers, with its chat template.
@@ -59,7 +59,6 @@ class RowEncoder:
         max_length: Longer chats and completions are cut. None cuts nothing.
         keeps_end: A sequence loses its start when it is cut, instead of its end.
         vocab_size: The model's embeddings. A token beyond them would crash a GPU without a reason.
-        text_column: The column that the user chose, if any.
         joins_documents: A window of plain text goes on with the next document.
         is_packing: Short sequences are packed into one, without being cut.
     """
@@ -70,7 +69,6 @@ class RowEncoder:
     max_length: int | None = None
     keeps_end: bool = False
     vocab_size: int | None = None
-    text_column: str | None = None
     joins_documents: bool = True
     is_packing: bool = False
 
@@ -224,6 +222,8 @@ def make_encoder(
             "--sft chat_template_path: all peers use the run's chat template; "
             "the organiser sets it with 'init --chat-template FILE'"
         )
+    if "dataset_text_field" in arguments:
+        raise ConfigError("--sft dataset_text_field: name the column with --columns text=NAME")
     max_length = arguments.get("max_length", SFT_MAX_LENGTH)
     if arguments.get("packing") and max_length is None:
         raise ConfigError("packing needs a length; give --sft max_length=N")
@@ -240,7 +240,6 @@ def make_encoder(
         max_length=max_length,
         keeps_end=arguments.get("truncation_mode") == "keep_end",
         vocab_size=vocab_size,
-        text_column=arguments.get("dataset_text_field"),
         joins_documents="packing" not in arguments or (arguments["packing"] and is_wrapped),
         is_packing=arguments.get("packing", False),
     )

@@ -21,6 +21,7 @@ from uuid import uuid4
 
 import numpy as np
 
+from decentra.config import ColumnMap
 from decentra.config.prompt_format import PromptFormat, usual_format
 from decentra.data.normalize import DataRow
 from decentra.data.report import RowReport
@@ -65,20 +66,23 @@ class PreparedRows:
     prompt_format: PromptFormat | None
 
 
-def prepare_rows(data: Sequence[str | Path], encoder: RowEncoder, folder: Path) -> PreparedRows:
+def prepare_rows(
+    data: Sequence[str | Path], encoder: RowEncoder, folder: Path, columns: ColumnMap | None = None
+) -> PreparedRows:
     """Prepares a peer's data, and shows the progress on stderr.
 
     Args:
         data: As for `read_rows`.
         encoder: Has the run's tokenizer and settings.
         folder: Any folder on the disk that is to hold the tokens.
+        columns: As for `read_rows`.
 
     Raises:
         DataError: The data cannot be read, or no row is usable.
         IntegrityError: The template or the tokenizer exceeds the limits.
     """
     report = RowReport()
-    rows = read_rows(data, report, encoder.text_column)
+    rows = read_rows(data, report, columns)
     formats: Counter[PromptFormat] = Counter()
     encoded = count_formats(encode_rows(rows, encoder, folder), formats)
     usable = keep_usable(encoded, report)

@@ -64,7 +64,7 @@ class PublicRows:
         self._formats: Counter[PromptFormat] = Counter()
 
         self.held_out = self._prepare(self.dataset.held_out_rows, RowReport())
-        last_rows = range(self.dataset.num_training_rows)[-NUM_SAMPLE_ROWS:]  # no further download
+        last_rows = range(self.dataset.num_training_rows)[-NUM_SAMPLE_ROWS:]
         report = RowReport()
         self.sample = self._prepare(last_rows, report)
         if self.sample is None:

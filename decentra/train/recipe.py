@@ -40,7 +40,7 @@ def make_trainer(
     """
     run = fetch_run(invite, trust_tokenizer=peer.trust_tokenizer)
     if peer.data:
-        prepared = run.prepare_rows(peer.data, peer.sft)
+        prepared = run.prepare_rows(peer.data, peer.sft, peer.columns)
         print(prepared.report, file=sys.stderr)
         rows = prepared.train
         held_out = prepared.held_out

@@ -13,7 +13,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from decentra.config import Manifest, RunKind
+from decentra.config import ColumnMap, Manifest, RunKind
 from decentra.config.sft import SFT_BATCH_SIZE, SFT_MAX_LENGTH
 from decentra.errors import ConfigError
 from decentra.models.hf.architecture import limit_length
@@ -182,7 +182,10 @@ class Run:
 
     @activity.step("preparing the rows")
     def prepare_rows(
-        self, data: Sequence[str | Path], overrides: Mapping[str, Any]
+        self,
+        data: Sequence[str | Path],
+        overrides: Mapping[str, Any],
+        columns: ColumnMap | None = None,
     ) -> PreparedRows:
         """Reads, tokenizes and packs this peer's data, and holds out a part for evaluation.
 
@@ -192,13 +195,14 @@ class Run:
         Args:
             data: Files, folders, data sets from `save_to_disk`, or names on the Hugging Face Hub.
             overrides: This peer's arguments for `trl.SFTConfig`, as for `arguments`.
+            columns: What the columns of a table mean, unless it has a known format.
 
         Raises:
             ConfigError: An argument is invalid.
             DataError: The data cannot be read, or no row is usable.
             IntegrityError: The tokenizer or the template exceeds the limits.
         """
-        return prepare_rows(data, self.row_encoder(overrides), self.folder)
+        return prepare_rows(data, self.row_encoder(overrides), self.folder, columns)
 
     def row_encoder(self, overrides: Mapping[str, Any]) -> RowEncoder:
         """Returns what `prepare_rows` encodes with, and raises as it does."""

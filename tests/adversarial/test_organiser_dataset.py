@@ -76,7 +76,8 @@ def listed(server: FileServer) -> DatasetSpec:
         {"files": [FILE | {"num_rows": 1 << 60}]},
         {"num_shards": 101},
         {"num_held_out_rows": 99},
-        {"columns": ["image"]},
+        {"columns": ["x" * 1000]},
+        {"num_held_out_places": 0},
         {"config": "../x"},
     ],
 )

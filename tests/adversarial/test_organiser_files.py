@@ -208,7 +208,7 @@ def test_a_model_of_another_size_than_announced_is_refused(
     if changes.get("vocab_size"):
         with pytest.raises(IntegrityError, match="that of another model"):
             load_model(run.folder)
-        decentra("model", "eval", str(run.folder)).refused(5, "that of another model")
+        decentra("eval", str(run.folder), "--data", __file__).refused(5, "that of another model")
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,7 @@ from typing import Any
 import peft
 import psutil
 import torch
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM
 from transformers.utils import logging
 
 from decentra.models.adapters import add_adapters, make_lora_config
@@ -56,6 +56,7 @@ from tests.bench.measure import (
     process_tree,
     report_progress,
 )
+from tests.bench.worth_tasks import score
 from tests.e2e.chats import write_jsonl
 from tests.e2e.command_line import CLI
 from tests.runs import ENDLESS
@@ -146,21 +147,11 @@ def _kill(process: psutil.Popen) -> None:
         process.kill()
 
 
-@torch.no_grad()
 def known_facts(adapter: Path) -> dict[str, int]:
-    """Returns how many of each peer's facts PEFT answers with this adapter, in 32 bits."""
-    tokenizer = AutoTokenizer.from_pretrained(adapter)
-    adapted = peft.AutoPeftModelForCausalLM.from_pretrained(adapter, dtype=torch.float32)
-    model = adapted.merge_and_unload()
-
-    def is_known(fact: Fact) -> bool:
-        num_prompt_tokens = len(tokenizer(fact["prompt"]).input_ids)
-        tokens_1T = tokenizer(fact["prompt"] + fact["completion"], return_tensors="pt").input_ids
-        predicted_T = model(tokens_1T, use_cache=False).logits[0].argmax(dim=-1)
-        predicted_answer = predicted_T[num_prompt_tokens - 1 : -1]
-        return torch.equal(predicted_answer, tokens_1T[0, num_prompt_tokens:])
-
-    return {peer: sum(map(is_known, made_up_facts(peer))) for peer in PEERS}
+    """Returns how many of each peer's facts this adapter answers exactly."""
+    facts = [fact for peer in PEERS for fact in made_up_facts(peer)]
+    matches = torch.tensor(score(adapter, facts)["matches_R"]).view(len(PEERS), -1)
+    return dict(zip(PEERS, matches.sum(dim=1).int().tolist(), strict=True))
 
 
 def measure_facts(model: str, folder: Path, num_steps: int) -> dict[str, Any]:

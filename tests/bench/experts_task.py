@@ -22,7 +22,6 @@ from pathlib import Path
 from typing import Any
 
 from decentra.models.experts import count_experts
-from decentra.models.hf.hub import download_weights
 from decentra.models.hf.pretrained import build_meta_model, load_model_config
 from tests.bench.commands import hosted_run, join_together, run_decentra
 from tests.bench.measure import report_progress
@@ -79,7 +78,7 @@ def measure(
             report_progress(f"running {arm}")
             shutil.move(run_arm(arm, model, task, folder / arm), adapter)
         if not (keep / f"{arm}.json").exists():
-            scores = score(download_weights(model), adapter, task.test)
+            scores = score(adapter, task.test)
             (keep / f"{arm}.json").write_text(json.dumps(scores))
 
     files = {arm: keep / f"{arm}.json" for arm in ARMS}

@@ -30,7 +30,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from decentra.models.hf.hub import download_weights, resolve_model
+from decentra.models.hf.hub import resolve_model
 from decentra.runs.defaults import EPOCHS
 from decentra.runs.run_dir import RunDir
 from tests.bench.commands import run_decentra, run_process, scratch_folder
@@ -188,7 +188,7 @@ def run_arm(
         trained = train(Arena(launcher, lab, model, data, has_outage))
         seconds = time.monotonic() - start_s
         num_bytes = sum(map(lab.sent_bytes, lab.hosts))
-    scores = score(download_weights(model), trained.adapter, task.test)
+    scores = score(trained.adapter, task.test)
     return {
         "accuracy": accuracy(scores),
         "loss": loss(scores),

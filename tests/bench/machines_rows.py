@@ -70,7 +70,8 @@ def measure(folder: Path, *, is_quick: bool) -> dict[str, Any]:
         wait_for_rows(1.0)
         num_passes = cluster.status(invite)["num_passes"]
 
-    all_rows = rows_trained(record)
+    number_of = {dataset.stored_row(number): number for number in range(num_rows)}
+    all_rows = [number_of[row] for row in rows_trained(record)]
     counts = Counter(all_rows[: dataset.num_training_rows])
     num_twice = sum(count > 1 for count in counts.values())
     num_missed = sum(number not in counts for number in range(dataset.num_training_rows))

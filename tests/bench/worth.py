@@ -80,7 +80,7 @@ class Arms:
     def _best_rate(self, arm: str, owner: str, rows: list[Row], num_epochs: int) -> Result | None:
         def run(lr: float, folder: Path) -> Result:
             checkpoints = baselines.train(self.base, rows, lr, num_epochs, folder)
-            best, scores = baselines.best_checkpoint(self.base, checkpoints, self.task.test)
+            best, scores = baselines.best_checkpoint(checkpoints, self.task.test)
             result = {"scores": scores, "lr": lr, "epoch": checkpoints.index(best) + 1}
             if arm == "pooled":
                 result["forgetting"] = forgetting(self.base, best)
@@ -104,9 +104,9 @@ class Arms:
         run = train_together(task, folder, self._init_options(self.base))
         earlier = {}
         for progress, adapter in run.earlier.items():
-            earlier[f"{progress:.2f}"] = loss(score(self.base, adapter, task.test))
+            earlier[f"{progress:.2f}"] = loss(score(adapter, task.test))
         return {
-            "scores": score(self.base, run.final, task.test),
+            "scores": score(run.final, task.test),
             "forgetting": forgetting(self.base, run.final),
             "earlier_losses": earlier,
             "eta_ratio": run.eta_ratio,
@@ -120,10 +120,10 @@ class Arms:
         slow_s = 0.0 if self.args.quick else SLOW_STEP_S
         equal = dict.fromkeys(task.train, 0.0)
         *larger, _smallest = task.train
-        losses = {"base": loss(score(base, None, task.test))}
+        losses = {"base": loss(score(base, task.test))}
         for name, step_s in {"equal": equal, "fast": equal | dict.fromkeys(larger, slow_s)}.items():
             run = train_together(task, folder / name, self._init_options(base), step_s)
-            losses[name] = loss(score(base, run.final, task.test))
+            losses[name] = loss(score(run.final, task.test))
         return losses
 
 

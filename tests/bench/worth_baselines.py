@@ -14,7 +14,7 @@ import peft
 import transformers
 import trl
 
-from tests.bench.worth_tasks import Row, Scores, load_model, loss, score, tokenizer_of
+from tests.bench.worth_tasks import Row, Scores, loss, score
 
 LORA_RANK = 16
 BATCH_SIZE = 8
@@ -24,7 +24,7 @@ def train(base: Path, rows: Sequence[Row], lr: float, num_epochs: int, folder: P
     """Trains an adapter, and returns its checkpoint after each epoch."""
     transformers.set_seed(0)
     trainer = trl.SFTTrainer(
-        model=load_model(base),
+        model=transformers.AutoModelForCausalLM.from_pretrained(base, dtype="float32"),
         args=trl.SFTConfig(
             output_dir=str(folder),
             learning_rate=lr,
@@ -43,7 +43,7 @@ def train(base: Path, rows: Sequence[Row], lr: float, num_epochs: int, folder: P
             max_length=None,
         ),
         train_dataset=datasets.Dataset.from_list(list(rows)),
-        processing_class=tokenizer_of(base),
+        processing_class=transformers.AutoTokenizer.from_pretrained(base),
         peft_config=peft.LoraConfig(
             r=LORA_RANK, lora_alpha=LORA_RANK, target_modules="all-linear", task_type="CAUSAL_LM"
         ),
@@ -53,14 +53,12 @@ def train(base: Path, rows: Sequence[Row], lr: float, num_epochs: int, folder: P
     return sorted(folder.glob("checkpoint-*"), key=lambda path: int(path.name.split("-")[1]))
 
 
-def best_checkpoint(
-    base: Path, checkpoints: Sequence[Path], rows: Sequence[Row]
-) -> tuple[Path, Scores]:
+def best_checkpoint(checkpoints: Sequence[Path], rows: Sequence[Row]) -> tuple[Path, Scores]:
     """Goes back from the last checkpoint for as long as the loss on these rows falls."""
     best = checkpoints[-1]
-    best_scores = score(base, best, rows)
+    best_scores = score(best, rows)
     for checkpoint in reversed(checkpoints[:-1]):
-        scores = score(base, checkpoint, rows)
+        scores = score(checkpoint, rows)
         if loss(scores) >= loss(best_scores):
             break
         best = checkpoint

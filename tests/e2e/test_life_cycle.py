@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.chats import write_held_out
 from tests.e2e.processes import LocalCluster, final_weights, read_log
 
 pytestmark = [pytest.mark.trial, pytest.mark.timeout(200)]
@@ -28,8 +29,8 @@ def assert_pulled_model_works(cluster: LocalCluster, invite: str) -> None:
     generated = cluster.run("generate", model, "The ", "--num-tokens", "8")
     assert generated["ok"] is True
     assert generated["prompt"] == "The "
-    evaluation = cluster.run("model", "eval", model)
-    assert set(evaluation["loss_per_domain"]) == {"code", "prose", "headers", "math"}
+    evaluation = cluster.run("eval", invite, "--data", write_held_out(cluster.root))
+    assert evaluation["loss"] > 0
 
 
 def test_a_run_on_private_text_from_join_to_a_late_pull(tmp_path: Path) -> None:

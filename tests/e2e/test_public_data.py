@@ -46,7 +46,7 @@ def assert_passes(rows: Sequence[int], num_training_rows: int) -> None:
     second_pass = rows[len(first_pass) :]
     assert len(set(first_pass)) == len(first_pass)
     assert 0 < len(second_pass) == len(set(second_pass))
-    assert max(rows) < num_training_rows
+    assert set(second_pass) <= set(first_pass)
 
 
 def test_a_peer_that_joins_again_goes_on_where_it_was(tmp_path: Path) -> None:
@@ -69,7 +69,8 @@ def test_a_peer_that_joins_again_goes_on_where_it_was(tmp_path: Path) -> None:
 def test_ctrl_c_ends_a_peer_whose_server_is_down(tmp_path: Path) -> None:
     write_parquet(tmp_path / "files", [{"text": numbered_text(row)} for row in range(6000)], 2, 20)
     with serve_files(tmp_path / "files") as server, LocalCluster(tmp_path) as cluster:
-        invite = host_run(cluster, server.url, *repeat_option("--set", TINY))
+        settings = [*TINY, "dataset.is_shuffled=false"]  # or else it has all rows from the start
+        invite = host_run(cluster, server.url, *repeat_option("--set", settings))
         peer = cluster.peer("join", invite, "anna", "--dataset", server.url, "--through-host")
         peer.module = recording(tmp_path / "record")
         peer.start()

@@ -86,6 +86,8 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCl
     pretrained(Path("HuggingFaceTB/SmolLM2-135M-Instruct"))
     save_mixture(Path("ibm-granite/granite-3.1-1b-a400m-instruct"), "granitemoe")
     write_jsonl(Path("my-chats.jsonl"), [chat("a dog?", "lazy")])
+    for name in ("train.csv", "test.csv"):
+        Path(name).write_text("Question,Answer\na dog?,lazy\n")
     Path("my-texts").mkdir()
     Path("my-texts/letters.txt").write_text("All work and no play makes a dull letter.\n" * 200)
 

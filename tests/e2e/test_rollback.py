@@ -8,6 +8,7 @@ import pytest
 
 from decentra.protocol import log
 from tests.altered import altered
+from tests.e2e.chats import write_held_out
 from tests.e2e.in_process import decentra
 from tests.e2e.processes import LocalCluster, read_log
 
@@ -58,9 +59,8 @@ def test_a_rollback_undoes_the_damage_of_a_hostile_peer(tmp_path: Path) -> None:
         honest.interrupt()
         cluster.assert_nothing_left()
 
-        damaged_loss = cluster.run("model", "eval", tmp_path / "damaged")["loss"]
-        restored_loss = cluster.run("model", "eval", tmp_path / "restored")["loss"]
-        assert restored_loss < damaged_loss
+        options = ["--base", tmp_path / "damaged", "--data", write_held_out(tmp_path)]
+        assert cluster.run("eval", tmp_path / "restored", *options)["difference"]["loss"] < 0
 
     senders = senders_after_rollback(read_log(run))
     assert senders

@@ -13,6 +13,7 @@ import pytest
 from decentra.protocol import log
 from decentra.runs.run_dir import RunDir
 from decentra.runs.weight_average import ROUNDS_PER_AVERAGED_ROUND, num_averaged_rounds
+from tests.e2e.chats import write_held_out
 from tests.e2e.processes import LocalCluster, final_weights, read_log
 
 NAMES = ("anna", "ben", "cleo")
@@ -84,7 +85,8 @@ def test_a_swarm_survives_a_killed_peer_and_a_killed_host(tmp_path: Path) -> Non
         # The host may lack updates from before it was killed, and then averages fewer rounds.
         pulled = cluster.run("pull", invite, tmp_path / "model")
         assert 1 < pulled["num_averaged"] <= num_averaged_rounds(max(pulled["rounds"].values()))
-        assert cluster.run("model", "eval", tmp_path / "model")["loss"] < UNIFORM_LOSS - 0.5
+        evaluation = cluster.run("eval", tmp_path / "model", "--data", write_held_out(tmp_path))
+        assert evaluation["loss"] < UNIFORM_LOSS - 0.5
 
         curves = loss_curves(cluster, invite)
         assert set(curves) == CURVE_NAMES

@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM
 
 from decentra.models.folder import open_checkpoint
 from decentra.runs.run_dir import RunDir
-from tests.e2e.chats import write_jsonl
+from tests.e2e.chats import write_held_out, write_jsonl
 from tests.e2e.command_line import repeat_option
 from tests.e2e.processes import LocalCluster
 from tests.unit.tiny import DENSE_CONFIG, model_with, save_model, tiny_model
@@ -87,8 +87,7 @@ def test_an_upcycled_model_is_trained_and_loads_in_transformers(tmp_path: Path) 
     with LocalCluster(tmp_path) as cluster:
         assert cluster.run("model", "upcycle", dense, upcycled, "--experts", "4")["is_exact"]
         train_and_pull(cluster, upcycled, pulled)
-        evaluation = cluster.run("model", "eval", pulled)
-        assert evaluation["nats_per_byte"] < 0.9 * evaluation["loss"], "tokens span several bytes"
+        assert cluster.run("eval", pulled, "--data", write_held_out(tmp_path))["loss"] > 0
         assert cluster.run("generate", pulled, "def area", "--num-tokens", "8")["text"]
         assert cluster.run("model", "route", pulled, "def area(r):")["pieces"]
 

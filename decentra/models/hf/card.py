@@ -21,6 +21,7 @@ MAX_FRONT_MATTER_CHARS = 1 << 16
 _LICENCE_ID = re.compile(r"[a-z0-9][a-z0-9.+_-]{0,63}")
 _LICENCE_ENTRY = re.compile(r"""^license:\s*(?:-\s+)?["']?([\w.+-]{1,64})""", re.M | re.ASCII)
 _HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}", re.ASCII)
+_OWN_BASE_ENTRY = re.compile(rf"^base_model: ({_HUB_NAME.pattern})\ntags: \[decentra\]", re.M)
 # Markdown, HTML, and what a renderer would turn into a link.
 _MARKUP = re.compile(r"[\\`*_{}\[\]<>#|~&!$@:]|^[-+=]|(?<=www)\.", re.IGNORECASE)
 
@@ -123,13 +124,22 @@ def escape(text: str) -> str:
 
 def read_licence(folder: Path) -> str | None:
     """Returns the licence in the front matter of a folder's card, or None if it names none."""
+    match = _LICENCE_ENTRY.search(_read_front_matter(folder))
+    return match[1] if match else None
+
+
+def read_base_model(folder: Path) -> str | None:
+    """Returns the model on the Hub with which the run of a pulled folder began, or None."""
+    match = _OWN_BASE_ENTRY.search(_read_front_matter(folder))
+    return match[1] if match else None
+
+
+def _read_front_matter(folder: Path) -> str:
     if not (folder / README_FILE).is_file():
-        return None
+        return ""
     with (folder / README_FILE).open(encoding="utf-8-sig", errors="replace") as file:
         start = file.read(MAX_FRONT_MATTER_CHARS)
-    metadata = start.lstrip().partition("\n---")[0]
-    match = _LICENCE_ENTRY.search(metadata)
-    return match[1] if match else None
+    return start.lstrip().partition("\n---")[0]
 
 
 def _yaml_string(word: str) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from decentra.config import is_pinned_hub_name
-from decentra.errors import IntegrityError
+from decentra.errors import ConfigError, IntegrityError
 from decentra.models.hf import sanitiser
 from decentra.models.hf.files import CONFIG_FILE, INDEX_FILE, README_FILE, WEIGHTS_FILE
 from decentra.models.hf.hub_errors import map_hub_errors
@@ -119,6 +119,28 @@ def download_adapter(source: str) -> Path:
         )  # refuses an adapter before its weights are fetched
         _download_if_listed(name, folder, [README_FILE, sanitiser.PROMPT_FORMAT_FILE])
         return _download(name, folder.name, [sanitiser.ADAPTER_WEIGHTS])
+
+
+def download_model_or_adapter(source: str) -> Path:
+    """Returns the folder of a repository, with its weights, its tokenizer and its card.
+
+    Args:
+        source: A name on the Hub with an optional `@revision`.
+
+    Raises:
+        ConfigError: There is no such model or adapter, or the disk has no room for it.
+        IntegrityError: A file is larger than files of its kind are.
+    """
+    try:
+        folder = download_adapter(source)
+    except ConfigError:
+        folder, _ = resolve_model(source, with_weights=True)
+    name = source.partition("@")[0]
+    with map_hub_errors(source, NO_MODEL):
+        _, listed = _list_files(name, folder)
+        auxiliary_files = sorted(filter(sanitiser.is_auxiliary_file, listed))[:MAX_AUXILIARY_FILES]
+        _download_if_listed(name, folder, [README_FILE, *auxiliary_files])
+    return folder
 
 
 def download_card(folder: Path, hub: str) -> None:

@@ -63,7 +63,7 @@ def test_skipped_files_are_reported_and_a_partial_last_round_counts(
 def test_a_missing_model_folder_points_to_pull(tmp_path: Path) -> None:
     missing = tmp_path / "nothing"
     decentra("generate", missing, "--json").refused(USAGE, "no such folder", "decentra pull")
-    decentra("model", "eval", missing, "--json").refused(USAGE, "no such folder")
+    decentra("eval", missing, "--data", __file__, "--json").refused(USAGE, "no such folder")
 
 
 def test_generate_needs_a_prompt_that_is_not_empty(tmp_path: Path) -> None:
@@ -77,6 +77,6 @@ def test_truncated_weights_or_a_damaged_config_are_noticed(tmp_path: Path) -> No
     model = save_model(tmp_path / "model", tiny_model())
     weights = model / "model.safetensors"
     weights.write_bytes(weights.read_bytes()[:-1])
-    decentra("model", "eval", model).refused(INTEGRITY, "not a whole safetensors file")
+    decentra("eval", model, "--data", __file__).refused(INTEGRITY, "not a whole safetensors file")
     (model / "config.json").write_text("{")
     decentra("generate", model).refused(INTEGRITY, "damaged")

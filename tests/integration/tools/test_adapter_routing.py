@@ -13,6 +13,7 @@ from transformers import AutoModelForCausalLM
 
 from decentra.models.hf.sanitiser import ADAPTER_WEIGHTS
 from decentra.tools.adapter_routing import ADAPTERS_FOLDER, INDEX_FILE, STATES_FILE
+from tests.e2e.chats import write_held_out
 from tests.e2e.in_process import decentra
 from tests.unit.pretrained import pretrained
 
@@ -70,7 +71,9 @@ def combined(inputs: Path) -> Path:
     return combine(inputs, inputs / "combined", *QUESTIONS)
 
 
-def test_each_question_goes_to_its_owner_and_others_to_the_base_model(combined: Path) -> None:
+def test_each_question_goes_to_its_owner_and_others_to_the_base_model(
+    combined: Path, tmp_path: Path
+) -> None:
     for owner, question in QUESTIONS.items():
         assert route(combined, question) == owner
     assert route(combined, "How do I boil an egg?") == "the base model"
@@ -86,9 +89,9 @@ def test_generate_names_the_owner_that_answers(combined: Path) -> None:
     assert "answered by ben" in result.err
 
 
-def test_general_text_has_the_loss_of_the_base_model(combined: Path) -> None:
-    report = run_model_command("eval", combined, "--text", "prose")
-    assert report["loss"] == pytest.approx(report["loss_of_base"], rel=0.05)
+def test_general_text_has_the_loss_of_the_base_model(combined: Path, tmp_path: Path) -> None:
+    report = decentra("eval", str(combined), "--data", str(write_held_out(tmp_path)), "--json").json
+    assert report["loss"] == pytest.approx(report["base"]["loss"], rel=0.05)
 
 
 def test_peft_loads_the_adapters_as_the_documentation_says(inputs: Path, combined: Path) -> None:

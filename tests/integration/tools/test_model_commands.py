@@ -10,6 +10,7 @@ import torch
 
 from decentra.data.domains import read_embedded_domain
 from decentra.models.folder import open_checkpoint
+from tests.e2e.chats import write_held_out
 from tests.e2e.in_process import decentra
 from tests.training import WindowSampler, train
 from tests.unit.mixtures import FAMILIES, save_mixture
@@ -28,7 +29,7 @@ def run_command(*args: str | Path) -> dict[str, Any]:
 
 
 def eval_loss(folder: Path, text: str) -> float:
-    return run_command("model", "eval", folder, "--text", text, "--length", "8")["loss"]
+    return run_command("eval", folder, "--data", write_held_out(folder.parent, text))["loss"]
 
 
 def windows_of_domain(domain: str, seed: int, key: str) -> WindowSampler:
@@ -68,13 +69,8 @@ def test_eval_reads_all_of_a_short_file(base: Path, tmp_path: Path) -> None:
     """The tenth of it that training would hold out is shorter than a window."""
     notes = tmp_path / "notes.txt"
     notes.write_bytes(read_embedded_domain("prose", **SIZES).held_out[: 6 * SEQ_LEN])
-    evaluated = run_command("model", "eval", base, "--text", f"mine={notes}")
+    evaluated = run_command("eval", base, "--data", notes)
     assert evaluated["loss"] < 5, "the model was trained on such text"
-
-
-def test_eval_reads_the_embedded_domains_by_default(base: Path) -> None:
-    losses = run_command("model", "eval", base, "--length", "8")["loss_per_domain"]
-    assert eval_loss(base, "prose") == losses["prose"]
 
 
 def test_models_with_different_vocabularies_do_not_merge(tmp_path: Path) -> None:
@@ -123,8 +119,9 @@ def test_wrong_input_is_explained_in_one_line(base: Path, tmp_path: Path) -> Non
     check_refused(["merge", out, base, base, "--weights", "a,b"], "0.5,0.5")
     check_refused(["merge", out, base], "is not merged with anything")
     check_refused(["merge", base, moe, moe], "nothing is written over")
-    check_refused(["eval", moe, "--text", "code", "--text", "code"], "two texts are called")
-    check_refused(["eval", moe, "--length", "999"], "at most the model's 128")
+    check_refused(
+        ["soup", out, moe, moe, "--text", "code", "--text", "code"], "two texts are called"
+    )
     check_refused(["route", moe, "x"], "too short")
     check_refused(["route", base, "some text"], "has no experts")
 

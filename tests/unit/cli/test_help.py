@@ -75,14 +75,14 @@ def test_the_help_opens_with_fine_tuning_and_valid_commands() -> None:
     assert [find_problem(example) for example in examples] == [None] * 4
 
 
-def test_every_command_is_in_one_group_and_six_come_first() -> None:
+def test_every_command_is_in_one_group_and_seven_come_first() -> None:
     listed = []
     for group in GROUPS.values():
         for row in group:
             listed += row.split(", ")
     visible = [name for name, command in root_command().commands.items() if not command.hidden]
     assert sorted(listed) == sorted(visible)
-    assert len(GROUPS["Start here"]) == 6
+    assert len(GROUPS["Start here"]) == 7
 
 
 @pytest.mark.parametrize("name", ["join", "model", "model add-expert"])
@@ -101,9 +101,7 @@ def test_the_documented_commands_exist() -> None:
     for_peers = {"join", "store", "status", "show", "pull", "generate", "history", "doctor"}
     for_organisers = {"init", "host", "bootstrap", "invite", "revoke", "stop", "rollback", "demo"}
     assert for_peers | for_organisers <= COMMANDS.keys()
-    for name in ("eval", "route"):
-        assert f"model {name}" in COMMANDS
-    for name in ("upcycle", "merge", "soup", "slice", "add-expert", "forget"):
+    for name in ("upcycle", "merge", "soup", "slice", "add-expert", "forget", "route"):
         assert f"model {name}" in COMMANDS
     assert len(root_command().commands) <= 20
 

@@ -188,6 +188,28 @@ def test_files_without_text_in_a_folder_are_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
+    "name",
+    [
+        "a.txt:Zone.Identifier",
+        "a.txt\uf03aZone.Identifier",
+        "a.txt:com.dropbox.attrs",
+        "Desktop.ini",
+        "__MACOSX/a.txt",
+        "$RECYCLE.BIN/old.txt",
+        "~$a.docx",
+        "a.txt~",
+        "Intranet.url",
+    ],
+)
+def test_what_a_system_leaves_in_a_folder_is_named_and_not_read(name: str, tmp_path: Path) -> None:
+    (tmp_path / "10:30.txt").write_text("text\n")
+    (tmp_path / name).parent.mkdir(exist_ok=True)
+    (tmp_path / name).write_text("HostUrl=private")
+    assert read_column("text", tmp_path) == ["text\n"]
+    assert name.partition("/")[0] in report_of(tmp_path)
+
+
+@pytest.mark.parametrize(
     ("trained", "unread"),
     [
         ("train.jsonl", "test.jsonl valid.jsonl README.md"),

@@ -206,7 +206,6 @@ def test_rows_that_are_left_out_or_cut_are_named_by_line(run: Run, tmp_path: Pat
         ({"prompt": "1+1=", "completion": "2"}, {}, [f"2{EOS}"]),
         ({"prompt": "1+1=", "completion": "2"}, {"assistant_only_loss": False}, [f"1+1=2{EOS}"]),
         ({"text": "Bees."}, {"assistant_only_loss": True}, [f"Bees.{EOS}"]),
-        ({"body": "Bees.", "text": "no"}, {"dataset_text_field": "body"}, [f"Bees.{EOS}"]),
     ],
 )
 def test_the_trained_part_of_each_kind_of_row(

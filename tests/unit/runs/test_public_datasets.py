@@ -9,8 +9,10 @@ from pathlib import Path
 import datasets
 import pytest
 from huggingface_hub import HfFileSystem, constants
+from hypothesis import given
+from hypothesis import strategies as st
 
-from decentra.config import DatasetSpec, Manifest, load_toml
+from decentra.config import ColumnMap, DatasetFile, DatasetSpec, Manifest, load_toml
 from decentra.data.parquet_worker import MAX_ROW_CHARS
 from decentra.data.public import DatasetReader, locate
 from decentra.data.remote_file import RemoteFile
@@ -73,17 +75,58 @@ def hub(server: FileServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 def read_texts(dataset: DatasetSpec, own_choice: str | None) -> list[str]:
     with closing(DatasetReader(dataset, locate(dataset, own_choice))) as reader:
         reader.prefetch(range(7, 9))  # a block that is not needed after all
-        return [row.values["text"] for row in reader.read_all(range(dataset.num_rows))]
+        return sorted(row.values["text"] for row in reader.read_all(range(dataset.num_rows)))
 
 
 @pytest.mark.parametrize("has_ranges", [True, False])
-def test_rows_come_in_order_from_any_server(server: FileServer, has_ranges: bool) -> None:
+def test_each_row_comes_once_from_any_server(server: FileServer, has_ranges: bool) -> None:
     server.has_ranges = has_ranges
     dataset = list_dataset([f"{server.url}sample"], "10BT", "train", needs_text=True)
     assert dataset.source == f"{server.url}sample/10BT/"
     assert dataset.columns == ("text",)
     assert dataset.held_out_rows == range(270, 300)
     assert read_texts(dataset, dataset.source) == TEXTS
+    large = dataset.model_copy(update={"is_shuffled": False, "num_held_out_places": 4})
+    assert read_texts(large, dataset.source) == TEXTS
+
+
+@pytest.mark.parametrize("is_sorted", [True, False])
+def test_labels_are_named_mixed_and_held_out_evenly(server: FileServer, is_sorted: bool) -> None:
+    names = [f"topic {number}" for number in range(10)]
+    labels = list(range(10)) * 60
+    table = datasets.Dataset.from_dict(
+        {"text": ["Why?"] * 600, "Label": sorted(labels) if is_sorted else labels}
+    )
+    table = table.cast_column("Label", datasets.ClassLabel(names=names))
+    table.to_parquet(server.folder / "topics.parquet")
+    urls = [f"{server.url}topics.parquet"]
+    with pytest.raises(DataError, match="--columns prompt=text,answer=Label"):
+        list_dataset(urls, None, None, needs_text=False)
+
+    columns = ColumnMap(prompt=("text",), answer="label")
+    dataset = list_dataset(urls, None, None, columns, needs_text=False)
+    with closing(DatasetReader(dataset, dataset.source)) as reader:
+        for numbers in (dataset.held_out_rows, dataset.rows_of_shard(0)):
+            answers = {row.values["messages"][1]["content"] for row in reader.read_all(numbers)}
+            assert answers <= set(names)
+            assert len(answers) >= 7
+
+
+@given(st.integers(1, 200), st.integers(0, 64), st.integers(1, 64), st.booleans())
+def test_each_stored_row_has_one_number(
+    num_trained: int, num_held_out: int, num_places: int, is_shuffled: bool
+) -> None:
+    numbers = range(num_trained + num_held_out)
+    dataset = DatasetSpec(
+        source="http://example.org/",
+        columns=("text",),
+        is_shuffled=is_shuffled,
+        num_held_out_rows=num_held_out,
+        num_held_out_places=num_places,
+        num_shards=1,
+        files=(DatasetFile(name="a.parquet", num_bytes=1, num_rows=len(numbers)),),
+    )
+    assert sorted(map(dataset.stored_row, numbers)) == list(numbers)
 
 
 def test_a_peer_may_read_a_copy_of_its_own(server: FileServer) -> None:
@@ -110,7 +153,7 @@ def test_chats_are_normalised_and_bad_rows_have_a_reason(server: FileServer) -> 
         list_dataset([f"{server.url}chats/"], None, None, needs_text=True)
     dataset = list_dataset([f"{server.url}chats/*.parquet"], None, None, needs_text=False)
     with closing(DatasetReader(dataset, dataset.source)) as reader:
-        chat, empty, long = reader.read_all(range(3))
+        chat, empty, long = sorted(reader.read_all(range(3)), key=lambda row: row.origin)
     assert [turn["content"] for turn in chat.values["messages"]] == ["a", "b"]
     assert empty.skip_reason == "no instruction or no output"
     assert long.skip_reason == f"longer than {MAX_ROW_CHARS} characters"
@@ -145,7 +188,7 @@ def test_public_rows_are_prepared_like_own_rows(server: FileServer, tmp_path: Pa
 def test_a_peer_streams_its_own_hub_data_set_past_the_cache(
     hub: FileServer, tmp_path: Path
 ) -> None:
-    rows = read_rows(["HuggingFaceFW/fineweb-edu"], RowReport())
+    rows = read_rows(["HuggingFaceFW/fineweb-edu"], RowReport(), ColumnMap(text="text"))
     assert [row.values["text"] for row in rows] == TEXTS[:10]
     assert {path.suffix for path in (tmp_path / "cache").rglob("*")}.isdisjoint(
         {".arrow", ".parquet"}

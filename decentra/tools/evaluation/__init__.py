@@ -1,0 +1,1 @@
+"""`decentra eval`: scores a model and its base model on the same rows. Begin with `compare`."""

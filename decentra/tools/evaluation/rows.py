@@ -1,0 +1,93 @@
+"""Keeps the rows of an evaluation as tokens on disk. It reads them as `decentra join` does."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryFile, gettempdir
+from typing import IO
+
+from decentra.config import ColumnMap
+from decentra.data.normalize import DataRow
+from decentra.data.report import RowReport
+from decentra.data.rows import read_rows
+from decentra.errors import DataError
+from decentra.train.encoding import IGNORED_LABEL, EncodedRow, RowEncoder
+from decentra.train.packing import pack
+from decentra.train.preparation import encode_rows, keep_usable
+
+
+@dataclass(frozen=True)
+class EvalRow:
+    """One sequence as training has it: a chat, a completion, or a window of plain text.
+
+    Attributes:
+        tokens: What the model reads.
+        labels: The same, with `IGNORED_LABEL` where nothing is learnt.
+        question: The row's prompt, or the user's first message. Empty for plain text.
+    """
+
+    tokens: list[int]
+    labels: list[int]
+    question: str
+
+    @property
+    def has_answer(self) -> bool:
+        """Whether the learnt tokens follow a prompt."""
+        return self.labels[0] == IGNORED_LABEL
+
+
+@dataclass(frozen=True)
+class EvalRows:
+    """Rows that can be read again and again, by one loop at a time."""
+
+    file: IO[str]
+    num_rows: int
+    report: RowReport
+
+    def __iter__(self) -> Iterator[EvalRow]:
+        self.file.seek(0)
+        for line in self.file:
+            yield EvalRow(**json.loads(line))
+
+
+@contextmanager
+def open_eval_rows(
+    data: Sequence[str | Path], columns: ColumnMap | None, encoder: RowEncoder, window_tokens: int
+) -> Iterator[EvalRows]:
+    """Encodes all rows into a temporary file. None are held out or packed.
+
+    Args:
+        data: As for `read_rows`.
+        columns: As for `read_rows`.
+        encoder: Has the model's tokenizer.
+        window_tokens: Plain text is cut into windows of this length.
+
+    Raises:
+        DataError: The data cannot be read, or no row is usable.
+        IntegrityError: The template or the tokenizer exceeds the limits.
+    """
+    report = RowReport()
+    encoded = encode_rows(read_rows(data, report, columns), encoder, Path(gettempdir()))
+    usable = keep_usable(_with_questions(encoded), report)
+    with TemporaryFile("w+") as file:
+        num_rows = 0
+        for sequence in pack(usable, replace(encoder, max_length=window_tokens, is_packing=False)):
+            row = EvalRow(sequence["input_ids"], sequence["labels"], sequence.get("question", ""))
+            print(json.dumps(vars(row)), file=file)
+            num_rows += 1
+        if num_rows == 0:
+            raise DataError(f"no row can be evaluated; {report}")
+        yield EvalRows(file, num_rows, report)
+
+
+def _with_questions(
+    rows: Iterable[tuple[DataRow, EncodedRow]],
+) -> Iterator[tuple[DataRow, EncodedRow]]:
+    for row, encoded in rows:
+        for sequence in encoded.sequences:
+            sequence["question"] = row.question
+        yield row, encoded
