@@ -197,10 +197,12 @@ def _free_bytes_up_to(root: Path, group: str, limit_file: str, usage_file: str) 
 def _reclaimable_bytes(group_dir: Path) -> int:
     """Returns the page cache that a control group counts as used but frees on demand."""
     with suppress(OSError, ValueError):
-        for line in (group_dir / "memory.stat").read_text().splitlines():
-            name, _, value = line.partition(" ")
-            if name in ("inactive_file", "total_inactive_file"):
-                return int(value)
+        lines = (group_dir / "memory.stat").read_text().splitlines()
+        sizes = {name: int(value) for name, value in map(str.split, lines)}
+        # In version 1, only the totals include the groups below this one.
+        prefix = "total_" if "total_inactive_file" in sizes else ""
+        # Unlike "file", these leave out shared memory, which cannot be dropped.
+        return sizes.get(f"{prefix}active_file", 0) + sizes.get(f"{prefix}inactive_file", 0)
     return 0
 
 
