@@ -67,11 +67,11 @@ class TrainingError(DecentraError):
 
 
 class OutOfMemory(TrainingError):
-    """A micro-batch of so many rows did not fit a device."""
+    """A plan did not fit its device. `fallback` is the number of the next one, if there is any."""
 
-    def __init__(self, device: str, micro_batch_size: int) -> None:
-        super().__init__(f"{device} ran out of memory with micro-batches of {micro_batch_size}")
-        self.micro_batch_size = micro_batch_size
+    def __init__(self, message: str, fallback: int | None) -> None:
+        super().__init__(message)
+        self.fallback = fallback
 
 
 # ---------------------------------------------------------------- the other side

@@ -2,7 +2,7 @@
 
 It differs from the command `torchrun` in four ways. Ctrl-C lets the ranks leave the run, however
 long that takes. An error that a restart cannot mend ends the command with its own exit code. Ranks
-that ran out of memory start again with smaller micro-batches. And the ranks meet in a private
+that ran out of memory start again with a plan that needs less. And the ranks meet in a private
 folder, because torchrun's port has no authentication.
 """
 
@@ -115,7 +115,7 @@ def _supervise(num_ranks: int, max_restarts: int, options: Sequence[str]) -> int
     while True:
         with tempfile.TemporaryDirectory(prefix="decentra-job-") as folder:
             failures = _run_ranks(folder, num_ranks, options)
-            micro_batch_size = job.read_note(folder, job.MICRO_BATCH_NOTE)
+            fallback = job.read_note(folder, job.FALLBACK_NOTE)
         if not failures:
             return ExitCode.OK
         if signals.has_signal:
@@ -123,8 +123,8 @@ def _supervise(num_ranks: int, max_restarts: int, options: Sequence[str]) -> int
         final_codes = _FINAL_EXIT_CODES.intersection(failures.values())
         if final_codes:
             return min(final_codes)
-        if micro_batch_size is not None:  # it halves each time, so this needs no other limit
-            os.environ[job.MICRO_BATCH_VARIABLE] = micro_batch_size
+        if fallback is not None:  # the plans run out, so this needs no other limit
+            os.environ[job.FALLBACK_VARIABLE] = fallback
             continue
 
         cause = _describe_failure(failures)

@@ -92,7 +92,7 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
             outcome = run_recipe(invite, config, sidecar=sidecar, restart_options=words)
         except OutOfMemory as error:
             sidecar.close(ABORT_TIMEOUT_S)
-            _restart_with_half_the_rows(error, parsed_invite, words)
+            _restart_with_fallback(error, parsed_invite, words)
         sidecar.close(ABORT_TIMEOUT_S)
         return _save_results(parsed_invite, outcome, options)
     finally:
@@ -110,7 +110,7 @@ def train_beside_first_rank(invite: str, options: PeerOptions) -> None:
         outcome = run_recipe(invite, options.config, sidecar=None, restart_options=())
         _save_results(parsed_invite, outcome, options)
     except OutOfMemory as error:
-        _restart_with_half_the_rows(error, parsed_invite, [])
+        _restart_with_fallback(error, parsed_invite, [])
     finally:
         job.disconnect()
 
@@ -193,20 +193,20 @@ def _warn_of_ignored_launch_options(config: PeerConfig) -> None:
 # After the training.
 
 
-def _restart_with_half_the_rows(error: OutOfMemory, invite: Invite, words: list[str]) -> NoReturn:
+def _restart_with_fallback(error: OutOfMemory, invite: Invite, words: list[str]) -> NoReturn:
     """A lone process replaces itself. A rank ends, and its launcher starts all ranks again."""
-    size = error.micro_batch_size // 2
-    if size == 0:
+    if error.fallback is None:
         raise TrainingError(
-            f"{error}. Close other programs that use it, or join with fewer --bits, "
-            "fewer experts (--num-experts) or shorter rows"
+            f"{error}, and no plan needs less. Close other programs that use it, or join without "
+            "--bits, with fewer experts (--num-experts) or with shorter rows (--sft max_length=N)"
         ) from error
-    notice = f"{error}; the peer starts again with micro-batches of {size}"
+    fallback = str(error.fallback)
+    notice = f"{error}; the peer starts again with a plan that needs less"
     if not job.is_rank():
         activity.print_line(notice)
-        restart_join(invite.encode(), words, {job.MICRO_BATCH_VARIABLE: str(size)})
-    if not job.leave_note(job.MICRO_BATCH_NOTE, str(size)):
-        notice = f"{error}. Start the job again with {job.MICRO_BATCH_VARIABLE}={size}"
+        restart_join(invite.encode(), words, {job.FALLBACK_VARIABLE: fallback})
+    if not job.leave_note(job.FALLBACK_NOTE, fallback):
+        notice = f"{error}. Start the job again with {job.FALLBACK_VARIABLE}={fallback}"
     raise TrainingError(notice) from error
 
 

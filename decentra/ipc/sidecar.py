@@ -36,12 +36,17 @@ from decentra.ipc.messages import (
 )
 from decentra.ipc.shared_memory import allocate_memory, create_memory
 from decentra.protocol.auth.invite import is_invite
+from decentra.runtime.system import count_oom_kills
 
 DEFAULT_NAME = "peer"  # stands for the name of the user or the machine
 EXIT_TIMEOUT_S = 100.0  # a sidecar writes its state to disk before it exits
 ABORT_TIMEOUT_S = 5.0  # for a sidecar whose trainer has failed
 EXIT_POLL_S = 0.02
 RECEIVE_BYTES = 1 << 16
+KILLED_NOTICE = (
+    "decentra: memory ran out, and the system seems to have killed this peer. Close other "
+    "programs, or join again with --bits 4 or with shorter rows (--sft max_length=N)"
+)
 
 SidecarMain = Callable[[Sequence[int]], object]
 
@@ -245,6 +250,8 @@ def fork_sidecar(invite: str, name: str, main: SidecarMain) -> SidecarProcess:
 def _run_child(main: SidecarMain, descriptors: Sequence[int]) -> NoReturn:
     """Runs `main` and exits. The child must never return into its parent's code."""
     exit_code = int(ExitCode.FAILED)
+    trainer_pid = os.getppid()
+    num_oom_kills = count_oom_kills()
     try:
         os.setsid()  # the terminal's Ctrl-C is for the trainer
         torch.set_num_threads(1)
@@ -258,6 +265,9 @@ def _run_child(main: SidecarMain, descriptors: Sequence[int]) -> NoReturn:
     except BaseException:
         traceback.print_exc()
     finally:
+        if os.getppid() != trainer_pid and count_oom_kills() > num_oom_kills:
+            with suppress(OSError):
+                print(KILLED_NOTICE, file=sys.stderr, flush=True)
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(exit_code)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import sys
 import tempfile
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from math import prod
 from pathlib import Path
@@ -18,7 +19,7 @@ from safetensors import safe_open
 
 from decentra.config import Manifest
 from decentra.deltas.fragments.layout import LARGE_MODEL_ELEMENTS
-from decentra.errors import ConfigError, IntegrityError
+from decentra.errors import ConfigError, IntegrityError, OutOfMemory
 from decentra.models.adapters import add_adapters, load_adapter
 from decentra.models.building import CPU, build_empty, load_tensors, replace_experts
 from decentra.models.checkpoints import CheckpointReader
@@ -66,12 +67,13 @@ def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
     Raises:
         ConfigError: The machine lacks the requested device, or the model does not fit.
     """
-    request = replace(request, max_micro_batch_size=job.max_micro_batch_size())
+    request = replace(request, fallback=job.fallback())
     if job.num_ranks() > 1:
         plan = plan_job(manifest, request)
     else:
         plan = plan_here(manifest, replace(request, num_ranks=1))
     devices.avoid_broken_links(plan.device)
+    devices.avoid_spilling(plan.device)
     if request.strategy and plan.num_ranks == 1:
         warnings.warn(f"--strategy {request.strategy} is ignored: one rank trains", stacklevel=2)
     if request.bits and request.bits != plan.workload.bits:
@@ -83,6 +85,21 @@ def plan_process(manifest: Manifest, request: PlanRequest) -> DevicePlan:
             stacklevel=2,
         )
     return plan
+
+
+@contextmanager
+def mapping_out_of_memory(plan: DevicePlan) -> Iterator[None]:
+    """Turns a failed allocation in a block into `OutOfMemory`, with the plan's fallback."""
+    try:
+        yield
+    except Exception as error:
+        if not devices.is_out_of_memory(error):
+            raise
+        message = (
+            f"{plan.device} ran out of memory with micro-batches of {plan.micro_batch_size} "
+            f"and frozen weights in {plan.workload.bits} bits"
+        )
+        raise OutOfMemory(message, plan.fallback) from error
 
 
 def own_device(plan: DevicePlan) -> torch.device:

@@ -6,6 +6,7 @@ Reading an accelerator starts its driver, after which a process must not fork a 
 from __future__ import annotations
 
 import os
+import platform
 import warnings
 import weakref
 from collections.abc import Sequence
@@ -26,6 +27,8 @@ VISIBILITY_VARIABLES = (
 _FIRST_CUDA_WITH_BF16 = 8  # the compute capability of Ampere; older cards emulate bf16 slowly
 _CUDA_WITH_GROUPED_KERNEL = (9, 10)  # Hopper, and the data centre cards of Blackwell
 _ROCM_WITHOUT_BF16 = ("gfx8", "gfx900", "gfx906", "gfx10")  # before CDNA and RDNA 3
+# Only some backends have a type for this error.
+_OUT_OF_MEMORY_SIGNS = ("out of memory", "allocate memory", "_ALLOC_FAILED", "Invalid buffer size")
 
 
 @dataclass(frozen=True)
@@ -122,6 +125,19 @@ def avoid_broken_links(device: str) -> None:
         os.environ.setdefault("NCCL_IB_DISABLE", "1")
 
 
+def avoid_spilling(device: str) -> None:
+    """Limits torch to a GPU's free memory under WSL2, so that a plan that is too large fails.
+
+    The driver of Windows would instead go on in main memory, many times slower.
+    """
+    if not device.startswith("cuda") or "microsoft" not in platform.release().lower():
+        return
+    index = torch.device(device).index
+    free_bytes, total_bytes = torch.accelerator.get_memory_info(index)
+    usable_bytes = free_bytes + torch.accelerator.memory_reserved(index)
+    torch.cuda.set_per_process_memory_fraction(min(1.0, usable_bytes / total_bytes), index)
+
+
 @cache
 def has_grouped_kernel(device: torch.device) -> bool:
     """Returns whether torch's grouped product of bf16 matrices is one kernel on a device."""
@@ -185,9 +201,11 @@ def finish_background_copies(device: torch.device) -> None:
         stream.synchronize()
 
 
-def is_out_of_memory(error: BaseException) -> bool:
-    """Returns whether an allocation of torch failed. Only some backends have a type for that."""
-    if isinstance(error, torch.OutOfMemoryError):
-        return True
-    signs = ("out of memory", "can't allocate memory", "_ALLOC_FAILED", "Invalid buffer size")
-    return isinstance(error, RuntimeError) and any(sign in str(error) for sign in signs)
+def is_out_of_memory(error: BaseException | None) -> bool:
+    """Returns whether a failed allocation caused an error, even if a library has wrapped it."""
+    while error is not None:
+        has_sign = any(sign in str(error) for sign in _OUT_OF_MEMORY_SIGNS)
+        if has_sign or isinstance(error, torch.OutOfMemoryError | MemoryError):
+            return True
+        error = error.__context__
+    return False

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 # The private folder of a job that `decentra join` started. Its ranks meet there, not at a port.
 FOLDER_VARIABLE = "DECENTRA_JOB_FOLDER"
 # Notes from the ranks to their launcher, which are files in that folder.
-MICRO_BATCH_NOTE = "micro-batch"  # the rows to try after memory has run out
-MICRO_BATCH_VARIABLE = "DECENTRA_MAX_MICRO_BATCH"  # gives that note to the next ranks
+FALLBACK_NOTE = "fallback"  # the number of the plan to try after memory has run out
+FALLBACK_VARIABLE = "DECENTRA_FALLBACK"  # gives that note to the next ranks
 # Rank 0 comes once it has the run's files, which may take long.
 MEETING_TIMEOUT = timedelta(minutes=30)
 MEETING_POLL_S = 0.05
@@ -58,20 +58,18 @@ def num_local_ranks() -> int:
     return int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
 
 
-def max_micro_batch_size() -> int | None:
-    """Returns the limit that earlier ranks of this peer have found, if they ran out of memory.
+def fallback() -> int | None:
+    """Returns the plan that an earlier process of this peer named when it ran out of memory.
 
     Raises:
-        ConfigError: The user has set the variable to something else than a number of rows.
+        ConfigError: The user has set the variable to something else than a number.
     """
-    limit = os.environ.get(MICRO_BATCH_VARIABLE)
-    if not limit:
+    number = os.environ.get(FALLBACK_VARIABLE)
+    if not number:
         return None
-    if not limit.isdecimal() or int(limit) == 0:
-        raise ConfigError(
-            f"{MICRO_BATCH_VARIABLE}: expected a number of rows, such as 4; got {limit[:40]!r}"
-        )
-    return int(limit)
+    if not number.isdecimal() or int(number) == 0:
+        raise ConfigError(f"{FALLBACK_VARIABLE}: expected a number from 1 on, got {number[:40]!r}")
+    return int(number)
 
 
 def leave_note(name: str, text: str) -> bool:

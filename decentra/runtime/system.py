@@ -162,3 +162,13 @@ def create_private_dir(path: Path) -> None:
     missing_parents = [parent for parent in path.parents if not parent.exists()]
     for directory in (*reversed(missing_parents), path):
         directory.mkdir(mode=PRIVATE_DIR_MODE, exist_ok=True)
+
+
+def count_oom_kills() -> int:
+    """Returns how many processes Linux has killed for lack of memory; 0 on other systems."""
+    try:
+        lines = Path("/proc/vmstat").read_text().splitlines()
+    except OSError:
+        return 0
+    counters = dict(map(str.split, lines))
+    return int(counters.get("oom_kill", 0))

@@ -79,6 +79,7 @@ def make_trainer(
         eval_dataset=held_out,  # the shared model is evaluated on these rows
         processing_class=run.tokenizer(),
         run=run,
+        plan=plan,
         stream=stream,
         prompt_format=prompt_format,
         swarm_options=swarm_options,

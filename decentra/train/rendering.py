@@ -22,8 +22,8 @@ from typing import Any
 
 from decentra.data.normalize import ChatMessage, UnusableRow
 from decentra.ids import digest_of
-from decentra.models.hf.limits import is_out_of_memory
 from decentra.models.hf.tokenizer import Chat, check_growth
+from decentra.runtime.devices import is_out_of_memory
 
 MAX_REASON_CHARACTERS = 200
 CALL_ID_CHARACTERS = 9

@@ -38,6 +38,7 @@ from decentra.runs.loading import (
     add_run_adapter,
     has_own_precision,
     load_run_model,
+    mapping_out_of_memory,
     model_source,
     plan_process,
     print_plan,
@@ -97,6 +98,7 @@ class Run:
 
         Raises:
             ConfigError: The model does not fit this machine. No weights were fetched then.
+            OutOfMemory: It should fit, and does not.
             IntegrityError: The model is not the one that the run announces.
         """
         with libraries.naming_differences(self.manifest.libraries):
@@ -108,7 +110,8 @@ class Run:
             if not has_own_precision(arguments):
                 print_plan(self.manifest, plan)
             self._fetch_weights()
-            return load_run_model(self.manifest, self.folder, plan, **arguments)
+            with mapping_out_of_memory(plan):
+                return load_run_model(self.manifest, self.folder, plan, **arguments)
 
     def adapted(self, model: Any) -> Any:
         """Returns a base model that you loaded yourself, with the run's adapter on it.

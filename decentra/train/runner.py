@@ -20,10 +20,11 @@ from transformers.utils import logging
 
 from decentra.config import PeerConfig
 from decentra.data.splits import MIN_TRAINING_ROWS
-from decentra.errors import ConfigError, DecentraError, OutOfMemory, is_raised_by_decentra
+from decentra.errors import ConfigError, DecentraError, is_raised_by_decentra
 from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, SidecarProcess
 from decentra.monitoring.terminal import format_bytes
-from decentra.runtime import activity, devices, interrupts
+from decentra.runs.loading import mapping_out_of_memory
+from decentra.runtime import activity, interrupts
 from decentra.runtime.ranks import Ranks, is_failed_collective, lost_rank_error
 from decentra.swarm.callback import SwarmCallback
 from decentra.swarm.swarm import Swarm
@@ -126,7 +127,7 @@ def run_recipe(
         restart_options: Options of `decentra join` for a new sidecar, in case this one is killed.
 
     Raises:
-        OutOfMemory: A step did not fit the device.
+        OutOfMemory: The model or a step did not fit the device.
         DecentraError: The peer cannot train, or its sidecar has failed.
     """
     signals = _SignalHandler()
@@ -182,13 +183,9 @@ def _make_printing_trainer(
 
 
 def _train(trainer: SwarmTrainer) -> Swarm:
-    try:
+    assert trainer.plan is not None
+    with mapping_out_of_memory(trainer.plan):
         trainer.train()
-    except RuntimeError as error:
-        if not devices.is_out_of_memory(error):
-            raise
-        args = trainer.args
-        raise OutOfMemory(args.device.type, args.per_device_train_batch_size) from error
     swarm = trainer.swarm
     assert swarm is not None
     if trainer.eval_dataset is not None:

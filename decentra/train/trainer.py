@@ -24,6 +24,7 @@ from decentra.models.experts import unfreeze_experts
 from decentra.models.hf.format_file import write_prompt_format
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import training_loss
+from decentra.monitoring.doctor.plan import DevicePlan
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.callback import SwarmCallback
 from decentra.swarm.swarm import Swarm
@@ -42,6 +43,7 @@ class SwarmTrainer(SFTTrainer):
 
     Args:
         run: The run that the model and the arguments come from.
+        plan: The plan that they follow.
         stream: Yields the rows of a public data set. `train_dataset` is then only a sample.
         prompt_format: The format of the rows. The run and each saved model record it.
         swarm_options: Keyword arguments of `decentra.Swarm`. With None, it trains alone for
@@ -74,6 +76,7 @@ class SwarmTrainer(SFTTrainer):
         self,
         *,
         run: Run,
+        plan: DevicePlan | None = None,
         stream: Callable[[Swarm], Iterator[Row]] | None = None,
         prompt_format: PromptFormat | None = None,
         swarm_options: Mapping[str, Any] | None = None,
@@ -81,6 +84,7 @@ class SwarmTrainer(SFTTrainer):
     ) -> None:
         super().__init__(**arguments)
         self.manifest = run.manifest
+        self.plan = plan
         self.stream = stream
         self._prompt_format = prompt_format
         self._refuse_unused_arguments()

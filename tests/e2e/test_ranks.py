@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -148,8 +149,27 @@ def test_ranks_that_run_out_of_memory_go_on_with_smaller_micro_batches(
     job.launcher = (sys.executable,)  # a forked process would not run that module
 
     result = job.start().wait_for_success(DEADLINE_S)
-    assert "the peer starts again with micro-batches of 2" in job.err
+    assert "the peer starts again" in job.err
+    assert "micro-batches of 2" in job.err
     assert result["held_out_loss"] < result["initial_held_out_loss"]
+
+
+@pytest.mark.trial
+def test_a_peer_that_is_killed_for_memory_says_so(cluster: LocalCluster) -> None:
+    """The kernel's counter is a stand-in, in a mount namespace of the peer's own."""
+    if subprocess.run("unshare -rm true", shell=True, capture_output=True).returncode:
+        pytest.skip("no mount namespace")
+    counters = cluster.root / "vmstat"
+    counters.write_text("oom_kill 3\n")
+    host = cluster.host(cluster.init()).start()
+    peer = cluster.peer("join", cluster.invite_of(host), "peer")
+    mount = 'mount --bind "$0" /proc/vmstat && exec "$@"'
+    peer.launcher = ("unshare", "-rm", "sh", "-c", mount, str(counters), sys.executable)
+    wait_for_training(cluster, host, peer.start(), num_starts=1)
+
+    counters.write_text("oom_kill 4\n")
+    peer.kill()
+    cluster.wait_for("the sidecar's notice", lambda: "memory ran out" in peer.err)
 
 
 def host_finetuning(cluster: LocalCluster, model: str, *options: str) -> tuple[Command, str]:
@@ -164,6 +184,39 @@ def host_finetuning(cluster: LocalCluster, model: str, *options: str) -> tuple[C
 
 
 FINETUNING = ("--max-steps", "12", "--sft", "learning_rate=0.01", "--sft", "warmup_steps=1")
+# The model does not load at first. Later its steps fail, unless it is quantised.
+ONLY_4_BITS_FIT = """
+import os
+
+import torch
+
+def limit_loading(module, name, parameter):
+    if not parameter.is_meta and "DECENTRA_FALLBACK" not in os.environ:
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+def limit_steps(module, inputs):
+    if type(getattr(module, "base_layer", None)) is torch.nn.Linear and module.training:
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+torch.nn.modules.module.register_module_parameter_registration_hook(limit_loading)
+torch.nn.modules.module.register_module_forward_pre_hook(limit_steps)
+"""
+
+
+@pytest.mark.trial
+def test_a_peer_that_runs_out_of_memory_goes_down_to_4_bits(cluster: LocalCluster) -> None:
+    host, data = host_finetuning(cluster, "dense", "--sft", "per_device_train_batch_size=2")
+    site = cluster.root / "site"
+    site.mkdir()
+    (site / "sitecustomize.py").write_text(ONLY_4_BITS_FIT)
+    peer = cluster.peer("join", cluster.invite_of(host), "peer", "--data", data, *FINETUNING)
+    peer.env["PYTHONPATH"] = os.pathsep.join([str(site), *sys.path])
+    peer.launcher = (sys.executable,)
+
+    result = peer.start().wait_for_success(DEADLINE_S)
+    assert peer.err.count("the peer starts again") == 2
+    assert "frozen weights in 4 bits" in peer.err
+    assert result["held_out_loss"] < result["initial_held_out_loss"]
 
 
 @pytest.mark.trial
@@ -193,7 +246,7 @@ def test_ranks_fine_tune_with_the_settings_of_a_full_gpu(
     options = ("--ranks", "2", "--max-restarts", "0", "--data", data)
     in_16_bits = ("--bits", "16", "--sft", "bf16=true")
     job = cluster.peer("join", cluster.invite_of(host), "job", *options, *in_16_bits, *FINETUNING)
-    job.env["DECENTRA_MAX_MICRO_BATCH"] = "1"  # below the batch of a rank
+    job.env["DECENTRA_FALLBACK"] = "2"  # below the batch of a rank
     result = job.start().wait_for_success(DEADLINE_S)
     assert "activation checkpointing" in job.err
     assert result["held_out_loss"] < result["initial_held_out_loss"]
@@ -230,7 +283,7 @@ def test_nodes_with_different_rows_are_refused(cluster: LocalCluster) -> None:
 def test_two_nodes_with_disks_of_their_own_are_one_peer(cluster: LocalCluster) -> None:
     host, data = host_finetuning(cluster, "dense")
     nodes = two_nodes(cluster, cluster.invite_of(host), [data, data])
-    nodes[1].env["DECENTRA_MAX_MICRO_BATCH"] = "1"  # both have to take as many micro-batches
+    nodes[1].env["DECENTRA_FALLBACK"] = "2"  # both have to take as many micro-batches
     for node in nodes:
         node.start()
 

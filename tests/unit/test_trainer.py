@@ -83,7 +83,7 @@ def test_micro_batches_make_the_step_of_the_whole_batch(
     whole = trainer_alone(runs[name], **sgd)
     initial = trainable_weights(whole.model)
     whole.train()
-    monkeypatch.setenv("DECENTRA_MAX_MICRO_BATCH", "2")
+    monkeypatch.setenv("DECENTRA_FALLBACK", "3")
     split = trainer_alone(runs[name], **sgd)
     split.train()
     assert split.args.gradient_accumulation_steps == 4
@@ -92,11 +92,11 @@ def test_micro_batches_make_the_step_of_the_whole_batch(
 
 
 @pytest.mark.parametrize("limit", ["0", "-1", "half"])
-def test_a_wrong_limit_on_the_micro_batch_is_refused(
+def test_a_wrong_fallback_is_refused(
     limit: str, runs: Runs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("DECENTRA_MAX_MICRO_BATCH", limit)
-    with pytest.raises(ConfigError, match="expected a number of rows"):
+    monkeypatch.setenv("DECENTRA_FALLBACK", limit)
+    with pytest.raises(ConfigError, match="expected a number"):
         runs["dense"].plan(ROWS, {})
 
 

@@ -23,6 +23,7 @@ import psutil
 import torch
 
 from decentra.errors import IntegrityError
+from decentra.runtime.devices import is_out_of_memory
 
 POLL_S = 0.05
 WALL_S_PER_CPU_S = 20  # a busy machine gives the child a small part of a core
@@ -118,12 +119,3 @@ def _lower_limit(kind: int, limit: int) -> None:
     if current != resource.RLIM_INFINITY:
         limit = min(limit, current)
     resource.setrlimit(kind, (limit, limit))
-
-
-def is_out_of_memory(error: BaseException | None) -> bool:
-    """Returns whether a failed allocation caused this error, even if a library wrapped it."""
-    while error is not None:
-        if isinstance(error, MemoryError) or "allocate memory" in str(error):
-            return True
-        error = error.__context__
-    return False

@@ -9,6 +9,9 @@ The plan is the first way to train that fits the free memory. It gives up, in th
    they have the fewest bits, because every pass copies them.
 
 Every rank takes the run's batch in each step, whatever the micro-batch.
+
+A forecast can be too low. So each plan names its *fallback*: the next way that needs less memory.
+Fallbacks checkpoint activations, and their numbers do not depend on the free memory.
 """
 
 from __future__ import annotations
@@ -71,7 +74,7 @@ class PlanRequest:
         num_ranks: The processes on all nodes, if they are given. Default: one for each device.
         num_local_ranks: Those of them on this machine. Default: one for each device, or else all.
         strategy: How several ranks hold the model.
-        max_micro_batch_size: Memory has run out with more rows than these.
+        fallback: `DevicePlan.fallback` of a plan with which memory has run out.
     """
 
     device: str = "auto"
@@ -83,7 +86,7 @@ class PlanRequest:
     num_ranks: int | None = None
     num_local_ranks: int | None = None
     strategy: Strategy | None = None
-    max_micro_batch_size: int | None = None
+    fallback: int | None = None
 
 
 @dataclass(frozen=True)
@@ -99,6 +102,7 @@ class DevicePlan:
         accumulation_steps: The micro-batches that make a rank's batch.
         workload: The bits and place of frozen weights, and whether activations are checkpointed.
         reasons: A sentence for each decision.
+        fallback: The number of the plan to try if memory runs out, from 1. None if there is none.
     """
 
     devices: tuple[str, ...]
@@ -109,6 +113,7 @@ class DevicePlan:
     accumulation_steps: int
     workload: Workload
     reasons: tuple[str, ...] = ()
+    fallback: int | None = None
 
     @property
     def device(self) -> str:
@@ -131,8 +136,13 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
             "FSDP2 needs accelerators, and cannot shard quantised weights or the frozen experts "
             "below an adapter: take --strategy ddp"
         )
-    fitting = (plan for plan in candidates if _fits(manifest, plan, free, accelerators))
-    plan = next(fitting, None)
+    preferred = candidates[0]
+    is_checkpointed = request.is_checkpointed is not False
+    fallbacks = [each for each in candidates if each.workload.is_checkpointed == is_checkpointed]
+    if request.fallback is not None:
+        candidates = fallbacks[min(request.fallback, len(fallbacks)) - 1 :]
+    fitting = [each for each in candidates if _fits(manifest, each, free, accelerators)]
+    plan = next(iter(fitting), None)
     if plan is None:
         plan = candidates[-1]
         if not request.bits:
@@ -143,10 +153,13 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
         _explain_precision(plan),
         _explain_strategy(plan, request),
         _explain_batch(plan),
-        _explain_frozen_weights(manifest, plan, candidates[0], request),
+        _explain_frozen_weights(manifest, plan, preferred, request),
         describe_memory(manifest, plan.workload, free),
     ]
-    return replace(plan, reasons=tuple(reason for reason in reasons if reason))
+    need_bytes = _bytes_on_device(manifest, plan)
+    smaller = [each for each in fitting if _bytes_on_device(manifest, each) < need_bytes]
+    numbers = (number for number, each in enumerate(fallbacks, start=1) if each in smaller)
+    return replace(plan, reasons=tuple(filter(None, reasons)), fallback=next(numbers, None))
 
 
 # ---------------------------------------------------------------- devices
@@ -253,12 +266,9 @@ def _batches(
     manifest: Manifest, request: PlanRequest, whole: Workload, batch_size: int, free: Memory
 ) -> list[tuple[int, bool]]:
     """Returns pairs of a micro-batch size and whether to checkpoint, the fastest first."""
-    max_size = min(batch_size, request.max_micro_batch_size or batch_size)
-    sizes = [size for size in range(max_size, 0, -1) if batch_size % size == 0]
+    sizes = [size for size in range(batch_size, 0, -1) if batch_size % size == 0]
     if request.is_checkpointed is not None:
         return [(size, request.is_checkpointed) for size in sizes]
-    if max_size < batch_size:  # the forecast was too low, so it must not end the checkpointing
-        return [(size, True) for size in sizes]
 
     length = whole.step_tokens // batch_size
     free_bytes = free.device_bytes if whole.has_accelerator else free.host_bytes
@@ -326,6 +336,11 @@ def _fits(
         host_bytes += need.device_bytes
     fits_device = need.device_bytes <= USABLE_DEVICE_FRACTION * free.device_bytes
     return fits_device and host_bytes <= free.host_bytes
+
+
+def _bytes_on_device(manifest: Manifest, plan: DevicePlan) -> float:
+    need = peer_memory(manifest, plan.workload)
+    return need.device_bytes if plan.workload.has_accelerator else need.host_bytes
 
 
 def _too_large(manifest: Manifest, smallest: DevicePlan, free: Memory) -> ConfigError:

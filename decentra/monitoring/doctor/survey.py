@@ -104,18 +104,17 @@ def _hardest_request(manifest: Manifest, own: PlanRequest, ranks: Ranks) -> Plan
     Only rank 0 has the state folder, which knows the share, and a variable may be set on one node.
     Ranks with different numbers of micro-batches would wait for each other forever.
     """
-    batch_size, length = default_batch(manifest)
+    _, length = default_batch(manifest)
     num_experts = manifest.experts_per_peer if own.num_experts is None else own.num_experts
-    demands = [num_experts, own.length or length, job.num_local_ranks()]
-    num_experts, length, num_local_ranks = ranks.maximum(demands)
-    (max_size,) = ranks.minimum([own.max_micro_batch_size or own.batch_size or batch_size])
+    demands = [num_experts, own.length or length, job.num_local_ranks(), own.fallback or 0]
+    num_experts, length, num_local_ranks, fallback = ranks.maximum(demands)
     return replace(
         own,
         num_experts=num_experts,
         length=length,
         num_ranks=ranks.num_ranks,
         num_local_ranks=num_local_ranks,
-        max_micro_batch_size=max_size,
+        fallback=fallback or None,
     )
 
 

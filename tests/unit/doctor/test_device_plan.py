@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from decentra.config import Manifest, ModelSize, ModelSpec
@@ -155,11 +157,20 @@ def test_main_memory_must_hold_the_model_that_each_rank_builds() -> None:
         plan_device(as_a_rank_sees_it, run, PlanRequest(num_ranks=8, num_local_ranks=8))
 
 
-def test_after_memory_has_run_out_the_plan_checkpoints_smaller_micro_batches() -> None:
-    request = PlanRequest(batch_size=6, length=2048, max_micro_batch_size=4)
-    plan = plan_device(MACHINES["Slurm"], RUNS["1B adapter"], request)
-    assert (plan.micro_batch_size, plan.accumulation_steps) == (3, 2)
-    assert plan.workload.is_checkpointed
+@pytest.mark.parametrize(("bits", "last_bits"), [(None, 4), (16, 16)])
+@pytest.mark.parametrize("machine", ["RTX 3060", "T4", "MacBook 64", "Slurm"])
+def test_fallbacks_need_ever_less_memory(machine: str, bits: int | None, last_bits: int) -> None:
+    run = RUNS["3B adapter"]
+    request = PlanRequest(bits=bits, num_ranks=1)
+    plan = plan_device(MACHINES[machine], run, request)
+    assert plan.workload.bits == 16
+    while plan.fallback is not None:
+        failed_bytes = peer_memory(run, plan.workload).device_bytes
+        plan = plan_device(MACHINES[machine], run, replace(request, fallback=plan.fallback))
+        assert peer_memory(run, plan.workload).device_bytes < failed_bytes
+        assert plan.workload.is_checkpointed
+        assert plan.micro_batch_size * plan.accumulation_steps == run.batch_size
+    assert (plan.workload.bits, plan.micro_batch_size) == (last_bits, 1)
 
 
 def test_requested_bits_are_followed_even_if_they_do_not_fit() -> None:
