@@ -13,6 +13,7 @@ import sys
 from decentra.cli import environment
 from decentra.errors import ConfigError, DataError, DecentraError, UnclearColumns, is_disk_full
 from decentra.runtime import interrupts
+from decentra.runtime.triton import hide_unusable_triton
 
 # With Python's default of 700, collecting during the imports would add half a second to the start.
 GC_THRESHOLD = 50_000
@@ -46,6 +47,7 @@ def run() -> int:
     # Otherwise gRPC logs every broken connection, such as after a laptop slept.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     environment.sanitise_warnings_and_logs()
+    hide_unusable_triton()
 
     from decentra.cli.commands import app
     from decentra.cli.output import print_error

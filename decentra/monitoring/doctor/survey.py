@@ -23,7 +23,7 @@ from decentra.monitoring.doctor.plan import (
     plan_device,
     precision_of,
 )
-from decentra.runtime import devices, job
+from decentra.runtime import devices, job, triton
 from decentra.runtime.ranks import Ranks
 
 _DRIVER_TOOLS = ("nvidia-smi", "rocm-smi")  # a machine that has one probably has a GPU
@@ -144,7 +144,12 @@ def check_accelerators() -> Finding:
     if machine.accelerators:
         names = ", ".join(map(describe_accelerator, machine.accelerators))
         precision = precision_of(machine.accelerators)
-        return Finding("device", Level.OK, f"{names} in {precision}{granted}")
+        detail = f"{names} in {precision}{granted}"
+        if not triton.is_triton_hidden():
+            return Finding("device", Level.OK, detail)
+        detail += f"; Triton is off, since it needs {' and '.join(triton.missing_build_tools())}"
+        fix = "training may be faster with Triton; on Ubuntu: sudo apt install gcc python3-dev"
+        return Finding("device", Level.WARN, detail, fix)
 
     detail = f"torch {torch.__version__} sees no accelerator{granted}, so the CPU trains"
     if machine.visibility or not any(shutil.which(tool) for tool in _DRIVER_TOOLS):
