@@ -58,6 +58,7 @@ class ModelSize(FrozenConfig):
     expert_parameters: Count = Field(0, ge=0, description="parameters of all experts in all layers")
     num_layers: Count = Field(1, ge=1)
     hidden_size: Count = Field(0, ge=0)
+    num_heads: Count = Field(0, ge=0, description="attention heads of a layer")
     vocab_size: Count = Field(256, ge=2)
     layer_activations: Count = Field(0, ge=0, description="activations per token and layer")
     possible_bits: tuple[Bits, ...] = Field(

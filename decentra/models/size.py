@@ -54,6 +54,7 @@ def measure_model_size(meta_model: Any, *, with_experts: bool = True) -> ModelSi
     config = meta_model.config.get_text_config()
     vocab_size, hidden_size = meta_model.get_input_embeddings().weight.shape
     num_layers = getattr(config, "num_hidden_layers", 1)
+    num_heads = getattr(config, "num_attention_heads", 0)
     head = meta_model.get_output_embeddings()
     linear_weights = []
     for module in meta_model.modules():
@@ -75,6 +76,7 @@ def measure_model_size(meta_model: Any, *, with_experts: bool = True) -> ModelSi
         expert_parameters=expert_parameters,
         num_layers=num_layers,
         hidden_size=hidden_size,
+        num_heads=num_heads if isinstance(num_heads, int) else 0,
         vocab_size=vocab_size,
         layer_activations=activations // num_layers + NORM_COPIES * hidden_size,
         possible_bits=() if expert_parameters else possible_bits(meta_model.config),

@@ -25,6 +25,7 @@ VISIBILITY_VARIABLES = (
     "ZE_AFFINITY_MASK",
 )
 _FIRST_CUDA_WITH_BF16 = 8  # the compute capability of Ampere; older cards emulate bf16 slowly
+_FIRST_MACOS_WITH_BF16 = (14, 0)
 _CUDA_WITH_GROUPED_KERNEL = (9, 10)  # Hopper, and the data centre cards of Blackwell
 _ROCM_WITHOUT_BF16 = ("gfx8", "gfx900", "gfx906", "gfx10")  # before CDNA and RDNA 3
 # Only some backends have a type for this error.
@@ -39,7 +40,7 @@ class Accelerator:
         device: torch's name for it, such as "cuda:1". AMD's cards are "cuda" too.
         name: The product's name.
         free_bytes: Its free memory.
-        has_bf16: It computes in bf16 without emulation.
+        has_bf16: It computes in bf16. Emulation counts only on a Mac.
         shares_memory: Its memory is the machine's main memory, as on a Mac.
     """
 
@@ -48,6 +49,11 @@ class Accelerator:
     free_bytes: int
     has_bf16: bool = True
     shares_memory: bool = False
+
+    @property
+    def has_flash_attention(self) -> bool:
+        """Whether it trains without storing attention scores. Cards got that together with bf16."""
+        return self.has_bf16 and not self.device.startswith("mps")
 
 
 def visible_devices() -> list[str]:
@@ -87,7 +93,8 @@ def read_accelerator(device: str) -> Accelerator:
     parsed = torch.device(device)
     if parsed.type == "mps":
         free_bytes = torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory()
-        return Accelerator(device, "Apple GPU", free_bytes, shares_memory=True)
+        has_bf16 = torch.backends.mps.is_macos_or_newer(*_FIRST_MACOS_WITH_BF16)
+        return Accelerator(device, "Apple GPU", free_bytes, has_bf16, shares_memory=True)
 
     free_bytes, _total_bytes = torch.accelerator.get_memory_info(parsed.index)
     backend = torch.get_device_module(parsed.type)

@@ -70,7 +70,8 @@ def run_with_limits(
     if not result:
         raise IntegrityError(
             f"{description} takes more than {cpu_s} s or {memory_bytes >> 20} MiB of memory, "
-            "which no real model needs; ask whoever gave you this model"
+            "which no real model needs, or it crashes a library; ask whoever gave you this model, "
+            "and report it to decentra if the model is a well-known one"
         )
     return json.loads(result)
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from functools import lru_cache
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -469,6 +470,10 @@ def check_adapter_limits(config: Any, adapter: Any, max_parameters: int) -> None
         IntegrityError: It adds more, or exceeds the limits.
     """
     from peft import get_peft_model
+
+    # PEFT would import it in the child, which must not touch a GPU's driver after the fork.
+    with suppress(ImportError):
+        import_module("bitsandbytes")
 
     def count_added() -> int:
         meta_model = build_meta_model(config)

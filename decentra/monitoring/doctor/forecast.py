@@ -41,6 +41,7 @@ KEPT_ROUND_COPIES = 2.0  # a checkpoint, and updates of at most its size
 MAX_KEPT_ROUNDS = 8
 KEPT_ROUNDS_BYTES = 4e9
 LOGITS_COPIES = 3.0  # the logits, their softmax and its gradient
+SCORES_COPIES = 2.5  # of one layer's attention scores, beside those that are kept; not measured
 PREFETCHED_LAYERS = 2  # The device holds this many layers of offloaded experts.
 # The larger projection has two thirds of a layer's expert weights, and is unpacked to 16 bits.
 UNPACKED_BYTES_PER_WEIGHT = 2 * 2 / 3
@@ -65,6 +66,8 @@ class Workload:
             adapter.
         is_replicated: DDP keeps a second copy of the gradients, in its buckets.
         num_local_ranks: The ranks that share this machine's main memory.
+        scores_per_token: The attention scores that a head stores for each token: the length of a
+            row, or 0 with flash attention.
     """
 
     num_experts: int
@@ -76,6 +79,7 @@ class Workload:
     num_shards: int = 1
     is_replicated: bool = False
     num_local_ranks: int = 1
+    scores_per_token: int = 0
 
 
 @dataclass(frozen=True)
@@ -125,7 +129,10 @@ def activation_bytes(manifest: Manifest, workload: Workload) -> float:
         num_logits = tile_tokens * tile_vocab
     layers_bytes = workload.step_tokens * value_bytes * values_per_token
     logits_bytes = FLOAT_BYTES * LOGITS_COPIES * num_logits
-    return layers_bytes + logits_bytes
+    num_scores = workload.step_tokens * size.num_heads * workload.scores_per_token
+    num_kept_layers = 1 if workload.is_checkpointed else size.num_layers
+    scores_bytes = FLOAT_BYTES * (num_kept_layers + SCORES_COPIES) * num_scores
+    return layers_bytes + logits_bytes + scores_bytes
 
 
 def peer_memory(manifest: Manifest, workload: Workload) -> Memory:

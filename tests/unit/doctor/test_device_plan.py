@@ -48,6 +48,7 @@ def llama(billions: float, num_layers: int, hidden_size: int, *, is_adapter: boo
         quantizable_parameters=num_parameters - 2 * vocab_size * hidden_size,
         num_layers=num_layers,
         hidden_size=hidden_size,
+        num_heads=hidden_size // 128,
         vocab_size=vocab_size,
         layer_activations=20 * hidden_size,
         trainable_dense=num_parameters // 400 if is_adapter else num_parameters,
@@ -171,6 +172,16 @@ def test_fallbacks_need_ever_less_memory(machine: str, bits: int | None, last_bi
         assert plan.workload.is_checkpointed
         assert plan.micro_batch_size * plan.accumulation_steps == run.batch_size
     assert (plan.workload.bits, plan.micro_batch_size) == (last_bits, 1)
+
+
+@pytest.mark.parametrize(("machine", "gib"), [("T4", 1.75), ("MacBook 64", 1.75), ("Slurm", 0)])
+def test_attention_scores_count_without_flash_attention(machine: str, gib: float) -> None:
+    run = RUNS["8B adapter"]
+    request = PlanRequest(batch_size=4, length=1024, is_checkpointed=True)
+    workload = plan_device(MACHINES[machine], run, request).workload
+    with_flash = peer_memory(run, replace(workload, scores_per_token=0))
+    scores_bytes = peer_memory(run, workload).device_bytes - with_flash.device_bytes
+    assert scores_bytes == pytest.approx(gib * GIB)
 
 
 def test_requested_bits_are_followed_even_if_they_do_not_fit() -> None:
