@@ -97,6 +97,10 @@ class ModelSpec(FrozenConfig):
         description="experts per layer; with 1, all peers train the same weights",
     )
     is_pretrained: bool = Field(False, description="the run began with trained weights")
+    has_new_adapter: bool = Field(
+        False,
+        description="the run began with an adapter without effect, whose weights peers compute",
+    )
     early_exits: bool = Field(
         False,
         description="also train early exits, so that the first layers are a smaller model",

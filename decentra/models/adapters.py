@@ -42,10 +42,10 @@ from decentra.models.hf.pretrained import (
     add_lora,
     build_meta_model,
     check_adapter_size,
-    draw_lora_a,
     peft_loader_settings,
 )
 from decentra.models.hf.sanitiser import ADAPTER_WEIGHTS, MAX_RANK
+from decentra.models.new_adapter import draw_lora_a
 from decentra.models.size import why_experts_stay_fused
 
 _EXPERT_NUMBER = re.compile(r"\.\d+(?=\.(gate_up|up|down)_proj$)")

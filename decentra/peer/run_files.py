@@ -1,6 +1,7 @@
 """Keeps the small files of a run at a peer, for `pull` without the host and for a take-over.
 
-The trainer's cache has them only as the sanitiser rewrote them, which no longer fits their digests.
+A trainer's machine has them already. Only those that the sanitiser has rewritten no longer fit
+their digests, and are fetched again.
 """
 
 from __future__ import annotations
@@ -10,14 +11,15 @@ from pathlib import Path
 
 from decentra.config import Manifest
 from decentra.errors import DecentraError
-from decentra.ids import Digest
+from decentra.ids import Digest, digest_of
 from decentra.models.hf.auxiliary_files import PART_BYTES, small_files_to_fetch
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.peer.agent import Agent
 from decentra.peer.tasks import describe_error
 from decentra.protocol import timing
 from decentra.protocol.requests import GetBlob
-from decentra.runs.peer_state import FILES_DIR
+from decentra.runs.cache import model_folder
+from decentra.runs.peer_state import FILES_DIR, LAYOUT_FILE
 from decentra.runtime.system import backoff
 from decentra.storage.files import Folder, blob_path
 
@@ -28,25 +30,38 @@ async def keep_run_files(agent: Agent, root: Path) -> None:
         await asyncio.sleep(timing.RETRY_S)
     for pause_s in backoff(timing.RETRY_S, timing.EXPIRY_S):
         try:
-            await _fetch_missing(agent, Folder(root / FILES_DIR))
+            await _fetch_missing(agent, root)
             return
         except (DecentraError, OSError) as error:
             agent.ports.events.emit("files-late", reason=describe_error(error))
             await asyncio.sleep(pause_s)
 
 
-async def _fetch_missing(agent: Agent, folder: Folder) -> None:
-    for digest in _digests_for_pull(agent.manifest):
-        if not blob_path(folder.root, digest).exists():
+async def _fetch_missing(agent: Agent, root: Path) -> None:
+    folder = Folder(root / FILES_DIR)
+    for digest, local_copy in _files_for_pull(agent.manifest, root).items():
+        if blob_path(folder.root, digest).exists():
+            continue
+        data = await agent.ports.compute(_read_if_intact, local_copy, digest)
+        if data is None:
             data = await agent.links.download(GetBlob(digest), PART_BYTES)
-            await agent.ports.compute(folder.replace, digest, data)
+        await agent.ports.compute(folder.replace, digest, data)
 
 
-def _digests_for_pull(manifest: Manifest) -> list[Digest]:
-    """Returns the blobs that `pull` needs beside the weights, except for large frozen weights."""
-    digests = [manifest.layout_digest]
+def _read_if_intact(path: Path, digest: Digest) -> bytes | None:
+    try:
+        data = path.read_bytes()
+    except OSError:
+        return None
+    return data if digest_of(data) == digest else None
+
+
+def _files_for_pull(manifest: Manifest, root: Path) -> dict[Digest, Path]:
+    """Returns the small blobs that `pull` needs, each with the path of a possible local copy."""
+    cache = model_folder(manifest.run_id())
+    files = {manifest.layout_digest: root / LAYOUT_FILE}
     for name in (*small_files_to_fetch(manifest), FROZEN_WEIGHTS_FILE):
         parts = manifest.files.get(name, ())
         if len(parts) == 1:
-            digests += parts
-    return digests
+            files[parts[0]] = cache / name
+    return files

@@ -148,7 +148,10 @@ def create_run(
         )
     else:
         initial = open_pretrained(model, is_full=is_full, chat_template=chat_template)
-        computed = {"model": {"is_pretrained": True}, "hub": initial.hub if is_adapter else None}
+        computed = {
+            "model": {"is_pretrained": True, "has_new_adapter": is_adapter},
+            "hub": initial.hub if is_adapter else None,
+        }
     sharing = _complete_sharing(sharing, initial)
     if sharing.placement == "owned" and sharing.num_peers is not None:
         shares = {"placement": {"num_shares": sharing.num_peers}}

@@ -9,13 +9,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from decentra.deltas.outer.aggregation import is_router
 from decentra.ids import DENSE, ROUTER, ModuleId
 from decentra.models.building import META, build_empty
 from decentra.models.checkpoints import ReadTensor, tensor_shapes
-from decentra.models.hf.pretrained import build_meta_model, draw_lora_a, read_first_rows
+from decentra.models.hf.pretrained import build_meta_model, read_first_rows
+from decentra.models.new_adapter import new_adapter_vector
 from decentra.models.shared import (
     NUM_SAMPLED_ROWS,
     frozen_matrices,
@@ -57,15 +56,10 @@ def full_weights(config: Any, read: ReadTensor, *, trains_dense: bool = True) ->
 def adapter_weights(adapted: Any) -> InitialWeights:
     """Returns the trained matrices of a new adapter, from `build_adapted_meta_model`. B is zero."""
     shared = shared_tensors(adapted, may_be_empty=True)
-
-    def read(name: str) -> torch.Tensor:
-        shape = shared[name].shape
-        return draw_lora_a(name, shape) if ".lora_A." in name else torch.zeros(shape)
-
     return InitialWeights(
         shapes={name: tensor.shape for name, tensor in shared.items()},
         modules=assign_modules(build_meta_model(adapted.config), shared),
-        vector=partial(read_fragment, read),
+        vector=new_adapter_vector,
     )
 
 

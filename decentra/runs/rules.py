@@ -17,7 +17,7 @@ _TOML_HEADER = (
     "To change them make another run: --from this file.\n\n"
 )
 _COMPUTED_KEYS = ("nonce", "kind", "initial_checkpoint", "files", "file_sizes", "hub", "libraries")
-_COMPUTED_MODEL_KEYS = ("layout", "num_experts", "is_pretrained", "size")
+_COMPUTED_MODEL_KEYS = ("layout", "num_experts", "is_pretrained", "has_new_adapter", "size")
 
 
 def read_rules(run: RunDir, file: Path | None, *overrides: Settings) -> dict[str, Any]:

@@ -73,5 +73,5 @@ def make_evaluator(trainer: Any, manifest: Manifest) -> Evaluator:
         held_out_loss=held_out_loss,
         general_loss=GeneralTextLoss(trainer) if manifest.model.is_pretrained else lambda: None,
         num_held_out_rows=num_held_out_rows,
-        has_base_weights=manifest.is_adapter or manifest.is_from_scratch,
+        has_base_weights=manifest.model.has_new_adapter or manifest.is_from_scratch,
     )

@@ -1,4 +1,7 @@
-"""Computes the forecast of `decentra init` for three real mixtures, from their configurations."""
+"""Computes the forecast of `decentra init` for three real mixtures, from their configurations.
+
+python -m tests.bench.experts --only needs
+"""
 
 from __future__ import annotations
 
@@ -55,20 +58,31 @@ MODELS: dict[str, dict[str, Any]] = {
 }
 
 
+# Assumed for each model: Qwen3's tokenizer.json, vocab.json and merges.txt have about 15.9 MB.
+SMALL_FILES_BYTES = 16_000_000
+# An allowance for the manifest, the log, credentials and the framing of gRPC and TLS.
+PROTOCOL_BYTES = 500_000
+
+
 def adapter_run(name: str) -> Manifest:
-    """Returns the manifest of a run with the default settings, without writing the run."""
+    """Returns the manifest of a run with the default settings, without writing the run.
+
+    Its `file_sizes` have all that the host sends beside the weights.
+    """
     config = AutoConfig.for_model(**MODELS[name])
     meta_model = build_meta_model(config)
     adapter = make_lora_config(meta_model, defaults.LORA_RANK)
     weights = adapter_weights(build_adapted_meta_model(config, adapter))
     draft = Manifest(
         name="needs",
-        model={"is_pretrained": True},
+        model={"is_pretrained": True, "has_new_adapter": True},
         placement={"num_shares": defaults.NUM_SHARES},
         files={ADAPTER: ()},
         **defaults.EXPERT_ADAPTERS,
     )
-    return add_layout(draft, weights, measure_model_size(meta_model))[0]
+    manifest, _, layout_file = add_layout(draft, weights, measure_model_size(meta_model))
+    sizes = {"files": SMALL_FILES_BYTES, "layout": len(layout_file), "protocol": PROTOCOL_BYTES}
+    return manifest.model_copy(update={"file_sizes": sizes})
 
 
 def figures_of(manifest: Manifest) -> dict[str, str]:
@@ -94,6 +108,7 @@ def figures_of(manifest: Manifest) -> dict[str, str]:
         "the same with frozen experts in RAM": memory(replace(on_gpu, place="host")),
         "peer, disk beside the base model": f"{forecast['disk_bytes'] / 1e9:.1f} GB",
         "peer, first download from the host": f"{forecast['first_download_bytes'] / 1e6:.0f} MB",
+        "the same at most, if it joins late": f"{forecast['late_download_bytes'] / 1e6:.0f} MB",
         "peer, sent in a round": f"{forecast['up_bytes_per_round'] / 1e6:.1f} MB",
         "peer and host, received in a round": f"{forecast['down_bytes_per_round'] / 1e6:.1f} MB",
         "host, memory": f"{forecast['host_memory_bytes'] / 2**30:.1f} GiB",

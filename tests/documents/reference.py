@@ -25,6 +25,7 @@ COMPUTED_KEYS = {
     "kind",
     "libraries",
     "model.is_pretrained",
+    "model.has_new_adapter",
     "model.layout",
     "model.num_experts",
     "model.size",

@@ -12,8 +12,10 @@ from decentra.protocol.requests import CHUNK_BYTES, GetBlob
 from decentra.protocol.timing import FIRST_BACKOFF_S
 from tests.sim.clock import run
 from tests.sim.invariants import check_all
-from tests.sim.small_run import ANNA, BEN, HOST, model_shapes
+from tests.sim.small_run import ANNA, BEN, DENSE, HOST, model_shapes
 from tests.sim.world import World, start_run
+
+NEW_ADAPTER = {"has_new_adapter": True}
 
 
 @pytest.mark.parametrize("is_slow", [False, True], ids=["false", "slow"])
@@ -59,6 +61,39 @@ def test_a_download_resumes() -> None:
         await world.until(lambda: machine.agent.replica.has_weights, 60)
         num_elements = sum(fragment.num_elements for fragment in world.layout.fragments)
         assert traffic.received_bytes <= FLOAT_BYTES * num_elements
+        check_all(world)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(("num_rounds", "max_copies"), [(0, 0.0), (3, 0.7), (14, 1.2)])
+def test_a_newcomer_to_a_new_adapter_takes_the_fewest_bytes(
+    num_rounds: int, max_copies: float
+) -> None:
+    async def scenario() -> None:
+        shapes = model_shapes(embedding=(512, 512))
+        world = await start_run(shapes=shapes, model=NEW_ADAPTER, codec={"name": "int4"})
+        if num_rounds:
+            world.start(ANNA)
+            await world.until_rounds(num_rounds, 300)
+        ben = world.start(BEN).agent
+        await world.until(lambda: ben.replica.has_weights, 60)
+        assert ben.replica.weights.num_rounds() >= num_rounds
+        weights_bytes = FLOAT_BYTES * world.layout.num_elements
+        assert ben.links.traffic.received_bytes <= max_copies * weights_bytes
+        await world.until_all_move(2, 60)
+        check_all(world)
+
+    run(scenario())
+
+
+def test_computed_weights_with_another_digest_are_fetched() -> None:
+    async def scenario() -> None:
+        shapes = [*model_shapes(), ("q.lora_A.weight", (4, 8))]  # this run has zeros there
+        world = await start_run(shapes=shapes, model=NEW_ADAPTER)
+        anna = world.start(ANNA, Role.STORAGE).agent
+        await world.until(lambda: anna.replica.has_weights, 60)
+        assert anna.links.traffic.received_bytes == FLOAT_BYTES * world.layout[DENSE].num_elements
         check_all(world)
 
     run(scenario())

@@ -7,7 +7,6 @@ meta model is on the meta device: it has the names and shapes of its tensors, an
 from __future__ import annotations
 
 import json
-import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
@@ -17,7 +16,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, BinaryIO
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -541,19 +539,6 @@ def add_lora(model: Any, config: Any) -> Any:
 
     keep_differentiable(model)
     return get_peft_model(model, config)
-
-
-def draw_lora_a(name: str, shape: Sequence[int]) -> Tensor:
-    """Returns the initial A of an adapter in fp32, uniform within 1 / sqrt(inputs) of zero.
-
-    Args:
-        name: The matrix's name, which seeds its values.
-        shape: (rank, inputs).
-    """
-    # Unlike numpy's newer generators, this one gives the same values in every version.
-    generator = np.random.RandomState(zlib.crc32(name.encode()))
-    values = generator.uniform(-1.0, 1.0, tuple(shape)) / shape[1] ** 0.5
-    return torch.from_numpy(values).float()
 
 
 def peft_loader_settings(config: Mapping[str, Any]) -> dict[str, Any]:

@@ -339,7 +339,8 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     """Returns the bytes of memory, disk and traffic of a peer and of the host.
 
     Disk does not include a base model in the Hub's cache. `up_mb_per_hour` is there only where
-    rounds have a minimum interval.
+    rounds have a minimum interval. The first download is that before round 1, and the late one the
+    most after it.
     """
     workload = workload or default_workload(manifest)
     size = manifest.model.size
@@ -351,10 +352,12 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     files_bytes = manifest.file_bytes
     if workload.place == "disk":
         files_bytes += round(_stacks_bytes(size, workload))
+    initial_bytes = 0 if manifest.model.has_new_adapter else size.trainable_bytes
     figures = {
         "memory_bytes": peer_memory(manifest, workload).total_bytes,
         "disk_bytes": FLOAT_BYTES * (DISK_COPIES * num_trainable + num_mapped) + files_bytes,
-        "first_download_bytes": FLOAT_BYTES * num_trainable + manifest.file_bytes,
+        "first_download_bytes": initial_bytes + manifest.file_bytes,
+        "late_download_bytes": size.trainable_bytes + manifest.file_bytes,
         "host_memory_bytes": HOST_PROCESS_BYTES + FLOAT_BYTES * num_in_host_memory,
         "host_disk_bytes": FLOAT_BYTES * num_on_host_disk + manifest.file_bytes,
         **_round_traffic(manifest, workload.num_experts),

@@ -1,4 +1,4 @@
-"""Gets the payloads of pending changes: from this peer's disk, or else from other peers."""
+"""Gets the payloads of pending changes: from disk, by computing them, or from other peers."""
 
 from __future__ import annotations
 
@@ -78,6 +78,12 @@ class Fetcher:
             return None
         return fetched.payload
 
+    def can_compute(self, change: PendingChange) -> bool:
+        """Returns whether a change's payload is the initial weights of a new adapter."""
+        manifest = self._view.state.manifest
+        is_initial = change.digest == manifest.initial_checkpoint[change.fragment]
+        return is_initial and manifest.model.has_new_adapter
+
     def has_started(self, fragment: FragmentId) -> bool:
         """Returns whether a payload for a fragment is being fetched, or waits to be applied."""
         return fragment in self._fetching or fragment in self._fetched
@@ -118,6 +124,8 @@ class Fetcher:
 
     async def _get(self, change: PendingChange) -> bytes:
         payload = await self._weights.read(change.fragment, change.digest)
+        if payload is None and self.can_compute(change):
+            payload = await self._weights.compute_new_adapter(change.fragment, change.digest)
         if payload is not None:
             return payload
         state = change.fragment_state

@@ -4,6 +4,9 @@ Each fragment follows by itself, update by update, or with its complete weights 
 bytes. A change takes this way: it is read from an entry and waits in the `Backlog`,
 the `Fetcher` gets its payload, a job from `apply` computes the new weights and moves the trainer's
 along, and the result goes into the `WeightTable`.
+
+The initial weights of a new adapter cost no download. So a newcomer that gets the log from its
+first entry on begins with them, and follows by the same rule.
 """
 
 from __future__ import annotations
@@ -82,6 +85,7 @@ class Replica:
         self._trainer_sync = trainer_sync
         self._entry_of_round: dict[int, int] = {}
         self._to_verify: set[FragmentId] = set()
+        self._replayed_until = 0  # a newcomer's weights count from this entry on
         self._has_unsaved_news = False
         self._saved_at = -timing.SAVE_S
         self._saved_essentials: object = None
@@ -165,12 +169,15 @@ class Replica:
     def follow(self, continuation: Continuation) -> None:
         """Appends new entries to the log, and queues the changes that they make."""
         self._has_unsaved_news = True
+        is_replay = self._state.number == 0 and self._state.manifest.model.has_new_adapter
         for verified in continuation.entries:
             moved = self._view.signed_log.append(verified)
             if continuation.is_jump:
                 continue
             if moved and self._view.is_host:
                 self._record_round(verified.entry)
+            if is_replay:
+                self._queue_missing_fragments()
             updates = {
                 update.fragment: update.update for update, _ in log.updates_in(verified.entry)
             }
@@ -179,6 +186,11 @@ class Replica:
                     self._enqueue(self.backlog.newest_change(fragment, updates.get(fragment)))
         if continuation.is_jump:
             self.backlog.restart(list(filter(self._is_stale, self.weights)))
+        elif is_replay:
+            self._replayed_until = self._state.number
+            for change in self.backlog.next_changes():
+                if not self.fetcher.can_compute(change):  # its updates were more bytes
+                    self.backlog.skip_to_newest(change.fragment)
 
     def _record_round(self, entry: log.Entry) -> None:
         """With a dense module a round is counted when it is complete, and else when it opens."""
@@ -255,8 +267,9 @@ class Replica:
 
     async def _start_training_if_complete(self) -> None:
         """Sets `has_weights` once all fragments are here, and then lets the trainer start."""
-        if self._state.fragment_states and self._has_all_fragments():
-            self.has_weights = True
+        if not self.has_weights and self._state.fragment_states and self._has_all_fragments():
+            entries = [change.fragment_state.entry for change in self.backlog.next_changes()]
+            self.has_weights = all(entry > self._replayed_until for entry in entries)
         if self.has_weights and self._trainer_sync is not None:
             await self._trainer_sync.start_training()
 

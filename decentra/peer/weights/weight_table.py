@@ -7,9 +7,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from decentra.deltas.fragments.layout import Layout
+from decentra.deltas.fragments.layout import Fragment, Layout
+from decentra.deltas.fragments.vectors import as_bytes
 from decentra.errors import IntegrityError
-from decentra.ids import Digest, FragmentId, experts_of
+from decentra.ids import Digest, FragmentId, digest_of, experts_of
+from decentra.models.new_adapter import new_adapter_vector
 from decentra.peer.ports import Ports
 from decentra.protocol import log
 from decentra.protocol.messages import NO_DIGEST
@@ -111,9 +113,18 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
         async with self.lock:
             return await self._ports.compute(self[fragment].read, digest)
 
+    async def compute_new_adapter(self, fragment: FragmentId, digest: Digest) -> bytes | None:
+        """Returns a new adapter's initial weights of a fragment, if they have this digest."""
+        return await self._ports.compute(_new_adapter_blob, self.layout[fragment], digest)
+
     def _folder_for(self, fragment: FragmentId, *, is_trained: bool) -> Path | None:
         """Returns the folder for a large model's experts that this peer does not train."""
         is_expert = bool(experts_of(self.layout[fragment].module))
         if self.layout.is_large and is_expert and not is_trained:
             return self._ports.blobs.root
         return None
+
+
+def _new_adapter_blob(fragment: Fragment, digest: Digest) -> bytes | None:
+    blob = as_bytes(new_adapter_vector(fragment))
+    return bytes(blob) if digest_of(blob) == digest else None

@@ -123,7 +123,7 @@ def test_memory_and_upload_grow_linearly_with_the_share(manifest: Manifest) -> N
     growth_bytes = by_share[3]["memory_bytes"] - by_share[1]["memory_bytes"]
     assert growth_bytes == pytest.approx(2 * bytes_per_expert)
     # The first download also includes the frozen dense parameters.
-    assert by_share[1]["first_download_bytes"] > 4 * manifest.model.size.trainable_experts
+    assert by_share[1]["late_download_bytes"] > 4 * manifest.model.size.trainable_experts
 
 
 def test_frozen_experts_lose_bits_before_they_leave_the_device(

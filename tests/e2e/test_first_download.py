@@ -1,0 +1,39 @@
+"""A peer of a new adapter run gets no weights from the host, and each file once."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from decentra.runs.peer_state import FILES_DIR
+from decentra.runs.run_dir import RunDir
+from tests.e2e.chats import chat, write_jsonl
+from tests.e2e.processes import LocalCluster
+from tests.unit.pretrained import pretrained
+
+pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(600)]
+
+
+def test_the_first_peer_and_a_later_one_receive_only_updates(tmp_path: Path) -> None:
+    base = pretrained(tmp_path / "base")
+    with (base / "tokenizer.json").open("a") as file:
+        file.write(" " * 2_000_000)
+    data = write_jsonl(tmp_path / "chats.jsonl", [chat("dog?", "lazy")] * 8)
+    with LocalCluster(tmp_path) as cluster:
+        run = RunDir(tmp_path / "run")
+        cluster.run("init", run.root, "--model", base, "--lora-rank", "128")
+        weights_bytes = run.manifest().model.size.trainable_bytes
+        invite = cluster.invite_of(cluster.host(run).start())
+        for name in ("anna", "ben"):
+            peer = cluster.peer("join", invite, name, "--data", str(data), "--max-steps", "1")
+            result = peer.start().wait_for_success(300)
+            assert result["received_bytes"] < weights_bytes
+            assert result["weights"] == cluster.run("pull", invite, tmp_path / "model")["weights"]
+
+        # Unlike these trainers, it stays until it has the files that it keeps for `pull`.
+        storage = cluster.peer("store", invite, "storage").start()
+        (digest,) = run.manifest().files["tokenizer.json"]
+        cluster.wait_for("the tokenizer", (tmp_path / "storage" / FILES_DIR / digest).exists)
+        storage.interrupt()
+        assert storage.last_json()["received_bytes"] < weights_bytes
