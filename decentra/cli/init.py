@@ -32,8 +32,8 @@ def init(
     model: Annotated[
         str | None,
         typer.Option(
-            help="a pretrained model to fine-tune: a folder, or a name on the Hugging Face Hub. "
-            "Without one, the run trains from scratch"
+            help="a pretrained model to fine-tune, or a LoRA adapter to go on from: a folder, "
+            "or a name on the Hugging Face Hub. Without one, the run trains from scratch"
         ),
     ] = None,
     epochs: Annotated[

@@ -281,6 +281,39 @@ def write_adapter(
     save_tensors(folder / ADAPTER_WEIGHTS, tensors)
 
 
+def read_b_matrices(
+    tensors: Mapping[str, Tensor], model_config: Any, config: Any
+) -> dict[str, Tensor] | None:
+    """Reverses `write_adapter`.
+
+    Args:
+        tensors: Those in the adapter's file, in fp32.
+        model_config: The configuration of the base model.
+        config: The adapter's `peft.LoraConfig`.
+
+    Returns:
+        Each B, [O, R], by its name in a model with `add_adapters`. None if the adapter has another
+        A, rank or scale than such a model.
+
+    Raises:
+        ConfigError: A tensor of the adapter has no place in the model, or one is missing.
+    """
+    layers = list(_peft_layers(model_config, config))
+    if config.rank_pattern or any(layer.scale != 1 for layer in layers):
+        return None
+    _check_peft_tensors(tensors, layers, config.r, "the adapter")
+    b_matrices = {}
+    for layer in layers:
+        num_experts = len(layer.paths)
+        a_RI = _matrix_a(layer.paths[0], config.r, layer.num_inputs)
+        if not torch.equal(tensors[f"{layer.name}.lora_A.weight"], a_RI.repeat(num_experts, 1)):
+            return None
+        b_ORE = tensors[f"{layer.name}.lora_B.weight"].view(-1, config.r, num_experts)
+        for number, path in enumerate(layer.paths):
+            b_matrices[f"{path}.lora.B"] = b_ORE[..., number]
+    return b_matrices
+
+
 @torch.no_grad()
 def load_adapter(model: Any, config: Any, folder: Path) -> None:
     """Reads what `write_adapter` or PEFT wrote into a model.
@@ -294,14 +327,8 @@ def load_adapter(model: Any, config: Any, folder: Path) -> None:
         ConfigError: A tensor of the adapter has no place in the model, or one is missing.
     """
     layers = list(_peft_layers(model.config, config))
-    expected = {}
-    for layer in layers:
-        total_rank = len(layer.paths) * config.r
-        expected[f"{layer.name}.lora_A.weight"] = (total_rank, layer.num_inputs)
-        expected[f"{layer.name}.lora_B.weight"] = (layer.num_outputs, total_rank)
     tensors = safetensors.torch.load_file(folder / ADAPTER_WEIGHTS)
-    found = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
-    check_tensors_fit(found, expected, str(folder))
+    _check_peft_tensors(tensors, layers, config.r, str(folder))
 
     stacks = projection_stacks(model)
     for layer in layers:
@@ -354,6 +381,18 @@ def _peft_layers(model_config: Any, config: Any) -> Iterator[_PeftLayer]:
         yield _PeftLayer(
             name, paths, layer.in_features or 0, layer.out_features or 0, layer.scaling["default"]
         )
+
+
+def _check_peft_tensors(
+    tensors: Mapping[str, Tensor], layers: Collection[_PeftLayer], rank: int, origin: str
+) -> None:
+    expected = {}
+    for layer in layers:
+        total_rank = len(layer.paths) * rank
+        expected[f"{layer.name}.lora_A.weight"] = (total_rank, layer.num_inputs)
+        expected[f"{layer.name}.lora_B.weight"] = (layer.num_outputs, total_rank)
+    found = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
+    check_tensors_fit(found, expected, origin)
 
 
 def make_lora_merging_reader(read_base: ReadTensor, b_matrices: Mapping[str, Tensor]) -> ReadTensor:

@@ -38,7 +38,8 @@ from decentra.models.scratch import build_model
 from decentra.models.shared import shared_tensors
 from decentra.models.size import measure_model_size, why_experts_stay_fused
 from decentra.runs import defaults
-from decentra.runs.initial_checkpoint import InitialWeights, new_run, write_run
+from decentra.runs.initial_adapter import InitialAdapter, open_adapter
+from decentra.runs.initial_checkpoint import InitialWeights, new_run, read_fragment, write_run
 from decentra.runs.initial_model import InitialModel, new_model, open_pretrained, read_model_config
 from decentra.runs.initial_weights import adapter_weights, full_weights, sample_base_model
 from decentra.runs.rules import parse_early_rules, read_rules
@@ -98,7 +99,7 @@ def create_run(
     Args:
         folder: The run's folder. An existing run is never overwritten.
         model: A pretrained model's folder, or its name on the Hugging Face Hub. Without one, the
-            run trains from scratch.
+            run trains from scratch. Given a LoRA adapter, the run goes on training that.
         is_full: Train the weights of a pretrained model instead of an adapter.
         lora: The adapter's rank and targets.
         sharing: The expected peers, and their shares of a mixture.
@@ -135,6 +136,12 @@ def create_run(
     early = parse_early_rules(chosen)
     chosen = merge_settings({"stop": _default_budget(early, model is not None)}, chosen)
 
+    trained = None if model is None else open_adapter(model)
+    if trained is not None:
+        _check_keeps_shape(trained, sharing, is_reshaped=is_full or lora is not None)
+        model = trained.base
+        chat_template = chat_template or trained.chat_template()
+
     if model is None:
         values = early.model.config
         if config_file is not None:
@@ -149,17 +156,19 @@ def create_run(
     else:
         initial = open_pretrained(model, is_full=is_full, chat_template=chat_template)
         computed = {
-            "model": {"is_pretrained": True, "has_new_adapter": is_adapter},
+            "model": {"is_pretrained": True, "has_new_adapter": is_adapter and trained is None},
             "hub": initial.hub if is_adapter else None,
         }
-    sharing = _complete_sharing(sharing, initial)
+    sharing = _complete_sharing(sharing, initial, trained)
     if sharing.placement == "owned" and sharing.num_peers is not None:
         shares = {"placement": {"num_shares": sharing.num_peers}}
         chosen = merge_settings(chosen, shares, settings)
 
     with ExitStack() as open_files:
-        if is_adapter:
-            initial, weights = _add_adapter(initial, lora or Lora(), sharing)
+        if trained is not None:
+            initial, weights = _add_trained_adapter(initial, trained)
+        elif is_adapter:
+            initial, weights = _add_new_adapter(initial, lora or Lora(), sharing)
         elif model is not None:
             initial, weights = _open_weights(initial, sharing, open_files)
         else:
@@ -168,6 +177,8 @@ def create_run(
         meta_model = pretrained.build_meta_model(initial.config)
         size = measure_model_size(meta_model, with_experts=sharing.placement is not None)
         usual = _defaults(initial, weights, size, sharing, parse_early_rules(chosen))
+        if trained is not None:  # the default is for a scale of 1
+            usual["sft"]["learning_rate"] /= max(1.0, trained.scale)
         merged = merge_settings(usual, chosen, computed)
         merged["sft"] = limit_length(initial.config, merged["sft"], SFT_MAX_LENGTH)
         draft = parse_config(Manifest, merged, "init")
@@ -197,9 +208,15 @@ def _sharing_settings(sharing: Sharing) -> Settings:
     return settings
 
 
-def _complete_sharing(sharing: Sharing, initial: InitialModel) -> Sharing:
+def _complete_sharing(
+    sharing: Sharing, initial: InitialModel, trained: InitialAdapter | None
+) -> Sharing:
     """Fills in the defaults. The result lacks a placement only if there are no experts to place."""
     reason = why_experts_stay_fused(pretrained.build_meta_model(initial.config))
+    if reason is None and trained is not None and not trained.adapts_experts:
+        reason = f"the adapter {trained.name} is on other layers"
+        if sharing.num_experts or sharing.placement:
+            raise trained.refusal("it is not on the experts, so they cannot be shared out")
     if reason is None:
         is_pretrained = initial.folder is not None
         placement = sharing.placement or ("owned" if is_pretrained else "movable")
@@ -239,16 +256,36 @@ def _warn_of_few_experts(draft: Manifest, num_experts: int, sharing: Sharing) ->
 # ---------------------------------------------------------------- what is trained
 
 
-def _add_adapter(
+def _check_keeps_shape(trained: InitialAdapter, sharing: Sharing, *, is_reshaped: bool) -> None:
+    if is_reshaped:
+        raise trained.refusal("--full, --lora-rank and --lora-targets ask for other weights")
+    needs_dense = sharing.trains_dense or sharing.placement == "movable"
+    if needs_dense and not trained.lora_config().target_modules:
+        raise trained.refusal("--shared and movable experts need it on attention too")
+
+
+def _add_trained_adapter(
+    initial: InitialModel, trained: InitialAdapter
+) -> tuple[InitialModel, InitialWeights]:
+    tensors = trained.read_weights(initial.config)
+    initial, weights = _add_adapter(initial, trained.lora_config())
+    return initial, replace(weights, vector=partial(read_fragment, tensors.__getitem__))
+
+
+def _add_new_adapter(
     initial: InitialModel, lora: Lora, sharing: Sharing
 ) -> tuple[InitialModel, InitialWeights]:
-    """Returns the model with the files of a new adapter, and the adapter's weights."""
-    assert initial.folder is not None
     meta_model = pretrained.build_meta_model(initial.config)
     adapter = make_lora_config(meta_model, lora.rank, lora.targets, with_dense=sharing.trains_dense)
+    return _add_adapter(initial, adapter)
+
+
+def _add_adapter(initial: InitialModel, adapter: Any) -> tuple[InitialModel, InitialWeights]:
+    """Returns the model with the files of a `peft.LoraConfig`, and a new adapter's weights."""
+    assert initial.folder is not None
     adapted = build_adapted_meta_model(initial.config, adapter)
     files = {**initial.files, ADAPTER: pretrained.serialize_adapter_config(adapter)}
-    if sharing.placement is None:
+    if not adapter.target_parameters:
         shared = shared_tensors(adapted, may_be_empty=True)
         names, _ = list_saved_tensors(adapted, {name: each.tensor for name, each in shared.items()})
         files[EXPORTED_TENSORS_FILE] = json.dumps(names).encode()

@@ -21,7 +21,6 @@ from decentra.models.hf.hub import download_card, resolve_model
 from decentra.models.hf.new_tokenizer import check_vocabulary, make_byte_tokenizer, open_tokenizer
 from decentra.models.hf.quantization import check_can_finetune
 from decentra.models.hf.sanitiser import (
-    ADAPTER_CONFIG,
     GENERATION_CONFIG,
     TEMPLATE_FILE,
     TOKENIZER_CONFIG,
@@ -74,11 +73,6 @@ def open_pretrained(model: str, *, is_full: bool, chat_template: str | None) -> 
         ConfigError: The model cannot be trained in this way.
     """
     source, hub = resolve_model(model, with_weights=False)
-    if (source / ADAPTER_CONFIG).is_file():
-        raise ConfigError(
-            f"{source} is an adapter; "
-            "begin with a whole model, such as 'decentra pull --merge' writes"
-        )
     if hub is None and not any(source.glob("*.safetensors")):
         raise ConfigError(
             f"{source} has no weights in safetensors; "

@@ -31,6 +31,7 @@ from decentra.runs.trained_model import TrainedModel
 from decentra.train import Run, create_run
 from decentra.train.runner import ask_about_tokenizer
 from tests.unit.pretrained import TEMPLATE, pretrained
+from tests.unit.runs.test_continued_adapters import save_adapter
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(ignoring|no chat template)")
 
@@ -209,3 +210,26 @@ def test_join_asks_only_at_a_terminal(hub: FakeHub, monkeypatch: pytest.MonkeyPa
             assert ask_about_tokenizer(invite) == is_accepted
         assert b"chat_template.jinja" in os.read(keyboard, 4096)
     os.close(keyboard)
+
+
+def test_an_adapter_on_the_hub_cannot_make_a_run_share_a_local_model(
+    hub: FakeHub, tmp_path: Path
+) -> None:
+    hub.folder = save_adapter(pretrained(tmp_path / "private"))
+    with pytest.raises(ConfigError, match="names a folder of this machine"):
+        create_run(tmp_path / "run", NAME)
+
+
+def test_a_run_goes_on_from_an_adapter_on_the_hub(hub: FakeHub, tmp_path: Path) -> None:
+    """This Hub has one repository, so the adapter and its base model are both in it."""
+    adapter = save_adapter(hub.folder)
+    (adapter / sanitiser.ADAPTER_WEIGHTS).rename(hub.folder / sanitiser.ADAPTER_WEIGHTS)
+    config = json.loads((adapter / sanitiser.ADAPTER_CONFIG).read_text())
+    config["base_model_name_or_path"] = NAME
+    (hub.folder / sanitiser.ADAPTER_CONFIG).write_text(json.dumps(config))
+    load_model(NAME)  # it serves no ranges of a file
+
+    manifest = create_run(tmp_path / "run", NAME)
+    assert manifest.hub == f"{NAME}@{COMMIT}"
+    assert manifest.is_adapter
+    assert not manifest.model.has_new_adapter

@@ -20,7 +20,7 @@ from decentra.models.hf.pretrained import adapter_view, load_adapter_config
 from decentra.models.hf.sanitiser import ADAPTER_WEIGHTS
 
 # With other values of `init_lora_weights`, such as "pissa", PEFT rewrites the base weights.
-_HARMLESS_INITS = (True, False, "gaussian", "eva", "orthogonal")
+HARMLESS_INITS = (True, False, "gaussian", "eva", "orthogonal")
 _WRAPPERS = re.compile(r"^base_model\.model\.|\.(base_layer|original_module|token_adapter)(?=\.)")
 _LORA_TENSOR = re.compile(r"\.(lora_\w+|trainable_tokens_delta)(\.weight|\.bias)?$")
 # PEFT saves a resized embedding that is in `modules_to_save` a second time, and never reads that.
@@ -154,7 +154,7 @@ def _count_tokens(model: Any, tensors: TensorFiles) -> int:
 
 def _describe_change_of_base(model: Any, config: Any, tensors: TensorFiles) -> str | None:
     """Returns how loading an adapter would change the base model, or None if it would not."""
-    if config.init_lora_weights not in _HARMLESS_INITS:
+    if config.init_lora_weights not in HARMLESS_INITS:
         return f"rewrites the base weights (init_lora_weights={config.init_lora_weights!r:.40})"
     if config.layer_replication:
         return "repeats layers (layer_replication)"

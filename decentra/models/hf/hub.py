@@ -131,15 +131,37 @@ def download_model_or_adapter(source: str) -> Path:
         ConfigError: There is no such model or adapter, or the disk has no room for it.
         IntegrityError: A file is larger than files of its kind are.
     """
-    try:
-        folder = download_adapter(source)
-    except ConfigError:
+    folder = find_adapter(source)
+    if folder is None:
         folder, _ = resolve_model(source, with_weights=True)
-    name = source.partition("@")[0]
+        download_card(folder, source)
+    return folder
+
+
+def find_adapter(source: str) -> Path | None:
+    """Returns the folder of an adapter with its tokenizer, or None if `source` is no adapter.
+
+    Args:
+        source: A folder, or a name on the Hub with an optional `@revision`.
+
+    Raises:
+        ConfigError: The Hub has this adapter, and does not give its weights in safetensors.
+        IntegrityError: Its configuration does not pass the sanitiser.
+    """
+    local = _local_folder(source)
+    if local is not None:
+        return local if (local / sanitiser.ADAPTER_CONFIG).is_file() else None
+    name, _, revision = source.partition("@")
+    try:
+        with map_hub_errors(source, NO_MODEL):
+            _download(name, revision or None, [sanitiser.ADAPTER_CONFIG])
+    except ConfigError:
+        return None  # if the Hub has failed, asking it for a model reports that
+    folder = download_adapter(source)
     with map_hub_errors(source, NO_MODEL):
         _, listed = _list_files(name, folder)
         auxiliary_files = sorted(filter(sanitiser.is_auxiliary_file, listed))[:MAX_AUXILIARY_FILES]
-        _download_if_listed(name, folder, [README_FILE, *auxiliary_files])
+        _download_if_listed(name, folder, auxiliary_files)
     return folder
 
 
