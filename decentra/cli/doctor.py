@@ -50,7 +50,7 @@ def doctor(
         bool,
         typer.Option(
             "--train",
-            help="instead, train a tiny swarm on this machine's device, and print a report",
+            help="instead, fine-tune tiny models in 4 bits on this machine, and print a report",
         ),
     ] = False,
     device: Annotated[str, typer.Option(help="the device for --train, as for join")] = "auto",

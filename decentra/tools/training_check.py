@@ -1,4 +1,7 @@
-"""Trains a tiny mixture in a real swarm on this machine, for `decentra doctor --train`.
+"""Fine-tunes two tiny models in real swarms on this machine, for `decentra doctor --train`.
+
+The peers are `decentra join`, with TRL's loss, checkpointing and an adapter on 4-bit weights. A
+dense model and a mixture hold those weights in different code, so both are tried.
 
 One peer trains on the user's device and one on the CPU, which is the reference. Both end with the
 run's weights, so they must measure the same loss on the same text.
@@ -8,44 +11,63 @@ from __future__ import annotations
 
 import asyncio
 import platform
+import shutil
 import tempfile
 import time
+from collections.abc import Mapping
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from decentra.config import parse_settings
+from decentra.config import Manifest, parse_settings
 from decentra.data.domains import write_domain
+from decentra.models.building import read_tensor
+from decentra.models.checkpoints import write_model
+from decentra.models.hf import sanitiser
+from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
+from decentra.models.scratch import build_model
 from decentra.monitoring.doctor.finding import Finding, Level
 from decentra.monitoring.doctor.plan import DevicePlan, PlanRequest
 from decentra.monitoring.doctor.survey import check_accelerators, plan_here
-from decentra.runs.create import create_run
+from decentra.runs.cache import run_state_dir
+from decentra.runs.create import Sharing, create_run
+from decentra.runs.initial_model import new_model
 from decentra.runs.loading import DTYPES, own_device
-from decentra.runs.run_dir import RunDir
 from decentra.runtime import activity
 from decentra.storage.files import Folder
 from decentra.tools.child_command import HOST_OPTIONS, PEER_OPTIONS, ChildCommand
 from decentra.tools.mixture_speed import time_mixture
 
+_SHAPE = {
+    "num_hidden_layers": 2,
+    "hidden_size": 64,
+    "intermediate_size": 128,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+}
+_EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 64}
+MODELS = {
+    "dense": {"model_type": "llama", **_SHAPE},
+    "mixture": {"model_type": "qwen3_moe", **_SHAPE, **_EXPERTS},
+}
+BITS = 4
 SETTINGS = (
     'name="doctor"',
-    'model.config={"num_hidden_layers": 2, "hidden_size": 64, "num_experts": 4}',
     "sft.max_length=64",
     "sft.warmup_steps=1",
-    "placement.experts_per_peer=2",
+    "sft.learning_rate=0.003",
     "rounds.up=1gbit",
-    "rounds.inner_steps=4",
-    "rounds.overlap=false",  # so that the faster peer does not end the run alone
-    "stop.rounds=3",
+    "stop.epochs=1",  # so that both peers make the same steps, however slowly the device starts
 )
 TEXT_BYTES = 20_000
 LIBRARIES = ("decentra", "torch", "transformers")
 START_TIMEOUT_S = 120.0
 TRAINING_TIMEOUT_S = 600.0
 POLL_S = 0.2
-MAX_LOSS_DIFFERENCE = 0.02  # relative; frozen experts have 16 bits on an accelerator
+MAX_LOSS_DIFFERENCE = 0.02  # relative; an accelerator computes in 16 bits
 NUM_LOG_LINES = 25
 _FIX = "please report this; until it is fixed, 'join --device cpu' may work"
 
@@ -60,18 +82,33 @@ async def check_training(device: str) -> list[Finding]:
         ConfigError: The machine lacks the device, or the memory for even this model.
     """
     findings = [_describe_software(), check_accelerators()]
-    with tempfile.TemporaryDirectory(prefix="decentra-doctor-") as folder:
-        root = Path(folder)
-        with activity.step("creating the run"):
-            run = RunDir(root / "run")
-            await asyncio.to_thread(create_run, run.root, settings=parse_settings(SETTINGS))
-        plan = plan_here(run.manifest(), PlanRequest(device=device))
-        findings.append(Finding("plan", Level.OK, "; ".join(plan.reasons)))
-        findings += await _run_swarm(root, device)
+    for name, values in MODELS.items():
+        with tempfile.TemporaryDirectory(prefix="decentra-doctor-") as folder:
+            root = Path(folder)
+            with activity.step("creating the run"):
+                manifest = await asyncio.to_thread(_create_run, root, values)
+            plan = plan_here(manifest, PlanRequest(device=device, bits=BITS, is_checkpointed=True))
+            findings.append(Finding(name, Level.OK, "; ".join(plan.reasons)))
+            try:
+                findings += await _run_swarm(root, device)
+            finally:  # the peers have cached the base model there
+                shutil.rmtree(run_state_dir(manifest.run_id()), ignore_errors=True)
     if all(finding.level is not Level.FAIL for finding in findings):
         with activity.step("timing a mixture"):
             findings.append(_time_mixture(plan))
     return findings
+
+
+def _create_run(root: Path, values: Mapping[str, Any]) -> Manifest:
+    """Saves a model with random weights, and creates a run that trains an adapter on it."""
+    initial = new_model(values, tokenizer_source=None, chat_template=PLAIN_TEMPLATE)
+    base = root / "base"
+    files = {name: data for name, data in initial.files.items() if isinstance(data, bytes)}
+    sanitiser.write(base, files)
+    model = build_model(initial.config, seed=0)
+    write_model(base, initial.config, partial(read_tensor, model))
+    settings = parse_settings(SETTINGS)
+    return create_run(root / "run", str(base), sharing=Sharing(num_peers=2), settings=settings)
 
 
 def _time_mixture(plan: DevicePlan) -> Finding:
@@ -119,6 +156,7 @@ async def _run_swarm(root: Path, device: str) -> list[Finding]:
 def _make_peer(root: Path, name: str, device: str) -> ChildCommand:
     arguments = ["join", root / "invite", *PEER_OPTIONS.split(), "--min-peers", "2"]
     arguments += ["--name", name, "--dir", root / name, "--device", device]
+    arguments += ["--bits", str(BITS), "--sft", "activation_checkpointing=true"]
     arguments += ["--data", write_domain("prose", root, slice(TEXT_BYTES))]
     return ChildCommand(name, arguments, root)
 
