@@ -1,0 +1,54 @@
+"""Runs the cells of `peers/colab.ipynb`, which are plain Python, against a real host."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from decentra.runs.run_dir import RunDir
+from tests.e2e.chats import chat, write_jsonl
+from tests.e2e.command_line import REPOSITORY
+from tests.e2e.processes import LocalCluster
+from tests.unit.pretrained import pretrained
+
+pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(900)]
+
+# pip installs decentra alone, without a network. It reads the last of these inverted.
+OFFLINE_PIP = {"PIP_NO_INDEX": "1", "PIP_NO_DEPS": "1", "PIP_NO_BUILD_ISOLATION": "0"}
+
+
+def upload_source(folder: Path) -> None:
+    shutil.copytree(REPOSITORY / "decentra", folder / "source/decentra")
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(REPOSITORY / name, folder / "source")
+    shutil.make_archive(str(folder / "decentra"), "zip", folder, "source")
+
+
+def test_the_notebook_installs_checks_and_joins(tmp_path: Path) -> None:
+    cells = json.loads((REPOSITORY / "peers/colab.ipynb").read_text())["cells"]
+    code = ["".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"]
+    script = tmp_path / "cells.py"
+    script.write_text("\n".join(code))
+    upload_source(tmp_path)
+    write_jsonl(tmp_path / "my-chats.jsonl", [chat("dog?", "lazy")] * 8)
+
+    with LocalCluster(tmp_path) as cluster:
+        run = RunDir(tmp_path / "run")
+        base = pretrained(tmp_path / "base")
+        cluster.run("init", run.root, "--model", base, "--peers", "1", "--epochs", "1")
+        invite = cluster.invite_of(cluster.host(run).start())
+        (tmp_path / "invite.txt").write_text(invite)
+        notebook = cluster.script(script, "notebook")
+        notebook.launcher = ("sh", "-c", 'cd "$0" && exec "$@"', str(tmp_path), sys.executable)
+        site = str(tmp_path / "site")
+        notebook.env |= OFFLINE_PIP | {"PIP_TARGET": site, "PYTHONPATH": site}
+        assert notebook.start().exit_code(800) == 0, notebook.out
+
+    assert (tmp_path / "site/decentra/cli/main.py").is_file()
+    assert "equal to those of a peer on the CPU" in notebook.out
+    assert invite not in notebook.out
+    assert list(tmp_path.glob("my-peer/**/adapter_model.safetensors"))
