@@ -41,7 +41,7 @@ def pull(
     ],
     merge: Annotated[
         bool,
-        typer.Option("--merge", help="merge the adapter into its base model"),
+        typer.Option("--merge", help="merge the adapter into its base model, to serve it"),
     ] = False,
     without: Annotated[
         list[str] | None,
@@ -77,8 +77,13 @@ def pull(
             is_merged=merge,
             without=without or (),
             round_number=round_number,
+            add_serving_files=_write_modelfile,
         )
     )
+    if result["is_servable"]:
+        from decentra.tools.serving import serving_commands
+
+        result["serving"] = serving_commands(target)
     if as_json:
         print_json(result)
         return
@@ -91,6 +96,14 @@ def pull(
             "the run does not know where the adapter's base model is; "
             "load the adapter onto your copy with PeftModel.from_pretrained(BASE_MODEL, FOLDER)"
         )
+    for way, commands in result.get("serving", {}).items():
+        print(f"\nserve it {way}:", *commands, sep="\n    ")
+
+
+def _write_modelfile(folder: Path) -> None:
+    from decentra.tools.serving import write_modelfile  # it loads more than other pulls need
+
+    write_modelfile(folder)
 
 
 @app.command("fetch-model", hidden=True)

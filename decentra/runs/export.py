@@ -63,6 +63,7 @@ async def pull(
     without: Sequence[str] = (),
     round_number: int | None = None,
     own_folder: Path | None = None,
+    add_serving_files: Callable[[Path], None] = lambda _folder: None,
 ) -> dict[str, Any]:
     """Writes a run's model as a folder. Every download is verified against its digest.
 
@@ -73,6 +74,7 @@ async def pull(
         without: Peers whose experts are reset to those of the base model.
         round_number: A round that the host has kept, instead of the run's result.
         own_folder: See `open_source`.
+        add_serving_files: Gets the folder of a whole fine-tuned model before it is complete.
 
     Returns:
         A summary, which `decentra pull --json` prints.
@@ -95,13 +97,18 @@ async def pull(
         weights_bytes = manifest.model.size.trainable_bytes
         disk_bytes = weights_bytes + manifest.file_bytes
         check_resources(manifest, target, disk_bytes, weights_bytes)
+        is_adapter = manifest.is_adapter and not is_merged
+        is_servable = manifest.model.is_pretrained and not is_adapter
         with output.replacing() as folder:
             details = await _export(reader, options, folder)
+            if is_servable:
+                add_serving_files(folder)
     return {
         "ok": True,
         "dir": str(target),
         "run": manifest.run_id(),
-        "is_adapter": manifest.is_adapter and not is_merged,
+        "is_adapter": is_adapter,
+        "is_servable": is_servable,
         **details,
     }
 
