@@ -169,7 +169,7 @@ def init(
     if as_json:
         print_json(_to_json(run_dir, manifest))
     else:
-        _print_summary(run_dir, manifest, model, peers)
+        _print_summary(run_dir, manifest, model)
 
 
 def _dataset_settings(
@@ -217,10 +217,8 @@ def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
     }
 
 
-def _print_summary(
-    run_dir: Path, manifest: Manifest, model: str | None, num_peers: int | None
-) -> None:
-    from decentra.cli.needs import describe_model, describe_needs
+def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None:
+    from decentra.cli.needs import describe_budget, describe_fit, describe_model
     from decentra.monitoring.doctor.forecast import lr_warning
     from decentra.runs.run_dir import RunDir
 
@@ -228,15 +226,11 @@ def _print_summary(
     print(describe_model(manifest, model))
     if manifest.dataset is not None:
         print(f"data set {manifest.dataset.describe()}")
-    for topic, text in describe_needs(manifest, num_peers).items():
-        print(f"{topic}: {text}")
-    if manifest.is_from_scratch:
-        print(f"a step reads {manifest.batch_size} windows of text (--peers)")
+    print(f"budget: {describe_budget(manifest)}")
+    print(f"this machine {describe_fit(manifest)}")
     warning = lr_warning(manifest)
     if warning:
         print_note(warning)
-    print(
-        f"back up {RunDir(run_dir).run_key_file} and keep it secret: with it, another machine "
-        "can take the run over if this one is lost ('decentra host --take-over')"
-    )
+    print(f"back up {RunDir(run_dir).run_key_file} and keep it secret")
+    print(f"memory, disk and traffic: {shell_command('decentra', 'show', run_dir)}")
     print(f"next: {shell_command('decentra', 'host', run_dir)}")

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from decentra.config import Manifest, RunKind, bytes_per_s
-from decentra.deltas.compression.codec import SPARSE_CODECS
 from decentra.errors import ConfigError
 from decentra.monitoring.doctor.finding import format_gib
 from decentra.monitoring.doctor.forecast import (
@@ -48,21 +47,30 @@ def describe_model(manifest: Manifest, base: str | None = None) -> str:
     return text
 
 
-def describe_needs(manifest: Manifest, num_peers: int | None = None) -> dict[str, str]:
-    """Returns what a peer and the host need, by topic. `num_peers` is the expected number."""
+def describe_needs(manifest: Manifest) -> dict[str, str]:
+    """Returns the rows of the table of what a peer and the host need."""
     forecast = forecast_resources(manifest)
-    topics = {"budget": _describe_budget(manifest)}
+    rows = {"budget": describe_budget(manifest)}
     if manifest.kind is not RunKind.CUSTOM:
-        topics["memory"] = _describe_memory(manifest)
-        topics["here"] = _describe_plan(manifest)
-    topics["traffic"] = _describe_traffic(manifest, forecast)
-    topics["disk"] = _describe_disk(manifest, forecast)
-    topics["host"] = _describe_host(manifest, forecast)
-    topics["host's uplink"] = describe_host_uplink(manifest, num_peers)
-    return topics
+        rows["this machine"] = describe_fit(manifest)
+        rows["memory"] = _describe_memory(manifest)
+    from_hub = "" if manifest.hub is None else ", plus the base model from the Hub"
+    download_bytes = forecast["first_download_bytes"]
+    duration = _format_duration(download_bytes / bytes_per_s(manifest.rounds.up))
+    download = f"{format_bytes(download_bytes)}, {duration} at {manifest.rounds.up}"
+    return rows | {
+        "disk": f"up to {format_bytes(forecast['disk_bytes'])}{from_hub}",
+        "first download": f"{download}{from_hub}",
+        "rounds": _describe_rounds(manifest),
+        "traffic": _describe_traffic(forecast),
+        "host's memory": format_gib(forecast["host_memory_bytes"]),
+        "host's disk": f"up to {format_bytes(forecast['host_disk_bytes'])}",
+        "host's uplink": describe_host_uplink(manifest),
+    }
 
 
-def _describe_budget(manifest: Manifest) -> str:
+def describe_budget(manifest: Manifest) -> str:
+    """Returns when the run ends, and for how many peers it waits."""
     stop = manifest.stop
     limits = []
     if stop.epochs is not None:
@@ -79,21 +87,18 @@ def _describe_budget(manifest: Manifest) -> str:
     return text
 
 
-def describe_host_uplink(manifest: Manifest, num_peers: int | None = None) -> str:
-    """Returns what the host sends, for `num_peers` trainers or as many as the run expects."""
-    num_peers = num_peers or expected_peers(manifest)
+def describe_host_uplink(manifest: Manifest) -> str:
+    """Returns what the host sends, for as many trainers as the run expects."""
+    num_peers = expected_peers(manifest)
     forecast = forecast_resources(manifest)
     rounds = manifest.rounds
     update_bytes = forecast["host_up_bytes_per_round"]
-    text = f"it sends about {format_bytes(update_bytes)} a round to each peer"
+    text = f"{format_bytes(update_bytes)} a round to each peer"
     if rounds.min_interval_s:
         mbit_per_s = 8 * num_peers * update_bytes / rounds.min_interval_s / 1e6
         peers = "1 peer" if num_peers == 1 else f"{num_peers} peers"
-        text += f": {mbit_per_s:.1f} Mbit/s for {peers} if rounds come as often as they may"
-    text += ". Peers with an open port pass updates on, so that it sends about two copies"
-    download_bytes = forecast["first_download_bytes"]
-    duration = _format_duration(download_bytes / bytes_per_s(rounds.up))
-    return f"{text}. A new peer gets {format_bytes(download_bytes)}, {duration} at {rounds.up}"
+        text += f", up to {mbit_per_s:.1f} Mbit/s for {peers}"
+    return f"{text}; less if peers have open ports"
 
 
 def _format_duration(duration_s: float) -> str:
@@ -133,16 +138,20 @@ def _describe_memory(manifest: Manifest) -> str:
     return f"{text}. That is on a CPU with rows of full length"
 
 
-def _describe_plan(manifest: Manifest) -> str:
-    """Returns how `join` would train on this machine, with rows of full length."""
+def describe_fit(manifest: Manifest) -> str:
+    """Returns whether `join` could train on this machine, with rows of full length."""
     # These load libraries that `host` has no use for.
     from decentra.monitoring.doctor.plan import PlanRequest
     from decentra.monitoring.doctor.survey import plan_here
 
     try:
-        return "; ".join(plan_here(manifest, PlanRequest()).reasons)
+        plan = plan_here(manifest, PlanRequest())
     except ConfigError as error:
-        return f"this machine could not train: {error}"
+        return f"cannot train it: {error}"
+    text = f"can train it on {', '.join(plan.devices)}"
+    if manifest.is_adapter or manifest.has_experts:
+        text += f", with frozen weights in {plan.workload.bits} bits"
+    return text
 
 
 def _lower_precisions(manifest: Manifest) -> list[int]:
@@ -154,34 +163,20 @@ def _lower_precisions(manifest: Manifest) -> list[int]:
     return [4] if manifest.is_adapter else []
 
 
-def _describe_traffic(manifest: Manifest, forecast: Mapping[str, float]) -> str:
+def _describe_rounds(manifest: Manifest) -> str:
     rounds = manifest.rounds
+    text = f"every {rounds.inner_steps} steps"
+    if manifest.is_from_scratch:
+        text += f" of {manifest.batch_size} windows of text"
+    if rounds.min_interval_s:
+        text += f", at least {rounds.min_interval_s:g} s apart (init --upload)"
+    return text
+
+
+def _describe_traffic(forecast: Mapping[str, float]) -> str:
     sent = format_bytes(forecast["up_bytes_per_round"])
     received = format_bytes(forecast["down_bytes_per_round"])
-    text = f"every {rounds.inner_steps} steps a peer sends about {sent} and receives {received}"
-    if rounds.min_interval_s:
-        text += (
-            f". Rounds are at least {rounds.min_interval_s:g} s apart for an uplink of {rounds.up} "
-            f"(--upload): at most {forecast['up_mb_per_hour']:.0f} MB an hour"
-        )
-    if manifest.codec_name in SPARSE_CODECS:
-        text += ". The largest changes are sent first"
+    text = f"{sent} up and {received} down a round"
+    if "up_mb_per_hour" in forecast:
+        text += f"; at most {forecast['up_mb_per_hour']:.0f} MB up an hour"
     return text
-
-
-def _describe_disk(manifest: Manifest, forecast: Mapping[str, float]) -> str:
-    download = format_bytes(forecast["first_download_bytes"])
-    disk = format_bytes(forecast["disk_bytes"])
-    text = f"a peer downloads {download} at first and keeps up to {disk}"
-    if manifest.hub is not None:
-        text += ", plus the base model from the Hub"
-    return text
-
-
-def _describe_host(manifest: Manifest, forecast: Mapping[str, float]) -> str:
-    traffic = f"it receives {format_bytes(forecast['host_down_bytes_per_round'])} a round"
-    return (
-        f"{format_gib(forecast['host_memory_bytes'])} of memory "
-        f"and up to {format_bytes(forecast['host_disk_bytes'])} of disk; "
-        f"{traffic} from each peer"
-    )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -67,14 +69,27 @@ def show(
             "--columns, --sft and --trust-tokenizer change how rows are shown; add --data FILE"
         )
 
-    from decentra.runtime.event_loop import run_once
-
-    invite = parse_invite_argument(invite_source)
-    manifest, clock_offset_s = run_once(lambda: _fetch_manifest(invite))
+    invite, manifest, clock_offset_s = _read_run(invite_source)
     if as_json:
         print_json(_to_json(invite, manifest, clock_offset_s))
     else:
         _print_description(invite, manifest)
+
+
+def _read_run(source: str) -> tuple[Invite, Manifest, float]:
+    """Asks the host, unless `source` is the folder of a run that has never had one."""
+    from decentra.protocol.auth.invite import Invite
+    from decentra.runs.run_dir import LOG_FILE, RunDir
+    from decentra.runtime.event_loop import run_once
+
+    run = RunDir(Path(os.path.expanduser(source.strip())))
+    # Unlike `Path.is_file`, this does not raise for an invite, which is too long for a name.
+    if os.path.isfile(run.run_key_file) and not (run.host / LOG_FILE).exists():
+        manifest = run.manifest()
+        return Invite(manifest.run_id(), run.run_key().public), manifest, 0.0
+    invite = parse_invite_argument(source)
+    manifest, clock_offset_s = run_once(lambda: _fetch_manifest(invite))
+    return invite, manifest, clock_offset_s
 
 
 async def _fetch_manifest(invite: Invite) -> tuple[Manifest, float]:
@@ -138,6 +153,9 @@ def _print_description(invite: Invite, manifest: Manifest) -> None:
             **privacy.who_learns_what(has_custom_loops=_has_custom_loops(manifest)),
         }
     )
+    if not invite.services:
+        print("\n'decentra host' starts the run, and prints its invites")
+        return
     # This is not in the table, which would wrap the invite at the edge of the terminal.
     encoded = invite.for_others().encode()
     command = how_to_join(encoded, has_custom_loops=_has_custom_loops(manifest))

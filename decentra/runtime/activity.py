@@ -1,8 +1,10 @@
-"""Tells the user what a slow command is doing, so that it is never silent for ten seconds.
+"""Tells the user what a slow command is doing, so that a terminal is never silent for 10 s.
 
 Code at any level names its work with `step`, which prints nothing by itself. A command wraps its
 work in `announce`, whose thread prints the innermost step with its elapsed time. So a script that
 uses decentra as a library gets no such lines. Both also work as decorators of plain functions.
+
+A log needs no sign of life, so there the pause before a name doubles each time it is printed.
 
 This module imports almost nothing, because it reports on the slow imports.
 """
@@ -13,6 +15,7 @@ import os
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
@@ -20,6 +23,7 @@ from dataclasses import dataclass
 LOADING_LIBRARIES = "loading libraries"
 FIRST_LINE_S = 3.0  # quicker steps are not worth a line
 MAX_SILENCE_S = 9.0
+MAX_LOG_SILENCE_S = 600.0
 POLL_S = 0.25
 
 
@@ -43,10 +47,18 @@ class Step:
         elapsed = f"{minutes} min {seconds} s" if minutes else f"{seconds} s"
         return f"{self.name} ({elapsed})"
 
-    def is_due(self, now: float, silence_s: float) -> bool:
-        """Returns whether to print it, if the last line was printed `silence_s` ago."""
+    def is_due(self, now: float, silence_s: float, num_logged: int = 0) -> bool:
+        """Returns whether to print it.
+
+        Args:
+            now: The `time.monotonic`.
+            silence_s: The time since the last line.
+            num_logged: How often a log has had this name, also from earlier steps.
+        """
         if not self.name:
             return False
+        if num_logged:
+            return silence_s >= MAX_LOG_SILENCE_S or silence_s / MAX_SILENCE_S >= 2**num_logged
         if silence_s >= MAX_SILENCE_S:
             return True
         is_slow = min(silence_s, now - self.began_at) >= FIRST_LINE_S
@@ -115,11 +127,16 @@ def announce(name: str) -> Iterator[None]:
 
 def _print_steps(has_ended: threading.Event) -> None:
     global _printed_at
+    logged: Counter[str] = Counter()
     while not has_ended.wait(POLL_S):
         now = time.monotonic()
         current = current_step()
-        if _is_muted or current is None or not current.is_due(now, now - _printed_at):
+        if _is_muted or current is None:
             continue
+        if not current.is_due(now, now - _printed_at, logged[current.name]):
+            continue
+        if not os.isatty(2):
+            logged[current.name] += 1
         current.is_announced = True
         _printed_at = now
         # `sys.stderr` has a lock, and `hf.limits` forks while this thread runs.

@@ -35,6 +35,17 @@ def test_a_new_step_is_printed_soon_and_then_repeated_within_ten_seconds() -> No
     assert step.describe(225.0) == "loading (2 min 5 s)"
 
 
+def test_a_log_gets_few_lines_in_an_hour_of_waiting_and_none_for_later_short_waits() -> None:
+    step = Step("waiting", began_at=0.0)
+    times = [0]
+    for now in range(3600):
+        if step.is_due(now, now - times[-1], num_logged=len(times) - 1):
+            times.append(now)
+    assert times[1:4] == [3, 21, 57]
+    assert len(times[1:]) == 11
+    assert not Step("waiting", began_at=4000.0).is_due(4010.0, silence_s=10.0, num_logged=1)
+
+
 def test_many_quick_steps_do_not_add_up_to_a_silence() -> None:
     assert Step("loading", began_at=100.0).is_due(100.1, silence_s=9.5)
 
