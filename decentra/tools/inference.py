@@ -94,7 +94,8 @@ def generate_text(
     transformers.set_seed(seed)
     new_N = generate(model, prompt_T, num_tokens, temperature=temperature, top_k=top_k)
     text = _decode_continuation(tokenizer, prompt_T, new_N)
-    repeats_space = prompt.endswith(" ") and not tokenizer.decode(prompt_T).endswith(" ")
+    read = tokenizer.decode(prompt_T, clean_up_tokenization_spaces=False)
+    repeats_space = prompt.endswith(" ") and not read.endswith(" ")
     if prompt_format.kind == "chat" or repeats_space:
         text = text.removeprefix(" ")
     return Generation(text, prompt_format.kind)

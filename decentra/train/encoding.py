@@ -113,12 +113,12 @@ class RowEncoder:
     def encode_beginning(self, text: str, *, is_chat: bool) -> list[int]:
         """Returns the first tokens of a row that begins with this text, or rendered chat.
 
-        A space at its end is left out, if the tokenizer joins it with the next word.
+        Whitespace at its end gets the tokens that it has before a word. So a space is left out if
+        the tokenizer joins it with that word.
         """
-        tokens, _ = self._tokenize(TrainingText(text, []))
-        if text.endswith(" "):
-            continued, _ = self._tokenize(TrainingText(f"{text}the", []))
-            tokens = tokens[: common_prefix_length(tokens, continued)]
+        continued = f"{text}the" if text[-1:].isspace() else text
+        tokens, labels = self._tokenize(TrainingText(continued, [(len(text), len(continued))]))
+        tokens = tokens[: labels.count(IGNORED_LABEL)]
         has_bos = tokens[: len(self._bos_ids)] == self._bos_ids
         return tokens if is_chat or has_bos else self._bos_ids + tokens
 
@@ -252,7 +252,7 @@ def _find_stop_tokens(tokenizer: Any, folder: Path) -> list[str]:
     tokens = [tokenizer.eos_token]
     for token_id in stop_ids:
         if isinstance(token_id, int) and 0 <= token_id < len(tokenizer):
-            tokens.append(tokenizer.decode([token_id]))
+            tokens.append(tokenizer.decode([token_id], clean_up_tokenization_spaces=False))
     return [token for token in dict.fromkeys(tokens) if token]
 
 

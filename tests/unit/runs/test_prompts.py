@@ -9,7 +9,10 @@ from typing import Any
 import pytest
 import trl
 from tokenizers import Tokenizer
+from tokenizers.models import BPE
+from tokenizers.pre_tokenizers import ByteLevel
 from tokenizers.processors import TemplateProcessing
+from tokenizers.trainers import BpeTrainer
 from transformers import PreTrainedTokenizerFast
 
 from decentra.config.prompt_format import PromptFormat, usual_format
@@ -70,6 +73,16 @@ def test_a_model_that_learnt_to_reason_may_reason(family: str) -> None:
 )
 def test_bare_rows_get_bos_and_no_template(row: dict[str, Any], prompt: str) -> None:
     assert text_after_prompt("llama3", row, prompt) == f"the dog{EOS}"
+
+
+def test_an_empty_line_at_the_end_is_split_as_it_is_before_a_word() -> None:
+    backend = Tokenizer(BPE())
+    backend.pre_tokenizer = ByteLevel(add_prefix_space=False)
+    backend.train_from_iterator(["Who?\n\n", "the"], BpeTrainer(show_progress=False))
+    encoder = RowEncoder(PreTrainedTokenizerFast(tokenizer_object=backend), [])
+    asked = encode_prompt(encoder, PromptFormat("completion"), "Who?\n\n")
+    assert asked == backend.encode("Who?\n\nthe").ids[:-1]
+    assert asked != backend.encode("Who?\n\n").ids
 
 
 def test_a_few_questions_among_documents_decide_the_format() -> None:
