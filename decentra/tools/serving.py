@@ -11,17 +11,18 @@ from decentra.config.prompt_format import PromptFormat
 from decentra.errors import ConfigError
 from decentra.models.hf.files import CONFIG_FILE, read_json
 from decentra.models.hf.format_file import read_prompt_format
+from decentra.models.hf.sanitiser import TOKENIZER_CONFIG
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.runtime.system import shell_command
 from decentra.tools.inference import choose_format
 from decentra.train.encoding import RowEncoder, make_encoder
-from decentra.train.prompts import render_prompt
+from decentra.train.prompts import render_prompt, run_if_affordable
 
 MODELFILE = "Modelfile"
 GGUF_FILE = "model.gguf"
 # The values of `model_type` that were tried, see docs/getting-started.md.
-IMPORTED_BY_OLLAMA = ("llama",)
-CONVERTED_BY_LLAMA_CPP = ("granitemoe", "olmoe", "qwen2", "qwen3", "qwen3_moe")
+IMPORTED_BY_OLLAMA = ("llama", "qwen2")
+CONVERTED_BY_LLAMA_CPP = ("granitemoe", "olmoe", "qwen3", "qwen3_moe")
 
 _CONTENT = "~content~"  # stands for the text of each message
 
@@ -29,16 +30,20 @@ _CONTENT = "~content~"  # stands for the text of each message
 def write_modelfile(folder: Path) -> None:
     """Writes the file with which Ollama prompts a model as it was trained, or warns why not.
 
+    It also states in the tokenizer's settings whether a text begins with BOS.
+
     Raises:
         IntegrityError: The tokenizer or its template exceeds the limits.
     """
     try:
         tokenizer = load_tokenizer(folder)
         encoder = make_encoder(tokenizer, {}, folder, len(tokenizer))
-        template = ollama_template(encoder, choose_format(folder, tokenizer))
+        prompt_format = choose_format(folder, tokenizer)
+        template = run_if_affordable(lambda: ollama_template(encoder, prompt_format))
     except ConfigError as error:
         warnings.warn(f"no {MODELFILE} is written for Ollama: {error}", stacklevel=1)
         return
+    _state_bos(folder, encoder)
     source = "." if _family(folder) in IMPORTED_BY_OLLAMA else f"./{GGUF_FILE}"
     lines = [
         f"FROM {source}",
@@ -52,8 +57,18 @@ def write_modelfile(folder: Path) -> None:
     (folder / MODELFILE).write_text("\n".join(lines) + "\n", encoding="utf-8")
 
 
+def _state_bos(folder: Path, encoder: RowEncoder) -> None:
+    """transformers 5 does not save `add_bos_token`, and without it Ollama gives Qwen3 a BOS."""
+    path = folder / TOKENIZER_CONFIG
+    settings = read_json(path) if path.is_file() else {}
+    settings["add_bos_token"] = bool(encoder.encode_beginning("", is_chat=False))
+    path.write_text(json.dumps(settings, indent=2))
+
+
 def ollama_template(encoder: RowEncoder, prompt_format: PromptFormat) -> str:
     """Returns a Go template with the texts that the chat template puts around messages.
+
+    The tokenizer and its template may be hostile, so call it under `run_if_affordable`.
 
     Raises:
         ConfigError: The chat template rejects a plain chat, or changes its messages.
@@ -96,8 +111,15 @@ def _texts_around(encoder: RowEncoder, prompt_format: PromptFormat, *roles: str)
     """Returns the texts before, between and after messages of these roles, as Go literals."""
     chat = [{"role": role, "content": _CONTENT} for role in roles]
     prompt = render_prompt(encoder, prompt_format, chat)
-    added_by_tokenizer = encoder.tokenizer.decode(encoder.encode_beginning("", is_chat=False))
-    texts = prompt.removeprefix(added_by_tokenizer).removesuffix(" ").split(_CONTENT)
+    # Ollama tokenizes whitespace at the end by itself. If training did not, the model writes it.
+    ending = prompt.rpartition(_CONTENT)[2]
+    tokenizer = encoder.tokenizer
+    trained_tokens = encoder.encode_beginning(ending, is_chat=True)
+    if tokenizer.encode(ending, add_special_tokens=False) != trained_tokens:
+        prompt = prompt.rstrip()
+    bos_ids = encoder.encode_beginning("", is_chat=False)  # Ollama adds them
+    bos = "".join(tokenizer.convert_ids_to_tokens(bos_ids))
+    texts = prompt.removeprefix(bos).split(_CONTENT)
     if len(texts) != len(roles) + 1:
         raise ConfigError("the chat template drops or repeats messages")
     return [_literal(text) for text in texts]

@@ -47,17 +47,17 @@ def count_formats(
 def render_prompt(encoder: RowEncoder, prompt_format: PromptFormat, chat: Chat) -> str:
     """Returns the text after which a model of this format writes the next answer of a chat.
 
+    The template may be hostile, so call it under `run_if_affordable`.
+
     Raises:
         ConfigError: The template rejects the chat, or drops a part of it.
-        IntegrityError: The template exceeds the limits.
     """
     variables = {}
     if prompt_format.enable_thinking is not None:
         variables["enable_thinking"] = prompt_format.enable_thinking
     renderer = ChatRenderer(encoder.tokenizer, encoder.stop_tokens, variables)
-    may_reason = prompt_format.has_reasoning
     try:
-        return _run_if_affordable(lambda: renderer.render_prompt(chat, may_reason=may_reason))
+        return renderer.render_prompt(chat, may_reason=prompt_format.has_reasoning)
     except UnusableRow as error:
         raise ConfigError(f"the model cannot read this prompt: {error}") from None
 
@@ -87,14 +87,14 @@ def encode_prompt(
     if is_chat:
         chat = [{"role": "system", "content": system}] if system else []
         chat.append({"role": "user", "content": prompt})
-        text = render_prompt(encoder, prompt_format, chat)
-    tokens = _run_if_affordable(lambda: encoder.encode_beginning(text, is_chat=is_chat))
+        text = run_if_affordable(lambda: render_prompt(encoder, prompt_format, chat))
+    tokens = run_if_affordable(lambda: encoder.encode_beginning(text, is_chat=is_chat))
     if not tokens:
         raise ConfigError("the prompt gives no tokens; give at least one word")
     return tokens
 
 
-def _run_if_affordable(job: Callable[[], T]) -> T:
+def run_if_affordable(job: Callable[[], T]) -> T:
     """Tries a job under limits first. Its result may be too large for the child to return."""
     run_with_limits(
         "the chat template or the tokenizer",

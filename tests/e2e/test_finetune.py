@@ -138,3 +138,4 @@ def test_generate_gives_a_learnt_completion_even_from_a_peers_folder(tmp_path: P
         )
         pull.start().wait_for_success(120)
         assert cluster.run("generate", tmp_path / "pulled", "a dog?")["text"] == " lazy"
+    assert "{{ .Prompt }}" in (tmp_path / "pulled" / "Modelfile").read_text()

@@ -20,6 +20,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from decentra.errors import ConfigError
 from decentra.models.hf.files import CONFIG_FILE, README_FILE, read_json
 from decentra.models.hf.hub import resolve_model
+from decentra.tools.serving import write_modelfile
 from tests import smollm2
 from tests.integration.gossip.local_nodes import eventually
 from tests.unit.runs.without_host import finetuning_run, merge, random_state
@@ -76,7 +77,7 @@ def chat_for(question: str) -> list[dict[str, str]]:
 
 
 def ask_ollama(address: str, question: str) -> str:
-    options = {"temperature": 0, "repeat_penalty": 1, "num_predict": NUM_TOKENS, "num_thread": 1}
+    options = {"num_predict": NUM_TOKENS, "num_thread": 1}
     request = {"model": "tuned", "messages": chat_for(question), "options": options}
     return call(address, "chat", request | {"stream": False})["message"]["content"].strip()
 
@@ -108,12 +109,21 @@ def test_ollama_gives_the_greedy_answers_of_transformers(address: str, tmp_path:
     merged = merge(run, random_state(run), hub)
     assert f"license: apache-2.0\nbase_model: {smollm2.NAME}" in (merged / README_FILE).read_text()
 
-    (tmp_path / "Modelfile").write_text(f"FROM ./{merged.name}\n")
+    write_modelfile(merged)
     environment = os.environ | {"HOME": str(tmp_path), "OLLAMA_HOST": address}
     create = ["ollama", "create", "tuned"]
-    subprocess.run(create, cwd=tmp_path, env=environment, timeout=TIMEOUT_S, check=True)
+    subprocess.run(create, cwd=merged, env=environment, timeout=TIMEOUT_S, check=True)
     imported = call(address, "show", {"model": "tuned"})["model_info"]
     assert imported["llama.rope.freq_base"] == read_json(base / CONFIG_FILE)["rope_theta"]
+
+    # Without a system prompt, SmolLM2's template adds its own.
+    _, *chat = chat_for(QUESTIONS[0])
+    prompt = AutoTokenizer.from_pretrained(merged).apply_chat_template(
+        chat, add_generation_prompt=True
+    )
+    options = {"num_predict": 1, "num_thread": 1}
+    request = {"model": "tuned", "messages": chat, "options": options, "stream": False}
+    assert call(address, "chat", request)["prompt_eval_count"] == len(prompt["input_ids"])
 
     # Not the unmerged adapter: rounding the merged weights to bf16 can decide a tie between tokens.
     expected = ask_transformers(merged)
