@@ -19,6 +19,7 @@ from itertools import pairwise
 from decentra.errors import without_escapes
 
 HIDDEN_ARGUMENTS_VARIABLE = "DECENTRA_HIDDEN_ARGUMENTS"
+OPENMP_VARIABLES = {"OMP_WAIT_POLICY": "PASSIVE"}
 _INVITE_PREFIX = re.compile(r"decentra[0-9]{1,4}_")
 
 # ---------------------------------------------------------------- arguments
@@ -45,6 +46,18 @@ def hide_invites() -> None:
     arguments = [placeholders.get(argument, argument) for argument in sys.orig_argv[1:]]
     variables = {**os.environ, HIDDEN_ARGUMENTS_VARIABLE: json.dumps(hidden)}
     os.execve(sys.executable, [sys.executable, *arguments], variables)
+
+
+# ---------------------------------------------------------------- cores
+
+
+def share_cores() -> None:
+    """Lets idle threads of torch sleep. Call it before torch is imported.
+
+    By default they spin, on the cores that another peer on this machine needs.
+    """
+    for name, value in OPENMP_VARIABLES.items():
+        os.environ.setdefault(name, value)
 
 
 # ---------------------------------------------------------------- terminal

@@ -46,6 +46,7 @@ def run() -> int:
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     # Otherwise gRPC logs every broken connection, such as after a laptop slept.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+    environment.share_cores()
     environment.sanitise_warnings_and_logs()
     hide_unusable_triton()
 

@@ -72,3 +72,12 @@ def test_a_latin_1_terminal_gets_ascii_for_what_it_cannot_show() -> None:
     command = [sys.executable, "-c", PRINT_NON_ASCII]
     process = subprocess.run(command, env=environment, capture_output=True)
     assert process.stdout == b"Zo\xeb |-+ ?\n"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads the report of GNU's OpenMP")
+def test_idle_threads_of_a_command_do_not_spin(tmp_path: Path) -> None:
+    variables = {name: value for name, value in os.environ.items() if "OMP_" not in name}
+    variables["OMP_DISPLAY_ENV"] = "VERBOSE"
+    command = [sys.executable, "-m", "decentra.cli.main", "generate", str(tmp_path)]
+    result = subprocess.run(command, env=variables, capture_output=True, text=True)
+    assert "GOMP_SPINCOUNT = '0'" in result.stderr
