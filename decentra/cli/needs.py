@@ -57,10 +57,13 @@ def describe_needs(manifest: Manifest) -> dict[str, str]:
     from_hub = "" if manifest.hub is None else ", plus the base model from the Hub"
     download_bytes = forecast["first_download_bytes"]
     duration = _format_duration(download_bytes / bytes_per_s(manifest.rounds.up))
-    download = f"{format_bytes(download_bytes)}, {duration} at {manifest.rounds.up}"
+    download = f"{format_bytes(download_bytes)}, {duration} at {manifest.rounds.up}{from_hub}"
+    late_bytes = forecast["late_download_bytes"]
+    if late_bytes > download_bytes:
+        download += f"; up to {format_bytes(late_bytes)} for a peer that joins after round 1"
     return rows | {
         "disk": f"up to {format_bytes(forecast['disk_bytes'])}{from_hub}",
-        "first download": f"{download}{from_hub}",
+        "first download": download,
         "rounds": _describe_rounds(manifest),
         "traffic": _describe_traffic(forecast),
         "host's memory": format_gib(forecast["host_memory_bytes"]),

@@ -15,6 +15,7 @@ import torch
 import transformers
 from torch import Tensor
 
+from decentra.cli.needs import describe_needs
 from decentra.config import Manifest, PeerConfig
 from decentra.errors import ConfigError
 from decentra.models.hf.pretrained import load_model
@@ -30,6 +31,7 @@ from decentra.monitoring.doctor.plan import (
     PlanRequest,
     plan_device,
 )
+from decentra.monitoring.terminal import format_bytes
 from decentra.runs.peer_state import expected_share_size, save_share_size
 from decentra.runtime.devices import Accelerator
 from decentra.train import Sharing, create_run
@@ -124,6 +126,14 @@ def test_memory_and_upload_grow_linearly_with_the_share(manifest: Manifest) -> N
     assert growth_bytes == pytest.approx(2 * bytes_per_expert)
     # The first download also includes the frozen dense parameters.
     assert by_share[1]["late_download_bytes"] > 4 * manifest.model.size.trainable_experts
+
+
+def test_show_names_the_larger_download_of_a_late_peer(manifest: Manifest) -> None:
+    assert "joins" not in describe_needs(manifest)["first download"]
+    model = manifest.model.model_copy(update={"has_new_adapter": True})
+    manifest = manifest.model_copy(update={"model": model})
+    late = format_bytes(forecast_resources(manifest)["late_download_bytes"])
+    assert f"up to {late} for a peer that joins" in describe_needs(manifest)["first download"]
 
 
 def test_frozen_experts_lose_bits_before_they_leave_the_device(
