@@ -16,9 +16,10 @@ _METADATA = re.compile(
     r"meta(data)?|date|timestamp|licen[cs]e",
     re.IGNORECASE,
 )
+_LABEL = re.compile(r"label|class|category|intent|topic|sentiment|target", re.I)  # also as an id
 # These only order a suggestion, which the user has to confirm.
 _LIKELY_PROMPT = re.compile(r"question|prompt|query|instruction|input|^text|sentence", re.I)
-_LIKELY_ANSWER = re.compile(r"answer|response|reply|output|label|category|intent|target", re.I)
+_LIKELY_ANSWER = re.compile(r"answer|response|reply|output|completion", re.I)
 
 
 def check_columns(source: str, names: Collection[str], columns: ColumnMap | None) -> None:
@@ -59,14 +60,16 @@ def is_self_explanatory(names: Collection[str]) -> bool:
 
 
 def _without_metadata(names: Collection[str]) -> list[str]:
-    return [name for name in names if not _METADATA.fullmatch(name)]
+    return [name for name in names if _LABEL.search(name) or not _METADATA.fullmatch(name)]
 
 
 def _suggest(names: Sequence[str]) -> str:
     if len(names) == 1:
         return f"text={names[0]}"
     not_prompts = [name for name in names if not _LIKELY_PROMPT.search(name)] or names
-    answer = next(filter(_LIKELY_ANSWER.search, names), not_prompts[-1])
+    likely_answers = [*filter(_LIKELY_ANSWER.search, names), *filter(_LABEL.search, names)]
+    named_answers = [name for name in likely_answers if not _METADATA.fullmatch(name)]
+    answer = (named_answers or likely_answers or not_prompts[-1:])[0]
     others = [name for name in names if name != answer]
     prompt = next(filter(_LIKELY_PROMPT.search, others), others[0])
     return f"prompt={prompt},answer={answer}"

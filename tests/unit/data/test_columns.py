@@ -24,6 +24,9 @@ def read_turns(path: Path, columns: str | None) -> list[list[str] | str]:
     [
         "Question,Answer\nWho?,Marta",
         "id,text,label\n7,Who?,Marta",
+        "text,label_id\nWho?,Marta",
+        "text,label_id,label\nWho?,7,Marta",
+        "Category,Question,Answer\nbees,Who?,Marta",
         "Stimmung;text\nMarta;Who?",
         '"Frage, kurz",Antwort\nWho?,Marta',
     ],
