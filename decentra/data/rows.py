@@ -48,6 +48,12 @@ def read_rows(
             raise DataError(f"{path}: a file has no splits; leave out :{split}")
         else:
             sources[path.resolve(), split] = path
+    wants_answers = columns is not None and columns.text is None
+    if wants_answers and sources and all(map(is_plain_text, sources.values())):
+        raise DataError(
+            f"{next(iter(sources.values()))}: is plain text, and --columns expects a table; "
+            f"save the table as .csv, .tsv or .jsonl with these columns; {report}"
+        )
     for (_, split), path in sources.items():
         yield from _read_source(path, split, report, columns)
 
@@ -82,7 +88,7 @@ def _keep_usable(paths: Iterator[Path], report: RowReport, columns: ColumnMap | 
             next(_read_source(path, None, RowReport(), columns))
         except DataError as error:
             add_to_tally(report.unread, str(error).removeprefix(f"{path}: "), str(path))
-            if isinstance(error, UnclearColumns) and path.suffix != ".json":  # often settings
+            if isinstance(error, UnclearColumns) and not _may_be_settings(path):
                 unclear = unclear or error
         else:
             (text_files if is_plain_text(path) else row_files).append(path)
@@ -93,6 +99,13 @@ def _keep_usable(paths: Iterator[Path], report: RowReport, columns: ColumnMap | 
     for path in text_files:  # such as a README, a licence, or the script that made the rows
         add_to_tally(report.unread, "plain text beside files of rows", str(path))
     return row_files
+
+
+def _may_be_settings(path: Path) -> bool:
+    """Returns whether a file is JSON with a single value."""
+    if path.suffix != ".json":
+        return False
+    return len(list(islice(read_raw_rows(path, None, RowReport()), 2))) == 1
 
 
 def _read_source(

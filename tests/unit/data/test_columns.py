@@ -43,6 +43,24 @@ def test_an_unclear_table_is_refused_with_an_option_that_reads_it(
     assert read_turns(path, caught.value.suggestion) == [["Who?", "Marta"]]
 
 
+@pytest.mark.parametrize(
+    ("name", "table", "columns", "reason"),
+    [
+        ("faq.csv", "Q,B\nWho?,Marta", "prompt=Q,answer=A", "expected A"),
+        ("faq.txt", "Q\tA\nWho?\tMarta", "prompt=Q,answer=A", "save the table as .csv"),
+        ("faq.xlsx", "PK\0", "prompt=Q,answer=A", "save the table as .csv"),
+        ("faq.json", '[{"Q": 1, "A": 2}, {"Q": 3, "A": 4}]', None, "prompt=Q,answer=A"),
+    ],
+)
+def test_plain_text_does_not_stand_in_for_a_table(
+    name: str, table: str, columns: str | None, reason: str, tmp_path: Path
+) -> None:
+    (tmp_path / name).write_text(table)
+    (tmp_path / "README.txt").write_text("Our questions.")
+    with pytest.raises(DataError, match=reason):
+        read_turns(tmp_path, columns)
+
+
 def test_several_columns_make_one_chat_beside_files_of_a_known_format(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("Rule,Title,Body,Team\nSort.,Help,Now,0\n,,Later,1\n,Hi,,\n")
     (tmp_path / "b.jsonl").write_text('{"instruction": "Who?", "output": "Marta"}')
