@@ -226,9 +226,12 @@ def _read_csv(path: Path) -> RawRows:
     lines = _read_lines(path)
     header = next(lines, "")
     delimiter = max(",;\t", key=header.count)
+    is_hint = header.strip() == f"sep={delimiter}"  # a first line for Excel
     # Without `strict`, a stray quotation mark would swallow the rows after it.
     reader = csv.reader(chain([header], lines), delimiter=delimiter, strict=True)
     try:
+        if is_hint:
+            next(reader)
         columns = [title.strip().lower() for title in next(reader)]
         if any(column and columns.count(column) > 1 for column in columns):
             raise ValueError("two columns have the same title")

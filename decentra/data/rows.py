@@ -20,6 +20,7 @@ from decentra.errors import DataError, UnclearColumns
 from decentra.runtime import activity
 
 NUM_SAMPLE_ROWS = 100  # one of them has to have known columns
+_SPREADSHEET_SUFFIXES = (".xlsx", ".xls", ".ods", ".numbers")
 
 
 def read_rows(
@@ -82,18 +83,18 @@ def _keep_usable(paths: Iterator[Path], report: RowReport, columns: ColumnMap | 
     """Returns a folder's files of rows, or its plain texts if it has none."""
     row_files: list[Path] = []
     text_files: list[Path] = []
-    unclear: UnclearColumns | None = None
+    table_error: DataError | None = None
     for path in paths:
         try:
             next(_read_source(path, None, RowReport(), columns))
         except DataError as error:
             add_to_tally(report.unread, str(error).removeprefix(f"{path}: "), str(path))
-            if isinstance(error, UnclearColumns) and not _may_be_settings(path):
-                unclear = unclear or error
+            if _is_table(path, error):
+                table_error = table_error or error
         else:
             (text_files if is_plain_text(path) else row_files).append(path)
-    if not row_files and unclear is not None:
-        raise unclear
+    if not row_files and table_error is not None:
+        raise table_error
     if not row_files:
         return text_files
     for path in text_files:  # such as a README, a licence, or the script that made the rows
@@ -101,17 +102,21 @@ def _keep_usable(paths: Iterator[Path], report: RowReport, columns: ColumnMap | 
     return row_files
 
 
-def _may_be_settings(path: Path) -> bool:
-    """Returns whether a file is JSON with a single value."""
+def _is_table(path: Path, error: DataError) -> bool:
+    """Returns whether an unusable file was meant as rows. A single JSON value may be settings."""
     if path.suffix != ".json":
+        return path.suffix in _SPREADSHEET_SUFFIXES or (path.is_file() and not is_plain_text(path))
+    if not isinstance(error, UnclearColumns):
         return False
-    return len(list(islice(read_raw_rows(path, None, RowReport()), 2))) == 1
+    return len(list(islice(read_raw_rows(path, None, RowReport()), 2))) > 1
 
 
 def _read_source(
     path: Path, split: str | None, report: RowReport, columns: ColumnMap | None
 ) -> Iterator[DataRow]:
     """Yields at least one row, or raises DataError."""
+    if path.suffix in _SPREADSHEET_SUFFIXES:
+        raise DataError(f'{path}: spreadsheets are not read; save it as "CSV UTF-8"')
     if is_plain_text(path):
         yield from _read_document(path)
         return

@@ -27,6 +27,8 @@ def read_turns(path: Path, columns: str | None) -> list[list[str] | str]:
         "text,label_id\nWho?,Marta",
         "text,label_id,label\nWho?,7,Marta",
         "Category,Question,Answer\nbees,Who?,Marta",
+        "source,target\nWho?,Marta",
+        "sep=;\nQuestion;Answer\nWho?;Marta",
         "Stimmung;text\nMarta;Who?",
         '"Frage, kurz",Antwort\nWho?,Marta',
     ],
@@ -59,6 +61,14 @@ def test_plain_text_does_not_stand_in_for_a_table(
     (tmp_path / "README.txt").write_text("Our questions.")
     with pytest.raises(DataError, match=reason):
         read_turns(tmp_path, columns)
+
+
+@pytest.mark.parametrize("name", ["faq.xlsx", "faq.csv"])
+def test_a_readme_does_not_stand_in_for_an_unreadable_table(name: str, tmp_path: Path) -> None:
+    (tmp_path / name).write_bytes(b"prompt,completion\n\xe9t\xe9,summer")
+    (tmp_path / "README.txt").write_text("Our questions.")
+    with pytest.raises(DataError, match="UTF-8"):
+        read_turns(tmp_path, None)
 
 
 def test_several_columns_make_one_chat_beside_files_of_a_known_format(tmp_path: Path) -> None:
