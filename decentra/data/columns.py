@@ -43,7 +43,7 @@ def check_columns(source: str, names: Collection[str], columns: ColumnMap | None
     if is_self_explanatory(names):
         return
 
-    candidates = [name for name in names if name == "source" or not _METADATA.fullmatch(name)]
+    candidates = [name for name in names if name == "source" or _without_metadata([name])]
     suggestion = _suggest(candidates or list(names))
     if find_format(names) is None:
         problem = f"expected {EXPECTED_COLUMNS}. Say what they mean, such as"

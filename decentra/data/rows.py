@@ -116,7 +116,7 @@ def _read_source(
 ) -> Iterator[DataRow]:
     """Yields at least one row, or raises DataError."""
     if path.suffix in _SPREADSHEET_SUFFIXES:
-        raise DataError(f'{path}: spreadsheets are not read; save it as "CSV UTF-8"')
+        raise DataError(f"{path}: spreadsheets are not read; save the table as .csv, in UTF-8")
     if is_plain_text(path):
         yield from _read_document(path)
         return
