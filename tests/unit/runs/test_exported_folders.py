@@ -22,6 +22,7 @@ from decentra.models.hf.card import ModelCard, PeerResult, TrainingRecord, write
 from decentra.models.hf.export import with_older_rope_keys
 from decentra.models.hf.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json, save_tensors
 from decentra.models.hf.pretrained import count_parameters, load_model
+from decentra.models.hf.quantization import keep_differentiable
 from decentra.models.shared import shared_tensors
 from decentra.runs.run_dir import RunDir
 from tests.unit.mixtures import save_mixture
@@ -202,7 +203,9 @@ def test_a_quantised_base_is_dequantised(
         merged = merge(run, state, base)
     assert format_of(merged) == format_of(plain)
     assert "quantization_config" not in read_json(merged / CONFIG_FILE)
-    expected = logits(run_card(export(run, state, base)))
+    adapted = run_card(export(run, state, base))
+    keep_differentiable(adapted)  # the kernel for AVX512-BF16 fails on the tiny model's widths
+    expected = logits(adapted)
     assert (expected - logits(load_model(plain))).abs().max() > 0.1
     torch.testing.assert_close(logits(run_card(merged)), expected, atol=0.01, rtol=0)
 
