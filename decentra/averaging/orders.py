@@ -12,9 +12,9 @@ from decentra.errors import ConfigError, Refused, Unreachable
 from decentra.ids import Digest, FragmentId, PeerId, is_peer_id
 from decentra.protocol import log
 from decentra.protocol.auth.invite import without_invites
-from decentra.protocol.coordination.coordinator import Order
+from decentra.protocol.coordination.coordinator import Order, RosterOrder
 from decentra.protocol.messages import ResumePoint
-from decentra.protocol.names import Subject, SubjectKind, is_invite_id
+from decentra.protocol.names import Subject, SubjectKind, is_invite_id, skeleton
 from decentra.protocol.run_state import RunState
 
 REVOCATION_REASON = "the organiser revoked it"
@@ -49,12 +49,19 @@ class OrderHandler:
                 return await self._resume()
             case "close":
                 return await self._close_invite(argument)
+            case "excuse":
+                return await self._excuse(argument)
+            case "allow":
+                return await self._allow(argument)
             case "rollback":
                 return await self._roll_back(argument)
             case "revoke":
                 subject = Subject.parse(argument)
                 if subject.kind is SubjectKind.INVITE:
                     return await self._revoke_invite(subject.value)
+                invited = self.state.participants.get(subject.value)
+                if invited is not None and self.state.member_named(invited.name) is None:
+                    return await self._revoke_invite(invited.invite)
                 return await self._revoke_peer(self._find_peer(subject))
         raise Refused(f"this version knows no order {kind!r}")
 
@@ -74,9 +81,36 @@ class OrderHandler:
                 "the run is still ending; resume it once 'decentra status' says that it is "
                 "finished, for which its host has to run"
             )
-        point = ResumePoint(state.num_rounds, state.num_tokens, self.wall_clock(), state.epochs)
+        point = ResumePoint(state.num_rounds, state.num_tokens, self.wall_clock())
         await self.submit(log.Resumed(point))
         return f"the run goes on after round {point.num_rounds}; peers join with the same invite"
+
+    async def _excuse(self, argument: str) -> str:
+        """The argument has a name on each line. Without any, all absent peers are excused."""
+        self._check_not_over()
+        excused = tuple(self._find_participant(name).name for name in argument.splitlines())
+        was_waiting = not self.state.may_merge
+        await self.submit(RosterOrder(excused=excused, excuses_absent=not excused))
+        listed = [each.name for each in self.state.participants.values() if each.is_excused]
+        if was_waiting and self.state.may_merge:
+            listed.append("the peers that have not come")
+        if not listed:
+            return "no awaited peer is absent; to go on without a slow one, give its name"
+        return f"rounds go on without {', '.join(listed)}, until they connect again"
+
+    async def _allow(self, name: str) -> str:
+        participant = self._find_participant(name)
+        await self.submit(RosterOrder(unbounded=(participant.name,)))
+        return f"the deltas of {participant.name} count in full from the open round on"
+
+    def _find_participant(self, name: str) -> log.Participant:
+        if not self.state.manifest.has_slices:
+            raise Refused("this order names the peers of a run with epochs, and this run has none")
+        for participant in self.state.participants.values():
+            if skeleton(participant.name) == skeleton(name):
+                return participant
+        known = ", ".join(self.state.participants) or "none yet"
+        raise Refused(f"expected one of the run's trainers ({known:.500}), got {name[:80]!r}")
 
     async def _roll_back(self, argument: str) -> str:
         self._check_not_over()

@@ -261,7 +261,8 @@ class AveragingServer:
             return applicant
         earlier = self._trust.earlier_admission(credentials, peer, self.identity.service_key.public)
         if earlier is not None and earlier.role is join.role:
-            return replace(applicant, rights=self._trust.check_credentials(credentials).rights)
+            rights = self._trust.check_credentials(credentials).rights
+            return replace(applicant, rights=rights)
         return self._with_invite(applicant, join)
 
     def _with_invite(self, applicant: Applicant, join: Join) -> Applicant:

@@ -18,6 +18,7 @@ from decentra.cli import (  # noqa: F401
     resume,
     revoke,
     rollback,
+    roster,
     show,
     status,
     stop,

@@ -36,6 +36,7 @@ GROUPS = {
     "Organisers": {
         "invite, revoke": "create another invite; revoke an invite or a peer",
         "stop, resume": "end the run; continue a run that has ended",
+        "excuse, allow": "go on without a peer; let a large one count in full",
         "history": "plot each peer's loss, and verify the run's log",
         "rollback": "continue from earlier weights",
         "bootstrap": "run a public node that relays for hosts without an open port",

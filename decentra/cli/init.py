@@ -43,12 +43,24 @@ def init(
             "else 1000 rounds; --set stop.rounds=N or stop.tokens=N gives other budgets"
         ),
     ] = None,
+    rounds: Annotated[
+        int | None,
+        typer.Option(min=1, help="with epochs, the slices that they are cut into; default: 20"),
+    ] = None,
+    patience: Annotated[
+        float | None,
+        typer.Option(
+            help="with epochs: go on without a peer that is disconnected for so many seconds, "
+            "if most are present; default: wait until you excuse it"
+        ),
+    ] = None,
     peers: Annotated[
         int | None,
         typer.Option(
             min=1,
-            help="how many peers you expect. A run with epochs waits for them at its start "
-            "(default: 2), and a mixture's experts are split between them (default: 4); "
+            help="how many peers you expect. The run waits for them at its start "
+            "(with epochs: the invited names, or 2), and "
+            "a mixture's experts are split between them (default: 4); "
             "from scratch, this chooses the batch size",
         ),
     ] = None,
@@ -147,8 +159,8 @@ def init(
     options = _dataset_settings(dataset, dataset_config, dataset_split, columns, model is not None)
     if upload is not None:
         options["rounds"] = {"up": upload}
-    if epochs is not None:
-        options["stop"] = {"epochs": epochs}
+    stop = {"epochs": epochs, "patience_s": patience}
+    options["stop"] = {key: value for key, value in stop.items() if value is not None}
     lora = None
     if lora_rank is not None or lora_targets is not None:
         targets = [] if lora_targets is None else lora_targets.split(",")
@@ -159,6 +171,7 @@ def init(
         is_full=full,
         lora=lora,
         sharing=Sharing(peers, num_experts, shared, placement),
+        rounds=rounds,
         config_file=config,
         tokenizer=tokenizer,
         chat_template=None if chat_template is None else _read_chat_template(chat_template),

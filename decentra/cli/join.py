@@ -84,7 +84,12 @@ ThroughHostOpt = Annotated[
     ),
 ]
 MaxStepsOpt = Annotated[
-    int | None, typer.Option(min=1, help="leave after this many steps, once the others have them")
+    int | None,
+    typer.Option(
+        min=1,
+        help="leave after this many steps; with epochs at the end of that slice, "
+        "and before round 1 as a trial that sends nothing",
+    ),
 ]
 UpOpt = Annotated[str | None, typer.Option(help="limit on the upload rate, such as 5mbit")]
 BitsOpt = Annotated[

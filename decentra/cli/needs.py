@@ -85,7 +85,7 @@ def describe_budget(manifest: Manifest) -> str:
     if stop.date is not None:
         limits.append(f"until Unix time {stop.date:.0f}")
     text = ", or ".join(limits) or "until 'decentra stop'"
-    if stop.is_paced and stop.peers > 1:
+    if (stop.peers or 1) > 1:
         text += f"; the run waits for {stop.peers} peers at its start (init --peers)"
     return text
 

@@ -131,6 +131,9 @@ class Manifest(FrozenConfig):
                 "epochs are passes over a peer's own rows; "
                 "a public data set needs --set stop.tokens=N or stop.rounds=N instead"
             )
+        codecs = (self.codec_name, self.codec.updates or "")
+        if self.has_slices and any(name.startswith("topk") for name in codecs):
+            raise ValueError("codec: a run with epochs needs a dense one, such as int2 or int4")
         if self.model.layout is not None:  # the experts are unknown before `decentra init`
             self._check_experts()
         return self
@@ -219,6 +222,11 @@ class Manifest(FrozenConfig):
     # ------------------------------------------------------------ training
 
     @property
+    def has_slices(self) -> bool:
+        """Whether each round takes a slice of every peer's rows, see `protocol.roster`."""
+        return self.stop.epochs is not None
+
+    @property
     def codec_name(self) -> CodecName:
         """The codec of deltas.
 
@@ -229,7 +237,7 @@ class Manifest(FrozenConfig):
         if self.codec.name is not None:
             return self.codec.name
         is_slow = bytes_per_s(self.rounds.up) < bytes_per_s(FAST_UPLINK)
-        return "topk256" if is_slow and self.stop.epochs is None else "int2"
+        return "topk256" if is_slow and not self.has_slices else "int2"
 
     @property
     def has_pretraining_loss(self) -> bool:
@@ -272,12 +280,6 @@ class Manifest(FrozenConfig):
             return self.default_share_size(0)
         num_wanted = self.placement.experts_per_peer or DEFAULT_EXPERTS_PER_PEER
         return min(num_wanted, self.model.num_experts)
-
-    @property
-    def patience_s(self) -> float:
-        """How long the run waits for a present trainer that does not advance."""
-        # The second term grows with the time that a large model's round takes on the link.
-        return max(self.stop.patience_s, 2 * self.rounds.straggler_timeout_s)
 
     def default_share_size(self, owner_index: int) -> int:
         """Returns the number of experts that a new owner gets unless it asks for another number.

@@ -12,6 +12,8 @@ from decentra.ids import MAX_EXPERTS, Digest
 
 MAX_COUNT = 1 << 50  # the product of a few such counts still fits a float
 MIN_UPLINK_BYTES_PER_S = 1000
+DEFAULT_SLICES = 20
+MAX_SLICES = 2000  # a snapshot has a figure for each peer and round
 
 _BIT_RATE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([kmg])bit", re.IGNORECASE)
 _BITS_PER_UNIT = {"k": 1e3, "m": 1e6, "g": 1e9}
@@ -115,18 +117,18 @@ class RoundSpec(FrozenConfig):
         5,
         ge=1,
         le=100_000,
-        description="inner steps between two outer steps of a fragment (H in DiLoCo)",
+        description="without epochs: inner steps between two outer steps (H in DiLoCo)",
     )
     up: str = Field("10mbit", description="a typical peer's uplink; packets use at most half of it")
     min_interval_s: float | None = Field(
         None,
         ge=0,
-        description="minimum time between two rounds; default: computed from the uplink",
+        description="without epochs: minimum time between rounds; default: from the uplink",
     )
     straggler_timeout_s: float = Field(
         60.0,
         gt=0,
-        description="maximum time that a reducer waits for missing deltas",
+        description="without epochs: maximum time that a reducer waits for missing deltas",
     )
     heartbeat_s: float = Field(
         5.0, gt=0, description="time between two reports of a peer to the host"
@@ -143,7 +145,7 @@ class RoundSpec(FrozenConfig):
     )
     overlap: bool = Field(
         True,
-        description="keep training during a round; if false, peers idle but are never stale",
+        description="without epochs: keep training during a round, instead of waiting for it",
     )
 
     @model_validator(mode="after")
@@ -255,31 +257,46 @@ class StopSpec(FrozenConfig):
         None,
         ge=1e-3,
         le=1e5,
-        description="passes of each peer over its own rows; all peers read at the same pace",
+        description="passes of each peer over its own rows, of which each round takes a slice",
     )
-    rounds: int | None = Field(None, ge=1, description="committed rounds")
+    rounds: int | None = Field(
+        None, ge=1, description="committed rounds; with epochs, the slices (default: 20)"
+    )
     tokens: int | None = Field(None, ge=1, description="tokens that all peers trained on")
     date: float | None = Field(None, description="Unix time in seconds")
-    peers: int = Field(
-        1, ge=1, le=4096, description="the peers that a paced run waits for at first"
+    peers: int | None = Field(
+        None,
+        ge=1,
+        le=4096,
+        description="nothing is merged before so many trainers have come; "
+        "default with epochs: the invited names, or else 2",
     )
-    patience_s: float = Field(
-        300.0,
+    patience_s: float | None = Field(
+        None,
         gt=0,
         le=1e8,
-        description="how long paced peers wait for one that is away or does not advance",
+        description="with epochs: excuse a peer that is disconnected this long; default: never",
     )
 
     @model_validator(mode="after")
     def _check(self) -> StopSpec:
-        if self.epochs is not None and not self.is_paced:
-            raise ValueError("expected either epochs, or rounds and tokens; leave one of them out")
+        if self.epochs is None and self.has_budget and self.patience_s is not None:
+            raise ValueError("patience_s: only a run with epochs waits for its peers; leave it out")
+        if self.epochs is not None and self.tokens is not None:
+            raise ValueError("expected either epochs or tokens; leave one of them out")
+        if self.epochs is not None and self.num_slices > MAX_SLICES:
+            raise ValueError(f"rounds: expected at most {MAX_SLICES} in a run with epochs")
         return self
 
     @property
-    def is_paced(self) -> bool:
-        """Whether a trainer that is ahead waits for the others, see `protocol.clock`."""
-        return self.rounds is None and self.tokens is None
+    def has_budget(self) -> bool:
+        """Whether the run ends after some amount of training."""
+        return (self.epochs, self.rounds, self.tokens) != (None, None, None)
+
+    @property
+    def num_slices(self) -> int:
+        """The rounds into which each peer cuts its epochs."""
+        return self.rounds or DEFAULT_SLICES
 
     def progress(self, num_rounds: float, num_tokens: float) -> float:
         """Returns the fraction of the nearer limit that these counts are; 0 without a limit."""

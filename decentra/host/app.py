@@ -27,6 +27,7 @@ from decentra.protocol.auth.credentials import (
 )
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import load_or_create_key
+from decentra.protocol.coordination.coordinator import RosterOrder
 from decentra.protocol.messages import PeerView, Role
 from decentra.protocol.names import HOST_NAME
 from decentra.protocol.run_state import RunState
@@ -140,6 +141,9 @@ async def run_host(
 
         advertised = log.Advertised(addresses.endpoint.services)
         run_optional_task(stack, running.service.order(advertised), events)
+        tokens = host_tokens(options.guests, running.service.coordinator.state)
+        invited = RosterOrder(tuple((token.name, token.id) for token in tokens if token.name))
+        run_optional_task(stack, running.service.order(invited), events)
         stop.on_stop(agent.leave)
         storage_task = run_in_background(stack, _serve_weights(agent, running, stop))
         tasks = (storage_task, running.service_task)

@@ -45,6 +45,14 @@ class Organiser:
         """Lets an invite admit no more peers. Those that came with it stay."""
         return await self._send("close", invite_id)
 
+    async def excuse(self, names: Sequence[str]) -> str:
+        """Lets the rounds go on without these peers, or without all absent ones."""
+        return await self._send("excuse", "\n".join(names))
+
+    async def allow(self, name: str) -> str:
+        """Lets a peer's deltas count in full, however they compare with the others'."""
+        return await self._send("allow", name)
+
     async def stop(self, reason: str) -> str:
         """Ends the run. The peers see `reason`."""
         return await self._send("stop", reason)

@@ -60,7 +60,7 @@ from decentra.deltas.fragments.layout import Fragment, Transfer
 from decentra.errors import DecentraError, ExitCode
 from decentra.ids import FragmentId
 from decentra.protocol.evaluation import TrainingStats
-from decentra.protocol.pace import Pace
+from decentra.protocol.messages import ClockView
 from decentra.protocol.serialization import classes_by_tag
 from decentra.protocol.shards import ShardGrant, ShardReport
 
@@ -80,7 +80,8 @@ class StepReport:
         initial_held_out_loss: The held-out loss of the weights that the run began with.
         held_out_round: The round of the weights that were evaluated last.
         stats: Further figures for people.
-        steps_per_epoch: See `Swarm`.
+        total_steps: The steps of all its epochs, in a run with slices.
+        has_own_end: It will leave without waiting for the others.
         shards: How far it has read the run's data set; None if it does not read it.
     """
 
@@ -93,7 +94,8 @@ class StepReport:
     initial_held_out_loss: float | None
     held_out_round: int = 0
     stats: TrainingStats = field(default_factory=TrainingStats)
-    steps_per_epoch: float | None = None
+    total_steps: int | None = None
+    has_own_end: bool = False
     shards: ShardReport | None = None
 
 
@@ -219,6 +221,27 @@ class RunMetrics:
 
     TAG: ClassVar[str] = "metrics"
     values: dict[str, int | float]
+
+
+@dataclass(frozen=True)
+class Pace:
+    """The run's progress, and where the trainer is in its epochs.
+
+    Attributes:
+        clock: The run's progress.
+        budget_epochs: The manifest's `stop.epochs`. Only a run with slices has them.
+        step_offset: Added to the trainer's count of steps, it gives its next step in the run.
+        slice_start: The step with which its slice begins; None if it has had none.
+        num_spent_budgets: How often the run was resumed after its last round.
+    """
+
+    TAG: ClassVar[str] = "pace"
+
+    clock: ClockView = field(default_factory=ClockView)
+    budget_epochs: float | None = None
+    step_offset: int = 0
+    slice_start: int | None = None
+    num_spent_budgets: int = 0
 
 
 @dataclass(frozen=True)

@@ -20,14 +20,14 @@ from torch import Tensor
 from decentra.deltas.fragments.layout import Layout
 from decentra.deltas.fragments.vectors import FLOAT_BYTES
 from decentra.errors import TrainingError
-from decentra.ids import FragmentId, PeerId, experts_of, module_of_fragment
+from decentra.ids import FragmentId, experts_of, module_of_fragment
 from decentra.ipc import messages
 from decentra.ipc.memory_policy import describe_holding, must_hold_steps
+from decentra.ipc.messages import Pace
 from decentra.ipc.model_check import check_parameters
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_channel import TrainerChannel
 from decentra.protocol.evaluation import TrainingStats
-from decentra.protocol.pace import Pace
 from decentra.protocol.shards import ShardGrant, ShardReport
 
 T = TypeVar("T")
@@ -52,7 +52,8 @@ class TrainerTotals:
         held_out_losses: The held-out losses of the run's weights: the newest and the first.
         held_out_round: The round of the weights that were evaluated last.
         stats: Further figures for people.
-        steps_per_epoch: See `Swarm`.
+        total_steps: See `StepReport`.
+        has_own_end: See `StepReport`.
     """
 
     num_steps: int = 0
@@ -63,7 +64,8 @@ class TrainerTotals:
     held_out_losses: tuple[float | None, float | None] = (None, None)
     held_out_round: int = 0
     stats: TrainingStats = field(default_factory=TrainingStats)
-    steps_per_epoch: float | None = None
+    total_steps: int | None = None
+    has_own_end: bool = False
 
 
 @dataclass(frozen=True)
@@ -130,7 +132,9 @@ class TrainerProxy:
         hello: messages.TrainerHello,
         on_gone: Callable[[str], None],
     ) -> None:
-        self.totals = TrainerTotals(hello.report.num_steps, hello.report.num_tokens)
+        self.totals = TrainerTotals(
+            hello.report.num_steps, hello.report.num_tokens, has_own_end=hello.report.has_own_end
+        )
         self.trained: frozenset[FragmentId] = frozenset()
         self._on_steps: Callable[[], None] = lambda: None
         self.evaluation_wanted = asyncio.Event()
@@ -185,14 +189,18 @@ class TrainerProxy:
         assert isinstance(hello, messages.TrainerHello)
         return cls(reader, writer, memory_fd=memory_fd, hello=hello, on_gone=on_gone)
 
-    def start(self, layout: Layout, peer: PeerId) -> None:
+    def start(self, layout: Layout, identity: str) -> None:
         """Maps the shared memory, and sends the trainer its layout.
+
+        Args:
+            layout: The run's layout.
+            identity: A text that no other peer of the run has. The trainer's seed follows from it.
 
         Raises:
             ManifestMismatch: The trainer's model is not the run's.
         """
         check_parameters(self._hello.shapes, self._hello.frozen, layout)
-        self._seed = zlib.crc32(peer.encode())
+        self._seed = zlib.crc32(identity.encode())
         self.layout = layout
         self.memory = SharedMemory(self._memory_fd, layout)
         self.holds_steps = layout.is_large
@@ -273,6 +281,7 @@ class TrainerProxy:
 
     def _record(self, report: messages.StepReport) -> None:
         self.shard_report = report.shards
+        has_new_total = report.total_steps != self.totals.total_steps
         measured = (_if_finite(report.held_out_loss), _if_finite(report.initial_held_out_loss))
         has_new_format = report.stats.prompt_format != self.totals.stats.prompt_format
         if has_new_format or report.held_out_round != self.totals.held_out_round:
@@ -282,8 +291,10 @@ class TrainerProxy:
             held_out_losses=measured,
             held_out_round=report.held_out_round,
             stats=report.stats,
-            steps_per_epoch=report.steps_per_epoch,
+            total_steps=report.total_steps,
         )
+        if has_new_total:
+            self._on_steps()
         if report.num_steps == self.totals.num_steps:
             return
         self._throughput.update(report.num_tokens)
@@ -353,7 +364,7 @@ class TrainerProxy:
             self._channel.send(messages.StepLimit(limit))
 
     def set_pace(self, pace: Pace) -> None:
-        """Tells the trainer its place in its rows, and how far it may lead."""
+        """Tells the trainer the run's progress, and where it is in its epochs."""
         if pace != self._pace:
             self._pace = pace
             self._channel.send(pace)
@@ -494,6 +505,16 @@ class TrainerProxy:
         self.send_pending()
         while self._pending_requests:
             await asyncio.wait(self._pending_requests)
+
+    async def settle(self) -> None:
+        """Waits until the trainer is between two steps, with all that was put and exact totals.
+
+        Raises:
+            TrainingError: The trainer is gone.
+        """
+        async with self._reserve_lock:  # an evaluation keeps back what is put meanwhile
+            await self.wait_until_applied()
+            await self._channel.request_transfers({})
 
     async def _take_back_after(
         self, fragments: Collection[FragmentId], answer: Awaitable[object]

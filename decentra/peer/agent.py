@@ -34,10 +34,10 @@ from decentra.peer.reducing.reducer import Reducer
 from decentra.peer.reducing.update_checker import UpdateChecker
 from decentra.peer.request_handler import RequestHandler
 from decentra.peer.sending.delta_pusher import DeltaPusher
-from decentra.peer.sending.delta_schedule import DeltaSchedule
 from decentra.peer.sending.delta_sender import DeltaSender
 from decentra.peer.sending.departure import Departure
 from decentra.peer.sending.shard_reporter import report_shards
+from decentra.peer.sending.slice_sender import SliceSender
 from decentra.peer.share_notices import ShareNotices
 from decentra.peer.tasks import loop_time, run_steps
 from decentra.peer.view import RunView
@@ -47,7 +47,7 @@ from decentra.peer.weights.weight_table import WeightTable
 from decentra.protocol import log
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.signed_log import Continuation, SignedLog
-from decentra.protocol.messages import Goodbye, Hello, Rejected, SwarmView
+from decentra.protocol.messages import ClockView, Goodbye, Hello, Rejected, SwarmView
 from decentra.protocol.shards import ShardGrant
 
 BackgroundTask = Coroutine[Any, Any, None]
@@ -105,6 +105,7 @@ class Agent:
         self.leave_reason = ""
         self._is_leaving = asyncio.Event()
         self._trust = trust
+        self._announced_wait: tuple[int, tuple[str, ...]] | None = None
         self._disk_watch = DiskWatch(ports)
         self._share_notices = ShareNotices(manifest, hello)
 
@@ -140,6 +141,7 @@ class Agent:
             traffic=self.links.traffic,
             trainer=trainer,
             sender=self.sender,
+            reducer=self.reducer,
             disk_watch=self._disk_watch,
             routes=routes,
         )
@@ -153,16 +155,16 @@ class Agent:
             describe_self=partial(self.heartbeats.describe, hello),
         )
 
-    def _build_sender(self) -> DeltaSender | None:
+    def _build_sender(self) -> DeltaSender | SliceSender | None:
         if self.trainer_sync is None:
             return None
         events = self.ports.events
-        return DeltaSender(
+        sender_class = SliceSender if self.manifest.has_slices else DeltaSender
+        return sender_class(
             process=self.hello.process,
             session=self.session,
             replica=self.replica,
             trainer_sync=self.trainer_sync,
-            schedule=DeltaSchedule(self.manifest, self.session, self.trainer_sync, events),
             pusher=DeltaPusher(self.session, self.trainer_sync, self.links, self.reducer, events),
             ports=self.ports,
         )
@@ -272,10 +274,12 @@ class Agent:
             return False  # a trainer must know its experts first, and they come next
         had_weights = self.replica.has_weights
         if self.sender is not None:
-            self.sender.schedule.pace_trainer()  # it needs its place before its first step
+            self.sender.pace_trainer()  # it needs its limit before its first step
         has_progressed = await self.replica.step(fetches)
         if self.sender is not None:
-            self.sender.schedule.pace_trainer()
+            self.sender.pace_trainer()
+        if isinstance(self.sender, SliceSender):
+            self.sender.wakeup.set()  # the trainer may have got its first weights, or other experts
 
         swarm = self.view.swarm
         is_awaited = swarm.is_stopping and self.view.is_host  # the end waits for its position
@@ -285,7 +289,12 @@ class Agent:
             self.leave(swarm.reason)
         return has_progressed
 
-    async def _leave_when_done(self, trainer: TrainerProxy, sender: DeltaSender) -> None:
+    async def _leave_when_done(
+        self, trainer: TrainerProxy, sender: DeltaSender | SliceSender
+    ) -> None:
+        if isinstance(sender, SliceSender):
+            self.leave(await sender.wait_for_departure())
+            return
         departure = Departure(
             session=self.session,
             replica=self.replica,
@@ -372,11 +381,20 @@ class Agent:
             self._checker.resend()
             self._announce_other_name(message)
             self._announce_shares()
-        has_stopped_training = self.sender is not None and self.view.swarm.is_stopping
+        has_stopped_training = isinstance(self.sender, DeltaSender) and self.view.swarm.is_stopping
         if has_stopped_training and message.resumed != self.view.swarm.resumed:
             self.leave("the run has ended and was resumed; join again to train on")
+        self._announce_wait(message.clock)
         for peer in message.gone:
             self.reducer.forget_peer(peer)
+
+    def _announce_wait(self, clock: ClockView) -> None:
+        """Names those that hold up the run, once for each round and whenever they change."""
+        wait = (self.view.state.num_rounds, clock.awaited)
+        is_waiting = self.sender is not None and self.name not in clock.awaited
+        if is_waiting and clock.is_notable and wait != self._announced_wait:
+            self._announced_wait = wait
+            self.ports.events.emit("waiting", reason=clock.waits_for)
 
     def _announce_other_name(self, message: SwarmView) -> None:
         for peer in message.peers:

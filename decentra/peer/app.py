@@ -35,6 +35,7 @@ from decentra.runs.access import (
     open_access,
 )
 from decentra.runs.admissions import register_state_dir
+from decentra.runs.identity import name_on
 from decentra.runs.peer_state import BLOBS_DIR, FILES_DIR, claim_state_dir, save_share_size
 from decentra.runtime import job
 from decentra.runtime.event_loop import StopRequest, locked_dir, run_optional_task, run_while
@@ -99,7 +100,8 @@ async def run_peer(
         events.emit("state-dir", reason=f"has its state directory in {root}")
         if trainer is not None:
             with naming_differences(access.manifest.libraries):
-                trainer.start(access.layout, access.key.peer_id)
+                identity = name_on(invite) or access.key.peer_id
+                trainer.start(access.layout, f"{access.manifest.seed} {identity}")
             trainer.on_memory_notice = lambda notice: events.emit("memory-state", reason=notice)
         agent = await open_peer(stack, access, config, root, events, trainer)
 

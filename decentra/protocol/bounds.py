@@ -21,7 +21,6 @@ MAX_COUNT = 1 << 53  # exact as a float, and so in a browser's JSON
 MAX_TOTAL = MAX_COUNT * MAX_COUNT
 MAX_LOSS = 1e12
 MAX_RATE = 1e18
-MAX_EPOCHS = 1e12
 MAX_TIME_S = 253_370_764_800.0  # the start of the year 9999
 MAX_FRAGMENTS = 1 << 16
 MAX_ITEMS = 1 << 20
@@ -42,7 +41,6 @@ Count = Annotated[int, Field(ge=0, le=MAX_COUNT)]
 Total = Annotated[int, Field(ge=0, le=MAX_TOTAL)]
 Expert = Annotated[int, Field(ge=0, lt=MAX_EXPERTS)]
 Fraction = Annotated[float, Field(ge=0, le=1)]
-Epochs = Annotated[float, Field(ge=0, le=MAX_EPOCHS)]
 Loss = Annotated[float, Field(ge=-MAX_LOSS, le=MAX_LOSS)]  # a density's loss can be negative
 Rate = Annotated[float, Field(ge=0, le=MAX_RATE)]  # per second
 Seconds = Annotated[float, Field(ge=0, le=MAX_TIME_S)]  # a duration, or Unix time

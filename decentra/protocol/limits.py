@@ -45,7 +45,7 @@ def first_limit(manifest: Manifest) -> Magnitude | None:
 
 def limit_of(manifest: Manifest, fragment_state: FragmentState) -> Magnitude | None:
     """Returns the limit on the update that starts from these weights; None if there is none."""
-    if manifest.outer.merge == "mean":
+    if manifest.outer.merge == "mean" or manifest.has_slices:  # `outer.slices` limits each delta
         return None
     return fragment_state.limit or first_limit(manifest)
 
@@ -66,19 +66,15 @@ def next_limit(
             experts. Without them such a trainer could raise its own limit round by round.
     """
     limit = limit_of(manifest, fragment_state)
-    if manifest.outer.merge == "mean" or not update.rms:
+    if manifest.outer.merge == "mean" or manifest.has_slices or not update.rms:
         return limit
     rms = HEADROOM * update.rms
     peak = HEADROOM * update.peak
     if limit is not None:
         rms = limit.rms + (rms - limit.rms) / NUM_AVERAGED
         peak = limit.peak + (peak - limit.peak) / NUM_AVERAGED
-    # Among peers that keep pace, a round of a few steps says nothing about the next one.
-    floor = first_limit(manifest) or Magnitude()
-    if manifest.stop.epochs is not None:
-        rms = max(rms, floor.rms)
-        peak = max(peak, floor.peak)
     if others:
+        floor = first_limit(manifest) or Magnitude()
         max_rms = EXPERT_SPREAD * median_low(other.rms for other in others)
         max_peak = EXPERT_SPREAD * median_low(other.peak for other in others)
         rms = min(rms, max(floor.rms, max_rms))

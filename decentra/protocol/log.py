@@ -33,7 +33,6 @@ from decentra.protocol.auth.keys import SIGNATURE_BYTES
 from decentra.protocol.bounds import (
     Addresses,
     Count,
-    Epochs,
     Expert,
     Fraction,
     Label,
@@ -49,6 +48,7 @@ from decentra.protocol.messages import (
     NO_DIGEST,
     NO_ENTRY_HASH,
     NO_PEER,
+    DataSize,
     DeltaId,
     ResumePoint,
     Role,
@@ -91,7 +91,7 @@ NO_RIGHTS = Rights()
 class Admitted:
     """A peer has joined the run, or a member has used another invite.
 
-    A newcomer gets the experts and the place of the member that it `replaces`.
+    A newcomer gets the name and the experts of the member that it `replaces`.
     """
 
     TAG: ClassVar[str] = "admitted"
@@ -170,7 +170,7 @@ class CommittedDelta:
         sequence_number: See `DeltaId`.
         num_tokens: The tokens that were counted, in the fragment that has the most.
         is_clipped: The delta was clipped in at least one fragment.
-        epochs: See `DeltaId`. It lies between the run's epochs and the end of the budget.
+        kept: The mean of `IncludedDelta.kept` over its fragments, by their sizes.
     """
 
     peer: PeerId
@@ -178,7 +178,7 @@ class CommittedDelta:
     sequence_number: Count
     num_tokens: Count
     is_clipped: bool = False
-    epochs: Epochs | None = None
+    kept: Fraction = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,21 +216,58 @@ class Update:
 
 @dataclass(frozen=True, slots=True)
 class Commit:
-    """These updates count, at most one for each fragment. No delta is ever committed twice."""
+    """These updates count, at most one for each fragment. No delta is ever committed twice.
+
+    In a run with slices, a commit has all updates of a round, and `round` is its number.
+    """
 
     TAG: ClassVar[str] = "commit"
 
     senders: Many[CommittedDelta]
     updates: PerFragment[Update]
+    round: Count = 0
 
 
 @dataclass(frozen=True, slots=True)
-class Advanced:
-    """The run's clock has moved on to these epochs, see `clock`."""
+class Started:
+    """The expected number of trainers has come, or the organiser goes on without them."""
 
-    TAG: ClassVar[str] = "advanced"
+    TAG: ClassVar[str] = "started"
 
-    epochs: Epochs
+
+@dataclass(frozen=True, slots=True)
+class Participant:
+    """A name on the roster of a run with slices, see `roster`.
+
+    Attributes:
+        name: The name of a trainer, which may be yet to come.
+        invite: The id of the invite that the host printed for it, if any.
+        data_size: What it has declared; None until it has come.
+        is_excused: Rounds go on without it, until it connects again.
+        is_unbounded: The organiser lets its deltas count in full, whatever the others' are.
+    """
+
+    TAG: ClassVar[str] = "participant"
+
+    name: Label
+    invite: Label = ""
+    data_size: DataSize | None = None
+    is_excused: bool = False
+    is_unbounded: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ClosedRound:
+    """A round of slices that is in the run's weights.
+
+    Attributes:
+        weights: The `digest_of_all` of the weights after it.
+        kept: For each participant so far, the fraction of its slice that counts; None if it
+            missed the round.
+    """
+
+    weights: Digest
+    kept: Many[Fraction | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,6 +279,7 @@ class Rollback:
         reason: For people.
         keeps_progress: Trainers keep what they have trained since their last merged delta.
             Otherwise they drop it.
+        round: In a run with slices, the round that all fragments go back to.
     """
 
     TAG: ClassVar[str] = "rollback"
@@ -249,6 +287,7 @@ class Rollback:
     weights: PerFragment[tuple[FragmentId, Digest]]
     reason: Text
     keeps_progress: bool = False
+    round: Count | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -295,8 +334,8 @@ class FragmentState:
         num_bytes: The size of its newest update.
         num_rollbacks: How often its weights went back.
         num_resets: How many of these rollbacks made the trainers drop their progress.
-        round: In a run without a dense module, the round of its newest update. See `num_rounds`.
-        num_credited_tokens: In such a run, the sum of `Update.num_credited_tokens`.
+        round: The round of its newest update, with slices or without a dense module.
+        num_credited_tokens: Without a dense module, the sum of `Update.num_credited_tokens`.
         limit: The limit that its newest update set. Read it with `limits.limit_of`.
         reducer: The reducer of its newest update.
         residual: The residual of that update.
@@ -332,7 +371,6 @@ class Member:
         rights: What its newest invite allows.
         experts: The experts that it trains.
         contributed: The number of commits up to its newest delta; 0 if it has none in the log.
-        epochs: Its place after that delta, see `CommittedDelta`.
         earlier_rights: Those of the invites that it used before.
         prompt_format: See `Declared`.
     """
@@ -343,7 +381,6 @@ class Member:
     rights: Rights = NO_RIGHTS
     experts: PerExpert[Expert] = ()
     contributed: Count = 0
-    epochs: Epochs | None = None
     earlier_rights: Many[Rights] = ()
     prompt_format: PromptFormat | None = None
 
@@ -368,7 +405,6 @@ class MergedDelta:
     process: Label
     sequence_number: Count
     step_fraction: Fraction = 1.0
-    epochs: Epochs | None = None
     num_since_stop: Count = 0
 
 
@@ -391,7 +427,9 @@ class Snapshot:
         stop_reason: Why the run is ending; None if it is not.
         is_over: See `Ended`.
         resumed: See `Resumed`.
-        epochs: See `Advanced`.
+        has_started: See `Started`.
+        participants: The roster, oldest first.
+        closed_rounds: The rounds of slices, from the first on.
         num_dealt_shards: See `shards.ShardTable`.
         unfinished_shards: See `shards.ShardTable`.
     """
@@ -412,7 +450,9 @@ class Snapshot:
     stop_reason: Text | None = None
     is_over: bool = False
     resumed: ResumePoint = NEVER_RESUMED
-    epochs: Epochs = 0.0
+    has_started: bool = False
+    participants: Many[Participant] = ()
+    closed_rounds: Many[ClosedRound] = ()
     num_dealt_shards: Count = 0
     unfinished_shards: Many[DealtShard] = ()
 
@@ -427,7 +467,8 @@ Entry = (
     | Dealt
     | Revocation
     | Commit
-    | Advanced
+    | Started
+    | Participant
     | Rollback
     | Stopping
     | Ended
@@ -557,9 +598,9 @@ def fragment_states_after(
     moved = {}
     match entry:
         case Commit():
-            run_round = None
+            run_round = entry.round or None
             if not has_dense_module(fragment_states):
-                run_round = num_rounds(fragment_states.values())
+                run_round = entry.round or num_rounds(fragment_states.values())
             for update in entry.updates:
                 before = fragment_states.get(update.fragment)
                 if before is not None:
@@ -568,7 +609,7 @@ def fragment_states_after(
             for fragment, weights in entry.weights:
                 before = fragment_states.get(fragment)
                 if before is not None:
-                    moved[fragment] = _rolled_back(before, number, weights, entry.keeps_progress)
+                    moved[fragment] = _rolled_back(before, number, weights, entry)
     return moved
 
 
@@ -601,14 +642,16 @@ def _updated(
 
 
 def _rolled_back(
-    before: FragmentState, number: int, weights: Digest, keeps_progress: bool
+    before: FragmentState, number: int, weights: Digest, entry: Rollback
 ) -> FragmentState:
+    if entry.round is not None:
+        before = replace(before, num_updates=entry.round, round=entry.round)
     return replace(
         before,
         weights=weights,
         entry=number,
         num_rollbacks=before.num_rollbacks + 1,
-        num_resets=before.num_resets if keeps_progress else before.num_resets + 1,
+        num_resets=before.num_resets if entry.keeps_progress else before.num_resets + 1,
         reducer=NO_PEER,
         residual=NO_DIGEST,
     )
@@ -617,13 +660,18 @@ def _rolled_back(
 # ---------------------------------------------------------------- the progress of a run
 
 
+def digest_of_all(weights: Mapping[FragmentId, Digest]) -> Digest:
+    """Returns one digest for the weights of all fragments."""
+    return digest_of("".join(digest for _, digest in sorted(weights.items())).encode())
+
+
 def has_dense_module(fragments: Iterable[FragmentId]) -> bool:
     """Returns whether the run has dense parameters, which all peers train."""
     return any(module_of_fragment(fragment) == DENSE for fragment in fragments)
 
 
 def num_rounds(fragment_states: Collection[FragmentState]) -> int:
-    """Returns the number of rounds of a run. It never falls, not even with a rollback.
+    """Returns the number of rounds of a run. Only with slices does a rollback lower it.
 
     With a dense module, the rounds are the updates of its slowest fragment. Without one, they are a
     logical clock: an update of a fragment that is behind the run's round catches up with it, and an
@@ -676,9 +724,7 @@ def merged_deltas_in(entry: Entry) -> Iterator[tuple[PeerId, FragmentId, MergedD
     """Yields the deltas in an entry with their senders, once for each fragment."""
     for update, senders in updates_in(entry):
         for sender in senders:
-            delta = MergedDelta(
-                sender.process, sender.sequence_number, update.step_fraction, sender.epochs
-            )
+            delta = MergedDelta(sender.process, sender.sequence_number, update.step_fraction)
             yield sender.peer, update.fragment, delta
 
 

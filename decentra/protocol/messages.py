@@ -19,7 +19,6 @@ from decentra.protocol.bounds import (
     MAX_COUNT,
     Addresses,
     Count,
-    Epochs,
     Expert,
     Fraction,
     Label,
@@ -115,14 +114,32 @@ class DeltaId:
         sequence_number: Grows with each delta that this process encodes.
         num_rollbacks: `log.FragmentState.num_rollbacks` of the trainer's committed weights.
         term_id: The `Term.id` of the log at the newest offer of the delta.
-        epochs: The trainer's place in its rows after the delta; None if it counts no epochs.
+        round: In a run with slices, the round that the delta is for; else 0.
     """
 
     process: Label
     sequence_number: Count
     num_rollbacks: Count = 0
     term_id: Label = ""
-    epochs: Epochs | None = None
+    round: Count = 0
+
+
+@dataclass(frozen=True, slots=True)
+class DataSize:
+    """What a trainer declares in a run with slices. Nothing verifies it.
+
+    Attributes:
+        num_rows: Its rows; 0 if its loop does not know them.
+        num_steps: The optimizer steps of all its epochs.
+    """
+
+    num_rows: Count
+    num_steps: Count
+
+    def steps_of(self, number: int, num_slices: int) -> range:
+        """Returns the steps of a round's slice. Rounds count from 1, and steps from 0."""
+        first = (number - 1) * self.num_steps // num_slices
+        return range(first, number * self.num_steps // num_slices)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +149,6 @@ class ResumePoint:
     num_rounds: Count = 0
     num_tokens: Total = 0
     time_s: Seconds = 0.0
-    epochs: Epochs = 0.0
 
 
 NEVER_RESUMED = ResumePoint()
@@ -183,12 +199,14 @@ class IncludedDelta:
         delta_id: Identifies it.
         num_tokens: The tokens that it was trained on.
         is_clipped: It weighs less than its trainer claimed, see `outer.clipping`.
+        kept: In a run with slices, the fraction of its slice that the update has.
     """
 
     peer: PeerId
     delta_id: DeltaId
     num_tokens: Count
     is_clipped: bool = False
+    kept: Fraction = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,7 +293,8 @@ class Heartbeat:
             They do not reduce.
         stuck_weights: The fragments whose newest weights no source has given it, each with the
             digest of those that it has instead. Only the host's matter.
-        is_leaving: It stops without waiting for the others, as after Ctrl-C. It may start again.
+        data_size: With it, a trainer enrols in a run with slices.
+        delivered: The trainers whose deltas for the open round it has. Only the host's matter.
     """
 
     TAG: ClassVar[str] = "heartbeat"
@@ -285,7 +304,8 @@ class Heartbeat:
     is_done: bool = False
     failed_peers: Many[PeerId] = ()
     stuck_weights: PerFragment[tuple[FragmentId, Digest]] = ()
-    is_leaving: bool = False
+    data_size: DataSize | None = None
+    delivered: Many[PeerId] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -363,18 +383,18 @@ class ClockView:
     Attributes:
         progress: The fraction of the budget that is done; None if the run has no budget.
         time_left_s: An estimate of the time until the end; None while there is none.
-        epochs: The run's epochs. No trainer goes on from an earlier place.
-        max_epochs: A trainer waits at this place; None if trainers never wait.
-        awaited: The trainers that keep pace and have not reached it. Rounds wait for their deltas.
-        waits_for: Whom a trainer at that place waits for, and how long; empty if none waits.
+        awaited: The names of those that have yet to deliver their slice of the open round.
+        waits_for: A sentence that says whom the run waits for, and since when; or empty.
+        is_held_up: An awaited peer is absent, so the wait may not end by itself.
+        is_notable: The run is held up, or the round has lasted a minute.
     """
 
     progress: Fraction | None = None
     time_left_s: Seconds | None = None
-    epochs: Epochs = 0.0
-    max_epochs: Epochs | None = None
-    awaited: Many[PeerId] = ()
+    awaited: Many[Label] = ()
     waits_for: Text = ""
+    is_held_up: bool = False
+    is_notable: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
 from decentra.ids import Buffer, Digest, FragmentId, PeerId
-from decentra.protocol.bounds import Count, Many, PerExpert, PerFragment
+from decentra.protocol.bounds import Count, Fraction, Many, PerExpert, PerFragment
 from decentra.protocol.messages import DeltaId, LogPosition, PeerView, SwarmView, UpdateReport
 
 CHUNK_BYTES = 64 << 10
@@ -71,16 +71,14 @@ class DeltaHeader:
         delta_id: Identifies the delta among those of its trainer.
         tokens: The tokens trained, per expert. Empty if nothing was trained since the last delta.
         num_bytes: The length of the delta's packet.
-        num_steps: The optimizer steps behind the delta.
-        steps_per_epoch: The trainer's amount of data, rounded up; 0 if it counts no epochs.
+        trained_fraction: Below 1 if the loop ended before the end of its slice, or diverged.
     """
 
     fragment: FragmentId
     delta_id: DeltaId
     tokens: PerExpert[Count] = ()
     num_bytes: Count = 0
-    num_steps: Count = 0
-    steps_per_epoch: Count = 0
+    trained_fraction: Fraction = 1.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from decentra.ids import FragmentId, PeerId, experts_of, is_trained, module_of_fragment
-from decentra.protocol import limits, log
+from decentra.protocol import limits, log, roster
 from decentra.protocol.messages import DeltaId, PeerView, Role, UpdateReport
 from decentra.protocol.run_state import RunState
 
@@ -34,6 +34,10 @@ def update_counts(state: RunState, peers: Mapping[PeerId, PeerView], report: Upd
     if not starts_from_newest_weights(state, report) or not state.is_trusted(report.reducer):
         return False
     senders = report.included
+    if state.manifest.has_slices:
+        is_complete = {delta.peer for delta in senders} == roster.senders(state, report.fragment)
+        if not is_complete or report.reducer != state.host:
+            return False
     return all(delta_counts(state, peers, report.fragment, d.peer, d.delta_id) for d in senders)
 
 
@@ -88,6 +92,7 @@ def delta_counts(
         and is_for_this_term(state, delta_id)
         and is_open(state, fragment, delta_id, newest)
         and has_deltas_left(newest)
+        and (delta_id.round == state.open_round or not state.manifest.has_slices)
     )
 
 

@@ -42,7 +42,7 @@ from decentra.runs.initial_adapter import InitialAdapter, open_adapter
 from decentra.runs.initial_checkpoint import InitialWeights, new_run, read_fragment, write_run
 from decentra.runs.initial_model import InitialModel, new_model, open_pretrained, read_model_config
 from decentra.runs.initial_weights import adapter_weights, full_weights, sample_base_model
-from decentra.runs.rules import parse_early_rules, read_rules
+from decentra.runs.rules import parse_early_rules, read_rules, warn_of_unused_rules
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runtime import libraries
 
@@ -87,6 +87,7 @@ def create_run(
     is_full: bool = False,
     lora: Lora | None = None,
     sharing: Sharing | None = None,
+    rounds: int | None = None,
     config_file: Path | None = None,
     tokenizer: str | Path | None = None,
     chat_template: str | None = None,
@@ -103,6 +104,7 @@ def create_run(
         is_full: Train the weights of a pretrained model instead of an adapter.
         lora: The adapter's rank and targets.
         sharing: The expected peers, and their shares of a mixture.
+        rounds: With epochs, the slices that they are cut into. Otherwise the budget.
         config_file: From scratch: a config.json of transformers; default: a tiny Qwen3-MoE.
         tokenizer: From scratch: a tokenizer.json, or a model to take it from; default: bytes.
         chat_template: A Jinja template that replaces the tokenizer's.
@@ -135,6 +137,9 @@ def create_run(
         chosen["model"] = {**chosen["model"], "config": changes}
     early = parse_early_rules(chosen)
     chosen = merge_settings({"stop": _default_budget(early, model is not None)}, chosen)
+    if rounds is not None:
+        chosen = merge_settings(chosen, {"stop": {"rounds": rounds}})
+    warn_of_unused_rules(chosen)
 
     trained = None if model is None else open_adapter(model)
     if trained is not None:
@@ -187,11 +192,11 @@ def create_run(
 
 
 def _default_budget(rules: Manifest, is_pretrained: bool) -> Settings:
-    if not rules.stop.is_paced:
-        return {}
-    if rules.stop.epochs is not None or (is_pretrained and rules.dataset is None):
-        return {"epochs": defaults.EPOCHS, "peers": defaults.EXPECTED_PEERS}
-    return {"rounds": defaults.ROUNDS}
+    stop = rules.stop
+    has_own_rows = is_pretrained and rules.dataset is None
+    if rules.has_slices or (has_own_rows and not stop.has_budget):
+        return {"epochs": defaults.EPOCHS, "rounds": stop.num_slices}
+    return {} if stop.has_budget else {"rounds": defaults.ROUNDS}
 
 
 # ---------------------------------------------------------------- experts
@@ -334,7 +339,7 @@ def _defaults(
     elif sharing.placement is None:
         outer_loop = defaults.adapter(weights.num_parameters, rules)
         if rules.stop.epochs is not None:
-            outer_loop = merge_settings(outer_loop, defaults.PACED_ADAPTER)
+            outer_loop = merge_settings(outer_loop, defaults.SLICED_ADAPTER)
         lr = defaults.adapter_lr(size.hidden_size)
     else:
         outer_loop = defaults.EXPERT_ADAPTERS

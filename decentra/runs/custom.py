@@ -21,7 +21,7 @@ from decentra.models.hf.sanitiser import EXPORTED_TENSORS_FILE
 from decentra.models.shared import frozen_samples, shared_tensors
 from decentra.runs import defaults
 from decentra.runs.initial_checkpoint import InitialWeights, new_run, write_run
-from decentra.runs.rules import parse_early_rules, read_rules
+from decentra.runs.rules import parse_early_rules, read_rules, warn_of_unused_rules
 
 
 def create_custom_run(
@@ -64,6 +64,7 @@ def create_custom_run(
     options = {} if inner_steps is None else {"rounds": {"inner_steps": inner_steps}}
     is_adapter = 2 * weights.num_parameters < count_parameters(model)
     chosen = read_rules(run, None, options, settings or {})
+    warn_of_unused_rules(chosen)
     early = parse_early_rules(chosen)
     rules = merge_settings(
         defaults.adapter(weights.num_parameters, early) if is_adapter else defaults.ALL_WEIGHTS,

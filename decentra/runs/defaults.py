@@ -28,7 +28,6 @@ MAX_UPLOAD_S = 5.0  # of a dense delta of an adapter
 # ---------------------------------------------------------------- the budget
 
 EPOCHS = 3  # for a pretrained model on the peers' own rows
-EXPECTED_PEERS = 2
 ROUNDS = 1000  # from scratch, or on a public data set
 
 # ---------------------------------------------------------------- the inner loop
@@ -76,11 +75,10 @@ EXPERT_ADAPTERS: Settings = {
     "rounds": {"inner_steps": 5},
 }
 CUSTOM: Settings = {"outer": {"lr": 2}}  # over `ALL_WEIGHTS` or `adapter`, for own training loops
-# Over `adapter`, with a budget of epochs. A sum of deltas tolerates little staleness. So peers wait
-# for their round, and Adam forgets sooner: a small peer's last ten steps may span ten rounds.
-PACED_ADAPTER: Settings = {
+# Over `adapter`, with a budget of epochs. A sum of deltas tolerates little staleness. So Adam
+# forgets sooner: a small peer's last ten steps may span ten rounds.
+SLICED_ADAPTER: Settings = {
     "outer": {"lr": 2},
-    "rounds": {"inner_steps": 20, "overlap": False},
     "sft": {
         "per_device_train_batch_size": 4,
         "adam_beta1": 0.5,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ _TOML_HEADER = (
     "To change them make another run: --from this file.\n\n"
 )
 _COMPUTED_KEYS = ("nonce", "kind", "initial_checkpoint", "files", "file_sizes", "hub", "libraries")
+_KEYS_WITHOUT_SLICES = ("inner_steps", "overlap", "min_interval_s")
 _COMPUTED_MODEL_KEYS = ("layout", "num_experts", "is_pretrained", "has_new_adapter", "size")
 
 
@@ -56,11 +58,24 @@ def parse_early_rules(chosen: Settings) -> Manifest:
     return parse_config(Manifest, {key: chosen[key] for key in keys}, "init")
 
 
+def warn_of_unused_rules(chosen: Settings) -> None:
+    """Warns of settings that the organiser chose, and that a run with epochs does not have."""
+    unused = [key for key in _KEYS_WITHOUT_SLICES if key in chosen.get("rounds", {})]
+    if unused and parse_early_rules(chosen).has_slices:
+        warnings.warn(
+            f"rounds.{unused[0]} has no effect in a run with epochs, whose rounds wait for a slice "
+            "of every peer; --rounds sets their number",
+            stacklevel=3,
+        )
+
+
 def to_toml(manifest: Manifest) -> str:
     """Returns the contents of `run.toml`: the manifest without computed or unused keys."""
     rules = manifest.model_dump(mode="json", exclude=set(_COMPUTED_KEYS))
     for key in _COMPUTED_MODEL_KEYS:
         del rules["model"][key]
+    for key in _KEYS_WITHOUT_SLICES if manifest.has_slices else ():
+        del rules["rounds"][key]
     if manifest.model.num_experts == 1:
         del rules["placement"]
     if not manifest.is_from_scratch:

@@ -98,11 +98,15 @@ class FragmentFiles:
                 return FragmentFiles(self.fragment, ((entry, digest),), steps)
         return None
 
+    @property
+    def known(self) -> tuple[Checkpoint, ...]:
+        """All weights that the files lead to."""
+        after_steps = tuple((step.entry, step.weights) for step in self.steps)
+        return self.older + self.checkpoints + after_steps
+
     def weights_until(self, number: int) -> Digest | None:
         """Returns the newest weights on disk that are not newer than entry `number`."""
-        after_steps = tuple((step.entry, step.weights) for step in self.steps)
-        known = self.older + self.checkpoints + after_steps
-        candidates = [(entry, digest) for entry, digest in known if entry <= number]
+        candidates = [(entry, digest) for entry, digest in self.known if entry <= number]
         if not candidates:
             return None
         _, digest = max(candidates)

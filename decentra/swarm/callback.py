@@ -43,7 +43,7 @@ class SwarmCallback(TrainerCallback):
     Trainer(..., callbacks=[decentra.SwarmCallback(INVITE)]).train()
     ```
 
-    A trainer that has done more of its steps than the others waits for them, so all end together.
+    In a run with epochs each round takes a slice of its steps, so all trainers end together.
     Training stops when the run is over. The last evaluation and the last checkpoint have the run's
     weights. With `load_best_model_at_end`, the trainer ends with its own best checkpoint instead.
 
@@ -88,12 +88,11 @@ class SwarmCallback(TrainerCallback):
         has_trained = self.swarm is not None or state.global_step > 0
         if self.swarm is not None:
             self.swarm.leave()  # Ctrl-C interrupted an earlier `train()`
-        options = {"total_steps": state.max_steps} | self._options
+        num_rows = length_of(getattr(kwargs["train_dataloader"], "dataset", None))
+        options = {"total_steps": state.max_steps, "num_rows": num_rows} | self._options
         self.swarm = Swarm(self._invite, kwargs["model"], kwargs["optimizer"], **options)
         if self._stop_reason:
             self.swarm.stop(self._stop_reason)
-        dataset = getattr(kwargs["train_dataloader"], "dataset", None)
-        self.swarm.update_stats(num_rows=length_of(dataset))
         if self.evaluator is None:
             self.swarm.join()
         else:

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 
 from decentra.ids import FragmentId
 from decentra.ipc import messages
+from decentra.ipc.messages import Pace
 from decentra.ipc.sidecar_channel import SidecarChannel
 from decentra.models.shared import SharedModel, frozen_samples
-from decentra.protocol.pace import Pace
 from decentra.protocol.shards import ShardCursor, ShardGrant
 from decentra.runtime import activity
 from decentra.runtime.system import trim_memory
@@ -42,7 +42,6 @@ class _Conversation:
         step_limit: From `StepLimit`.
         evaluation: The request whose weights are in the model now.
         final_fragments: From `FinalWeights`.
-        reported_steps: The steps in the last report.
         reported_at: The `time.monotonic` of the last periodic report.
         memory_due_at: The `time.monotonic` from which the next `SpareMemory` is due.
     """
@@ -53,7 +52,6 @@ class _Conversation:
     step_limit: int | None = None
     evaluation: messages.EvaluationRequest | None = None
     final_fragments: tuple[FragmentId, ...] | None = None
-    reported_steps: int = 0
     reported_at: float = 0.0
     memory_due_at: float = 0.0
 
@@ -119,13 +117,8 @@ class SidecarSession:
         self._start_sidecar()
         self._wait()
 
-    def after_step(self, num_steps: int, steps_per_epoch: float | None) -> None:
-        """Reports the step, and serves all requests. It waits if the sidecar asks for that.
-
-        Args:
-            num_steps: The trainer's steps so far.
-            steps_per_epoch: None if the trainer does not wait when it is ahead of the others.
-        """
+    def after_step(self, num_steps: int) -> None:
+        """Reports the trainer's steps so far, and then works like `wait_for_step`."""
         now = time.monotonic()
         if now >= self._conversation.memory_due_at and num_steps >= MIN_STEPS_FOR_PEAK:
             self._conversation.memory_due_at = now + MEMORY_INTERVAL_S
@@ -133,9 +126,16 @@ class SidecarSession:
         if now > self._conversation.reported_at + REPORT_INTERVAL_S:
             self._conversation.reported_at = now
             self._send_report()
+        self.wait_for_step(num_steps)
+
+    def wait_for_step(self, num_steps: int) -> None:
+        """Serves all requests, and waits until the sidecar allows a step after so many."""
+        has_reported = False
         while self.ending is None:
-            must_wait = self._must_wait(num_steps, steps_per_epoch)
-            if must_wait and self._conversation.reported_steps != num_steps:
+            limit = self._conversation.step_limit
+            must_wait = limit is not None and num_steps >= limit and self.stop is None
+            if must_wait and not has_reported:
+                has_reported = True
                 self._send_report()
             event = self._receive(POLL_S if must_wait else 0.0)
             if event is not None:
@@ -219,11 +219,6 @@ class SidecarSession:
         unhandled_stop = self.stop_request if self.stop is None else None
         return self.channel.receive(wait_s, unhandled_stop, silent_since)
 
-    def _must_wait(self, num_steps: int, steps_per_epoch: float | None) -> bool:
-        limits = (self._conversation.step_limit, self.pace.max_steps(steps_per_epoch))
-        is_at_limit = any(limit is not None and num_steps >= limit for limit in limits)
-        return is_at_limit and self.stop is None
-
     @property
     def _is_finishing(self) -> bool:
         return self._completion is not None
@@ -251,6 +246,8 @@ class SidecarSession:
                 self.cursor.on_grant(event)
             case Pace():
                 self.pace = event
+                if not conversation.has_weights and event.budget_epochs is not None:
+                    self._send_report()  # its total of steps may follow from the epochs
             case messages.StepLimit():
                 conversation.step_limit = event.max_steps
             case messages.HoldSteps():
@@ -346,15 +343,11 @@ class SidecarSession:
         self.channel.send(completion)
 
     def _answer(self, number: int, *, is_replaced: bool = False) -> None:
-        report = self._make_report()
-        self._conversation.reported_steps = report.num_steps
-        self.channel.send(messages.RequestServed(number, report, is_replaced))
+        self.channel.send(messages.RequestServed(number, self._make_report(), is_replaced))
 
     def _send_spare_memory(self) -> None:
         num_bytes = spare_memory_bytes() if self._model.is_on_cpu else None
         self.channel.send(messages.SpareMemory(num_bytes))
 
     def _send_report(self) -> None:
-        report = self._make_report()
-        self._conversation.reported_steps = report.num_steps
-        self.channel.send(report)
+        self.channel.send(self._make_report())

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from decentra.config import parse_settings
+from decentra.config import merge_settings, parse_settings
 from decentra.config.prompt_format import PromptFormat
 from decentra.errors import ConfigError, DecentraError, ExitCode
 from decentra.ids import STATISTICS
@@ -66,13 +66,15 @@ class Swarm:
         parameters: The parameters to share. Default: all that have `requires_grad`.
         name: This peer's name. Two peers on one machine need different names.
         num_experts: How many experts of a mixture this peer trains. Default: the run's number.
-        total_steps: The optimizer steps that this loop will make. With it, all peers advance at
-            the same pace: one that is ahead waits inside its optimizer's step. Otherwise the model
-            forgets the data of a peer that finishes early. `batches` sets it for you.
+        total_steps: The optimizer steps that this loop will make. A run with epochs needs it: each
+            round takes a slice of them, and the loop waits for that round inside its optimizer's
+            step. `batches` sets it for you.
         steps_per_epoch: Instead of `total_steps`, for a loop that trains until `is_over`: the
             steps of one pass over its rows. The run's budget then says how many passes it makes.
-        wait_for_others: Wait for slower peers, also at the end, so that all have the same model.
-            If False, run ahead, and leave as soon as the others have this peer's last steps.
+        num_rows: The rows of this peer's data, for `decentra status`.
+        wait_for_others: Wait for slower peers at the end, so that all have the same model. If
+            False, leave as soon as the others have this peer's last steps. In a run with epochs
+            they get only whole slices then, and none before the first round: that is a trial.
         min_peers: `join` waits until the run has this many peers.
         timeout_s: How long the host may be silent. After that `join` raises and `finish` warns.
         prompt_format: `PreparedRows.prompt_format`, in which `decentra generate` then asks.
@@ -104,6 +106,7 @@ class Swarm:
         num_experts: int | None = None,
         total_steps: int | None = None,
         steps_per_epoch: float | None = None,
+        num_rows: int | None = None,
         wait_for_others: bool = True,
         min_peers: int = 1,
         timeout_s: float = 120.0,
@@ -115,7 +118,7 @@ class Swarm:
         self.held_out_loss: float | None = None
         self.held_out_curve: list[tuple[int, float]] = []
         self.initial_held_out_loss: float | None = None
-        self.stats = TrainingStats(prompt_format=prompt_format)
+        self.stats = TrainingStats(num_rows=num_rows, prompt_format=prompt_format)
         self._evaluated_round = 0
         for steps in (total_steps, steps_per_epoch):
             if steps is not None and not 1 <= steps < math.inf:
@@ -146,6 +149,8 @@ class Swarm:
         folder: str | Path,
         model: nn.Module,
         *,
+        peers: int | None = None,
+        rounds: int | None = None,
         inner_steps: int | None = None,
         parameters: Iterable[Tensor] | None = None,
         experts: str | None = None,
@@ -157,7 +162,11 @@ class Swarm:
         Args:
             folder: The new run's folder.
             model: Its weights are the run's first weights.
-            inner_steps: Optimizer steps of each peer between two exchanges. Default: 50, or 5 for
+            peers: Nothing is merged before so many peers have come.
+            rounds: Makes a run with epochs: each peer's steps are cut into so many slices, and each
+                round waits for all peers. Give it if they have different data. Without it nobody
+                waits, and the model forgets the data of a peer that finishes early.
+            inner_steps: Without `rounds`, the steps between two exchanges. Default: 50, or 5 for
                 an adapter on a frozen model.
             parameters: The parameters to share. Default: all that have `requires_grad`.
             experts: The name of the modules that hold a mixture's experts, such as "experts". Each
@@ -174,13 +183,16 @@ class Swarm:
 
         if any(map(is_sharded, model.parameters())):
             raise ConfigError("the model is sharded: create the run before you call fully_shard")
+        stop = {} if peers is None else {"peers": peers}
+        if rounds is not None:
+            stop |= {"epochs": 1, "rounds": rounds}
         create_custom_run(
             Path(folder),
             model,
             parameters=parameters,
             experts=experts,
             inner_steps=inner_steps,
-            settings=parse_settings(settings),
+            settings=merge_settings({"stop": stop}, parse_settings(settings)),
             files=collect_model_files(model, tokenizer),
         )
 
@@ -215,12 +227,18 @@ class Swarm:
         return self._session.seed
 
     @property
-    def epochs(self) -> float:
-        """This peer's place in its rows, given `steps_per_epoch`. Known after `join`.
+    def next_step(self) -> int:
+        """The number of this peer's next step, from 0. Known after `join`.
 
-        It follows from the run's log, so a restarted or late peer does not begin at 0.
+        In a run with epochs it follows from the round. So a restarted peer does not begin at 0,
+        and after a rollback it goes back.
         """
-        return self._place or 0.0
+        return self._session.pace.step_offset + self._counter.num_steps
+
+    @property
+    def is_inside_slice(self) -> bool:
+        """Whether this peer has begun a slice, which it would train again if it left now."""
+        return self._session.pace.slice_start not in (None, self.next_step)
 
     @property
     def progress(self) -> float:
@@ -228,7 +246,10 @@ class Swarm:
 
         With a budget of epochs it follows this peer's own steps. Without a budget it is 0.
         """
-        return self._session.pace.progress_at(self._place)
+        pace = self._session.pace
+        if self._sliced_steps is None:
+            return pace.clock.progress or 0.0
+        return min(1.0, self.next_step / self._sliced_steps - pace.num_spent_budgets)
 
     def describe_progress(self) -> str:
         """Returns a bar with the run's progress and time left; "" if the run has no budget."""
@@ -283,6 +304,7 @@ class Swarm:
         try:
             with activity.step("waiting for the run's weights and its peers"):
                 self._session.begin()
+                self._wait_for_step()
         except BaseException:
             self.leave()
             raise
@@ -353,19 +375,23 @@ class Swarm:
     # Training.
 
     def batches(self, loader: Iterable[Batch], num_steps: int | None = None) -> Iterator[Batch]:
-        """Yields the batches of `loader`, epoch after epoch, at the same pace as the other peers.
+        """Yields the batches of `loader`, epoch after epoch.
 
         Args:
             loader: Any iterable. `set_epoch` of a `DistributedSampler` is called for you.
-            num_steps: End after so many optimizer steps. Default: after one epoch, for which the
-                pace assumes one step for each batch.
+            num_steps: End after so many optimizer steps; in a run with epochs, when the rounds
+                have taken so many. Default: after one epoch, with one step for each batch.
         """
-        last_step = None if num_steps is None else self._counter.num_steps + num_steps
+        last_step: float | None = None if num_steps is None else self._counter.num_steps + num_steps
         num_batches = length_of(loader)
         self._total_steps = self._total_steps or num_steps or None
-        if self._paced_steps_per_epoch is None:
-            self._steps_per_epoch = num_batches or None
-        self.update_stats(num_rows=length_of(getattr(loader, "dataset", None)))
+        if self._total_steps is None:
+            self._steps_per_epoch = self._steps_per_epoch or num_batches or None
+        num_rows = length_of(getattr(loader, "dataset", None))
+        self.update_stats(num_rows=self.stats.num_rows or num_rows)
+        self._wait_for_step()
+        if num_steps and num_steps == self._sliced_steps and self._waits_for_others:
+            last_step = math.inf  # slices that are rolled back have to be trained again
         epoch = 0
         while True:
             sampler: Any = getattr(loader, "sampler", None)
@@ -427,7 +453,9 @@ class Swarm:
         Returns:
             True once the condition holds; False if the training is over before that.
         """
-        return self._session.serve_until(condition)
+        has_held = self._session.serve_until(condition)
+        self._wait_for_slice()
+        return has_held
 
     # Evaluation.
 
@@ -497,6 +525,7 @@ class Swarm:
         finally:
             num_rounds = self._session.metrics.get("rounds", 0)
             self._evaluations.record(began_at, time.monotonic(), num_rounds)
+        self._wait_for_slice()
 
     @contextmanager
     def initial_weights(self) -> Iterator[bool]:
@@ -507,19 +536,33 @@ class Swarm:
         """
         with self._session.run_weights() as has_run_weights:
             yield has_run_weights and self._session.evaluated_round == 0
+        self._wait_for_slice()
 
     # Internals.
 
     @property
-    def _paced_steps_per_epoch(self) -> float | None:
-        """A loop's own total is spread over the run's budget."""
-        if self._steps_per_epoch is not None or self._total_steps is None:
-            return self._steps_per_epoch
-        return self._total_steps / (self._session.pace.budget_epochs or 1.0)
+    def _sliced_steps(self) -> int | None:
+        """The steps that a run with epochs cuts into slices; None in others, or if unknown."""
+        epochs = self._session.pace.budget_epochs
+        if epochs is None:
+            return None
+        if self._steps_per_epoch is None:
+            return self._total_steps
+        return math.ceil(epochs * self._steps_per_epoch)
 
     @property
-    def _place(self) -> float | None:
-        return self._session.pace.epochs_after(self._counter.num_steps, self._paced_steps_per_epoch)
+    def _lacks_total(self) -> bool:
+        return self._session.pace.budget_epochs is not None and self._sliced_steps is None
+
+    def _wait_for_step(self) -> None:
+        """A loop that has not said its total yet may still do so in `batches`."""
+        if self._session.channel.is_open and not self._lacks_total:
+            self._session.wait_for_step(self._counter.num_steps)
+
+    def _wait_for_slice(self) -> None:
+        """The slice may have been withdrawn while other requests were served."""
+        if self._sliced_steps is not None:
+            self._wait_for_step()
 
     def _register_hooks(self) -> None:
         model = self._model.model
@@ -537,15 +580,19 @@ class Swarm:
     def _after_step(self, num_tokens: int | None = None) -> None:
         if self._session.ending is not None:
             return
+        if self._lacks_total:
+            raise ConfigError(
+                "this run cuts each peer's steps into slices, so it needs their number: write "
+                "Swarm(..., total_steps=N), or loop over swarm.batches(loader, num_steps=N)"
+            )
         if self._model.optimizer is not None:
             self.update_stats(learning_rate=self._model.optimizer.param_groups[0].get("lr"))
         self._counter.count_step(self._session.channel.ranks.num_ranks, num_tokens)
         if self._steps_per_epoch is not None:
-            self.update_stats(epochs=self.epochs)
+            self.update_stats(epochs=self.next_step / self._steps_per_epoch)
         if self._session.channel.is_open:
-            steps_per_epoch = self._paced_steps_per_epoch if self._waits_for_others else None
             with activity.step("waiting for the round"):
-                self._session.after_step(self._counter.num_steps, steps_per_epoch)
+                self._session.after_step(self._counter.num_steps)
         self._model.overwrites.remember()
 
     def _exchange_last_steps(self) -> None:
@@ -579,7 +626,8 @@ class Swarm:
             num_tokens=self._counter.num_tokens,
             expert_tokens=dict(self.expert_tokens),
             loss=_as_float(self.loss),
-            steps_per_epoch=self._paced_steps_per_epoch,
+            total_steps=self._sliced_steps,
+            has_own_end=not self._waits_for_others,
             held_out_loss=_as_float(self.held_out_loss),
             initial_held_out_loss=_as_float(self.initial_held_out_loss),
             held_out_round=self._evaluated_round,

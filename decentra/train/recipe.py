@@ -13,15 +13,14 @@ from typing import Any
 from trl import SFTConfig
 
 from decentra.config import PeerConfig
+from decentra.errors import ConfigError
 from decentra.runs.identity import identify
 from decentra.runs.loading import print_adoption_notice
 from decentra.runs.peer_state import expected_share_size
 from decentra.train import fetch_run
 from decentra.train.public_rows import PublicRows
 from decentra.train.schedule import DEFAULT_SCHEDULER
-from decentra.train.trainer import PretrainingTrainer, SwarmTrainer
-
-ENDLESS_STEPS = 1_000_000_000  # the end of the run stops the trainer
+from decentra.train.trainer import ENDLESS_STEPS, PretrainingTrainer, SwarmTrainer
 
 
 def make_trainer(
@@ -39,6 +38,11 @@ def make_trainer(
         DataError: The data cannot be read, or no row is usable.
     """
     run = fetch_run(invite, trust_tokenizer=peer.trust_tokenizer)
+    if run.manifest.has_slices and "num_train_epochs" in peer.sft and swarm_options is not None:
+        raise ConfigError(
+            f"num_train_epochs: all peers make the run's {run.manifest.stop.epochs:g} epochs; "
+            "leave it out, or try your machine with --max-steps"
+        )
     if peer.data:
         prepared = run.prepare_rows(peer.data, peer.sft, peer.columns)
         print(prepared.report, file=sys.stderr)

@@ -33,6 +33,7 @@ from decentra.train.expert_tokens import ExpertTokensCallback
 from decentra.train.run import Run
 from decentra.train.schedule import ProgressScheduler
 
+ENDLESS_STEPS = 1_000_000_000  # the end of the run stops the trainer
 MIN_EPOCH_STEPS = 15  # fewer rows repeat within an epoch, so that a handful of facts is learnt
 
 Row = dict[str, Any]
@@ -100,13 +101,18 @@ class SwarmTrainer(SFTTrainer):
             if self.args.max_steps < 0:  # the Trainer cannot count the epochs of an endless stream
                 self.args.max_steps = math.ceil(self.args.num_train_epochs * num_steps)
 
+        self._own_steps = math.inf  # it leaves at the end of the slice that has the last of them
         self.swarm_callback = None
         if swarm_options is not None:
             self._warn_of_other_step_size()
+            if self.manifest.has_slices:
+                self._own_steps = self.args.max_steps
+                self.args.max_steps = ENDLESS_STEPS
             self.swarm_callback = SwarmCallback(
                 run.invite,
                 evaluator=make_evaluator(self, self.manifest),
                 total_steps=None,
+                num_rows=None if stream else len(self.train_dataset),
                 steps_per_epoch=self.steps_per_epoch,
                 prompt_format=prompt_format,
                 **swarm_options,
@@ -190,9 +196,7 @@ class SwarmTrainer(SFTTrainer):
         """Returns the peer's steps in the whole run and the progress, after `num_steps` here."""
         if self.swarm is None:
             return num_steps, num_steps / self.args.max_steps
-        if self.steps_per_epoch is not None:
-            num_steps = round(self.swarm.epochs * self.steps_per_epoch)
-        return num_steps, self.swarm.progress
+        return self.swarm.next_step, self.swarm.progress
 
     def _stream_rows(self) -> Iterator[Row]:
         swarm = self.swarm
@@ -200,10 +204,21 @@ class SwarmTrainer(SFTTrainer):
             return shuffled_rows(self.train_dataset, self.args.seed, first_row=0)
         if self.stream is not None:
             return self.stream(swarm)
-        swarm.update_stats(num_rows=len(self.train_dataset))
         seed = swarm.seed if self.args.data_seed is None else self.args.data_seed
-        first_step, _ = self._position(0)
-        return shuffled_rows(self.train_dataset, seed, first_step * self.rows_per_step)
+        if not self.manifest.has_slices:  # a peer that starts again reads in another order
+            num_rounds = int(swarm.metrics().get("swarm/rounds", 0))
+            return shuffled_rows(self.train_dataset, seed + num_rounds, first_row=0)
+        return self._rows_of_slices(swarm, seed)
+
+    def _rows_of_slices(self, swarm: Swarm, seed: int) -> Iterator[Row]:
+        """Yields the rows of each step that the run asks for, also if it goes back or skips."""
+        expected_step = None
+        while self.state.global_step < self._own_steps or swarm.is_inside_slice:
+            if swarm.next_step != expected_step:
+                rows = shuffled_rows(self.train_dataset, seed, swarm.next_step * self.rows_per_step)
+                self.lr_scheduler.refresh()
+            expected_step = swarm.next_step + 1
+            yield from islice(rows, self.rows_per_step)
 
 
 class PretrainingTrainer(SwarmTrainer):

@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 import torch
+from decentra.protocol.pace import Pace
 from torch import Tensor
 
 from decentra.deltas.fragments.layout import Layout
 from decentra.ids import FragmentId, experts_of
 from decentra.ipc.trainer_proxy import TrainerProgress, TrainerTotals
-from decentra.protocol.pace import Pace
 
 T = TypeVar("T")
 

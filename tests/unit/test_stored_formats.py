@@ -20,7 +20,7 @@ from decentra.deltas.fragments.layout import build_layout
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.protocol import log
-from decentra.protocol.messages import ResumePoint, Role, Term
+from decentra.protocol.messages import DataSize, ResumePoint, Role, Term
 from decentra.protocol.shards import DealtShard
 from decentra.storage.fragment_store import digest_of_weights
 from tests.digests import fake_digest
@@ -56,7 +56,8 @@ ENTRIES: list[log.Entry] = [
     log.Declared(ANNA, PromptFormat("chat")),
     log.Dealt((DealtShard(0, ANNA, 7), DealtShard(1, ANNA))),
     log.Commit((log.CommittedDelta(ANNA, "process", 1, 9),), (UPDATE,)),
-    log.Advanced(0.25),
+    log.Started(),
+    log.Participant("anna", "invite", DataSize(60, 45)),
     log.Rollback(((DENSE, fake_digest("w0")),), "back"),
     log.Revocation(ANNA, "it lied"),
     log.Stopping("enough"),

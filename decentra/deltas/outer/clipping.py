@@ -7,9 +7,8 @@ to `outer.max_weight`. Then the delta's weight is lowered until its *influence* 
     1      if it is unrelated to theirs,
     1 / 2  if it opposes them.
 
-Where peers count by tokens, influence is weight times length. Bounding each factor by itself is
-not enough: twice the weight and twice the length outweigh three honest peers. Where peers keep
-pace, one with more rows makes more steps, so the length is taken per step.
+Influence is weight times length. Bounding each factor by itself is not enough: twice the weight and
+twice the length outweigh three honest peers. A run with epochs is bounded by `slices` instead.
 
 An honest peer with unusual data still counts. A median needs three trainers; with fewer, only
 `protocol.limits` bounds the update. Trials: tests/bench/LOG.md, 26 and 27 December 2026.
@@ -43,8 +42,6 @@ COSINE_NOISE = 0.02
 NUM_REMEMBERED = 3  # deltas of each trainer
 # A delta that keeps more of its weight than this is not reported as clipped.
 NOTABLE_FRACTION = 0.6
-# A delta's length grows with this power of its steps: between a random walk and a straight line.
-STEPS_EXPONENT = 0.75
 TINY = 1e-30
 
 
@@ -55,34 +52,22 @@ class WeightedDelta:
     Attributes:
         delta: The peer's live weights minus the run's.
         tokens: The tokens behind the delta, for each of the fragment's parts.
-        num_steps: The optimizer steps behind it; None in a round whose peers count by tokens.
-        steps_per_epoch: The amount of data that the peer claims; 0 if it counts no epochs.
-        weights: The weight of each part, in the unit of `claim`. Default: the claim.
+        weights: The weight of each part in a mean. Default: its tokens.
+        fractions: In a round of slices, how much of each part goes into the sum.
         is_clipped: Whether it weighs notably less than the peer claims.
         packet: The delta as its peer encoded it.
     """
 
     delta: DecodedPacket
     tokens: tuple[int, ...]
-    num_steps: int | None = None
-    steps_per_epoch: float = 0.0
     weights: tuple[float, ...] = ()
+    fractions: tuple[float, ...] = ()
     is_clipped: bool = False
     packet: bytes = field(default=b"", repr=False)
 
-    def claim(self, part: int) -> int:
-        """Returns the steps, or else the tokens, that trained the part with this index."""
-        if self.num_steps is None or not self.tokens[part]:
-            return self.tokens[part]
-        return self.num_steps
-
     def weight(self, part: int) -> float:
-        """Returns how much of a part's claim counts."""
-        return self.weights[part] if self.weights else self.claim(part)
-
-    def kept_fraction(self, part: int) -> float:
-        """Returns the fraction of a trained part that clipping has left."""
-        return self.weight(part) / self.claim(part)
+        """Returns the weight of the part with this index."""
+        return self.weights[part] if self.weights else self.tokens[part]
 
 
 @dataclass(frozen=True)
@@ -105,8 +90,6 @@ class _Measured:
 
     num_tokens: int
     norms_T: Tensor
-    num_steps: int
-    steps_per_epoch: float
 
     @property
     def norm(self) -> float:
@@ -116,10 +99,6 @@ class _Measured:
     def has_trained(self) -> bool:
         return self.num_tokens > 0 and self.norm > TINY
 
-    @property
-    def norms_per_step_T(self) -> Tensor:
-        return self.norms_T / math.pow(max(1, self.num_steps), STEPS_EXPONENT)
-
 
 @dataclass(frozen=True)
 class _PartWeights:
@@ -127,7 +106,7 @@ class _PartWeights:
 
     Attributes:
         tokens: The tokens that count for each peer.
-        weights: Each peer's weight, in tokens or steps.
+        weights: Each peer's weight, in tokens.
         step_fraction: See `ClippedDeltas`.
     """
 
@@ -155,21 +134,21 @@ def _sizes(fragment: Fragment) -> Tensor:
 
 
 @dataclass(frozen=True)
-class _UsualLength:
+class UsualLength:
     """The median length of the trainers' deltas in one part, and that of each tensor."""
 
     norm: float
     norms_T: Tensor
 
     @staticmethod
-    def of(part: Fragment, votes: Sequence[Tensor], min_rms: float = 0.0) -> _UsualLength:
+    def of(part: Fragment, votes: Sequence[Tensor], min_rms: float = 0.0) -> UsualLength:
         norms_PT = torch.stack(list(votes))
         median_norm = float(norms_PT.norm(dim=1).median())
         norm = max(median_norm, min_rms * math.sqrt(part.num_elements))
         # A sparse codec leaves some tensors out, so each may have at least its share of the length.
         even_norms_T = norm * (_sizes(part) / part.num_elements).sqrt()
         norms_T = torch.maximum(norms_PT.median(dim=0).values, even_norms_T)
-        return _UsualLength(norm, TENSOR_SLACK * norms_T)
+        return UsualLength(norm, TENSOR_SLACK * norms_T)
 
     def ratio(self, norms_T: Tensor) -> float:
         """Returns how many times longer a delta is, as a whole or in its longest tensor."""
@@ -199,35 +178,23 @@ class Clipper:
         for peer in self._history.keys() - set(trainers):
             del self._history[peer]
 
-    def clip(
-        self, deltas: Mapping[PeerId, WeightedDelta], min_step_rms: float = 0.0
-    ) -> ClippedDeltas:
-        """Returns the deltas with bounded weights and tokens.
-
-        Args:
-            deltas: The deltas of this round, with what their senders claim.
-            min_step_rms: The median step counts as at least this long. Peers that know their few
-                rows by heart hardly move, and are no measure of one that still learns.
-        """
+    def clip(self, deltas: Mapping[PeerId, WeightedDelta]) -> ClippedDeltas:
+        """Returns a round's deltas with bounded weights and tokens."""
         measured, directions_N = self._measure(deltas)
         for peer, measured_parts in measured.items():
             self._history.setdefault(peer, deque(maxlen=NUM_REMEMBERED)).append(measured_parts)
         cosine_sums = self._cosine_sums(deltas, measured, directions_N)
-        counts_steps = any(delta.num_steps is not None for delta in deltas.values())
 
         parts = []
         for index in range(len(self.fragment.parts)):
             in_part = {peer: measured[peer][index] for peer in deltas}
             caps = _influence_caps(deltas, cosine_sums[index])
-            if counts_steps:
-                parts.append(self._weigh_steps(index, in_part, caps, min_step_rms))
-            else:
-                parts.append(self._weigh_tokens(index, in_part, caps))
+            parts.append(self._weigh_tokens(index, in_part, caps))
 
         clipped = {}
         for peer, delta in deltas.items():
             weights = tuple(part.weights[peer] for part in parts)
-            claims = [delta.claim(index) for index, part in enumerate(measured[peer]) if part.norm]
+            claims = [delta.tokens[index] for index, part in enumerate(measured[peer]) if part.norm]
             clipped[peer] = replace(
                 delta,
                 tokens=tuple(part.tokens[peer] for part in parts),
@@ -236,41 +203,10 @@ class Clipper:
             )
         return ClippedDeltas(clipped, step_fraction=min(part.step_fraction for part in parts))
 
-    def _weigh_steps(
-        self,
-        index: int,
-        deltas: Mapping[PeerId, _Measured],
-        caps: Mapping[PeerId, float],
-        min_step_rms: float,
-    ) -> _PartWeights:
-        """Weighs one part of the deltas of peers that keep pace."""
-        tokens = {peer: delta.num_tokens for peer, delta in deltas.items()}
-        weights = {}
-        for peer, delta in deltas.items():
-            weights[peer] = delta.num_steps if delta.has_trained else 0.0
-        histories = self._votes(index)
-        if len(histories) < MIN_VOTERS:
-            return _PartWeights(tokens, weights)
-
-        votes = [history[-1] for history in histories]
-        step_norms = [vote.norms_per_step_T for vote in votes]
-        usual = _UsualLength.of(self.fragment.parts[index], step_norms, min_step_rms)
-        # A trainer's last delta before it waits may have only a few steps.
-        most_steps = [max(vote.num_steps for vote in history) for history in histories]
-        max_steps = self.max_weight * max(1, median_high(most_steps))
-        max_steps_per_epoch = self.max_weight * median_high(vote.steps_per_epoch for vote in votes)
-        for peer, delta in deltas.items():
-            counted = min(weights[peer], max_steps)
-            if 0 < max_steps_per_epoch < delta.steps_per_epoch:
-                num_epochs = delta.num_steps / delta.steps_per_epoch
-                counted = min(counted, num_epochs * max_steps_per_epoch)
-            weights[peer] = counted * min(1.0, caps[peer] / usual.ratio(delta.norms_per_step_T))
-        return _PartWeights(tokens, weights)
-
     def _weigh_tokens(
         self, index: int, deltas: Mapping[PeerId, _Measured], caps: Mapping[PeerId, float]
     ) -> _PartWeights:
-        """Weighs one part of the deltas of peers that train as fast as they can."""
+        """Weighs one part of the deltas."""
         histories = self._votes(index)
         if len(histories) >= MIN_VOTERS:
             votes = [history[-1] for history in histories]
@@ -307,8 +243,7 @@ class Clipper:
             pairs = zip(self._split(delta.delta.dense()), self._split(directions_N), strict=True)
             for index, (values_n, directions_n) in enumerate(pairs):
                 norms_T = tensor_norms(values_n, self.fragment.parts[index])
-                num_steps = delta.num_steps or 0
-                part = _Measured(delta.tokens[index], norms_T, num_steps, delta.steps_per_epoch)
+                part = _Measured(delta.tokens[index], norms_T)
                 measured[peer].append(part)
                 if part.has_trained:
                     directions_n.add_(values_n, alpha=1 / part.norm)
@@ -342,18 +277,27 @@ def _influence_caps(
 ) -> dict[PeerId, float]:
     """Returns the largest influence that each delta may have, by its agreement with the others."""
     caps = dict.fromkeys(peers, MAX_INFLUENCE)
-    num_others = len(cosine_sums) - 1
-    if num_others < 1:
-        return caps
-    total = sum(cosine_sums.values())
-    for peer, own_sum in cosine_sums.items():
-        with_others = own_sum / num_others
-        among_others = (total - 2 * own_sum) / max(1, num_others * (num_others - 1))
-        # Near an optimum, peers with different data all oppose each other; none stands out then.
-        advantage = with_others - min(among_others, 0.0)
+    for peer, (advantage, among_others) in compare_directions(cosine_sums).items():
         agreement = advantage / max(abs(among_others), COSINE_NOISE)
         caps[peer] = MAX_INFLUENCE ** min(max(2 * agreement, -1.0), 1.0)
     return caps
+
+
+def compare_directions(cosine_sums: Mapping[PeerId, float]) -> dict[PeerId, tuple[float, float]]:
+    """Returns how well each delta agrees with the others, and their mean cosine with each other.
+
+    Args:
+        cosine_sums: The sum of each delta's cosines with the other deltas.
+    """
+    num_others = len(cosine_sums) - 1
+    total = sum(cosine_sums.values())
+    results = {}
+    for peer, own_sum in cosine_sums.items() if num_others else ():
+        with_others = own_sum / num_others
+        among_others = (total - 2 * own_sum) / max(1, num_others * (num_others - 1))
+        # Near an optimum, peers with different data all oppose each other; none stands out then.
+        results[peer] = (with_others - min(among_others, 0.0), among_others)
+    return results
 
 
 def _clip_tokens(
@@ -365,7 +309,7 @@ def _clip_tokens(
 ) -> _PartWeights:
     """Lowers each weight until the delta's influence is within its cap."""
     usual_tokens = median_low(vote.num_tokens for vote in votes)
-    usual = _UsualLength.of(part, [vote.norms_T for vote in votes])
+    usual = UsualLength.of(part, [vote.norms_T for vote in votes])
     counted = {}
     for peer, delta in deltas.items():
         counted[peer] = min(delta.num_tokens, int(max_weight * usual_tokens))

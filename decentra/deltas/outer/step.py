@@ -10,7 +10,7 @@ So an outer learning rate of 1 gives the mean, a higher one approaches the sum, 
 applied more than once. In pretraining, `aggregation.stretch` goes between the two lines. DiLoCo has
 Nesterov momentum in its place, which did worse in our trials (tests/bench/LOG.md).
 
-Among peers that keep pace (`protocol.clock`), one with more rows has a longer delta already, and a
+In a round of slices (`protocol.roster`), a peer with more rows has a longer delta already, and a
 weighted mean would count its rows twice. Their deltas are added up, to about what one machine
 would have made of all rows. But if each has gone the whole of a common way, the sum overshoots. So,
 much as in Adasum (arXiv 2006.02924),
@@ -83,17 +83,19 @@ def make_update(
     residual: bytes = b"",
     step_fraction: float = 1.0,
     limit: Magnitude | None = None,
+    is_last: bool = False,
 ) -> EncodedUpdate:
     """Makes the outer step, and encodes it.
 
     Args:
         fragment: The fragment that the deltas belong to.
         manifest: The run, with its outer learning rate and codecs.
-        deltas: Each peer's delta and weight.
+        deltas: Each peer's delta and weight, in the order in which they are added.
         active_fraction: If trainers take turns, the fraction of them whose turn it is.
         residual: The residual of the previous update, which is added to this one.
         step_fraction: The factor by which `Clipper` shortens the step.
         limit: The step is shortened further until the decoded update is within this.
+        is_last: No update follows that could bring a residual.
 
     Raises:
         TrainingError: The step is not finite.
@@ -101,6 +103,7 @@ def make_update(
     update_N = _outer_step(fragment, manifest, deltas, active_fraction)
     lone, *others = deltas.values()
     is_lone = not others and bool(lone.packet) and torch.equal(update_N, lone.delta.dense())
+    is_lone = is_lone and not (is_last and residual)
     if is_lone and step_fraction == 1:
         magnitude = magnitude_of(update_N, fragment)
         if magnitude.ratio_to(limit) <= 1 - TOLERANCE:
@@ -113,7 +116,7 @@ def make_update(
         carried.add_to(update_N, 1.0)
     delta_codecs = [deltas[peer].delta.codec for peer in sorted(deltas)]
     codec = _codec_of_update(fragment, manifest, delta_codecs)
-    if is_lone and codec != EXACT_CODEC:
+    if (is_lone or is_last) and codec != EXACT_CODEC:
         codec = FINE_CODEC
 
     # A codec changes the length, so it is the decoded update that is measured.
@@ -151,11 +154,11 @@ def _outer_step(
     """Returns the step, fp32 [N]. Each expert of the fragment has weights of its own."""
     outer = manifest.outer_optimizer_of(fragment.id)
     is_stretched = outer.rule == "orthogonal" and manifest.kind is RunKind.RECIPE
-    parts_by_peer = {peer: _parts_of(deltas[peer].delta, fragment) for peer in deltas}
+    parts_by_peer = {peer: parts_of(deltas[peer].delta, fragment) for peer in deltas}
 
     step_N = torch.zeros(fragment.num_elements)
     for index, (start, length) in enumerate(fragment.spans):
-        counted = {peer: deltas[peer] for peer in sorted(deltas) if deltas[peer].weight(index)}
+        counted = {peer: delta for peer, delta in deltas.items() if delta.weight(index)}
         if not counted:
             continue
         total_weight = sum(delta.weight(index) for delta in counted.values())
@@ -164,13 +167,13 @@ def _outer_step(
         parts = {peer: parts_by_peer[peer][index] for peer in counted}
         step_n = step_N[start : start + length]
 
-        if any(delta.num_steps is None for delta in counted.values()):
+        if not all(delta.fractions for delta in counted.values()):
             for peer, part in parts.items():
                 part.add_to(step_n, weights[peer])
             # This is min(lr, 1 / max w_p), so that no delta is applied more than once.
             factor = active_fraction * outer.lr / max(1.0, outer.lr * largest)
         else:
-            kept = {peer: delta.kept_fraction(index) for peer, delta in counted.items()}
+            kept = {peer: delta.fractions[index] for peer, delta in counted.items()}
             overlap = _add_up(step_n, parts, kept)
             # `stretch` expects the length of a mean.
             factor = outer.lr * largest if is_stretched else outer.lr / max(outer.lr, overlap)
@@ -200,7 +203,8 @@ def _add_up(
     return float(total_n @ total_n) / sum_of_squares if sum_of_squares else 1.0
 
 
-def _parts_of(delta: DecodedPacket, fragment: Fragment) -> list[DecodedPacket]:
+def parts_of(delta: DecodedPacket, fragment: Fragment) -> list[DecodedPacket]:
+    """Returns a delta for each expert of a fragment, or the whole one."""
     return delta.split(fragment.spans) if len(fragment.parts) > 1 else [delta]
 
 
@@ -215,6 +219,8 @@ def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = F
     if fragment.module == STATISTICS:
         return EXACT_CODEC
     codec = manifest.codec_name
+    if is_last and manifest.has_slices and codec != EXACT_CODEC:
+        return FINE_CODEC
     if is_last and codec in COARSE_CODECS:
         return DENSE_CODEC
     # int2 has no zero. In a block that spans two rows, it would move embeddings of unseen tokens.

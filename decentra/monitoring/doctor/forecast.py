@@ -15,6 +15,7 @@ from decentra.deltas.fragments.layout import LARGE_MODEL_ELEMENTS, Fragment, Lay
 from decentra.deltas.outer.step import DENSE_CODEC, codec_of_deltas
 from decentra.ids import experts_of
 from decentra.monitoring.doctor.finding import format_gib
+from decentra.protocol.coordination.clock import DEFAULT_PEERS
 
 FLOAT_BYTES = 4
 BYTES_PER_WEIGHT = {32: 4.0, 16: 2.0, 8: 1.01, 4: 0.5625}  # with their scales
@@ -372,7 +373,9 @@ def expected_peers(manifest: Manifest) -> int:
     """Returns the number of trainers that the run was made for, or a usual one."""
     if manifest.placement.num_shares is not None:
         return manifest.placement.num_shares
-    return manifest.stop.peers if manifest.model.is_pretrained else USUAL_NUM_PEERS
+    return (
+        (manifest.stop.peers or DEFAULT_PEERS) if manifest.model.is_pretrained else USUAL_NUM_PEERS
+    )
 
 
 def _with_rounds(manifest: Manifest, **changes: float) -> Manifest:
@@ -397,7 +400,7 @@ def with_round_defaults(manifest: Manifest, layout: Layout) -> Manifest:
     longest_round_s = max(min_interval_s, round(last_round_bytes / up_bytes_per_s, 1))
     return _with_rounds(
         manifest,
-        min_interval_s=min_interval_s if rounds.overlap else 0.0,
+        min_interval_s=min_interval_s if rounds.overlap and not manifest.has_slices else 0.0,
         straggler_timeout_s=max(rounds.straggler_timeout_s, longest_round_s),
     )
 

@@ -10,11 +10,12 @@ from decentra.peer.disk_watch import DiskWatch
 from decentra.peer.network.links import Traffic
 from decentra.peer.network.routes import RouteWatch
 from decentra.peer.network.session import ServiceSession
+from decentra.peer.reducing.reducer import Reducer
 from decentra.peer.sending.delta_sender import DeltaSender
+from decentra.peer.sending.slice_sender import SliceSender
 from decentra.peer.weights.replica import Replica
 from decentra.protocol.bounds import clamp_count, clamp_rate, loss_or_none
 from decentra.protocol.messages import Counters, Heartbeat, Hello, PeerView
-from decentra.protocol.pace import AHEAD_STATE
 
 
 class HeartbeatSender:
@@ -30,7 +31,8 @@ class HeartbeatSender:
         replica: Replica,
         traffic: Traffic,
         trainer: TrainerProxy | None,
-        sender: DeltaSender | None,
+        sender: DeltaSender | SliceSender | None,
+        reducer: Reducer,
         disk_watch: DiskWatch,
         routes: RouteWatch | None = None,
     ) -> None:
@@ -39,6 +41,7 @@ class HeartbeatSender:
         self._traffic = traffic
         self._trainer = trainer
         self._sender = sender
+        self._reducer = reducer
         self._disk_watch = disk_watch
         self._routes = routes
 
@@ -53,7 +56,8 @@ class HeartbeatSender:
             is_done=self._sender is not None and self._sender.has_sent_all,
             failed_peers=tuple(sorted(filter(view.state.is_trusted, failed_peers))),
             stuck_weights=self._replica.stuck_weights() if view.is_host else (),
-            is_leaving=self._is_leaving,
+            data_size=self._sender.data_size if isinstance(self._sender, SliceSender) else None,
+            delivered=self._reducer.delivered(),
         )
         self._session.send(heartbeat)
 
@@ -111,11 +115,6 @@ class HeartbeatSender:
             num_reduced_fragments=len(view.fragments_to_reduce()),
         )
 
-    @property
-    def _is_leaving(self) -> bool:
-        trainer = self._trainer
-        return trainer is not None and trainer.is_finished and not trainer.waits_for_others
-
     def _describe_state(self) -> str:
         if self._disk_watch.is_full:
             return "disk full; its work waits"
@@ -125,8 +124,8 @@ class HeartbeatSender:
             state = "storing"
         elif self._sender.has_sent_all:
             state = "done"
-        elif self._sender.schedule.is_ahead:
-            state = AHEAD_STATE
+        elif isinstance(self._sender, SliceSender):
+            state = self._sender.activity
         else:
             state = "training"
         if not self._session.is_open:

@@ -16,15 +16,16 @@ from decentra.errors import DecentraError
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.peer.network.links import Links
 from decentra.peer.ports import Ports
-from decentra.peer.reducing.merge import MergeJob, merge_all
+from decentra.peer.reducing.merge import MergeJob, SliceRound, merge_all
 from decentra.peer.reducing.reducer import SMALL_PACKET_BYTES, Reducer
 from decentra.peer.reducing.update_checker import ProposedUpdate, UpdateChecker
 from decentra.peer.tasks import Signal, loop_time
 from decentra.peer.view import RunView
 from decentra.peer.weights.replica import Replica
-from decentra.protocol import limits, timing, validation
+from decentra.protocol import limits, roster, timing, validation
 from decentra.protocol.messages import UpdateReport
 from decentra.protocol.requests import GetBlob, PutUpdates
+from decentra.protocol.run_state import RunState
 from decentra.storage.files import BlobStore
 
 MAX_BATCH_ELEMENTS = 1 << 22  # fragments are merged together up to this size
@@ -75,16 +76,17 @@ class Aggregator:
             OSError: The disk is full.
             DecentraError: The host did not take the updates.
         """
-        if not self._view.state.is_trusted(self._view.me):
+        if not self._view.state.is_trusted(self._view.me) or not self._view.state.may_merge:
             return False
         await self._pin_residuals()
         batch = self._next_batch(loop_time())
         if not batch:
             return False
         residuals = {fragment: await self._residual_of(fragment) for fragment in batch}
+        has_all_slices = self._has_all_slices()  # the roster may have changed meanwhile
         jobs = []
         for fragment, (start, residual) in residuals.items():
-            if start == self._view.state.fragment_states[fragment].entry:
+            if start == self._view.state.fragment_states[fragment].entry and has_all_slices:
                 jobs.append(self._job_for(fragment, residual))
         updates = await self._merge(jobs)
         if updates:
@@ -107,12 +109,17 @@ class Aggregator:
         return awaited
 
     def _trainers_to_await(self, fragment: FragmentId) -> list[PeerId]:
-        trainers = self._view.trainers(fragment, among=self._view.plan.current_trainers)
-        return self._paced(trainers) or trainers
+        state = self._view.state
+        if state.manifest.has_slices:
+            # By name, so that the rounding of their sum does not depend on the peers' keys.
+            return sorted(roster.senders(state, fragment), key=lambda p: state.members[p].name)
+        return self._view.trainers(fragment, among=self._view.plan.current_trainers)
 
-    def _paced(self, trainers: Sequence[PeerId]) -> list[PeerId]:
-        """Returns those trainers that the run's clock waits for."""
-        return sorted(set(self._view.swarm.clock.awaited).intersection(trainers))
+    def _has_all_slices(self) -> bool:
+        """A run without slices has an empty roster."""
+        state = self._view.state
+        delivered = {state.members[peer].name for peer in self._reducer.delivered()}
+        return all(participant.name in delivered for participant in roster.expected(state))
 
     def _is_proposed(self, fragment: FragmentId) -> bool:
         """Returns whether the host has an update of this peer that is going to count."""
@@ -124,11 +131,15 @@ class Aggregator:
 
     def _next_batch(self, now: float) -> list[FragmentId]:
         """Returns the fragments to merge now. If there are none, it sets the time to look again."""
+        if not self._has_all_slices():
+            return []
         due = []
         later = []
         for fragment, trainers in self._awaited_trainers().items():
-            inbox = self._reducer.inbox(fragment)
-            due_at = inbox.due_at(trainers, is_paced=bool(self._paced(trainers)))
+            if self._view.state.manifest.has_slices:
+                due += [fragment] if trainers else []
+                continue
+            due_at = self._reducer.inbox(fragment).due_at(trainers)
             if due_at <= now:
                 due.append(fragment)
             else:
@@ -209,14 +220,14 @@ class Aggregator:
         fragment_state = view.state.fragment_states[fragment]
         layout = self._replica.weights.layout[fragment]
         self._reducer.drop_stale(fragment)
-        deltas = self._reducer.inbox(fragment).select(
-            self._trainers_to_await(fragment), loop_time()
-        )
-        places = {}
-        for sender in deltas:
-            merged = view.state.newest_delta(sender, fragment)
-            if merged is not None and merged.epochs is not None:
-                places[sender] = merged.epochs
+        inbox = self._reducer.inbox(fragment)
+        awaited = self._trainers_to_await(fragment)
+        slices = None
+        if manifest.has_slices:
+            deltas = {peer: inbox.deltas[peer] for peer in awaited}
+            slices = _describe_round(view.state, awaited) if awaited else None
+        else:
+            deltas = inbox.select(awaited, loop_time())
         clipper = self._clippers.pop(fragment, Clipper(layout, manifest.outer.max_weight))
         return MergeJob(
             manifest=manifest,
@@ -229,8 +240,7 @@ class Aggregator:
             limit=limits.limit_of(manifest, fragment_state),
             residual=residual,
             clipper=clipper,
-            places=places,
-            progress=view.swarm.clock.progress or 0.0,
+            slices=slices,
             is_stopping=view.state.is_stopping,
         )
 
@@ -260,6 +270,21 @@ class Aggregator:
             await self._links.upload(view.host, PutUpdates(reports), packets)
         for report in reports:
             self._proposals[report.fragment] = _Proposal(report, host_process)
+
+
+def _describe_round(state: RunState, senders: Sequence[PeerId]) -> SliceRound:
+    number = len(state.closed_rounds) + 1
+    counted = roster.counted_fractions(state)
+    steps = {}
+    unbounded = set()
+    for peer in senders:
+        participant = state.participants[state.members[peer].name]
+        assert participant.data_size is not None
+        declared = participant.data_size.steps_of(number, state.manifest.stop.num_slices)
+        steps[peer] = counted[participant.name] * len(declared)
+        if participant.is_unbounded:
+            unbounded.add(peer)
+    return SliceRound(steps, unbounded, state.progress or 0.0, number == state.last_round)
 
 
 def _repin(blobs: BlobStore, new: Sequence[Digest], old: Sequence[Digest]) -> None:

@@ -4,30 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from statistics import fmean
+
+import torch
 
 from decentra.config import Manifest
-from decentra.deltas.compression.packet import decode_packet
+from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.deltas.outer.clipping import (
-    MIN_VOTERS,
     NOTABLE_FRACTION,
     ClippedDeltas,
     Clipper,
     WeightedDelta,
 )
-from decentra.deltas.outer.step import make_update
+from decentra.deltas.outer.slices import SliceDelta, kept_fractions
+from decentra.deltas.outer.step import make_update, parts_of
 from decentra.errors import RejectedPayload
 from decentra.ids import STATISTICS, PeerId, digest_of
 from decentra.protocol.messages import NO_DIGEST, IncludedDelta, UpdateReport
-from decentra.protocol.pace import ROUNDING_EPOCHS
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.validation import MAX_DELTA_TOKENS
 from decentra.storage.files import BlobStore
 
 # A delta may move a value by this much: far more than training does, and its square is finite.
 MAX_CHANGE = 2.0**40
-USUAL_STEP = 0.5  # Adam moves a weight by about this fraction of the learning rate
 
 
 @dataclass(frozen=True)
@@ -37,6 +38,23 @@ class ReceivedDelta:
     header: DeltaHeader
     packet: bytes
     arrived_at: float
+
+
+@dataclass(frozen=True)
+class SliceRound:
+    """What the log says of a round of slices.
+
+    Attributes:
+        steps: See `SliceDelta.num_steps`.
+        unbounded: See `SliceDelta.is_unbounded`.
+        progress: The fraction of the run's budget that is done.
+        is_last: The run ends with this round.
+    """
+
+    steps: Mapping[PeerId, float]
+    unbounded: Collection[PeerId]
+    progress: float
+    is_last: bool
 
 
 @dataclass(frozen=True)
@@ -54,8 +72,7 @@ class MergeJob:
         limit: The longest update that the log allows.
         residual: The packet of what the codec left out of the previous update.
         clipper: The history of the trainers' deltas. It is lent to the job, which changes it.
-        places: The furthest place, in epochs, that the log has of each sender's deltas.
-        progress: The fraction of the run's budget that is done.
+        slices: With it, the deltas are compared only with each other, and `clipper` is not used.
         is_stopping: The trainers make no more steps.
     """
 
@@ -69,8 +86,7 @@ class MergeJob:
     limit: Magnitude | None
     residual: bytes
     clipper: Clipper
-    places: Mapping[PeerId, float]
-    progress: float
+    slices: SliceRound | None
     is_stopping: bool
 
 
@@ -103,46 +119,53 @@ def merge_all(jobs: Sequence[MergeJob], blobs: BlobStore) -> list[MergeResult]:
 
 
 def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
-    fragment = job.fragment
     deltas = {}
     damaged = []
     for peer, received in job.deltas.items():
         try:
-            deltas[peer] = _decode(peer, received, fragment)
+            deltas[peer] = _decode(peer, received, job.fragment, min_tokens=int(not job.slices))
         except RejectedPayload:
             damaged.append(peer)
+    if job.slices is not None:
+        bounded = _bound_slices(job, job.slices, deltas)
+        bounded |= {peer: _discarded(job.fragment) for peer in damaged}  # so the round can close
+        return MergeResult((), *_outer_step(job, ClippedDeltas(bounded), blobs))
     if not deltas:
         return MergeResult(damaged)
-
-    if _counts_steps(job):
-        deltas = {peer: _with_steps(job, peer, delta) for peer, delta in deltas.items()}
-    report, packet = _outer_step(job, _clip(job, deltas), blobs)
-    return MergeResult(damaged, report, packet)
+    return MergeResult(damaged, *_outer_step(job, _clip(job, deltas), blobs))
 
 
-def _counts_steps(job: MergeJob) -> bool:
-    """Returns whether the senders keep pace, so that their steps follow their amounts of data."""
-    stop = job.manifest.stop
-    if not stop.is_paced or job.fragment.module == STATISTICS:
-        return False
-    # Without a budget, own loops keep pace if they know their total.
-    num_paced = sum(delta.header.delta_id.epochs is not None for delta in job.deltas.values())
-    return stop.epochs is not None or 2 * num_paced > len(job.deltas)
+def _bound_slices(
+    job: MergeJob, slices: SliceRound, deltas: Mapping[PeerId, WeightedDelta]
+) -> dict[PeerId, WeightedDelta]:
+    fragment = job.fragment
+    is_trusting = job.manifest.outer.merge == "mean"
+    peak_lr = None if is_trusting or fragment.module == STATISTICS else job.manifest.inner_lr
+    parts = {peer: parts_of(delta.delta, fragment) for peer, delta in deltas.items()}
+    kept_by_part = []
+    for index, part in enumerate(fragment.parts):
+        in_part = {}
+        for peer in deltas:
+            is_unbounded = is_trusting or peer in slices.unbounded
+            in_part[peer] = SliceDelta(parts[peer][index], slices.steps[peer], is_unbounded)
+        kept_by_part.append(kept_fractions(part, in_part, peak_lr, slices.progress))
+
+    bounded = {}
+    for peer, delta in deltas.items():
+        fractions = tuple(kept[peer] for kept in kept_by_part)
+        bounded[peer] = replace(
+            delta,
+            weights=tuple(fraction * max(1, slices.steps[peer]) for fraction in fractions),
+            fractions=() if fragment.module == STATISTICS else fractions,  # those are averaged
+            is_clipped=fmean(fractions) < NOTABLE_FRACTION,
+        )
+    return bounded
 
 
-def _with_steps(job: MergeJob, peer: PeerId, delta: WeightedDelta) -> WeightedDelta:
-    """Adds the steps that a delta claims, as far as its sender has advanced in its rows.
-
-    A peer that the others wait for has rounds of its own. Without this bound it could claim the
-    same rows in each of them. One that names no place, or one too far ahead, is not waited for.
-    """
-    header = job.deltas[peer].header
-    num_steps = max(1, header.num_steps)  # a last delta may only bring what a codec left out
-    is_bounded = job.manifest.outer.merge != "mean" and len(job.trainers) >= MIN_VOTERS
-    if is_bounded and peer in job.places and not job.is_stopping:
-        gained_epochs = max(0.0, (header.delta_id.epochs or 0.0) - job.places[peer])
-        num_steps = min(num_steps, int((gained_epochs + ROUNDING_EPOCHS) * header.steps_per_epoch))
-    return replace(delta, num_steps=num_steps, steps_per_epoch=header.steps_per_epoch)
+def _discarded(fragment: Fragment) -> WeightedDelta:
+    packet = encode_packet(fragment, torch.zeros(fragment.num_elements), "int8")
+    zeros = (0,) * len(fragment.parts)
+    return WeightedDelta(decode_packet(packet, fragment), zeros, fractions=zeros, is_clipped=True)
 
 
 def _clip(job: MergeJob, deltas: dict[PeerId, WeightedDelta]) -> ClippedDeltas:
@@ -150,8 +173,7 @@ def _clip(job: MergeJob, deltas: dict[PeerId, WeightedDelta]) -> ClippedDeltas:
         return ClippedDeltas(deltas)
     if not job.is_stopping:  # at the end, the votes of those that have left bound a late delta
         job.clipper.keep_only({*job.trainers, *deltas})
-    decayed_lr = (job.manifest.inner_lr or 0.0) * (1.0 - job.progress)
-    return job.clipper.clip(deltas, min_step_rms=USUAL_STEP * decayed_lr)
+    return job.clipper.clip(deltas)
 
 
 def _outer_step(
@@ -169,6 +191,7 @@ def _outer_step(
         residual=job.residual,
         step_fraction=clipped.step_fraction,
         limit=job.limit,
+        is_last=job.slices is not None and job.slices.is_last,
     )
     digest = digest_of(encoded.packet)
     blobs.put(digest, encoded.packet)
@@ -182,7 +205,8 @@ def _outer_step(
             peer=peer,
             delta_id=job.deltas[peer].header.delta_id,
             num_tokens=sum(delta.tokens),
-            is_clipped=delta.is_clipped or is_shortened or delta.num_steps == 0,
+            is_clipped=delta.is_clipped or is_shortened,
+            kept=fmean(delta.fractions or [1]) * job.deltas[peer].header.trained_fraction,
         )
         for peer, delta in clipped.deltas.items()
     )
@@ -200,7 +224,9 @@ def _outer_step(
     return report, encoded.packet
 
 
-def _decode(peer: PeerId, received: ReceivedDelta, fragment: Fragment) -> WeightedDelta:
+def _decode(
+    peer: PeerId, received: ReceivedDelta, fragment: Fragment, min_tokens: int
+) -> WeightedDelta:
     """Decodes a delta and checks its bounds. Raises `RejectedPayload`."""
     delta = decode_packet(received.packet, fragment, peer=peer)
     largest = delta.max_abs()
@@ -210,7 +236,11 @@ def _decode(peer: PeerId, received: ReceivedDelta, fragment: Fragment) -> Weight
         )
     tokens = received.header.tokens
     num_parts = len(fragment.parts)
-    if len(tokens) != num_parts or min(tokens) < 0 or not 0 < sum(tokens) < MAX_DELTA_TOKENS:
+    if (
+        len(tokens) != num_parts
+        or min(tokens) < 0
+        or not min_tokens <= sum(tokens) < MAX_DELTA_TOKENS
+    ):
         raise RejectedPayload(
             "malformed",
             f"expected the tokens of {num_parts} parts of {fragment.id}, got {tokens[:4]}",

@@ -10,11 +10,11 @@ from collections.abc import Collection
 
 from decentra.config import Manifest
 from decentra.deltas.outer.clipping import MIN_VOTERS
-from decentra.ids import FragmentId, PeerId
+from decentra.ids import FragmentId, PeerId, is_trained, module_of_fragment
 from decentra.peer.reducing.merge import ReceivedDelta
 from decentra.peer.tasks import Signal
 from decentra.peer.view import RunView
-from decentra.protocol import validation
+from decentra.protocol import log, validation
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.stragglers import StragglerPolicy
 
@@ -77,26 +77,16 @@ class DeltaInbox:
                 self._allowed_at[peer] = max(self.allowed_at(peer), oldest_credit_at) + interval_s
         return selected
 
-    def due_at(self, awaited: Collection[PeerId], *, is_paced: bool) -> float:
-        """Returns when to merge, if no further delta arrives.
-
-        Args:
-            awaited: The trainers whose deltas are expected.
-            is_paced: They keep pace, so leaving out a slow one gains nothing.
-        """
+    def due_at(self, awaited: Collection[PeerId]) -> float:
+        """Returns when to merge, if no further delta of the awaited trainers arrives."""
         senders = [peer for peer, delta in self.deltas.items() if delta.packet]
         if not senders:
             return math.inf
         first_at = min(self.deltas[peer].arrived_at for peer in senders)
-        if is_paced:
-            is_complete = self.deltas.keys() >= set(awaited)
-            wait_s = 0.0 if is_complete else self._manifest.rounds.straggler_timeout_s
-            due_at = first_at + wait_s
-        else:
-            arrived = self._arrival_times()
-            is_complete = self._stragglers.is_enough(awaited, arrived, first_at)
-            cut_off_at = first_at if is_complete else self._stragglers.deadline(awaited, arrived)
-            due_at = max(cut_off_at, self._minority_due_at(awaited))
+        arrived = self._arrival_times()
+        is_complete = self._stragglers.is_enough(awaited, arrived, first_at)
+        cut_off_at = first_at if is_complete else self._stragglers.deadline(awaited, arrived)
+        due_at = max(cut_off_at, self._minority_due_at(awaited))
         return max(due_at, min(map(self.allowed_at, senders)))
 
     def _arrival_times(self) -> dict[PeerId, float]:
@@ -146,6 +136,24 @@ class Reducer:
             self.small_delta_at = now
         self.delta_arrived.set()
         return True
+
+    def delivered(self) -> tuple[PeerId, ...]:
+        """Returns the trainers whose slice of the open round is here, with all its fragments."""
+        state = self._view.state
+        if not self._view.is_host or state.open_round is None:
+            return ()
+        members = filter(None, map(state.member_named, state.participants))
+        return tuple(member.peer for member in members if self._has_slice_of(member))
+
+    def _has_slice_of(self, member: log.Member) -> bool:
+        sequence_numbers = set()
+        for fragment in self._view.state.fragment_states:
+            if is_trained(module_of_fragment(fragment), member.experts):
+                delta = self.inbox(fragment).deltas.get(member.peer)
+                if delta is None or not self._counts(member.peer, delta.header):
+                    return False
+                sequence_numbers.add(delta.header.delta_id.sequence_number)
+        return len(sequence_numbers) == 1
 
     def forget_peer(self, peer: PeerId) -> None:
         """Drops all that is known about a peer that left long ago."""

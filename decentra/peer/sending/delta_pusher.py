@@ -7,7 +7,6 @@ lost when a reducer or the service restarts, and nothing counts twice.
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -51,6 +50,7 @@ class DeltaPusher:
 
     Attributes:
         changed: Is set when a request has ended or a receipt has expired.
+        trained_fraction: See `DeltaHeader`.
     """
 
     def __init__(
@@ -62,6 +62,7 @@ class DeltaPusher:
         events: EventSink,
     ) -> None:
         self.changed = Signal()
+        self.trained_fraction = 1.0
         self._session = session
         self._view = session.view
         self._trainer_sync = trainer_sync
@@ -97,8 +98,7 @@ class DeltaPusher:
             delta_id,
             delta.tokens,
             num_bytes=len(delta.packet),
-            num_steps=delta.num_new_steps,
-            steps_per_epoch=math.ceil(self._trainer_sync.trainer.totals.steps_per_epoch or 0),
+            trained_fraction=self.trained_fraction,
         )
         return OutgoingDelta(header, delta.packet)
 
@@ -121,6 +121,9 @@ class DeltaPusher:
         if loop_time() < receipt.expires_at:
             self.changed.set_at(receipt.expires_at)
             return None
+        if state.manifest.has_slices:  # its round may be open for days
+            is_awaited = self._view.peer(self._view.me).name in self._view.swarm.clock.awaited
+            return outgoing if is_awaited else None
         self._avoid(reducer)
         return outgoing
 

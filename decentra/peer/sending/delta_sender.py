@@ -1,29 +1,19 @@
-"""Turns this peer's training into deltas.
+"""Turns this peer's training into deltas, in a run without slices.
 
-`DeltaSchedule` says when, a `DeltaTracker` for each fragment encodes them, and `DeltaPusher`
-delivers them.
+`DeltaSchedule` says when, `DeltaEncoder` encodes them, and `DeltaPusher` delivers them.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
-from copy import copy
-from dataclasses import dataclass, replace
-from functools import partial
 from itertools import filterfalse
 
-from torch import Tensor
-
-from decentra.errors import TrainingError
 from decentra.ids import Digest, FragmentId
-from decentra.ipc.shared_memory import SharedMemory
-from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.peer.network.session import ServiceSession
 from decentra.peer.ports import Ports
+from decentra.peer.sending.delta_encoder import DeltaEncoder
 from decentra.peer.sending.delta_pusher import DeltaPusher
 from decentra.peer.sending.delta_schedule import DeltaSchedule
-from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.peer.tasks import Signal, loop_time, report_failure
 from decentra.peer.weights.replica import Replica
 from decentra.peer.weights.trainer_sync import TrainerSync
@@ -39,8 +29,7 @@ class DeltaSender:
         session: The stream to the service.
         replica: The committed weights.
         trainer_sync: The trainer and the trackers.
-        schedule: Says when deltas are due.
-        pusher: Delivers them.
+        pusher: Delivers the deltas.
         ports: The worker and the events.
 
     Attributes:
@@ -55,19 +44,20 @@ class DeltaSender:
         session: ServiceSession,
         replica: Replica,
         trainer_sync: TrainerSync,
-        schedule: DeltaSchedule,
         pusher: DeltaPusher,
         ports: Ports,
     ) -> None:
-        self.schedule = schedule
+        self.schedule = DeltaSchedule(session.view.state.manifest, session, trainer_sync)
         self.pusher = pusher
-        self.wakeup = Signal(session.changed, replica.progressed, schedule.timer, pusher.changed)
+        self.wakeup = Signal(
+            session.changed, replica.progressed, self.schedule.timer, pusher.changed
+        )
         self.is_done = asyncio.Event()
         self._session = session
         self._replica = replica
         self._trainer_sync = trainer_sync
         self._ports = ports
-        self._delta_id = DeltaId(process, 0)  # the newest batch's delta id
+        self._encoder = DeltaEncoder(DeltaId(process, 0), replica.weights, trainer_sync, ports)
         self._final_steps = 0  # the trainer's steps when `is_done` was set
         # Fragments that no token had trained, with the weights and the steps at that time.
         self._untrained: dict[FragmentId, tuple[Digest, int]] = {}
@@ -81,6 +71,10 @@ class DeltaSender:
         if not self._final_steps or not trackers:
             return False
         return all(self._is_merged(fragment) or fragment in self._cut_off for fragment in trackers)
+
+    def pace_trainer(self) -> None:
+        """Tells the trainer the run's progress, and after which step it has to wait."""
+        self.schedule.pace_trainer()
 
     def _is_merged(self, fragment: FragmentId) -> bool:
         tracker = self._trainer_sync.trackers[fragment]
@@ -137,92 +131,19 @@ class DeltaSender:
         fragments = self._free_fragments()
         if not fragments:
             return
-        trainer = self._trainer_sync.trainer
         began = loop_time()
-        self._delta_id = replace(self._delta_id, sequence_number=self._delta_id.sequence_number + 1)
-        await trainer.read(fragments, partial(self._encode_snapshot, fragments))
+        await self._encoder.encode(fragments, lambda: self.schedule.is_ending)
 
-        packet_bytes = {}
+        encoded = []
         for fragment in fragments:
             tracker = self._trainer_sync.trackers.get(fragment)
             if tracker is None:
                 continue  # the expert has moved to another peer meanwhile
             if tracker.delta is not None:
-                packet_bytes[fragment] = len(tracker.delta.packet)
+                encoded.append(fragment)
                 continue
             self._untrained[fragment] = (self._replica.weights[fragment].digest, tracker.num_steps)
-            self.pusher.announce_untrained(fragment, self._delta_id)
-        self.schedule.start_batch(packet_bytes, began)
-        if packet_bytes:
-            self._ports.events.emit(
-                "deltas-encoded",
-                sequence_number=self._delta_id.sequence_number,
-                num_fragments=len(packet_bytes),
-                num_bytes=sum(packet_bytes.values()),
-                num_steps=trainer.totals.num_steps,
-            )
-        elif self._final_steps:
+            self.pusher.announce_untrained(fragment, self._encoder.delta_id)
+        self.schedule.start_batch(encoded, began)
+        if not encoded and self._final_steps:
             self._session.is_heartbeat_due.set()
-
-    async def _encode_snapshot(self, fragments: Sequence[FragmentId], is_replaced: bool) -> None:
-        """Encodes the live weights that the trainer has just copied to the shared memory."""
-        try:
-            if is_replaced:
-                raise TrainingError("the training loop loaded other weights")
-            await self._encode(fragments)
-        except TrainingError as error:
-            trackers = self._trainer_sync.trackers
-            await self._trainer_sync.discard_progress([f for f in fragments if f in trackers])
-            reason = f"{error}: it goes on from the run's weights"
-            report_failure(self._ports.events, "encode", reason)
-
-    async def _encode(self, fragments: Sequence[FragmentId]) -> None:
-        trainer = self._trainer_sync.trainer
-        weights = self._replica.weights
-        # Read these before any wait: the trainer goes on, and the copy lacks its later steps.
-        progress = {fragment: trainer.progress_of(fragment) for fragment in fragments}
-        is_last = self.schedule.is_ending
-        self._delta_id = replace(self._delta_id, epochs=self.schedule.epochs)
-        async with weights.lock:
-            jobs = self._jobs_for(progress, is_last=is_last)
-            for tracker in await self._ports.compute(_encode_deltas, jobs, trainer.memory):
-                self._trainer_sync.put_tracker(tracker)
-
-    def _jobs_for(
-        self, progress: Mapping[FragmentId, TrainerProgress], *, is_last: bool
-    ) -> list[_EncodeJob]:
-        weights = self._replica.weights
-        jobs = []
-        for fragment, fragment_progress in progress.items():
-            tracker = self._trainer_sync.trackers.get(fragment)
-            state = weights.state_of(fragment)
-            if tracker is None or state is None:
-                continue
-            job = _EncodeJob(
-                tracker=copy(tracker),
-                weights_N=weights[fragment].values_N,
-                progress=fragment_progress,
-                delta_id=replace(self._delta_id, num_rollbacks=state.num_rollbacks),
-                is_last=is_last,
-            )
-            jobs.append(job)
-        return jobs
-
-
-@dataclass(frozen=True)
-class _EncodeJob:
-    """A copy of a tracker, and the arguments of its `encode`."""
-
-    tracker: DeltaTracker
-    weights_N: Tensor
-    progress: TrainerProgress
-    delta_id: DeltaId
-    is_last: bool
-
-
-def _encode_deltas(jobs: Sequence[_EncodeJob], memory: SharedMemory) -> list[DeltaTracker]:
-    """Returns the trackers with their new deltas. Blocks."""
-    for job in jobs:
-        live_N = memory.live(job.tracker.fragment.id)
-        job.tracker.encode(live_N, job.weights_N, job.progress, job.delta_id, is_last=job.is_last)
-    return [job.tracker for job in jobs]

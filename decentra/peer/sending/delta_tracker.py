@@ -49,7 +49,6 @@ class Delta:
         delta_id: Identifies the delta in the log.
         tokens: The tokens that it claims, in total or for each expert.
         num_steps: The trainer's steps when it was encoded.
-        num_new_steps: How many of them no merged delta has.
         is_coarse: Its codec leaves out a large part of the progress.
         sparse: The decoded packet, if it is sparse. Decoding those is slow, while a dense one
             might need as much memory as the fragment.
@@ -60,7 +59,6 @@ class Delta:
     delta_id: DeltaId
     tokens: tuple[int, ...]
     num_steps: int
-    num_new_steps: int
     is_coarse: bool = False
     sparse: DecodedPacket | None = field(default=None, compare=False)
     norm: float = math.inf
@@ -123,12 +121,12 @@ class DeltaTracker:
         """
         assert self.delta is None, "only one delta of a fragment is in flight at a time"
         tokens = self._new_tokens(progress, is_last=is_last)
-        if not any(tokens):
+        if not any(tokens) and not self.manifest.has_slices:  # a round also takes empty slices
             self.num_steps = progress.num_steps
             self.is_complete = True
             return None
         codec = codec_of_deltas(self.fragment, self.manifest, is_last=is_last)
-        if codec in COARSE_CODECS:
+        if codec in COARSE_CODECS and not self.manifest.has_slices:
             # The next delta has the rest of the progress, and claims the other half.
             tokens = tuple(-(-num_tokens // 2) for num_tokens in tokens)
 
@@ -139,7 +137,6 @@ class DeltaTracker:
             delta_id=delta_id,
             tokens=tokens,
             num_steps=progress.num_steps,
-            num_new_steps=max(0, progress.num_steps - self.num_steps),
             is_coarse=codec in COARSE_CODECS,
             sparse=decode_packet(packet, self.fragment) if codec in SPARSE_CODECS else None,
             norm=float(delta_N.norm()) if is_last else math.inf,

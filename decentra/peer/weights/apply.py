@@ -22,6 +22,9 @@ from decentra.protocol import log
 from decentra.storage.fragment_store import AppliedUpdate, FragmentStore, decode_weights
 from decentra.storage.replica_state import PendingChange
 
+# With slices, all fragments have their checkpoints at the same rounds.
+ROUNDS_PER_CHECKPOINT = 8
+
 
 @dataclass(frozen=True)
 class LiveFragment:
@@ -98,7 +101,7 @@ class BatchResult:
     disk_error: OSError | None = None
 
 
-def apply_batch(jobs: Sequence[ApplyJob]) -> BatchResult:
+def apply_batch(jobs: Sequence[ApplyJob], has_slices: bool = False) -> BatchResult:
     """Applies one change to each of some fragments, and writes the due checkpoints. Blocks.
 
     Errors are returned and not raised, because the stores before them have changed already.
@@ -112,7 +115,7 @@ def apply_batch(jobs: Sequence[ApplyJob]) -> BatchResult:
         except OSError as error:
             result.disk_error = error
             return result
-    result.applied = [_checkpoint_if_due(applied) for applied in result.applied]
+    result.applied = [_checkpoint_if_due(applied, has_slices) for applied in result.applied]
     return result
 
 
@@ -196,9 +199,13 @@ def _shift_live(live: LiveFragment, change: PendingChange, difference_N: Tensor)
         live.memory.put("shift", change.fragment, difference_N)
 
 
-def _checkpoint_if_due(applied: AppliedChange) -> AppliedChange:
+def _checkpoint_if_due(applied: AppliedChange, has_slices: bool) -> AppliedChange:
     store = applied.store
-    if not store.needs_checkpoint:
+    is_due = store.needs_checkpoint
+    if has_slices and applied.change.update is not None:
+        state = applied.change.fragment_state
+        is_due = (state.round or state.num_updates) % ROUNDS_PER_CHECKPOINT == 0
+    if not is_due:
         return applied
     try:
         store = store.verify()

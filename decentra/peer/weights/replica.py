@@ -115,6 +115,9 @@ class Replica:
         """See `Heartbeat`."""
         digests = self.weights.digests()
         stuck = self.fetcher.stuck_fragments()
+        if stuck and self._state.manifest.has_slices:
+            digests = self._newest_round_until(self._state.number)
+            stuck = list(digests) or stuck
         return tuple((fragment, digests.get(fragment, NO_DIGEST)) for fragment in stuck)
 
     def expects(self, request: GetBlob) -> bool:
@@ -141,6 +144,20 @@ class Replica:
         """Returns the weights on disk for a rollback to entry `number`, or None while loading."""
         if not self.has_weights:
             return None
+        if self._state.manifest.has_slices:
+            return self._newest_round_until(number)
+        return self._stored_until(number)
+
+    def _newest_round_until(self, number: int) -> dict[FragmentId, Digest]:
+        """Returns the stored weights of all fragments at one closed round, or else none."""
+        entries = {entry for store in self.weights.values() for entry, _ in store.files.known}
+        for entry in sorted(entries, reverse=True):
+            weights = self._stored_until(min(entry, number))
+            if self._state.round_of(weights) is not None:
+                return weights
+        return {}
+
+    def _stored_until(self, number: int) -> dict[FragmentId, Digest]:
         digests = {}
         for fragment, store in self.weights.items():
             digest = store.files.weights_until(number)
@@ -196,7 +213,8 @@ class Replica:
         """With a dense module a round is counted when it is complete, and else when it opens."""
         number = self._state.num_rounds
         has_dense_module = log.has_dense_module(self._state.fragment_states)
-        is_complete = has_dense_module and number in self._entry_of_round
+        is_known = number in self._entry_of_round and not self._state.manifest.has_slices
+        is_complete = has_dense_module and is_known
         if not is_complete or isinstance(entry, log.Rollback):
             self._entry_of_round[number] = self._state.number
         self._entry_of_round.pop(number - NUM_RECENT_ROUNDS, None)
@@ -303,7 +321,7 @@ class Replica:
         async with self.weights.lock:
             # The backlog may have changed during the wait for the trainer and the lock.
             jobs = [self._job_for(item) for item in batch if self.backlog.is_next(item.change)]
-            result = await self._ports.compute(apply_batch, jobs)
+            result = await self._ports.compute(apply_batch, jobs, self._state.manifest.has_slices)
             for applied in result.applied:
                 self._accept(applied)
             if self._trainer_sync is not None:

@@ -198,7 +198,11 @@ def _check_single_process(
 
 def _free_name(state: RunState, applicant: Applicant) -> str:
     """Returns the name that a newcomer keeps for good. Raises `Refused` if none is free."""
-    for name in names.candidates(applicant.name, applicant.peer):
-        if state.member_named(name) is None:
+    invited = {names.skeleton(name): name for name in state.participants}
+    wanted = invited.get(names.skeleton(applicant.name), applicant.name)
+    for name in names.candidates(wanted, applicant.peer):
+        holder = state.participants.get(name)
+        is_reserved = holder and holder.invite != applicant.rights.invite and not applicant.is_named
+        if state.member_named(name) is None and not is_reserved:
             return name
     raise Refused(f"other peers have the name {applicant.name!r}; choose another one with --name")

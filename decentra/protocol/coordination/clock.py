@@ -1,58 +1,37 @@
-"""The run's clock: how much of the budget is done, and who waits. No I/O, no randomness.
+"""Decides who takes part in rounds, and says whom a run waits for. No I/O, no randomness.
 
-With a budget of rounds or tokens the log counts these, and nobody waits. Otherwise each delta names
-its trainer's place, in epochs over its own rows, and four rules hold:
-
-1. The run's epochs are the least place among the trainers that keep pace. A trainer keeps pace
-   until it is done or revoked, or the run has passed its place.
-2. A trainer leads by at most a twentieth of the budget, rounded up to a step. Then it waits.
-3. The run leaves its start only when `stop.peers` trainers have come.
-4. If a trainer has led for `stop.patience_s` and the run has hardly moved, the run moves on to
-   the next present trainer.
-
-A trainer that was passed, or came late, goes on at the run's epochs. So it keeps pace again with
-its next delta. In a run without a budget, the total steps of a user's own loop count as one epoch.
-
-`tests/unit/protocol/test_every_clock_history.py` searches these rules, and switches each one off.
+Any run waits at its start for `stop.peers` trainers. With a budget of rounds or tokens nobody waits
+after that. With epochs, each round waits for all on the `roster`.
 """
 
 from __future__ import annotations
 
-import math
 from collections import deque
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 from decentra.ids import PeerId
-from decentra.protocol import log
+from decentra.protocol import log, roster
 from decentra.protocol.bounds import MAX_TIME_S
-from decentra.protocol.coordination.membership import Membership
-from decentra.protocol.messages import ClockView, Role
+from decentra.protocol.coordination.membership import Membership, PeerRecord
+from decentra.protocol.messages import ClockView, DataSize, Role
 from decentra.protocol.names import MAX_LISTED_PEERS
-from decentra.protocol.pace import AHEAD_STATE, has_reached
 from decentra.protocol.run_state import RunState
 
-# Fractions of the budget.
-MAX_LEAD = 1 / 20
-MIN_GAIN = 1 / 1000  # within the patience; so a trainer cannot hold up the run by crawling
-
-JOIN_PATIENCE_FACTOR = 12  # people take longer to come than a machine takes to restart
+DEFAULT_PEERS = 2  # of a run with slices whose host has invited no names
 NUM_TIMED_GAINS = 64
-
-Places = Mapping[PeerId, float]
 
 
 @dataclass
 class Clock:
-    """Decides when the run's epochs advance, and estimates the time left.
+    """Returns the entries that change the roster, and estimates the time left.
 
     Every `now` is in seconds of one monotonic clock.
     """
 
     membership: Membership
-    _deadline: float = math.inf  # finite while a trainer waits
-    _waiting_at_epochs: float = 0.0
+    _round: int | None = None
+    _opened_at: float | None = None  # the first round opens with its first trainer
     # Recent values of the progress, each with the time at which it was reached.
     _history: deque[tuple[float, float]] = field(
         default_factory=lambda: deque(maxlen=NUM_TIMED_GAINS)
@@ -62,136 +41,120 @@ class Clock:
     def state(self) -> RunState:
         return self.membership.state
 
-    def due_advance(self, now: float) -> log.Advanced | None:
-        """Returns the entry that moves the run's epochs, if they can move."""
-        places = self._places()
-        if not places:
+    def enrol(self, peer: PeerId, data_size: DataSize) -> log.Participant | None:
+        """Returns the entry with which a trainer joins the open round, or is back in it."""
+        record = self.membership.peers[peer]
+        if not (self.state.open_round and record.may_enrol and record.role is Role.TRAINER):
             return None
-        unfinished = [place for peer, place in places.items() if not self._has_finished(peer)]
-        epochs = min(unfinished, default=max(places.values()))
-        if self._num_missing(places):
-            epochs = self.state.epochs
-        if now >= self._deadline:
-            epochs = max(epochs, self._next_present_place(places))
-        return log.Advanced(epochs) if epochs > self.state.epochs else None
+        before = self.state.participants.get(record.name, log.Participant(record.name))
+        after = replace(before, data_size=data_size, is_excused=False)
+        if before.data_size is not None and data_size.num_steps > before.data_size.num_steps:
+            after = replace(after, is_unbounded=False)  # the organiser agreed to another size
+        return None if after == before else after
+
+    def due_start(self) -> log.Started | None:
+        """Returns the entry that lets rounds begin, once enough trainers have come."""
+        return None if self.state.may_merge or self._num_missing() else log.Started()
+
+    def due_excuse(self, now: float) -> log.Participant | None:
+        """Excuses a disconnected participant after `stop.patience_s`, if a majority is present."""
+        state = self.state
+        patience_s = state.manifest.stop.patience_s
+        if patience_s is None or self._waited_s(now) < patience_s:
+            return None
+        num_all = sum(not roster.is_dismissed(state, each) for each in state.participants.values())
+        num_present = sum(not self._absence_of(each) for each in roster.expected(state))
+        if 2 * num_present <= num_all:
+            return None
+        for participant in filter(self._absence_of, self._awaited()):
+            record = self._record_of(participant)
+            if record is None or now >= record.last_seen_at + patience_s:
+                return replace(participant, is_excused=True)
+        return None
 
     def observe(self, now: float) -> ClockView:
         """Notes the run's state after a batch of events, and returns what peers get of it."""
-        places = self._places()
-        ahead = {peer for peer, place in places.items() if has_reached(place, self._max_epochs)}
-        behind = [peer for peer in places.keys() - ahead if not self._has_finished(peer)]
-        is_held_up = bool(behind or self._num_missing(places))
-        is_waiting = is_held_up and self._has_present_leader(places)
-        self._renew_deadline(places, now, is_waiting=is_waiting)
+        if self._round != self.state.open_round or self._opened_at is None:
+            self._round = self.state.open_round
+            has_begun = self.state.num_rounds or self.membership.present_trainers()
+            self._opened_at = now if has_begun else None
         self._time_progress(now)
+        awaited = self._awaited()
+        is_held_up = self._num_missing() > 0 or any(map(self._absence_of, awaited))
         return ClockView(
             progress=self.state.progress,
             time_left_s=self._time_left_s(),
-            epochs=self.state.epochs,
-            max_epochs=self._max_epochs if self.state.manifest.stop.is_paced else None,
-            awaited=tuple(sorted(behind)),
-            waits_for=self._describe_wait(places, behind, now),
+            awaited=tuple(participant.name for participant in awaited),
+            waits_for=self._describe_wait(awaited, now),
+            is_held_up=is_held_up,
+            is_notable=is_held_up or (bool(awaited) and self._waited_minutes(now) > 0),
         )
 
-    # ------------------------------------------------------------ places
+    def absent_names(self) -> list[str]:
+        """Returns the awaited participants that are not connected."""
+        return [participant.name for participant in filter(self._absence_of, self._awaited())]
 
-    @property
-    def _budget_epochs(self) -> float:
-        return self.state.manifest.stop.epochs or 1.0
+    # ------------------------------------------------------------ who is awaited
 
-    @property
-    def _max_epochs(self) -> float:
-        return min(self.state.epochs + MAX_LEAD * self._budget_epochs, self.state.end_epochs)
-
-    def _places(self) -> Places:
-        """Returns the places of the trainers that the run has not passed."""
+    def _num_missing(self) -> int:
+        """Returns how many trainers without a known name the run still waits for."""
         state = self.state
-        if not state.manifest.stop.is_paced or state.is_stopping:
-            return {}
-        start = state.resumed.epochs
-        places = {}
-        for peer, record in self.membership.peers.items():
-            member = state.members[peer]
-            counts_no_epochs = member.contributed and member.epochs is None
-            if member.role is not Role.TRAINER or peer in state.revoked or counts_no_epochs:
-                continue
-            place = max(start, member.epochs or 0.0)
-            has_come = (record.is_live and record.has_weights) or place > start
-            if has_come and place >= state.epochs:
-                places[peer] = place
-        # Without a budget, only a first delta shows that some loop knows its total.
-        has_pace = state.manifest.stop.epochs is not None or any(places.values())
-        return places if has_pace else {}
-
-    def _num_missing(self, places: Places) -> int:
-        if not places or self.state.epochs > self.state.resumed.epochs:
+        if state.may_merge or state.is_stopping:
             return 0
-        return max(0, self.state.manifest.stop.peers - len(places))
+        num_known = len(self.membership.active_trainers())
+        if state.manifest.has_slices:
+            num_known = len(state.participants)
+        has_names = any(participant.invite for participant in state.participants.values())
+        num_expected = state.manifest.stop.peers or (0 if has_names else DEFAULT_PEERS)
+        return max(0, num_expected - num_known)
 
-    def _is_present(self, peer: PeerId) -> bool:
-        return self.membership.peers[peer].is_live
+    def _awaited(self) -> list[log.Participant]:
+        state = self.state
+        if state.open_round is None:
+            return []
+        host = self.membership.peers.get(state.host)
+        peers = host.delivered if host and host.position >= state.last_move else ()
+        delivered = {state.members[peer].name for peer in peers if peer in state.members}
+        return [each for each in roster.expected(state) if each.name not in delivered]
 
-    def _has_finished(self, peer: PeerId) -> bool:
-        """A trainer that was interrupted has not finished, since it may be started again."""
-        record = self.membership.peers[peer]
-        return record.is_done and not record.is_leaving
+    def _record_of(self, participant: log.Participant) -> PeerRecord | None:
+        member = self.state.member_named(participant.name)
+        return None if member is None else self.membership.peers.get(member.peer)
 
-    # ------------------------------------------------------------ the deadline
+    def _absence_of(self, participant: log.Participant) -> str:
+        """Returns why a participant does not train now, or "" if it does."""
+        if participant.data_size is None:
+            return "not joined yet"
+        record = self._record_of(participant)
+        return "" if record is not None and record.is_live else "away"
 
-    @property
-    def _gained_epochs(self) -> float:
-        """The run has to get here before the deadline."""
-        return min(self._waiting_at_epochs + MIN_GAIN * self._budget_epochs, self.state.end_epochs)
+    def _waited_s(self, now: float) -> float:
+        return 0.0 if self._opened_at is None else now - self._opened_at
 
-    def _has_present_leader(self, places: Places) -> bool:
-        """A trainer waits before it has its full lead, because rounds wait for those behind it."""
-        lead_epochs = min(self.state.epochs + MIN_GAIN * self._budget_epochs, self._max_epochs)
-        leaders = [peer for peer, place in places.items() if has_reached(place, lead_epochs)]
-        return any(map(self._is_present, leaders))
+    def _waited_minutes(self, now: float) -> int:
+        return int(self._waited_s(now) / 60)
 
-    def _renew_deadline(self, places: Places, now: float, *, is_waiting: bool) -> None:
-        if self.state.epochs >= self._gained_epochs or not is_waiting:
-            self._deadline = math.inf
-            self._waiting_at_epochs = self.state.epochs
-        if is_waiting:
-            self._deadline = min(self._deadline, now + self._patience_s(places))
-
-    def _patience_s(self, places: Places) -> float:
-        patience_s = self.state.manifest.patience_s
-        if self._num_missing(places):
-            patience_s *= JOIN_PATIENCE_FACTOR
-        return patience_s
-
-    def _next_present_place(self, places: Places) -> float:
-        present = [place for peer, place in places.items() if self._is_present(peer)]
-        beyond = [place for place in present if has_reached(place, self._gained_epochs)]
-        return min(beyond, default=self.state.epochs)
-
-    def _reports_waiting(self, peer: PeerId) -> bool:
-        """The log lacks the steps of the open round, so such a trainer only seems to be behind."""
-        record = self.membership.peers[peer]
-        return record.is_live and record.counters.state == AHEAD_STATE
-
-    def _describe_wait(self, places: Places, behind: list[PeerId], now: float) -> str:
-        if self._deadline == math.inf:
+    def _describe_wait(self, awaited: list[log.Participant], now: float) -> str:
+        parts = []
+        for participant in sorted(awaited, key=self._absence_of, reverse=True)[:MAX_LISTED_PEERS]:
+            parts.append(f"{participant.name} ({self._absence_of(participant) or 'training'})")
+        if len(awaited) > len(parts):
+            parts.append(f"{len(awaited) - len(parts)} others")
+        if self._num_missing():
+            parts.append(f"{self._num_missing()} more")
+        if not parts:
             return ""
-        num_missing = self._num_missing(places)
-        if num_missing:
-            awaited = f"{num_missing} more of the {self.state.manifest.stop.peers} expected peers"
-        else:
-            training = [peer for peer in behind if not self._reports_waiting(peer)] or behind
-            least_place = min(places[peer] for peer in training)
-            last_peers = [peer for peer in training if places[peer] == least_place]
-            names = sorted(self.membership.peers[peer].name for peer in last_peers)
-            awaited = ", ".join(names[:MAX_LISTED_PEERS])
-        minutes = max(1, math.ceil((self._deadline - now) / 60))
-        return f"{awaited}, for at most {minutes} min"
+        minutes = self._waited_minutes(now)
+        since = f", for {minutes} min so far" if minutes else ""
+        if self.state.num_rounds == 0:
+            return f"round 1 waits for its expected peers: {', '.join(parts)}{since}"
+        return f"round {self.state.open_round} waits for {', '.join(parts)}{since}"
 
     # ------------------------------------------------------------ the time left
 
     def _time_progress(self, now: float) -> None:
         progress = self.state.progress
-        if not progress:
+        if not progress or (self._history and progress < self._history[-1][0]):
             self._history.clear()
         elif not self._history or progress > self._history[-1][0]:
             self._history.append((progress, now))

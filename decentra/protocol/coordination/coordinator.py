@@ -14,20 +14,20 @@ The coordinator itself only routes. Its parts decide, and return the entries tha
 | `Scheduler` | who reduces each fragment, and whose turn it is |
 | `validation` | which updates count |
 | `Recovery` | when lost weights are given up |
-| `Clock` | how much of the budget is done, and who waits |
+| `Clock` | when rounds begin, and whose slices they take |
 | `Ending` | when the run stops and ends |
 
-There is no barrier between rounds. Each fragment moves as soon as the host has stored an update.
+Each fragment moves as soon as the host has stored an update. With slices, all move together.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from decentra.config import Manifest
 from decentra.ids import FragmentId, PeerId
-from decentra.protocol import log, names, validation
+from decentra.protocol import log, names, roster, validation
 from decentra.protocol.coordination import admission
 from decentra.protocol.coordination.admission import Applicant
 from decentra.protocol.coordination.clock import Clock
@@ -55,6 +55,24 @@ from decentra.protocol.messages import (
 from decentra.protocol.run_state import RunState
 from decentra.protocol.shards import ShardReport
 
+
+@dataclass(frozen=True)
+class RosterOrder:
+    """Changes whom the rounds wait for.
+
+    Attributes:
+        invited: Names to await from now on, each with the id of its invite.
+        excused: Participants to go on without.
+        unbounded: Participants whose deltas count in full.
+        excuses_absent: Also go on without all that are awaited and not connected.
+    """
+
+    invited: tuple[tuple[str, str], ...] = ()
+    excused: tuple[str, ...] = ()
+    unbounded: tuple[str, ...] = ()
+    excuses_absent: bool = False
+
+
 Order = (
     log.Stopping
     | log.Revocation
@@ -63,6 +81,7 @@ Order = (
     | log.Ended
     | log.Resumed
     | log.Advertised
+    | RosterOrder
 )
 
 
@@ -87,7 +106,7 @@ class Coordinator:
         self.clock = Clock(self.membership)
         self.views = ViewFeed(self.membership)
         self.clipping = ClippingHistory()
-        self._reports: dict[FragmentId, UpdateReport] = {}  # of the current batch
+        self._reports: dict[FragmentId, UpdateReport] = {}  # that are not committed yet
         self._committed_at = now  # or when the service started
 
     def load(self, state: RunState) -> None:
@@ -159,6 +178,8 @@ class Coordinator:
         match message:
             case Heartbeat():
                 self.membership.on_heartbeat(peer, message)
+                if message.data_size is not None:
+                    return self._write(self.clock.enrol(peer, message.data_size), now)
             case ShardReport():
                 return self._on_shard_report(peer, message, now)
             case UpdateReport() if peer == self.state.host:
@@ -182,6 +203,8 @@ class Coordinator:
                 return self._write(order, now)
             case log.Rollback():
                 return self._write(self.recovery.effective(order), now)
+            case RosterOrder():
+                return self._change_roster(order, now)
             case log.Ended() if not state.is_over:
                 return self._write(replace(order, reason=state.stop_reason or order.reason), now)
             case log.Resumed() if state.is_over:
@@ -198,13 +221,14 @@ class Coordinator:
         effects += self._rebalance_experts(now)
         effects += self._write(self.shard_assigner.due_save(now), now)
         effects += self._write(self.recovery.due_rollback(now), now)
+        effects += self._write(self.clock.due_excuse(now), now)
         return effects
 
     def commit(self, now: float) -> list[Effect]:
         """Ends a batch of events: renews the plan, and writes the updates that count together."""
         self.scheduler.replan()
-        effects = self._commit_updates(now)
-        effects += self._write(self.clock.due_advance(now), now)
+        effects = self._write(self.clock.due_start(), now)
+        effects += self._commit_updates(now)
         effects += self._write(self.ending.due_end(now), now)
         self.views.clock = self.clock.observe(now)
         return effects
@@ -239,6 +263,22 @@ class Coordinator:
             effects += self._write(entry, now)
         return effects
 
+    def _change_roster(self, order: RosterOrder, now: float) -> list[Effect]:
+        state = self.state
+        known = set(map(names.skeleton, state.participants))
+        entries: list[log.Entry] = []
+        for name, invite in order.invited if state.manifest.has_slices else ():
+            member = state.member_named(name)
+            if names.skeleton(name) not in known:
+                entries.append(log.Participant(member.name if member else name, invite))
+        excused = self.clock.absent_names() if order.excuses_absent else order.excused
+        entries += [replace(state.participants[name], is_excused=True) for name in excused]
+        for name in order.unbounded:
+            entries.append(replace(state.participants[name], is_unbounded=True))
+        if order.excuses_absent and not state.may_merge:
+            entries.append(log.Started())
+        return [effect for entry in entries for effect in self._write(entry, now)]
+
     def _revoke(self, order: log.Revocation, now: float) -> list[Effect]:
         """Revokes a peer with its personal invites, or an invite with all that came with it."""
         subjects = [order.subject]
@@ -258,8 +298,12 @@ class Coordinator:
     def _commit_updates(self, now: float) -> list[Effect]:
         state = self.state
         reports = [report for _, report in sorted(self._reports.items()) if self._counts(report)]
+        if self._reports and state.manifest.has_slices:
+            others = state.fragment_states.keys() - {report.fragment for report in reports}
+            if not reports or any(roster.senders(state, fragment) for fragment in others):
+                return []
         self._reports.clear()
-        if not reports or state.is_over:
+        if not reports or state.is_over or not state.may_merge:
             return []
 
         trainers = self.membership.present_trainers()

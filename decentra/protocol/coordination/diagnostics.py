@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -10,7 +11,7 @@ from decentra.ids import PeerId
 from decentra.protocol import log
 from decentra.protocol.coordination.recovery import Recovery
 from decentra.protocol.messages import ClockView
-from decentra.protocol.names import list_peers
+from decentra.protocol.names import MAX_LISTED_PEERS, list_peers
 
 NUM_RECENT_DELTAS = 32  # `ClippingHistory` keeps this number for each trainer
 
@@ -60,14 +61,20 @@ def describe_wait(recovery: Recovery, clock: ClockView, round_age_s: float) -> s
     if state.is_stopping:
         awaited = list_peers(unfinished) or "the host to get the last weights"
         return f"the run is ending; waits for {awaited}"
+    if clock.waits_for:
+        are_all_training = not clock.is_held_up and len(clock.awaited) >= len(trainers)
+        if are_all_training or not trainers:
+            return clock.waits_for
+        # Without names, the order excuses all that are absent.
+        names = () if clock.is_held_up else clock.awaited[:MAX_LISTED_PEERS]
+        command = shlex.join(["decentra", "excuse", "RUN_DIR", *names])
+        return f"{clock.waits_for}; to go on without their rows: {command}"
     if not trainers:
         return "no peer trains"
     if not any(trainer.has_weights for trainer in trainers):
         return f"waits for {list_peers(trainer.peer for trainer in trainers)} to get the weights"
     if not unfinished:
         return "all peers have done their steps"
-    if clock.waits_for:
-        return f"peers that are ahead wait for {clock.waits_for}"
     if state.num_commits:
         return f"peers train; the newest round was {round_age_s:.0f} s ago"
     return "peers train"

@@ -67,16 +67,17 @@ class Ending:
     def due_end(self, now: float) -> log.Ended | None:
         """Returns the last entry, once the trainers are done and the host has the last weights.
 
-        A present trainer may be in a long step, so it has the manifest's patience for its last
-        deltas. A host that has taken over may still lack weights.
+        A present trainer may be in a long step, so it gets time for its last deltas; a round of
+        slices takes none. A host that has taken over may still lack weights.
         """
         state = self.membership.state
         if state.stop_reason is None or state.is_over:
             return None
         if self._stopping_since is None:
             self._stopping_since = now
-        deadline = self._stopping_since + state.manifest.patience_s
-        trainers = self.membership.active_trainers()
+        wait_s = max(timing.EXPIRY_S / 2, 2 * state.manifest.rounds.straggler_timeout_s)
+        deadline = self._stopping_since + wait_s
+        trainers = [] if state.manifest.has_slices else self.membership.active_trainers()
         if now < deadline and any(self._may_send(trainer.peer) for trainer in trainers):
             return None
         if self._must_wait_for_host():
@@ -98,5 +99,4 @@ class Ending:
         host = self.membership.peers.get(state.host)
         if host is None:
             return False
-        last_move = max(fragment_state.entry for fragment_state in state.fragment_states.values())
-        return not host.is_live or host.position < last_move
+        return not host.is_live or host.position < state.last_move

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol import log, timing
-from decentra.protocol.messages import Goodbye, Heartbeat, Hello, PeerView, Role
+from decentra.protocol.messages import DataSize, Goodbye, Heartbeat, Hello, PeerView, Role
 from decentra.protocol.run_state import RunState
 
 MAX_ABSENT = 64  # peers that have left and still have a record
@@ -28,7 +28,8 @@ class PeerRecord(PeerView):
         last_seen_at: When its newest message arrived.
         failed_peers: See `Heartbeat`.
         stuck_weights: See `Heartbeat`.
-        is_leaving: See `Heartbeat`.
+        delivered: See `Heartbeat`.
+        may_enrol: Its entry on the roster has not changed since it connected.
     """
 
     has_stream: bool = False
@@ -36,7 +37,8 @@ class PeerRecord(PeerView):
     last_seen_at: float = -math.inf
     failed_peers: frozenset[PeerId] = frozenset()
     stuck_weights: tuple[tuple[FragmentId, Digest], ...] = ()
-    is_leaving: bool = False
+    delivered: tuple[PeerId, ...] = ()
+    may_enrol: bool = False
 
     @property
     def has_weights(self) -> bool:
@@ -88,9 +90,14 @@ class Membership:
             case log.Admitted():
                 if self.peers.pop(entry.replaces, None) is not None:
                     self.to_announce.add(entry.replaces)
-                self._put(replace(self._record_of(entry.peer), last_seen_at=now))
+                record = replace(self._record_of(entry.peer), is_trusted=entry.rights.is_trusted)
+                self._put(replace(record, last_seen_at=now))
             case log.Placed():
                 self._put(replace(self._record_of(entry.peer), experts=entry.experts))
+            case log.Participant(data_size=DataSize()):
+                for record in self.present():
+                    if record.name == entry.name:
+                        self._put(replace(record, may_enrol=False), is_news=False)
             case log.Revocation():
                 self.mark_absent(PeerId(entry.subject), f"revoked: {entry.reason}")
 
@@ -109,7 +116,8 @@ class Membership:
             chose_experts=hello.experts is not None or hello.num_experts is not None,
             last_seen_at=now,
             stuck_weights=(),
-            is_leaving=False,
+            delivered=(),
+            may_enrol=True,
         )
         self._put(record)
 
@@ -120,7 +128,10 @@ class Membership:
     def renew_lease(self, peer: PeerId, now: float) -> None:
         """Notes a message of a peer that has a stream. A silent peer is present again."""
         record = self.peers[peer]
-        self._put(replace(record, is_live=True, last_seen_at=now), is_news=not record.is_live)
+        is_back = not record.is_live
+        may_enrol = record.may_enrol or is_back
+        record = replace(record, is_live=True, last_seen_at=now, may_enrol=may_enrol)
+        self._put(record, is_news=is_back)
 
     def on_heartbeat(self, peer: PeerId, heartbeat: Heartbeat) -> None:
         """Records what a peer reports about itself."""
@@ -134,7 +145,7 @@ class Membership:
             is_done=heartbeat.is_done,
             failed_peers=frozenset(filter(self.state.is_trusted, heartbeat.failed_peers)),
             stuck_weights=heartbeat.stuck_weights if peer == self.state.host else (),
-            is_leaving=heartbeat.is_leaving,
+            delivered=heartbeat.delivered if peer == self.state.host else (),
         )
         self._put(after, is_news=_affects_plan(before, after))
 

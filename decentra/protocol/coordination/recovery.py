@@ -26,7 +26,10 @@ class Recovery:
     lost_since: dict[FragmentId, float] = field(default_factory=dict)
 
     def effective(self, rollback: log.Rollback) -> log.Rollback | None:
-        """Returns the part of a rollback that changes something; None if there is none."""
+        """Returns the part of a rollback that changes something; None if there is none.
+
+        With slices it has to take all fragments to one closed round.
+        """
         state = self.membership.state
         changed = []
         for fragment, weights in rollback.weights:
@@ -35,7 +38,10 @@ class Recovery:
                 changed.append((fragment, weights))
         if state.is_over or not changed:
             return None
-        return replace(rollback, weights=tuple(changed))
+        if not state.manifest.has_slices:
+            return replace(rollback, weights=tuple(changed))
+        number = state.round_of(dict(rollback.weights))
+        return None if number is None else replace(rollback, round=number, keeps_progress=False)
 
     def due_rollback(self, now: float) -> log.Rollback | None:
         """Returns a rollback to the host's weights after `rounds.rollback_timeout_s`."""

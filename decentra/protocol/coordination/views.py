@@ -82,7 +82,7 @@ def view_of(state: RunState) -> SwarmView:
         reason=state.stop_reason or "",
         host=state.host,
         resumed=state.resumed,
-        clock=ClockView(progress=state.progress, epochs=state.epochs),
+        clock=ClockView(progress=state.progress),
     )
 
 

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 import torch
+from decentra.protocol.pace import Pace
 from torch import nn
 
 from decentra.errors import ConfigError, DecentraError, ManifestMismatch
 from decentra.ipc import messages
 from decentra.models.shared import shared_tensors
 from decentra.protocol.messages import ClockView
-from decentra.protocol.pace import Pace
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.swarm import Swarm
 from tests.integration.swarm.harness import (

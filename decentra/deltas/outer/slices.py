@@ -1,0 +1,139 @@
+"""Bounds the deltas of one round of slices. It remembers nothing of earlier rounds. No I/O.
+
+A delta is shortened until three bounds hold. What they cut off is lost, and the log records it.
+
+1. The limit: Adam, at the run's learning rate, could have gone so far in the slice's steps.
+2. It is at most twice as long as the median delta, and longer only as far as it has more steps.
+3. If it opposes peers that together have at least its steps, it is no longer than the median, and
+   undoes at most a quarter of their sum.
+
+A median needs three deltas. With fewer, only the limit holds.
+
+Shapes: n elements of a part of a fragment, T tensors of that part.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from statistics import median_high
+
+import torch
+from torch import Tensor
+
+from decentra.deltas.compression.decoded import DecodedPacket
+from decentra.deltas.fragments.layout import Fragment
+from decentra.deltas.fragments.magnitude import MAX_RMS, Magnitude
+from decentra.deltas.outer.clipping import (
+    COSINE_NOISE,
+    MAX_INFLUENCE,
+    MIN_VOTERS,
+    TINY,
+    UsualLength,
+    compare_directions,
+    magnitude_of,
+    tensor_norms,
+)
+from decentra.ids import PeerId
+
+# A delta's length grows with this power of its steps: between a random walk and a straight line.
+STEPS_EXPONENT = 0.75
+# How far Adam moves a weight in a step, in learning rates.
+USUAL_STEP = 0.5
+MAX_STEP = 4.0
+MAX_UNDONE = 1 / 4
+CHANCE_DEVIATIONS = 3  # the cosine of unrelated vectors has a deviation of 1 / sqrt(n)
+
+
+@dataclass(frozen=True)
+class SliceDelta:
+    """One peer's delta in one part of a fragment.
+
+    Attributes:
+        delta: Its values.
+        num_steps: The steps of the slice, as far as they count. With 0, the delta only brings
+            what a codec left out before.
+        is_unbounded: Only the limit holds for it.
+    """
+
+    delta: DecodedPacket
+    num_steps: float
+    is_unbounded: bool = False
+
+
+def kept_fractions(
+    part: Fragment, deltas: Mapping[PeerId, SliceDelta], peak_lr: float | None, progress: float
+) -> dict[PeerId, float]:
+    """Returns the factor on each delta, from 0 to 1. One delta at a time is decoded.
+
+    Args:
+        part: The fragment, or one expert of it.
+        deltas: All deltas of the round.
+        peak_lr: The run's learning rate. Without one there is no limit.
+        progress: The fraction of the budget that is done.
+    """
+    kept = {}
+    norms = {}
+    for peer, each in deltas.items():
+        values_n = each.delta.dense()
+        norms[peer] = tensor_norms(values_n, part)
+        excess = magnitude_of(values_n, part).ratio_to(_limit(peak_lr, each.num_steps))
+        kept[peer] = 1 / max(1.0, excess)
+    moved = {peer: each for peer, each in deltas.items() if norms[peer].norm() > TINY}
+    voters = [peer for peer in moved if deltas[peer].num_steps]
+    if len(voters) < MIN_VOTERS:
+        return kept
+
+    # Of an even number the shortest is left out, which gives the higher median.
+    votes = sorted((norms[peer] for peer in voters), key=Tensor.norm)[1 - len(voters) % 2 :]
+    usual_steps = median_high(deltas[peer].num_steps for peer in voters)
+    # Peers that know their few rows by heart hardly move, and are no measure of one that learns.
+    min_rms = USUAL_STEP * (peak_lr or 0.0) * (1 - progress) * usual_steps**STEPS_EXPONENT
+    usual = UsualLength.of(part, votes, min_rms)
+    for peer, each in moved.items():
+        if not each.is_unbounded:
+            max_length = MAX_INFLUENCE * max(1, each.num_steps / usual_steps) ** STEPS_EXPONENT
+            kept[peer] = min(kept[peer], max_length / usual.ratio(norms[peer]))
+
+    opponents = _find_opponents(part, moved)
+    others_n = torch.zeros(part.num_elements)
+    for peer in moved if opponents else ():
+        if peer not in opponents:
+            deltas[peer].delta.add_to(others_n, kept[peer])
+    median = UsualLength.of(part, votes)
+    for peer in opponents:
+        opposed = -float(deltas[peer].delta.dense() @ others_n)
+        undone = opposed / max(TINY, float(others_n @ others_n))
+        excess = max(median.ratio(norms[peer]), undone / MAX_UNDONE)
+        kept[peer] = min(kept[peer], 1 / excess)
+    return kept
+
+
+def _limit(peak_lr: float | None, num_steps: float) -> Magnitude | None:
+    """The weights of the tensor that moves most may go straight."""
+    if peak_lr is None:
+        return None
+    num_steps = max(1, num_steps)
+    rms = MAX_STEP * peak_lr * num_steps**STEPS_EXPONENT
+    peak = 2 * MAX_STEP * peak_lr * num_steps
+    return Magnitude(min(rms, MAX_RMS), min(peak, MAX_RMS))
+
+
+def _find_opponents(part: Fragment, deltas: Mapping[PeerId, SliceDelta]) -> list[PeerId]:
+    """Returns the peers that oppose the others most clearly: always fewer than half of all."""
+
+    def direction_of(peer: PeerId) -> Tensor:
+        return torch.nn.functional.normalize(deltas[peer].delta.dense(), dim=0, eps=TINY)
+
+    directions_n = sum(map(direction_of, deltas), torch.zeros(part.num_elements))
+    cosine_sums = {peer: float(direction_of(peer) @ directions_n) - 1 for peer in deltas}
+    noise = max(COSINE_NOISE, CHANCE_DEVIATIONS / math.sqrt(part.num_elements))
+    total_steps = sum(each.num_steps for each in deltas.values())
+    opponents = []
+    for peer, (advantage, _) in compare_directions(cosine_sums).items():
+        is_majority = 2 * deltas[peer].num_steps > total_steps
+        if advantage < -noise and not is_majority and not deltas[peer].is_unbounded:
+            opponents.append(peer)
+    opponents.sort(key=cosine_sums.__getitem__)
+    return opponents[: (len(deltas) - 1) // 2]

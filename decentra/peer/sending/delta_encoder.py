@@ -1,0 +1,119 @@
+"""Encodes a snapshot of the live weights as deltas, in the worker thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from copy import copy
+from dataclasses import dataclass, replace
+
+from torch import Tensor
+
+from decentra.errors import TrainingError
+from decentra.ids import FragmentId
+from decentra.ipc.shared_memory import SharedMemory
+from decentra.ipc.trainer_proxy import TrainerProgress
+from decentra.peer.ports import Ports
+from decentra.peer.sending.delta_tracker import DeltaTracker
+from decentra.peer.tasks import report_failure
+from decentra.peer.weights.trainer_sync import TrainerSync
+from decentra.peer.weights.weight_table import WeightTable
+from decentra.protocol.messages import DeltaId
+
+
+@dataclass
+class DeltaEncoder:
+    """Gives trackers their next deltas. `delta_id` is that of the newest batch."""
+
+    delta_id: DeltaId
+    weights: WeightTable
+    trainer_sync: TrainerSync
+    ports: Ports
+
+    async def encode(
+        self, fragments: Sequence[FragmentId], is_last: Callable[[], bool], for_round: int = 0
+    ) -> bool:
+        """Encodes a batch.
+
+        Args:
+            fragments: They have no delta in flight.
+            is_last: Says at the time of the snapshot whether no further delta follows.
+            for_round: See `DeltaId.round`.
+
+        Returns:
+            False if the live weights were unusable, and the trainer has got the run's instead.
+        """
+        number = self.delta_id.sequence_number + 1
+        self.delta_id = replace(self.delta_id, sequence_number=number, round=for_round)
+
+        async def use_snapshot(is_replaced: bool) -> bool:
+            try:
+                if is_replaced:
+                    raise TrainingError("the training loop loaded other weights")
+                await self._encode(fragments, is_last=is_last())
+            except TrainingError as error:
+                trackers = self.trainer_sync.trackers
+                await self.trainer_sync.discard_progress([f for f in fragments if f in trackers])
+                reason = f"{error}: it goes on from the run's weights"
+                report_failure(self.ports.events, "encode", reason)
+                return False
+            return True
+
+        return await self.trainer_sync.trainer.read(fragments, use_snapshot)
+
+    async def _encode(self, fragments: Sequence[FragmentId], *, is_last: bool) -> None:
+        trainer = self.trainer_sync.trainer
+        # Read these before any wait: the trainer goes on, and the copy lacks its later steps.
+        progress = {fragment: trainer.progress_of(fragment) for fragment in fragments}
+        num_steps = trainer.totals.num_steps
+        async with self.weights.lock:
+            jobs = self._jobs_for(progress, is_last=is_last)
+            trackers = await self.ports.compute(_encode_deltas, jobs, trainer.memory)
+            for tracker in trackers:
+                self.trainer_sync.put_tracker(tracker)
+        sizes = [len(tracker.delta.packet) for tracker in trackers if tracker.delta is not None]
+        if sizes:
+            self.ports.events.emit(
+                "deltas-encoded",
+                sequence_number=self.delta_id.sequence_number,
+                num_fragments=len(sizes),
+                num_bytes=sum(sizes),
+                num_steps=num_steps,
+            )
+
+    def _jobs_for(
+        self, progress: Mapping[FragmentId, TrainerProgress], *, is_last: bool
+    ) -> list[_EncodeJob]:
+        jobs = []
+        for fragment, fragment_progress in progress.items():
+            tracker = self.trainer_sync.trackers.get(fragment)
+            state = self.weights.state_of(fragment)
+            if tracker is None or state is None:
+                continue
+            job = _EncodeJob(
+                tracker=copy(tracker),
+                weights_N=self.weights[fragment].values_N,
+                progress=fragment_progress,
+                delta_id=replace(self.delta_id, num_rollbacks=state.num_rollbacks),
+                is_last=is_last,
+            )
+            jobs.append(job)
+        return jobs
+
+
+@dataclass(frozen=True)
+class _EncodeJob:
+    """A copy of a tracker, and the arguments of its `encode`."""
+
+    tracker: DeltaTracker
+    weights_N: Tensor
+    progress: TrainerProgress
+    delta_id: DeltaId
+    is_last: bool
+
+
+def _encode_deltas(jobs: Sequence[_EncodeJob], memory: SharedMemory) -> list[DeltaTracker]:
+    """Returns the trackers with their new deltas. Blocks."""
+    for job in jobs:
+        live_N = memory.live(job.tracker.fragment.id)
+        job.tracker.encode(live_N, job.weights_N, job.progress, job.delta_id, is_last=job.is_last)
+    return [job.tracker for job in jobs]

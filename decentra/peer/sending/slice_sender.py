@@ -1,0 +1,190 @@
+"""A trainer's side of a run with slices: it trains the open round's slice, and offers one delta.
+
+The trainer stands still except in a slice. A slice belongs to the weights that it began with. If
+the run leaves those weights without merging it, for whatever reason, it is dropped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, replace
+
+from decentra.ipc.messages import Pace
+from decentra.peer.network.session import ServiceSession
+from decentra.peer.ports import Ports
+from decentra.peer.sending.delta_encoder import DeltaEncoder
+from decentra.peer.sending.delta_pusher import DeltaPusher
+from decentra.peer.tasks import Signal
+from decentra.peer.weights.replica import Replica
+from decentra.peer.weights.trainer_sync import TrainerSync
+from decentra.protocol import log
+from decentra.protocol.messages import DataSize, DeltaId
+
+
+@dataclass
+class _Slice:
+    """A slice that the trainer has begun.
+
+    Attributes:
+        round: Its round.
+        start: The weights and the experts that it began with.
+        steps: Its steps, among those of all this peer's epochs.
+        step_limit: The trainer's count of its own steps at the end of the slice.
+        is_encoded: Its delta is on offer, or merged.
+    """
+
+    round: int
+    start: object
+    steps: range
+    step_limit: int
+    is_encoded: bool = False
+
+
+class SliceSender:
+    """The task that gives the trainer its slices, and has their deltas delivered.
+
+    It takes the arguments of `DeltaSender`.
+
+    Attributes:
+        wakeup: Is set when `step` may have work.
+        has_sent_all: Always False, since only the end of the run ends the slices.
+    """
+
+    has_sent_all = False
+
+    def __init__(
+        self,
+        *,
+        process: str,
+        session: ServiceSession,
+        replica: Replica,
+        trainer_sync: TrainerSync,
+        pusher: DeltaPusher,
+        ports: Ports,
+    ) -> None:
+        self.pusher = pusher
+        self.wakeup = Signal(session.changed, replica.progressed, pusher.changed)
+        self._session = session
+        self._view = session.view
+        self._replica = replica
+        self._trainer_sync = trainer_sync
+        self._trainer = trainer_sync.trainer
+        self._events = ports.events
+        self._encoder = DeltaEncoder(DeltaId(process, 0), replica.weights, trainer_sync, ports)
+        self._slice: _Slice | None = None
+        self._is_trial: bool | None = None  # None until the run's round is known
+        self._declared: DataSize | None = None
+        self._trainer.watch_steps(self.wakeup.set)
+
+    @property
+    def data_size(self) -> DataSize | None:
+        """What this peer declares; None in a trial, and until the trainer has said it."""
+        totals = self._trainer.totals
+        if self._is_trial is not False or totals.total_steps is None:
+            return None
+        return DataSize(totals.stats.num_rows or 0, totals.total_steps)
+
+    @property
+    def activity(self) -> str:
+        """What the trainer does, for people."""
+        if self._is_trial:
+            return "trial"
+        if self._participant.is_excused:
+            return "excused"
+        return "waiting" if self._slice is None or self._slice.is_encoded else "training"
+
+    def pace_trainer(self) -> None:
+        """Tells the trainer its slice. It may make steps only while that slice can still count."""
+        view = self._view
+        if self._is_trial is None and view.is_current and view.peer(view.me).name:
+            self._is_trial = self._trainer.totals.has_own_end and not view.state.closed_rounds
+        current = self._slice
+        pace = Pace(view.swarm.clock, view.state.manifest.stop.epochs)
+        limit = None if self._is_trial else 0
+        if current is not None:
+            budget_number = (current.round - 1) // view.state.manifest.stop.num_slices
+            pace = replace(
+                pace,
+                step_offset=current.steps.stop - current.step_limit,
+                slice_start=current.steps.start,
+                num_spent_budgets=budget_number,
+            )
+            limit = current.step_limit if self._is_open(current) else 0
+        self._trainer.set_pace(pace)
+        self._trainer.set_step_limit(limit)
+
+    async def step(self, pushes: asyncio.TaskGroup) -> bool:
+        """Begins, encodes or offers a slice. Returns whether there may be more to do at once."""
+        self.pace_trainer()
+        if self.data_size != self._declared:
+            self._declared = self.data_size
+            self._session.is_heartbeat_due.set()
+        current = self._slice
+        if current is None or not self._is_open(current):
+            return await self._begin_next()
+        if not current.is_encoded:
+            return await self._encode_if_trained(current)
+        if self._session.is_open:
+            self.pusher.push(self._trainer_sync.trackers, pushes)
+        return False
+
+    async def wait_for_departure(self) -> str:
+        """Returns the reason for leaving, if the trainer wants to before the end of the run."""
+        while not self._trainer.is_finished or self._trainer.waits_for_others:
+            await self.wakeup.next().wait()
+        if self._is_trial:
+            return "this was a trial before the run's first round, so nothing was sent"
+        return "the run waits for this peer until it joins again, or the organiser excuses it"
+
+    @property
+    def _participant(self) -> log.Participant:
+        name = self._view.peer(self._view.me).name
+        return self._view.state.participants.get(name, log.Participant(name))
+
+    def _start(self) -> object:
+        return dict(self._view.state.fragment_states), frozenset(self._trainer_sync.trackers)
+
+    def _is_open(self, current: _Slice) -> bool:
+        return current.round == self._view.state.open_round and current.start == self._start()
+
+    async def _begin_next(self) -> bool:
+        state = self._view.state
+        number = state.open_round
+        size = self.data_size
+        participant = self._participant
+        if number is None or size is None or participant.data_size is None:
+            return False
+        if participant.is_excused:
+            reason = "is excused, so the rounds go on without it; start it again to take part"
+            self._events.emit("waiting", reason=reason)
+            return False
+        if self._trainer.is_paused or not self._replica.is_up_to_date:
+            return False
+
+        start = self._start()
+        await self._drop_unmerged()
+        await self._trainer.settle()
+        steps = size.steps_of(number, state.manifest.stop.num_slices)
+        self._slice = _Slice(number, start, steps, self._trainer.totals.num_steps + len(steps))
+        return True
+
+    async def _drop_unmerged(self) -> None:
+        trackers = self._trainer_sync.trackers
+        is_on_offer = any(tracker.delta is not None for tracker in trackers.values())
+        if self._slice is not None and (is_on_offer or not self._slice.is_encoded):
+            await self._trainer.settle()  # its last step counts among the dropped ones
+            await self._trainer_sync.discard_progress(list(trackers))
+
+    async def _encode_if_trained(self, current: _Slice) -> bool:
+        """A loop that has ended by itself delivers what it has, and then empty slices."""
+        trainer = self._trainer
+        num_missing = max(0, current.step_limit - trainer.totals.num_steps)
+        if num_missing and not (trainer.is_finished and trainer.waits_for_others):
+            return False
+        self.pusher.trained_fraction = 1 - num_missing / max(1, len(current.steps))
+        is_last = current.round == self._view.state.last_round
+        fragments = list(self._trainer_sync.trackers)
+        while not await self._encoder.encode(fragments, lambda: is_last, current.round):
+            self.pusher.trained_fraction = 0.0
+        current.is_encoded = True
+        return True
