@@ -8,6 +8,7 @@
 Copy `LightningSwarmCallback` into your own script. Needs `pip install lightning`.
 """
 
+import math
 import sys
 from typing import Any
 
@@ -34,7 +35,10 @@ class LightningSwarmCallback(lightning.Callback):
         self, trainer: lightning.Trainer, pl_module: lightning.LightningModule
     ) -> None:
         optimizer = trainer.optimizers[0]
-        self.swarm = decentra.Swarm(self.invite, pl_module, optimizer, **self.options)
+        num_steps = trainer.estimated_stepping_batches  # not positive and finite if it never ends
+        total_steps = int(num_steps) if 0 < num_steps < math.inf else None
+        options = {"total_steps": total_steps} | self.options
+        self.swarm = decentra.Swarm(self.invite, pl_module, optimizer, **options)
         self.swarm.join()
 
     def on_train_batch_end(self, trainer: lightning.Trainer, *_: Any) -> None:

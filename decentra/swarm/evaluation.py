@@ -33,7 +33,7 @@ class EvaluationSchedule:
 
     def is_due(self, now: float, num_rounds: float) -> bool:
         """Returns whether there are new weights, and time to evaluate them."""
-        return num_rounds > self._evaluated_round and now >= self.next_at
+        return num_rounds not in (0, self._evaluated_round) and now >= self.next_at
 
     def record(self, began_at: float, now: float, num_rounds: float) -> None:
         """Notes an evaluation that has just ended."""

@@ -379,10 +379,10 @@ class Swarm:
 
         Args:
             loader: Any iterable. `set_epoch` of a `DistributedSampler` is called for you.
-            num_steps: End after so many optimizer steps; in a run with epochs, when the rounds
-                have taken so many. Default: after one epoch, with one step for each batch.
+            num_steps: End after so many optimizer steps, whatever the run does. Default: after one
+                epoch, for which a run with epochs assumes one step for each batch.
         """
-        last_step: float | None = None if num_steps is None else self._counter.num_steps + num_steps
+        last_step = None if num_steps is None else self._counter.num_steps + num_steps
         num_batches = length_of(loader)
         self._total_steps = self._total_steps or num_steps or None
         if self._total_steps is None:
@@ -390,8 +390,6 @@ class Swarm:
         num_rows = length_of(getattr(loader, "dataset", None))
         self.update_stats(num_rows=self.stats.num_rows or num_rows)
         self._wait_for_step()
-        if num_steps and num_steps == self._sliced_steps and self._waits_for_others:
-            last_step = math.inf  # slices that are rolled back have to be trained again
         epoch = 0
         while True:
             sampler: Any = getattr(loader, "sampler", None)
@@ -493,6 +491,8 @@ class Swarm:
         if held_out_loss is None:
             return
         self.held_out_loss = float(held_out_loss)
+        while self.held_out_curve and self.held_out_curve[-1][0] > self._evaluated_round:
+            self.held_out_curve.pop()  # the run was rolled back
         self.held_out_curve.append((self._evaluated_round, self.held_out_loss))
         if self.initial_held_out_loss is None:
             self.initial_held_out_loss = self.held_out_loss

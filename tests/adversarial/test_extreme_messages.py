@@ -33,7 +33,7 @@ from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import serialization
 from decentra.protocol.auth import credentials
 from decentra.protocol.auth.keys import Keypair
-from decentra.protocol.bounds import MAX_COUNT, MAX_EPOCHS, MAX_LOSS
+from decentra.protocol.bounds import MAX_COUNT, MAX_LOSS
 from decentra.protocol.messages import (
     Counters,
     DeltaId,
@@ -209,7 +209,7 @@ async def commit_extreme_update(host: Hosted, sender: Guest, drawn: UpdateReport
     state = host.state
     service = host.running.service
     await service.connect(Hello(state.host, "p", Role.STORAGE, "host"))
-    delta_id = DeltaId("p", MAX_COUNT, term_id=state.term.id, epochs=MAX_EPOCHS)
+    delta_id = DeltaId("p", MAX_COUNT, term_id=state.term.id, round=MAX_COUNT)
     report = replace(
         drawn,
         fragment=DENSE,

@@ -26,12 +26,11 @@ from decentra.runs.run_dir import RunDir
 from tests.bench.launcher import Launcher, final_result
 
 NUM_STEPS = {"a": 100, "b": 600}
-INNER_STEPS = 10
+NUM_ROUNDS = 60
 BATCH_SIZE = 32
 OPTIMIZERS = {"sgd": partial(torch.optim.SGD, lr=0.1), "adam": partial(torch.optim.AdamW, lr=1e-3)}
 NUM_TRAINING_IMAGES = 1400
 # The peers wait for each round, so the result does not depend on the machine's speed.
-SETTINGS = ("rounds.overlap=false", "rounds.min_interval_s=0", "rounds.straggler_timeout_s=60")
 
 
 class DigitClassifier(nn.Module):
@@ -82,7 +81,7 @@ def held_out_accuracies(model: DigitClassifier) -> dict[str, float]:
 
 def train_with_plain_loop(model: nn.Module, optimizer: Optimizer, invite: str, name: str) -> None:
     loader = DataLoader(training_rows(name), BATCH_SIZE, shuffle=True)
-    with decentra.Swarm(invite, model, optimizer, name=name, min_peers=2) as swarm:
+    with decentra.Swarm(invite, model, optimizer, name=name) as swarm:
         for batch in swarm.batches(loader, NUM_STEPS[name]):
             model(**batch)["loss"].backward()
             optimizer.step()
@@ -128,7 +127,7 @@ def run_peer(loop: str, optimizer_name: str, invite: str, name: str) -> None:
 def train_together(launcher: Launcher, loop: str, optimizer_name: str) -> list[dict[str, Any]]:
     """Runs a host and both peers to their end, and returns what the peers printed."""
     run = RunDir(launcher.folder / "run")
-    decentra.Swarm.create(run.root, make_model(), inner_steps=INNER_STEPS, settings=SETTINGS)
+    decentra.Swarm.create(run.root, make_model(), rounds=NUM_ROUNDS)
     _, invite = launcher.start_host(run)
     arguments = (loop, optimizer_name, invite)
     peers = [launcher.start_module(name, __name__, *arguments, name) for name in NUM_STEPS]

@@ -13,6 +13,7 @@ from decentra.protocol import log, timing, validation
 from decentra.protocol.coordination.membership import Membership
 
 BUDGET_USED = "the run has reached the end of its budget"
+LAST_STEP_S = timing.EXPIRY_S / 2
 DATE_GRACE_S = 6 * timing.CALL_S  # a wall clock that is wrong for a moment does not end a run
 
 
@@ -75,7 +76,7 @@ class Ending:
             return None
         if self._stopping_since is None:
             self._stopping_since = now
-        wait_s = max(timing.EXPIRY_S / 2, 2 * state.manifest.rounds.straggler_timeout_s)
+        wait_s = max(LAST_STEP_S, 2 * state.manifest.rounds.straggler_timeout_s)
         deadline = self._stopping_since + wait_s
         trainers = [] if state.manifest.has_slices else self.membership.active_trainers()
         if now < deadline and any(self._may_send(trainer.peer) for trainer in trainers):

@@ -9,13 +9,12 @@ from pathlib import Path
 
 import pytest
 import torch
-from decentra.protocol.pace import Pace
 from torch import nn
 
 from decentra.errors import ConfigError, DecentraError, ManifestMismatch
 from decentra.ipc import messages
+from decentra.ipc.messages import Pace
 from decentra.models.shared import shared_tensors
-from decentra.protocol.messages import ClockView
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.swarm import Swarm
 from tests.integration.swarm.harness import (
@@ -138,7 +137,7 @@ assert not {"grpc", "hivemind", "uvloop"} & sys.modules.keys()
 
 
 @in_event_loop
-async def test_batches_keep_the_pace_of_the_run(tmp_path: Path) -> None:
+async def test_batches_declare_their_total_and_wait_after_a_slice(tmp_path: Path) -> None:
     model = one_weight()
     batches = []
     async with paired(model, layout_of(model, tmp_path)) as pair:
@@ -148,16 +147,28 @@ async def test_batches_keep_the_pace_of_the_run(tmp_path: Path) -> None:
                 batches.append(batch)
                 pair.step()
 
-        pair.proxy.set_pace(Pace(ClockView(max_epochs=1.0), budget_epochs=2.0))
+        pair.proxy.set_pace(Pace(budget_epochs=2.0))
+        pair.proxy.set_step_limit(4)
         training = in_thread(train)
         await wait_until(lambda: pair.proxy.totals.num_steps == 4)
         for _ in range(3):  # a loop that trained on would make a step between two snapshots
             assert (await snapshot_of(pair.proxy, DENSE)).taken.num_steps == 4
         assert pair.loop.progress == 0.5
+        assert pair.proxy.totals.total_steps == 8
 
-        pair.proxy.set_pace(Pace(ClockView(max_epochs=3.0), budget_epochs=2.0))
+        pair.proxy.set_step_limit(None)
         await training
         assert batches == [1, 2, 3, 1, 2, 3, 1, 2]
+
+
+@in_event_loop
+async def test_a_loop_without_a_total_is_refused_in_a_run_with_epochs(tmp_path: Path) -> None:
+    model = one_weight()
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        pair.proxy.set_pace(Pace(budget_epochs=1.0))
+        await in_thread(pair.step)  # a real sidecar has said so before the loop begins
+        with pytest.raises(ConfigError, match="total_steps=N"):
+            await in_thread(pair.step)
 
 
 @in_event_loop

@@ -26,7 +26,6 @@ def job_of(
         limit=None,
         residual=b"",
         clipper=Clipper(fragment, manifest.outer.max_weight),
-        places={},
-        progress=0.0,
+        slices=None,
         is_stopping=False,
     )

@@ -6,7 +6,7 @@ from decentra.config import StopSpec
 from decentra.ids import FragmentId, is_trained, module_of_fragment
 from decentra.protocol import log
 from decentra.protocol.coordination.coordinator import Coordinator
-from decentra.protocol.coordination.ending import DATE_GRACE_S
+from decentra.protocol.coordination.ending import DATE_GRACE_S, LAST_STEP_S
 from decentra.protocol.messages import Counters, Heartbeat, ResumePoint
 from tests.unit.protocol.coordinating import (
     ANNA,
@@ -65,7 +65,7 @@ def test_a_run_ends_without_a_trainer_that_is_never_done() -> None:
     send_heartbeats(1000.0)
     coordinator.command(log.Stopping("enough"), 1000.0)
     assert not is_over_at(coordinator, 1000.0)
-    deadline = 1000.0 + rules.patience_s
+    deadline = 1000.0 + LAST_STEP_S
     send_heartbeats(deadline - 1)
     assert not is_over_at(coordinator, deadline - 1)
     assert is_over_at(coordinator, deadline)
@@ -75,7 +75,7 @@ def test_a_trainer_that_sends_on_after_a_stop_has_two_deltas_and_a_deadline() ->
     """It holds back its deltas of a second fragment."""
     coordinator, _ = started(manifest((DENSE, FragmentId("dense/1"))), ANNA, BEN)
     coordinator.command(log.Stopping("enough"), 0.0)
-    deadline = 1 + int(coordinator.state.manifest.patience_s)
+    deadline = 1 + int(LAST_STEP_S)
     for sequence_number in range(1, deadline):
         coordinator.handle(ANNA, DONE, sequence_number)
         coordinator.handle(BEN, NOT_DONE, sequence_number)

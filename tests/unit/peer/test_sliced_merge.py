@@ -1,0 +1,116 @@
+"""A round of slices adds up its deltas within bounds, and reports how much of each counts.
+
+Shapes: N elements of a fragment.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+
+from decentra.config import Manifest, parse_config
+from decentra.deltas.compression.packet import decode_packet, encode_packet
+from decentra.ids import PeerId
+from decentra.peer.reducing.merge import MergeJob, ReceivedDelta, SliceRound, merge_all
+from decentra.protocol.messages import DeltaId
+from decentra.protocol.requests import DeltaHeader
+from decentra.storage.files import BlobStore
+from tests.unit.compression.helpers import fragment_of
+from tests.unit.peer.merging import job_of
+
+BLOCK = 64
+MAX_PEERS = 16
+FRAGMENT = fragment_of({"up.weight": (MAX_PEERS, BLOCK)})
+LR = 1e-3
+
+
+def delta_of(row: int, num_steps: int = 5) -> torch.Tensor:
+    """Each peer moves a row of its own, so the update shows how much of it counted."""
+    values = torch.zeros(MAX_PEERS, BLOCK)
+    values[row] = LR * math.sqrt(num_steps * MAX_PEERS) / 2
+    return values.flatten()
+
+
+def job_with(deltas: list[torch.Tensor], **stop: int) -> MergeJob:
+    settings = {
+        "name": "m",
+        "stop": stop,
+        "sft": {"learning_rate": LR},
+        "codec": {"name": "fp32"},
+        "outer": {"rule": "average", "lr": 2},
+    }
+    received = {}
+    for index, delta_N in enumerate(deltas):
+        packet = encode_packet(FRAGMENT, delta_N, "fp32")
+        header = DeltaHeader(FRAGMENT.id, DeltaId("p", 1), (100,), len(packet))
+        received[PeerId(str(index))] = ReceivedDelta(header, packet, arrived_at=0.0)
+    return job_of(parse_config(Manifest, settings, "test"), FRAGMENT, received)
+
+
+def merge(
+    folder: Path, deltas: list[torch.Tensor], steps: list[int], unbounded: str = ""
+) -> tuple[torch.Tensor, list[float]]:
+    """Returns the update, and what is reported to count of each delta."""
+    job = job_with(deltas, epochs=3)
+    slices = SliceRound(dict(zip(job.deltas, steps, strict=True)), {unbounded}, 0.0, is_last=False)
+    (result,) = merge_all([replace(job, slices=slices)], BlobStore(folder))
+    update_N = decode_packet(result.packet, FRAGMENT).dense()
+    return update_N, [delta.kept for delta in result.report.included]
+
+
+@pytest.mark.parametrize("steps", [[10, 5, 1], [5] * 8, [1, 1, 900, 900], [0, 0, 3], [1, 5000]])
+def test_unrelated_deltas_count_in_full(tmp_path: Path, steps: list[int]) -> None:
+    deltas = [delta_of(row, num_steps) for row, num_steps in enumerate(steps)]
+    update_N, kept = merge(tmp_path, deltas, steps)
+    assert torch.allclose(update_N, sum(deltas))
+    assert kept == [1] * len(steps)
+
+
+def test_what_is_cut_off_is_reported_and_the_organiser_can_allow_it(tmp_path: Path) -> None:
+    deltas = [delta_of(0, 500), delta_of(1), delta_of(2)]
+    update_N, (large, *others) = merge(tmp_path, deltas, [10, 5, 5])
+    assert large < 0.9
+    assert others == [1, 1]
+    assert torch.allclose(update_N, large * deltas[0] + deltas[1] + deltas[2])
+    assert merge(tmp_path, deltas, [500, 5, 5], unbounded="0")[1] == [1, 1, 1]
+
+
+def test_a_sole_owner_has_only_the_limit(tmp_path: Path) -> None:
+    assert merge(tmp_path, [5 * delta_of(0)], [5])[1] == [1]
+    update_N, (kept,) = merge(tmp_path, [1000 * delta_of(0)], [5])
+    assert kept < 0.02
+    assert torch.allclose(update_N, kept * 1000 * delta_of(0))
+
+
+def test_peers_that_know_their_rows_do_not_hold_back_one_that_learns(tmp_path: Path) -> None:
+    deltas = [delta_of(0, 10), 1e-3 * delta_of(1), 1e-3 * delta_of(2)]
+    assert merge(tmp_path, deltas, [10, 5, 1])[1] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("scale", [0.5, 1, 1000])
+@pytest.mark.parametrize("common", [0, 1, 10])
+def test_an_opponent_leaves_most_of_three_peers(tmp_path: Path, common: int, scale: float) -> None:
+    honest = [(delta_of(row) + common * delta_of(9)) / (1 + common) for row in range(3)]
+    wanted_N, _ = merge(tmp_path, honest, [5] * 3)
+    update_N, kept = merge(tmp_path, [*honest, -scale * sum(honest)], [5, 5, 5, 10])
+    assert kept[:3] == [1, 1, 1]
+    assert update_N @ wanted_N >= 2 / 3 * (wanted_N @ wanted_N)
+
+
+def test_a_damaged_delta_counts_as_nothing_and_holds_up_no_round(tmp_path: Path) -> None:
+    update_N, kept = merge(tmp_path, [delta_of(0), 1e30 * delta_of(1)], [5, 5])
+    assert kept == [1, 0]
+    assert torch.equal(update_N, delta_of(0))
+
+
+def test_without_slices_a_late_delta_is_clipped_after_the_others_have_left(tmp_path: Path) -> None:
+    first = job_with([delta_of(row) for row in range(4)], rounds=9)
+    late = replace(
+        job_with([1000 * delta_of(0)], rounds=9), clipper=first.clipper, is_stopping=True
+    )
+    _, result = merge_all([first, late], BlobStore(tmp_path))
+    assert decode_packet(result.packet, FRAGMENT).dense().norm() < 5 * delta_of(0).norm()
