@@ -28,6 +28,7 @@ from decentra.ids import Digest, FragmentId, PeerId, digest_of
 from decentra.peer.sending.delta_pusher import OutgoingDelta
 from decentra.peer.sending.delta_tracker import Delta
 from decentra.peer.weights.weight_table import WeightTable
+from decentra.protocol import timing
 from decentra.protocol.messages import Heartbeat, IncludedDelta, UpdateReport
 from decentra.protocol.requests import PutUpdates
 from tests.sim.clock import run
@@ -299,7 +300,7 @@ def _check_log(world: World, applied: Digest | None) -> None:
 
 async def _check_stop(world: World) -> None:
     honest = (world.host.peer, *HONEST)
-    timeout_s = world.manifest.patience_s + 60  # a present peer may be in a long step
+    timeout_s = timing.EXPIRY_S / 2 + 60  # a present peer may be in a long step
     await world.order("stop", "enough")
     await world.until(lambda: all(world.machines[peer].agent is None for peer in honest), timeout_s)
     check_final_weights(world, honest, world.state.fragment_states)

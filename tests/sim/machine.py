@@ -38,6 +38,7 @@ class Machine:
         step_s: The duration of a training step.
         rights: What its invite allows.
         has_open_port: What it says of itself. Only `World.cuts` decide who reaches it.
+        total_steps: The steps of all its epochs, in a run that has epochs.
         job_s: The duration of a job in the worker thread.
         awake_at: The machine is suspended until this time.
         was_admitted: The service has answered a process on this machine.
@@ -53,7 +54,7 @@ class Machine:
     step_s: float
     rights: Rights = NO_RIGHTS
     has_open_port: bool = True
-    steps_per_epoch: float | None = None
+    total_steps: int = 0
     job_s: float = 0.001
     awake_at: float = 0.0
     uplink: Link = field(default_factory=Link)

@@ -258,7 +258,7 @@ def simulate(seed: int) -> Outcome:
     world = World(seed, latency_s=latency_s, step_s=step_s, **options)
     violation = ""
     try:
-        run(_history(world, rng, is_paced=seed % 7 >= 4, has_trusted=seed % 5 != 1))
+        run(_history(world, rng, has_trusted=seed % 5 != 1))
     except AssertionError as error:
         violation = f"seed {seed}: {error}"
     return Outcome(seed, world.num_commits, world.num_crashes, len(world.hosts) - 1, violation)
@@ -280,17 +280,15 @@ def simulate_large_swarm(num_peers: int, num_rounds: int) -> float:
     return run(history())
 
 
-async def _history(world: World, rng: random.Random, *, is_paced: bool, has_trusted: bool) -> None:
+async def _history(world: World, rng: random.Random, *, has_trusted: bool) -> None:
     world.start_host()
     if rng.random() < 0.5:
         world.start("storage", Role.STORAGE, is_trusted=has_trusted)
     for number in range(rng.randrange(1, 5)):
         step_s = world.step_s * rng.choice([1, 1, 1, 3, 10])
-        steps_per_epoch = rng.choice([15, 100, 300]) if is_paced else None
         world.start(
             f"t{number}",
             step_s=step_s,
-            steps_per_epoch=steps_per_epoch,
             is_trusted=has_trusted and rng.random() < 0.8,
         )
 

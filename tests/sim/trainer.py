@@ -10,11 +10,11 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 import torch
-from decentra.protocol.pace import Pace
 from torch import Tensor
 
 from decentra.deltas.fragments.layout import Layout
 from decentra.ids import FragmentId, experts_of
+from decentra.ipc.messages import Pace
 from decentra.ipc.trainer_proxy import TrainerProgress, TrainerTotals
 
 T = TypeVar("T")
@@ -56,7 +56,6 @@ class SimTrainer:
         keeps_ledgers: Otherwise they stay empty, which saves time and memory with large models.
         drift: Each step also adds this to every weight.
         expert_tokens_per_step: Less than `TOKENS_PER_STEP` if a router splits the tokens.
-        steps_per_epoch: With it, the trainer keeps the run's pace.
     """
 
     def __init__(
@@ -74,7 +73,6 @@ class SimTrainer:
         self.drift = 0.0
         self.expert_tokens_per_step = TOKENS_PER_STEP
         self.num_steps = 0
-        self.steps_per_epoch: float | None = None
         self.pace = Pace()
 
         self.trained = frozenset[FragmentId]()
@@ -98,8 +96,7 @@ class SimTrainer:
         while self._max_steps is None or self.num_steps < self._max_steps:
             await asyncio.sleep(self._step_s)
             await self._wait_until_awake()
-            limits = (self._step_limit, self.pace.max_steps(self.steps_per_epoch))
-            is_at_limit = any(limit is not None and self.num_steps >= limit for limit in limits)
+            is_at_limit = self._step_limit is not None and self.num_steps >= self._step_limit
             if not self.is_paused and not is_at_limit:
                 self._step()
         self.is_finished = True
@@ -119,12 +116,7 @@ class SimTrainer:
 
     @property
     def totals(self) -> TrainerTotals:
-        return TrainerTotals(
-            self.num_steps,
-            TOKENS_PER_STEP * self.num_steps,
-            loss=1.0,
-            steps_per_epoch=self.steps_per_epoch,
-        )
+        return TrainerTotals(self.num_steps, TOKENS_PER_STEP * self.num_steps, loss=1.0)
 
     @property
     def memory(self) -> SimTrainer:
@@ -147,7 +139,7 @@ class SimTrainer:
     async def read(
         self, fragments: Collection[FragmentId], use: Callable[[bool], Awaitable[T]]
     ) -> T:
-        await asyncio.sleep(self._step_s / 2)
+        await self.settle()
         for fragment in fragments if self.keeps_ledgers else ():
             ledger = self.ledgers[fragment]
             ledger.totals_at_reads.append(ledger.total_N.clone())
@@ -156,6 +148,9 @@ class SimTrainer:
             return await use(False)
         finally:
             self._snapshot = {}
+
+    async def settle(self) -> None:
+        await asyncio.sleep(self._step_s / 2)
 
     def exchanging(self) -> AbstractAsyncContextManager[None]:
         return nullcontext()

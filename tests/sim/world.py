@@ -36,6 +36,7 @@ from tests.sim.disk import Crash, MemoryLogStore
 from tests.sim.hosts import RUN_KEY, SimHost
 from tests.sim.machine import Machine
 from tests.sim.network import SimNetwork, SimServiceClient, SimStream, call
+from tests.sim.slice_trainer import Data, SliceTrainer
 from tests.sim.small_run import HOST, small_run
 from tests.sim.trainer import SimTrainer
 from tests.sim.worker import SimWorker
@@ -104,6 +105,7 @@ class World:
         run_options: The arguments of `small_run`.
 
     Attributes:
+        max_trainers: With epochs, so many have tallies in the weights; see `slice_trainer`.
         hosts: The run's hosts, oldest first. The last one is in charge.
         written: Every entry that any host has stored, by its hash.
         serves_other_run: Another run answers at the service's address.
@@ -123,6 +125,7 @@ class World:
         self.layout = run.layout
         self.latency_s = latency_s
         self.step_s = step_s
+        self.max_trainers = 5
         self._initial_checkpoint = run.initial_checkpoint
         self._seed = seed
         self._rng = random.Random(seed)
@@ -399,7 +402,7 @@ class World:
         max_steps: int | None = None,
         step_s: float | None = None,
         num_experts: int | None = None,
-        steps_per_epoch: float | None = None,
+        total_steps: int = 0,
         is_trusted: bool = True,
         has_open_port: bool = True,
     ) -> Machine:
@@ -411,7 +414,7 @@ class World:
             max_steps: Its trainer finishes after this many steps.
             step_s: The duration of a step on a new machine, if it is not the usual one.
             num_experts: The number of experts that it asks for.
-            steps_per_epoch: The size of the data on its machine, from now on.
+            total_steps: With epochs, the size of the data on its machine from now on.
             is_trusted: What the invite of a new machine says. It also allows `num_experts`.
             has_open_port: What a new machine says of itself.
         """
@@ -425,16 +428,9 @@ class World:
         if peer == HOST:
             machine.disk.initial_checkpoint = self._initial_checkpoint
         if role is Role.TRAINER:
-            machine.trainer = SimTrainer(
-                self.layout,
-                random.Random(self._rng.random()),
-                step_s=machine.step_s,
-                max_steps=max_steps,
-                wait_until_awake=machine.wait_until_awake,
-            )
+            machine.total_steps = total_steps or machine.total_steps
+            machine.trainer = self._build_trainer(machine, max_steps)
             machine.trainer.keeps_ledgers = self.records_offers
-            machine.steps_per_epoch = steps_per_epoch or machine.steps_per_epoch
-            machine.trainer.steps_per_epoch = machine.steps_per_epoch
             self.trainer_processes.append(TrainerProcess(peer, process, machine.trainer))
         machine.worker = SimWorker(machine, random.Random(f"{self._seed} {process}"), self.failures)
 
@@ -446,6 +442,21 @@ class World:
         machine.server = agent
         machine.task = asyncio.create_task(self._run_peer(machine, agent, machine.trainer))
         return machine
+
+    def _build_trainer(self, machine: Machine, max_steps: int | None) -> SimTrainer:
+        build: Callable[..., SimTrainer] = SimTrainer
+        if self.manifest.has_slices:
+            trainers = [peer for peer, each in self.machines.items() if each.role is Role.TRAINER]
+            index = trainers.index(machine.peer)
+            data = Data(index, machine.total_steps, self.manifest.stop.num_slices)
+            build = partial(SliceTrainer, data, self.max_trainers)
+        return build(
+            self.layout,
+            random.Random(self._rng.random()),
+            step_s=machine.step_s,
+            max_steps=max_steps,
+            wait_until_awake=machine.wait_until_awake,
+        )
 
     def _build_agent(self, machine: Machine, hello: Hello) -> Agent:
         is_host = machine.peer in self.hosts
