@@ -28,6 +28,8 @@ class EntryReporter:
         match entry:
             case log.Commit():
                 self._report_commit(entry, num_rounds)
+            case log.Rollback():
+                self.num_rounds = num_rounds
             case log.Stopping():
                 self.events.emit("run-stopping", reason=entry.reason)
             case log.Ended():

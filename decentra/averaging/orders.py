@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from decentra.errors import ConfigError, Refused, Unreachable
 from decentra.ids import Digest, FragmentId, PeerId, is_peer_id
-from decentra.protocol import log
+from decentra.protocol import log, roster
 from decentra.protocol.auth.invite import without_invites
 from decentra.protocol.coordination.coordinator import Order, RosterOrder
 from decentra.protocol.messages import ResumePoint
@@ -83,6 +83,8 @@ class OrderHandler:
             )
         point = ResumePoint(state.num_rounds, state.num_tokens, self.wall_clock())
         await self.submit(log.Resumed(point))
+        if state.manifest.has_slices:
+            return self._describe_next_rounds()
         return f"the run goes on after round {point.num_rounds}; peers join with the same invite"
 
     async def _excuse(self, argument: str) -> str:
@@ -113,7 +115,9 @@ class OrderHandler:
         raise Refused(f"expected one of the run's trainers ({known:.500}), got {name[:80]!r}")
 
     async def _roll_back(self, argument: str) -> str:
-        self._check_not_over()
+        state = self.state
+        if not state.manifest.has_slices:
+            self._check_not_over()
         if not argument.isdecimal() or len(argument) > log.MAX_NUMBER_DIGITS:
             raise Refused(f"expected the number of an entry, got {argument[:40]!r}")
         weights = self.weights_until(int(argument))
@@ -126,8 +130,26 @@ class OrderHandler:
             raise Refused(
                 f"the host does not have weights of {min(missing)} from that time; go back less far"
             )
+        # Only now, so that a refused order leaves a finished run as it is.
+        has_effect = any(weights[key] != now.weights for key, now in state.fragment_states.items())
+        if state.manifest.has_slices and has_effect:
+            await self._resume()
         await self.submit(log.Rollback(tuple(sorted(weights.items())), "the organiser went back"))
-        return "the weights go back"
+        if state.manifest.has_slices:
+            return self._describe_next_rounds()
+        return "the budget does not go back; after its end, 'decentra resume' adds it again"
+
+    def _describe_next_rounds(self) -> str:
+        state = self.state
+        text = (
+            f"the run goes on after round {state.num_rounds}, up to round {state.last_round}. "
+            "It waits for its peers; those that have left join with the same invite"
+        )
+        excused = [each for each in state.participants.values() if each.is_excused]
+        names = [each.name for each in excused if not roster.is_dismissed(state, each)]
+        if names:
+            text += f". Still excused, so let them join first: {', '.join(names):.500}"
+        return text
 
     async def _revoke_peer(self, peer: PeerId) -> str:
         if peer == self.state.host:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -128,6 +129,15 @@ def parse_invite_argument(text: str) -> Invite:
     from decentra.runs.run_dir import read_invite
 
     return read_invite(text)
+
+
+def organiser_folder(text: str) -> Path | None:
+    """Returns the value of an `InviteArg` as a path, if it is a run's folder with its key."""
+    from decentra.runs.run_dir import RunDir
+
+    root = Path(os.path.expanduser(text.strip()))
+    # Unlike `Path.is_file`, this does not raise for an invite, which is too long for a name.
+    return root if os.path.isfile(RunDir(root).run_key_file) else None
 
 
 def parse_sft_arguments(assignments: list[str] | None) -> dict[str, Any]:

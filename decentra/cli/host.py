@@ -71,7 +71,10 @@ def host(
     ] = None,
     invite: Annotated[
         str | None,
-        typer.Option(metavar="NAMES", help="print an invite for each of these peers: anna,ben"),
+        typer.Option(
+            metavar="NAMES",
+            help="print an invite for each of these peers: anna,ben; with epochs, await them",
+        ),
     ] = None,
     uses: UsesOpt = 1,
     trusted: TrustedOpt = False,
@@ -103,7 +106,7 @@ def host(
     from decentra.runtime.event_loop import run_main
     from decentra.runtime.transport.hostnames import normalise_host
 
-    screen = HostScreen(shell_command("decentra", "pull", run_dir, "my-model"))
+    screen = HostScreen(shell_command("decentra", "pull", run_dir, "my-model"), run_dir)
     if verbose or log_json:
         configure_logging(verbose, log_json)
     else:
@@ -164,6 +167,8 @@ def _print_as_json(addresses: HostAddresses, manifest: Manifest) -> None:
             "forwarded_ports": list(endpoint.forwarded_ports),
             "router": endpoint.notice,
             "warning": endpoint.warning,
+            "waits_for": addresses.waits_for,
+            "roster_warnings": list(addresses.roster_warnings),
             "host_up_bytes_per_round": forecast_resources(manifest)["host_up_bytes_per_round"],
             "page": addresses.page_url,
             "organiser_page": addresses.organiser_page_url,
@@ -236,6 +241,9 @@ def _print_as_text(
         if uses > 1:
             advice = f"Anyone who has this invite can take all its {uses} places."
         paragraphs.append(f"{advice} To invite another peer: {invite_command}")
+    if addresses.waits_for:
+        paragraphs.append(addresses.waits_for)
+    paragraphs += [f"Warning: {warning}" for warning in addresses.roster_warnings]
     paragraphs.append(_reminder(addresses, has_custom_loops=has_custom_loops))
     # One write, so that no log line comes in between.
     print("\n" + "\n\n".join(paragraphs) + "\n", flush=True)

@@ -28,7 +28,8 @@ TrustedOpt = Annotated[
     bool,
     typer.Option(
         "--trusted",
-        help="these peers may reduce: they see others' deltas, and can write any update",
+        help="without epochs, these peers may reduce: they see others' deltas, "
+        "and can write any update",
     ),
 ]
 
@@ -50,7 +51,7 @@ def invite(
         typer.Option(
             "--replace",
             metavar="NAME",
-            help="give this peer's name, share and place to a new key, and revoke the old one",
+            help="give this peer's name and share to a new key, and revoke the old one",
         ),
     ] = None,
     close: Annotated[
@@ -72,9 +73,9 @@ def invite(
     as_json: JsonOpt = False,
 ) -> None:
     """Create invites, each for one peer. This needs run.key, but no network."""
-    from decentra.host.invites import Guests, parse_names
+    from decentra.host.invites import TRUST_IS_UNUSED, Guests, parse_names
     from decentra.protocol.messages import Role
-    from decentra.runs.run_dir import expiry_after
+    from decentra.runs.run_dir import RunDir, expiry_after
 
     if role is not None and role not in ROLES:
         raise ConfigError(f"--role expects trainer, storage or observer, got {role!r}")
@@ -95,6 +96,11 @@ def invite(
         for token in guests.tokens(expiry_after(days))
     ]
     invites = _sign(run_dir, tokens, bootstrap or (), service or ())
+    if RunDir(run_dir).manifest().has_slices:
+        if trusted:
+            print_note(TRUST_IS_UNUSED)
+        if names and role in (None, "trainer"):
+            print_note("rounds wait for a new name once it has joined, or 'host --invite' has it")
     _print_invites(run_dir, invites, days, as_json=as_json)
 
 

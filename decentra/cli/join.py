@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -232,11 +233,21 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
         }
         print_json(swarm.result | summary | swarm.metrics())
         return
+    if swarm.result.get("is_trial"):
+        activity.print_line(
+            f"the trial made {outcome.num_steps} steps in {seconds:.0f} s, and sent no delta. "
+            "To take part, join again without --max-steps"
+        )
+        return
     if swarm.held_out_loss is not None and swarm.initial_held_out_loss is not None:
         activity.print_line(
             "the shared model's loss on text that you did not train on: "
             f"{swarm.held_out_loss:.3f}, {swarm.initial_held_out_loss:.3f} at first"
         )
+    if swarm.result.get("coverage"):
+        _print_coverage(swarm.result)
+        if outcome.signal_name and not swarm.result["is_over"]:
+            reason += f"; {swarm.result['reason']}"
     where = "'decentra pull INVITE my-model' gets the model"
     if result.model is not None:
         where = f"The model is in {result.model}"
@@ -245,3 +256,12 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
     activity.print_line(
         f"left after {outcome.num_steps} steps in {seconds:.0f} s: {reason}. {where}"
     )
+
+
+def _print_coverage(result: Mapping[str, Any]) -> None:
+    from decentra.cli.pull import coverage_lines
+
+    if not result["is_over"]:  # no model was saved
+        result = {**result, "unfinished": ""}
+    for line in coverage_lines(result):
+        activity.print_line(line)

@@ -15,6 +15,7 @@ from decentra.monitoring.doctor.forecast import (
     peer_memory,
 )
 from decentra.monitoring.terminal import format_bytes, format_count
+from decentra.protocol.coordination.clock import DEFAULT_PEERS
 
 
 def base_model_name(manifest: Manifest) -> str:
@@ -77,8 +78,8 @@ def describe_budget(manifest: Manifest) -> str:
     stop = manifest.stop
     limits = []
     if stop.epochs is not None:
-        limits.append(f"{stop.epochs:g} epochs over each peer's rows")
-    if stop.rounds is not None:
+        limits.append(f"{stop.epochs:g} epochs over each peer's rows, in {stop.num_slices} rounds")
+    elif stop.rounds is not None:
         limits.append(f"{stop.rounds} rounds")
     if stop.tokens is not None:
         limits.append(f"{stop.tokens} tokens")
@@ -87,6 +88,8 @@ def describe_budget(manifest: Manifest) -> str:
     text = ", or ".join(limits) or "until 'decentra stop'"
     if (stop.peers or 1) > 1:
         text += f"; the run waits for {stop.peers} peers at its start (init --peers)"
+    elif manifest.has_slices and stop.peers is None:
+        text += f"; the run waits for the names of 'host --invite', or else {DEFAULT_PEERS} peers"
     return text
 
 
@@ -97,7 +100,9 @@ def describe_host_uplink(manifest: Manifest) -> str:
     rounds = manifest.rounds
     update_bytes = forecast["host_up_bytes_per_round"]
     text = f"{format_bytes(update_bytes)} a round to each peer"
-    if rounds.min_interval_s:
+    if manifest.has_slices:
+        text += f", {format_bytes(forecast['total_down_bytes'])} to each in the whole run"
+    elif rounds.min_interval_s:
         mbit_per_s = 8 * num_peers * update_bytes / rounds.min_interval_s / 1e6
         peers = "1 peer" if num_peers == 1 else f"{num_peers} peers"
         text += f", up to {mbit_per_s:.1f} Mbit/s for {peers}"
@@ -167,6 +172,15 @@ def _lower_precisions(manifest: Manifest) -> list[int]:
 
 
 def _describe_rounds(manifest: Manifest) -> str:
+    stop = manifest.stop
+    if manifest.has_slices:
+        text = (
+            f"each takes 1/{stop.num_slices} of every peer's steps, and waits for the slowest; "
+            "an absent peer is awaited until the organiser excuses it"
+        )
+        if stop.patience_s is not None:
+            text += f", or for {_format_duration(stop.patience_s)} if most are present"
+        return text
     rounds = manifest.rounds
     text = f"every {rounds.inner_steps} steps"
     if manifest.is_from_scratch:
@@ -180,6 +194,10 @@ def _describe_traffic(forecast: Mapping[str, float]) -> str:
     sent = format_bytes(forecast["up_bytes_per_round"])
     received = format_bytes(forecast["down_bytes_per_round"])
     text = f"{sent} up and {received} down a round"
+    if "total_up_bytes" in forecast:
+        sent = format_bytes(forecast["total_up_bytes"])
+        received = format_bytes(forecast["total_down_bytes"])
+        text += f"; {sent} up and {received} down in all, with the more precise last round"
     if "up_mb_per_hour" in forecast:
         text += f"; at most {forecast['up_mb_per_hour']:.0f} MB up an hour"
     return text

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 LEAVES_YOUR_MACHINE = (
     "changes of weights (deltas), computed from your data; "
-    "losses; counts of steps and tokens; the format of your rows; your addresses and your name"
+    "losses; counts of rows, steps and tokens; the format of your rows; "
+    "your addresses and your name"
 )
 _ORGANISER = (
     "writes the program that reads your rows (model, tokenizer, chat template, batch size), "
@@ -34,7 +35,7 @@ def who_learns_what(*, has_custom_loops: bool) -> dict[str, str]:
         "the organiser": _ORGANISER_OF_OWN_LOOPS if has_custom_loops else _ORGANISER,
         "a reducer": (
             "sees your deltas, which can show the tokens that you trained on and confirm a guessed "
-            "row; in larger runs any peer may become a reducer"
+            "row; that is the host, and without epochs also peers that the organiser trusts"
         ),
         "any peer": (
             "sees every update and your losses and counts; where few peers train, an update shows "

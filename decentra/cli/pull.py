@@ -15,6 +15,7 @@ from decentra.cli.app import (
     VerboseOpt,
     app,
     configure_plain_logging,
+    organiser_folder,
     parse_invite_argument,
 )
 from decentra.cli.output import print_json
@@ -98,6 +99,8 @@ def pull(
         )
     for way, commands in result.get("serving", {}).items():
         print(f"\nserve it {way}:", *commands, sep="\n    ")
+    for line in coverage_lines(result, organiser_folder(source)):
+        print(line)
 
 
 def _write_modelfile(folder: Path) -> None:
@@ -142,3 +145,13 @@ def describe_model(result: Mapping[str, Any]) -> str:
     if result["num_averaged"] > 1:
         text += f", the mean over the last {result['num_averaged']}"
     return text
+
+
+def coverage_lines(result: Mapping[str, Any], run_dir: Path | None = None) -> list[str]:
+    """Returns what the last lines of `pull` and `join` say of a result's `CoverageReport`."""
+    from decentra.monitoring.coverage import describe_coverage, with_folder
+
+    lines = [result["unfinished"]]
+    if result["num_rounds"]:
+        lines += [describe_coverage(result["coverage"]), *result["coverage_warnings"]]
+    return [with_folder(line, run_dir) for line in lines if line]

@@ -10,8 +10,6 @@ from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app
 from decentra.cli.output import print_answer
 from decentra.errors import ConfigError
 
-BUDGET_NOTE = "A run's budget does not go back; after its end, 'decentra resume' adds it again"
-
 
 @app.command()
 def rollback(
@@ -33,6 +31,7 @@ def rollback(
 ) -> None:
     """Continue from earlier weights: the newest from that time that the host still has.
 
+    With epochs the later rounds are trained again, also if the run has ended. Its host must run.
     If a peer did the damage, shut it out first with 'decentra revoke RUN_DIR PEER'.
     """
     from decentra.host.orders import Organiser
@@ -42,9 +41,5 @@ def rollback(
     if (to_round is None) == (before_peer is None):
         raise ConfigError("rollback: say where to, with either --to ROUND or --before PEER")
     organiser = Organiser(RunDir(run_dir), service)
-    record = run_once(lambda: organiser.roll_back(to_round=to_round, before_peer=before_peer))
-    if record is None:
-        answer = "nothing changes: the run has the weights of that time already"
-    else:
-        answer = f"{record}. {BUDGET_NOTE}"
+    answer = run_once(lambda: organiser.roll_back(to_round=to_round, before_peer=before_peer))
     print_answer(answer, as_json=as_json)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -16,6 +14,7 @@ from decentra.cli.app import (
     SftOpt,
     app,
     configure_logging,
+    organiser_folder,
     parse_columns,
     parse_invite_argument,
     parse_sft_arguments,
@@ -82,9 +81,9 @@ def _read_run(source: str) -> tuple[Invite, Manifest, float]:
     from decentra.runs.run_dir import LOG_FILE, RunDir
     from decentra.runtime.event_loop import run_once
 
-    run = RunDir(Path(os.path.expanduser(source.strip())))
-    # Unlike `Path.is_file`, this does not raise for an invite, which is too long for a name.
-    if os.path.isfile(run.run_key_file) and not (run.host / LOG_FILE).exists():
+    root = organiser_folder(source)
+    if root is not None and not (RunDir(root).host / LOG_FILE).exists():
+        run = RunDir(root)
         manifest = run.manifest()
         return Invite(manifest.run_id(), run.run_key().public), manifest, 0.0
     invite = parse_invite_argument(source)
@@ -124,7 +123,7 @@ def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[
         + round(expert_fraction * size.trainable_experts),
         "sft": manifest.sft,
         "dataset": None if manifest.dataset is None else manifest.dataset.model_dump(mode="json"),
-        "inner_steps": manifest.rounds.inner_steps,
+        "inner_steps": None if manifest.has_slices else manifest.rounds.inner_steps,
         "codec": manifest.codec_name,
         **forecast_resources(manifest),
         "needs": describe_needs(manifest),

@@ -4,11 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decentra.cli.app import InviteArg, JsonOpt, app, configure_logging, parse_invite_argument
+from decentra.cli.app import (
+    InviteArg,
+    JsonOpt,
+    app,
+    configure_logging,
+    organiser_folder,
+    parse_invite_argument,
+)
 from decentra.cli.output import print_json
 from decentra.errors import Unreachable
 
@@ -42,25 +50,27 @@ def status(
     from decentra.runtime.event_loop import run_main, run_once
 
     invite = parse_invite_argument(invite_source)
+    run_dir = organiser_folder(invite_source)
     if watch and not as_json:
-        run_main(lambda stop: _watch(invite, stop, interval_s, with_modules=details))
+        run_main(lambda stop: _watch(invite, run_dir, stop, interval_s, with_modules=details))
         return
-    snapshot = run_once(lambda: _fetch_snapshot(invite))
+    snapshot = run_once(lambda: _fetch_snapshot(invite, run_dir))
     if as_json:
         print_json(snapshot)
     else:
         Console(markup=False).print(render_status(snapshot, with_modules=details))
 
 
-async def _fetch_snapshot(invite: Invite) -> RunReport:
+async def _fetch_snapshot(invite: Invite, run_dir: Path | None) -> RunReport:
     from decentra.runs.status_source import open_status_source
 
     async with open_status_source(invite) as source:
-        return await source.fetch()
+        return await source.fetch(run_dir)
 
 
 async def _watch(
     invite: Invite,
+    run_dir: Path | None,
     stop: StopRequest,
     interval_s: float,
     *,
@@ -78,7 +88,7 @@ async def _watch(
         with _open_display() as display:
             while not stop.event.is_set():
                 try:
-                    snapshot = await source.fetch()
+                    snapshot = await source.fetch(run_dir)
                 except Unreachable as error:
                     display(Text(f"{error}; trying again", "yellow"))
                 else:

@@ -14,9 +14,10 @@ from decentra.averaging.client import AveragingClient
 from decentra.config import PeerConfig
 from decentra.errors import PortTaken
 from decentra.host.endpoint import AddressChoice, Endpoint, open_endpoint
-from decentra.host.invites import Guests, host_tokens
+from decentra.host.invites import Guests, describe_roster, host_tokens, roster_warnings
 from decentra.host.presence import PresenceReporter
 from decentra.host.service import IDENTITY_KEY_FILE, RunningService, averaging_service
+from decentra.monitoring.coverage import with_folder
 from decentra.protocol import log, timing
 from decentra.protocol.addresses import is_relayed, relayed_address
 from decentra.protocol.auth.credentials import (
@@ -86,6 +87,8 @@ class HostAddresses:
         page_url: The web page. Empty if there is none.
         organiser_page_url: The same page with the invite.
         end_reason: Why the run has ended; None if peers can join it.
+        waits_for: Says whom the run will wait for, if anybody.
+        roster_warnings: What about the invites does not fit the run.
     """
 
     invites: dict[str, Invite]
@@ -94,6 +97,8 @@ class HostAddresses:
     page_url: str
     organiser_page_url: str
     end_reason: str | None = None
+    waits_for: str = ""
+    roster_warnings: Sequence[str] = ()
 
 
 async def run_host(
@@ -228,10 +233,20 @@ async def _open_to_peers(
         listen_host=options.listen_host,
         public_host=endpoint.hosts[-1],  # the router is not asked for the page's port
         port=options.page_port,
+        run_dir=run.root,
     )
     page_url, organiser_page_url = await stack.enter_async_context(pages)
     end_reason = state.stop_reason if state.is_over else None
-    return HostAddresses(invites, bootstrap, endpoint, page_url, organiser_page_url, end_reason)
+    return HostAddresses(
+        invites,
+        bootstrap,
+        endpoint,
+        page_url,
+        organiser_page_url,
+        end_reason,
+        waits_for=with_folder(describe_roster(options.guests, state), run.root),
+        roster_warnings=roster_warnings(options.guests, state),
+    )
 
 
 async def open_storage_peer(

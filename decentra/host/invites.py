@@ -1,4 +1,4 @@
-"""The invites that a host prints. No network."""
+"""The invites that a host prints, and whom its run waits for. No network."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from dataclasses import dataclass, replace
 
 from decentra.errors import ConfigError
 from decentra.ids import digest_of
-from decentra.protocol import names
+from decentra.protocol import names, roster
 from decentra.protocol.auth.credentials import Token
+from decentra.protocol.coordination.clock import DEFAULT_PEERS
 from decentra.protocol.run_state import RunState
 
 INVITE_ID_CHARS = 16
+TRUST_IS_UNUSED = "--trusted has no effect in a run with epochs: only the host merges its deltas."
 
 
 @dataclass(frozen=True)
@@ -55,6 +57,58 @@ class Guests:
 def parse_names(text: str | None) -> tuple[str, ...]:
     """Returns the names in a list such as "anna,ben"."""
     return () if text is None else tuple(name.strip() for name in text.split(","))
+
+
+def describe_roster(guests: Guests, state: RunState) -> str:
+    """Says whom a run will wait for once these guests are invited; "" if for nobody."""
+    stop = state.manifest.stop
+    if state.is_stopping or (state.may_merge and not state.manifest.has_slices):
+        return ""
+    order = "\n    decentra excuse RUN_DIR"
+    if not state.manifest.has_slices:
+        return f"The run begins when {stop.peers} trainers have come. To begin with fewer:{order}"
+
+    new_names = _new_names(guests, state)
+    awaited = [participant.name for participant in roster.expected(state)] + new_names
+    has_names = guests.names or any(each.invite for each in state.participants.values())
+    num_expected = stop.peers or (0 if has_names else DEFAULT_PEERS)
+    num_unnamed = num_expected - len(state.participants) - len(new_names)
+    if num_unnamed > 0 and not state.may_merge:
+        trainers = "1 trainer" if num_unnamed == 1 else f"{num_unnamed} trainers"
+        awaited.append(f"{trainers} of any name (init --peers)")
+    whom = ", ".join([*awaited, "and whoever else joins"]) if awaited else "whoever joins"
+    return f"Each round waits for {whom}. To go on without those that are absent:{order}"
+
+
+def roster_warnings(guests: Guests, state: RunState) -> list[str]:
+    """Returns what about these guests does not fit the run."""
+    manifest = state.manifest
+    warnings = [TRUST_IS_UNUSED] if guests.is_trusted and manifest.has_slices else []
+    if not guests.names or state.num_rounds:
+        return warnings
+    num_names = len(roster.expected(state)) + len(_new_names(guests, state))
+    invited = "1 name is invited" if num_names == 1 else f"{num_names} names are invited"
+
+    num_shares = manifest.placement.num_shares
+    are_split = manifest.experts_per_peer < manifest.model.num_experts
+    if are_split and num_shares is not None and num_shares != num_names:
+        effect = "may stay untrained" if num_names < num_shares else "will have several owners"
+        warnings.append(
+            f"{invited}, but the experts are cut into {num_shares} shares, so some {effect}. "
+            f"For one share each, make the run with 'decentra init --peers {num_names}'."
+        )
+    num_peers = manifest.stop.peers
+    if num_peers is not None and num_peers != num_names:
+        num_awaited = max(num_names, num_peers) if manifest.has_slices else num_peers
+        warnings.append(
+            f"{invited}, but the run was made with --peers {num_peers}. It waits for {num_awaited}."
+        )
+    return warnings
+
+
+def _new_names(guests: Guests, state: RunState) -> list[str]:
+    known = set(map(names.skeleton, state.participants))
+    return [name for name in guests.names if names.skeleton(name) not in known]
 
 
 def host_tokens(guests: Guests, state: RunState) -> Sequence[Token]:

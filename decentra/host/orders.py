@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from decentra.averaging.client import AveragingClient
 from decentra.gossip.service_pipe import ServicePipes
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.names import Subject
 from decentra.runs.run_dir import RunDir
-
-if TYPE_CHECKING:
-    from decentra.monitoring.history import RollbackRecord
 
 
 class Organiser:
@@ -66,7 +62,7 @@ class Organiser:
         *,
         to_round: int | None = None,
         before_peer: str | None = None,
-    ) -> RollbackRecord | None:
+    ) -> str:
         """Restores earlier weights: the newest from that time that the host still has.
 
         Args:
@@ -74,7 +70,7 @@ class Organiser:
             before_peer: Instead, go back to before this peer's first delta; NAME or id:ID.
 
         Returns:
-            What was restored, or None if the run has those weights already.
+            A sentence that says what was restored, and what follows.
 
         Raises:
             ConfigError: The log has no later round, or no delta of this peer.
@@ -84,13 +80,13 @@ class Organiser:
         invite = self._run.invite()
         before = await reader.fetch_history(invite)
         target = history.rollback_target(before.entries, to_round, before_peer)
-        await self._send("rollback", str(target))
+        outlook = await self._send("rollback", str(target))
 
         after = await reader.fetch_history(invite)
         rollbacks = history.rollback_records(after.entries)
         if rollbacks and rollbacks[-1].entry > before.entries[-1].number:
-            return rollbacks[-1]
-        return None
+            return f"{rollbacks[-1]}; {outlook}"
+        return "nothing changes: the run has the weights of that time already"
 
     async def _send(self, kind: str, argument: str) -> str:
         trust = TrustChain(self._run_id, self._key.public)

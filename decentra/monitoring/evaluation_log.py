@@ -68,6 +68,8 @@ class EvaluationLog:
         self._wall = wall
         self._curves: dict[PeerId, list[PeerEvaluation]] = {}
         self._kept: KeptRounds | None = None
+        self._rounds: list[Digest] = []  # the weights of the closed rounds at the last sample
+        self._undone: dict[PeerId, tuple[int, float | None]] = {}  # reports of abandoned weights
         self._must_rewrite = False
         self._last_write_failed = False
 
@@ -106,6 +108,7 @@ class EvaluationLog:
         """Records the evaluations that are new."""
         trainers = self._coordinator.admitted_trainers()
         present = {trainer.peer for trainer in trainers if trainer.is_live}
+        has_forgotten = self._follow_rollbacks(trainers)
         added = []
         for trainer in trainers:
             evaluation = self._new_evaluation(trainer)
@@ -113,10 +116,39 @@ class EvaluationLog:
                 evaluation = replace(evaluation, best=self._best_round(evaluation))
                 self._add(evaluation)
                 added.append(evaluation)
-        if added:
+        if added or has_forgotten:
             self._save(added)
             if self._kept is not None:
                 self._kept.release_except(self._best_indexes().values())
+
+    def _follow_rollbacks(self, trainers: Sequence[PeerRecord]) -> bool:
+        """Forgets the rounds of slices that were taken back. Returns whether any had records."""
+        state = self._coordinator.state
+        if not (state.manifest.has_slices and state.number):
+            return False
+        rounds = [closed.weights for closed in state.closed_rounds]
+        are_same = [old == new for old, new in zip(self._rounds, rounds, strict=False)]
+        num_valid = len(rounds) if all(are_same) else are_same.index(False)
+        self._rounds = rounds
+
+        # A trainer repeats its last evaluation until it makes another.
+        undone = {}
+        for trainer in trainers:
+            report = (trainer.counters.held_out_round, trainer.counters.held_out_loss)
+            is_repeated = report == self._undone.get(trainer.peer)
+            if is_repeated or trainer.counters.held_out_round > num_valid:
+                undone[trainer.peer] = report
+        self._undone = undone
+
+        if all(curve[-1].training_round <= num_valid for curve in self._curves.values()):
+            return False
+        for curve in self._curves.values():
+            curve[:] = [item for item in curve if item.training_round <= num_valid]
+        self._curves = {peer: curve for peer, curve in self._curves.items() if curve}
+        if self._kept is not None:
+            self.keep_best_rounds(self._kept)  # earlier best rounds may be gone
+        self._must_rewrite = True
+        return True
 
     def _best_indexes(self) -> dict[PeerId, Digest]:
         newest = [curve[-1] for curve in self._valid_curves()]
@@ -143,6 +175,8 @@ class EvaluationLog:
 
     def _new_evaluation(self, trainer: PeerRecord) -> PeerEvaluation | None:
         counters = trainer.counters
+        if trainer.peer in self._undone or counters.state == "trial":
+            return None
         num_rounds = self._coordinator.state.num_rounds
         reported = PeerEvaluation(
             peer=trainer.peer,

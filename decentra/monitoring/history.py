@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -163,11 +164,28 @@ def _replay(entries: Iterable[log.NumberedEntry]) -> Iterator[_ReplayStep]:
 
 def count_rounds(entries: Iterable[log.NumberedEntry]) -> int:
     """Returns the number of rounds that these entries complete."""
-    return max((step.num_rounds for step in _replay(entries)), default=0)
+    counts = [step.num_rounds for step in _replay(entries)]
+    return counts[-1] if counts else 0
+
+
+def without_undone_rounds(entries: Iterable[log.NumberedEntry]) -> list[log.NumberedEntry]:
+    """Leaves out the rounds of slices that a rollback or a new term has taken back."""
+    kept = []
+    newest_valid = math.inf
+    for logged in reversed(list(entries)):
+        match logged.entry:
+            case log.Rollback(round=int(number)):
+                newest_valid = min(newest_valid, number)
+            case log.Snapshot(closed_rounds=closed):
+                newest_valid = min(newest_valid, len(closed))
+            case log.Commit(round=number) if number > newest_valid:
+                continue
+        kept.append(logged)
+    return kept[::-1]
 
 
 def rollback_target(
-    entries: Iterable[log.NumberedEntry], to: int | None, before: str | None
+    entries: Sequence[log.NumberedEntry], to: int | None, before: str | None
 ) -> int:
     """Returns the number of the entry whose weights a rollback should restore.
 
@@ -180,9 +198,25 @@ def rollback_target(
         ConfigError: The log has no later round, or no delta of this peer.
     """
     if before is not None:
-        return _entry_before_peer(list(entries), before)
+        return _entry_before_peer(without_undone_rounds(entries), before)
     assert to is not None
+    if any(map(_has_closed_round, entries)):
+        return _last_entry_of_slices(entries, to)
     return _last_entry_of_round(entries, to)
+
+
+def _has_closed_round(logged: log.NumberedEntry) -> bool:
+    if isinstance(logged.entry, log.Snapshot):
+        return bool(logged.entry.closed_rounds)
+    return isinstance(logged.entry, log.Commit) and logged.entry.round > 0
+
+
+def _last_entry_of_slices(entries: Sequence[log.NumberedEntry], target_round: int) -> int:
+    """A run can pass a round several times. Only the last time has led to its present weights."""
+    steps = list(_replay(entries))
+    if target_round >= steps[-1].num_rounds:
+        raise _not_earlier(target_round, steps[-1].num_rounds)
+    return max((step.number for step in steps if step.num_rounds <= target_round), default=1)
 
 
 def _entry_before_peer(entries: Sequence[log.NumberedEntry], name_or_id: str) -> int:
@@ -217,7 +251,11 @@ def _last_entry_of_round(entries: Iterable[log.NumberedEntry], target_round: int
         if has_deltas and num_rounds == target_round and is_in_next_round:
             return step.number - 1
         num_rounds = step.num_rounds
-    raise ConfigError(
+    raise _not_earlier(target_round, num_rounds)
+
+
+def _not_earlier(target_round: int, num_rounds: int) -> ConfigError:
+    return ConfigError(
         f"--to: expected a round before the newest one, which is {num_rounds}, got {target_round}"
     )
 
@@ -229,20 +267,24 @@ def rollback_records(entries: Iterable[log.NumberedEntry]) -> list[RollbackRecor
     round.
     """
     records = []
+    rounds_before = 0
     round_of_weights: dict[Digest, int] = {}
     for step in _replay(entries):
         for state in step.changed:
             round_of_weights.setdefault(state.weights, _round_of(state, step.num_rounds))
         if isinstance(step.entry, log.Rollback) and step.changed:
             rounds = [round_of_weights[state.weights] for state in step.changed]
+            if step.entry.round is not None:
+                rounds = [step.entry.round]
             record = RollbackRecord(
                 entry=step.number,
-                num_rounds=step.num_rounds,
+                num_rounds=rounds_before,
                 oldest=min(rounds),
                 newest=max(rounds),
                 reason=step.entry.reason,
             )
             records.append(record)
+        rounds_before = step.num_rounds
     return records
 
 

@@ -11,10 +11,12 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import structlog
 
+from decentra.monitoring.coverage import with_folder
 from decentra.monitoring.logs import RepeatFilter, redacted, set_up_logging
 
 MIN_ROWS_BETWEEN_REMINDERS = 5  # for a terminal that is too small to keep the reminder in view
@@ -24,6 +26,8 @@ _MESSAGES = {
     "peer-left": "{name} has left ({num_peers} connected)",
     "committed": "round {number} is done; the page and 'decentra status' show the next ones",
     "service-resumed": "the run continues from its log",
+    "bounded": "{reason}",
+    "rolled-back": "the run was rolled back: {reason}",
     "residual-lost": "{reason}",
     "router-state": "{reason}",
     "relay-attached": "{reason}",
@@ -51,9 +55,11 @@ class HostScreen:
 
     Args:
         pull_command: The command that gets the run's model.
+        run_dir: The run's folder, for other commands.
     """
 
-    def __init__(self, pull_command: str) -> None:
+    def __init__(self, pull_command: str, run_dir: Path | None = None) -> None:
+        self._run_dir = run_dir
         self._pull_command = pull_command
         self._has_shown_round = False
         self._reminder = ""
@@ -78,6 +84,7 @@ class HostScreen:
         if event in _ROUTINE_EVENTS or (event == "committed" and self._has_shown_round):
             raise structlog.DropEvent
         self._has_shown_round |= event == "committed"
+        self._has_shown_round &= event != "rolled-back"
         line = f"{time.strftime('%H:%M:%S')} {self._describe(redacted(fields))}"
         return self._with_reminder(line)
 
@@ -85,7 +92,7 @@ class HostScreen:
         event = fields["event"]
         if event in _MESSAGES:
             values = defaultdict(str, fields, pull_command=self._pull_command)
-            return _MESSAGES[event].format_map(values)
+            return with_folder(_MESSAGES[event].format_map(values), self._run_dir)
         details = [
             f"{name}={value}"
             for name, value in fields.items()

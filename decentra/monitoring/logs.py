@@ -29,6 +29,7 @@ _INFO_EVENTS = frozenset(
         "admitted",
         "bootstrap-attached",
         "bootstrap-waiting",
+        "bounded",
         "caught-up",
         "clock-skew",
         "damaged-file",
@@ -72,6 +73,7 @@ _INFO_EVENTS = frozenset(
         "still-serving",
         "through-host",
         "training",
+        "trial",
         "waiting",
     }
 )
@@ -87,6 +89,8 @@ _NEVER_REPEATS = ("disk-state", "memory-state", "rolled-back", "router-state", "
 # The user of a training loop sees only these events.
 _TRAINER_MESSAGES = {
     "training": "takes part in the run",
+    "trial": "makes a trial, since it has a limit of steps before round 1: it sends no delta",
+    "bounded": "{reason}",
     "service-away": ("the run's host does not answer; rounds resume when it is back"),
     "service-connected": "the run's host answers again",
     "rolled-back": "the run was rolled back to other weights: {reason}",
@@ -260,7 +264,8 @@ class TrainerLogRenderer:
         message = _TRAINER_MESSAGES.get(event, "").format(reason=_reason_of(fields))
         topic = "service" if event in ("service-away", "service-connected") else event
         is_repeat = self._last_messages.get(topic) == message and event != "rolled-back"
-        if not message or is_repeat:
+        is_only_trying = event == "training" and "trial" in self._last_messages
+        if not message or is_repeat or is_only_trying:
             raise structlog.DropEvent
         self._last_messages[topic] = message
         peer = fields.get("peer", "this peer")

@@ -59,6 +59,8 @@ _PUBLIC_PEER_KEYS = (
     "name",
     "role",
     "is_live",
+    "absence",
+    "coverage",
     "state",
     "route",
     "num_steps",
@@ -107,6 +109,7 @@ async def serve_host_page(
     listen_host: str,
     public_host: str,
     port: int | None = None,
+    run_dir: Path | None = None,
 ) -> AsyncIterator[tuple[str, str]]:
     """Serves the page of a hosted run. If it cannot listen, the run continues without a page.
 
@@ -118,6 +121,7 @@ async def serve_host_page(
         listen_host: The IP address to listen on.
         public_host: The name or address to put in the URLs.
         port: See `serve_page`.
+        run_dir: See `build_status`.
 
     Yields:
         The URL to share, and the organiser's URL on loopback. Each is empty if it does not exist.
@@ -129,7 +133,9 @@ async def serve_host_page(
     async def get_status() -> RunReport:
         swarm, diagnostics = service.status()
         diagnostics = replace(diagnostics, evaluations=evaluations.newest())
-        return build_status(RunStatus(service.coordinator.state, swarm, diagnostics))
+        return build_status(
+            RunStatus(service.coordinator.state, swarm, diagnostics), run_dir=run_dir
+        )
 
     secret, organiser_secret = _load_or_create_secrets(folder)
     server = serve_page(
@@ -230,13 +236,13 @@ def public_status(status: RunReport) -> dict[str, Any]:
     peers = []
     for peer in live_first[:MAX_PEERS]:
         peers.append({key: value for key, value in peer.items() if key in _PUBLIC_PEER_KEYS})
-    warnings = (status["overfitting"], status["clipping"])
+    warnings = (status["clipping"], *status["coverage_warnings"], status["overfitting"])
     return {
         "name": status["name"],
         "headline": status["headline"],
         "progress": status["progress"],
         "time_left": format_progress(status["progress"], status["time_left_s"]),
-        "warning": " ".join(filter(None, warnings)),
+        "warning": "\n".join(filter(None, warnings)),
         "held_out_loss": status["held_out_loss"],
         "initial_held_out_loss": status["initial_held_out_loss"],
         "forgetting": status["forgetting"],

@@ -29,6 +29,7 @@ from decentra.monitoring.history import (
     to_csv,
     tokens_per_expert,
     tokens_per_peer,
+    without_undone_rounds,
 )
 from decentra.monitoring.plot import plot_curves
 from decentra.monitoring.status import RunReport, build_status
@@ -118,14 +119,14 @@ def summarise_history(history: History, csv_file: Path | None) -> dict[str, Any]
     """Returns what `decentra history --json` prints, and writes the losses to `csv_file` if set."""
     if csv_file is not None:
         csv_file.write_text(to_csv(history.evaluations))
-    entries = [logged.entry for logged in history.entries]
+    entries = [logged.entry for logged in without_undone_rounds(history.entries)]
     commits = commit_records(entries)
     evaluation = _summarise_evaluations(history)
     return {
         "ok": True,
         "run": history.manifest.run_id(),
         "name": history.manifest.name,
-        "num_entries": len(entries),
+        "num_entries": len(history.entries),
         "num_rounds": count_rounds(history.entries),
         "num_commits": len(commits),
         "update_bytes": sum(commit.num_bytes for commit in commits),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from statistics import median
 from typing import TypedDict
 
@@ -23,12 +24,14 @@ from decentra.ids import (
     module_of_fragment,
     short,
 )
+from decentra.monitoring.coverage import bound_notices, report_coverage, with_folder
 from decentra.monitoring.evaluations import loss_unit, summarise_evaluations
 from decentra.protocol import log
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
 from decentra.protocol.log import FragmentState
-from decentra.protocol.messages import PeerView, Role, Route, Share, SwarmView
+from decentra.protocol.messages import NO_PEER, PeerView, Role, Route, Share, SwarmView
+from decentra.protocol.run_state import RunState
 
 SCHEMA_VERSION = 7
 NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it
@@ -39,10 +42,11 @@ OFTEN_CLIPPED_FRACTION = 0.5  # honest peers are clipped now and then, but less 
 class PeerReport(TypedDict):
     """One peer. It reports its counters itself."""
 
-    peer: PeerId
+    peer: PeerId  # empty for an invited name that has not come
     name: str
     role: str
     is_live: bool
+    absence: str  # "away", "not joined", "excused" or "revoked"; "" while it is connected
     is_participating: bool
     is_trusted: bool  # it may reduce
     experts: list[int]
@@ -59,6 +63,7 @@ class PeerReport(TypedDict):
     route: str | None  # "direct", "relayed" or "through host"; None for the host and absent peers
     num_reduced_fragments: int  # the fragments that it is the reducer of
     clipped_share: float  # the fraction of its recent deltas that were clipped
+    coverage: float | None  # see `CoverageReport`; None without epochs, and for other roles
     num_rows: int | None  # the rows that it trains on
     num_held_out_rows: int | None
     epochs: float | None
@@ -110,6 +115,7 @@ class RunReport(TypedDict):
     num_participating: int
     num_commits: int  # log entries with updates; a round may take several
     waits_for: str
+    awaited: list[str]  # with epochs, the names whose slices the open round still lacks
     progress: float | None  # the fraction of the budget that is done, if the run has one
     time_left_s: float | None
     peers: list[PeerReport]
@@ -136,14 +142,23 @@ class RunReport(TypedDict):
     log_entries: int
     headline: str  # see `headline`
     clipping: str  # see `describe_clipping`
+    coverage_warnings: list[str]  # whose rows the model lacks or will lack, and what to do
     term: list[int]  # the generation and the start of the host's term; a later one is greater
     is_host_away: bool
     view_of: str  # while the host is away, the name of the peer whose log this shows
     traffic: str  # see `describe_traffic`
 
 
-def build_status(run: RunStatus, *, view_of: str | None = None) -> RunReport:
-    """Reports on a run as the averaging service sees it, or the peer with the name `view_of`."""
+def build_status(
+    run: RunStatus, *, view_of: str | None = None, run_dir: Path | None = None
+) -> RunReport:
+    """Reports on a run.
+
+    Args:
+        run: The run as its averaging service sees it, or a peer.
+        view_of: The name of that peer.
+        run_dir: The organiser's folder, for the commands that the report names.
+    """
     state = run.state
     swarm = run.swarm
     diagnostics = run.diagnostics
@@ -151,7 +166,11 @@ def build_status(run: RunStatus, *, view_of: str | None = None) -> RunReport:
     states = list(state.fragment_states.values())
     shares = state.shares()
     names = {peer.peer: peer.name or peer.peer for peer in swarm.peers}
-    peers = _peer_reports(run)
+    coverage = report_coverage(state)
+    warnings = [*bound_notices(state).values(), *coverage["coverage_warnings"]]
+    if state.is_over and coverage["unfinished"]:
+        warnings.append(f"{coverage['unfinished']} To go on:\n    decentra resume RUN_DIR")
+    peers = _peer_reports(run, coverage["coverage"])
     live = [peer for peer in peers if peer["is_live"]]
     trainers = [peer for peer in swarm.peers if peer.is_live and peer.role is Role.TRAINER]
     losses = [peer.counters.loss for peer in trainers if peer.counters.loss is not None]
@@ -174,7 +193,8 @@ def build_status(run: RunStatus, *, view_of: str | None = None) -> RunReport:
         num_live=len(live),
         num_participating=sum(peer["is_participating"] for peer in live),
         num_commits=state.num_commits,
-        waits_for=_with_names(diagnostics.reason, names),
+        waits_for=with_folder(_with_names(diagnostics.reason, names), run_dir),
+        awaited=list(swarm.clock.awaited),
         progress=swarm.clock.progress,
         time_left_s=swarm.clock.time_left_s,
         peers=peers,
@@ -200,7 +220,8 @@ def build_status(run: RunStatus, *, view_of: str | None = None) -> RunReport:
         received_bytes=sum(peer["received_bytes"] for peer in peers),
         log_entries=state.number,
         headline="",
-        clipping=describe_clipping(peers),
+        clipping=describe_clipping(peers, state),
+        coverage_warnings=[with_folder(warning, run_dir) for warning in warnings],
         term=[state.term.generation, state.term.start],
         is_host_away=view_of is not None,
         view_of=view_of or "",
@@ -216,21 +237,48 @@ def _contributions(run: RunStatus) -> dict[PeerId, int]:
     return {member.peer: member.contributed for member in members if member and member.contributed}
 
 
-def _peer_reports(run: RunStatus) -> list[PeerReport]:
+def _shown_peers(run: RunStatus) -> list[PeerView]:
+    """Adds those on the roster that have not come, or that left long ago."""
+    peers = list(run.swarm.peers)
+    recent = {peer.peer for peer in peers}
+    for name in run.state.participants:
+        member = run.state.member_named(name) or log.Member(NO_PEER, Role.TRAINER, name)
+        if member.peer not in recent:
+            peers.append(
+                PeerView(member.peer, name, member.role, is_live=False, experts=member.experts)
+            )
+    return sorted(peers, key=lambda peer: (peer.role, peer.name))
+
+
+def _absence_of(peer: PeerView, state: RunState) -> str:
+    participant = state.participants.get(peer.name, log.Participant(peer.name))
+    if peer.is_live:
+        return ""
+    if (peer.peer or participant.invite) in state.revoked:
+        return "revoked"
+    if participant.is_excused:
+        return "excused"
+    return "away" if peer.peer else "not joined"
+
+
+def _peer_reports(run: RunStatus, coverage: Mapping[str, float]) -> list[PeerReport]:
     # A round has at most one commit for each fragment.
     last_old_commit = run.state.num_commits - NUM_RECENT_ROUNDS * len(run.state.fragment_states)
     contributions = _contributions(run).items()
     participating = {peer for peer, commit in contributions if commit > last_old_commit}
     clipped = dict(run.diagnostics.clipped)
     evaluations = {evaluation.peer: evaluation for evaluation in run.diagnostics.evaluations}
+    unenrolled = 0.0 if run.state.manifest.has_slices else None
     return [
         _peer_report(
             peer,
             evaluations.get(peer.peer),
             is_participating=peer.peer in participating,
             clipped_share=clipped.get(peer.peer, 0.0),
+            coverage=coverage.get(peer.name, unenrolled) if peer.role is Role.TRAINER else None,
+            absence=_absence_of(peer, run.state),
         )
-        for peer in sorted(run.swarm.peers, key=lambda peer: (peer.role, peer.name))
+        for peer in _shown_peers(run)
     ]
 
 
@@ -240,6 +288,8 @@ def _peer_report(
     *,
     is_participating: bool,
     clipped_share: float,
+    coverage: float | None,
+    absence: str,
 ) -> PeerReport:
     counters = peer.counters
     evaluated = TrainingStats() if evaluation is None else evaluation.stats
@@ -250,6 +300,7 @@ def _peer_report(
         name=peer.name,
         role=str(peer.role),
         is_live=peer.is_live,
+        absence=absence,
         is_participating=is_participating,
         is_trusted=peer.is_trusted,
         experts=list(peer.experts),
@@ -266,6 +317,7 @@ def _peer_report(
         route=str(counters.route) if counters.route and peer.is_live else None,
         num_reduced_fragments=counters.num_reduced_fragments if peer.is_live else 0,
         clipped_share=clipped_share,
+        coverage=coverage,
         num_rows=stats.num_rows,
         num_held_out_rows=stats.num_held_out_rows,
         epochs=stats.epochs,
@@ -384,7 +436,8 @@ def _describe_state(status: RunReport) -> str:
         return f"The run is ending: its peers send their last deltas. {rounds_done}."
 
     trainers = [peer for peer in status["peers"] if peer["role"] == "trainer" and peer["is_live"]]
-    num_training = sum(peer["position"] > 0 and peer["state"] != "done" for peer in trainers)
+    states = [peer["state"] for peer in trainers if peer["position"] > 0]
+    num_training = sum(state not in ("done", "waiting", "excused") for state in states)
     num_downloading = sum(peer["position"] == 0 for peer in trainers)
     if num_training:
         subject = "1 peer trains" if num_training == 1 else f"{num_training} peers train"
@@ -393,22 +446,30 @@ def _describe_state(status: RunReport) -> str:
         return f"1 peer downloads the model. {rounds_done}."
     if num_downloading:
         return f"{num_downloading} peers download the model. {rounds_done}."
+    if "waiting" in states:
+        return f"The connected peers wait. {rounds_done}."
     return f"No peer trains now. {rounds_done}; training continues when a peer joins."
 
 
-def describe_clipping(peers: Sequence[PeerReport]) -> str:
+def describe_clipping(peers: Sequence[PeerReport], state: RunState) -> str:
     """Returns a warning that names the peers whose deltas are often clipped, or "" for none."""
+    allowed = {each.name for each in state.participants.values() if each.is_unbounded}
     clipped = [
         f"{peer['name']} ({peer['clipped_share']:.0%})"
         for peer in peers
-        if peer["clipped_share"] >= OFTEN_CLIPPED_FRACTION
+        if peer["clipped_share"] >= OFTEN_CLIPPED_FRACTION and peer["name"] not in allowed
     ]
     if not clipped:
         return ""
+    advice = (
+        "In a new run, outer.max_weight raises the bound, and outer.merge = 'mean' clips nothing."
+    )
+    if state.manifest.has_slices:
+        advice = "If you do not trust it, 'decentra revoke' shuts it out."
     return (
         f"Recent deltas were clipped: {', '.join(clipped[:MAX_NAMED_PEERS])}. "
         "Such a peer trains much more than the others, pulls against them, or sends false deltas. "
-        "In a new run, outer.max_weight raises the bound, and outer.merge = 'mean' clips nothing."
+        f"{advice}"
     )
 
 

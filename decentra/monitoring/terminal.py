@@ -9,6 +9,7 @@ from rich.table import Table
 from rich.text import Text
 
 from decentra.ids import DENSE, ROUTER, experts_of, format_experts, short
+from decentra.monitoring.coverage import describe_coverage
 from decentra.monitoring.progress_bar import format_bar
 from decentra.monitoring.status import (
     ModuleReport,
@@ -55,9 +56,13 @@ def _header(status: RunReport) -> Text:
     if status["progress"] is not None:
         text.append(f"\n{format_bar(status['progress'], status['time_left_s'])}")
     if not status["is_over"]:
-        waits_for = status["waits_for"]
-        text.append(f"\n{waits_for[:1].upper()}{waits_for[1:]}", "dim")
+        waits_for = status["waits_for"].replace(": decentra ", ":\n    decentra ")
+        text.append(f"\n{waits_for[:1].upper()}{waits_for[1:]}", "" if status["awaited"] else "dim")
     text.append(f"\nrun {status['run'][:12]}: {format_count(status['num_tokens'])} tokens", "dim")
+    peers = status["peers"]
+    coverage = {peer["name"]: peer["coverage"] for peer in peers if peer["coverage"] is not None}
+    if coverage and status["num_rounds"]:
+        text.append(f"\n{describe_coverage(coverage)}")
     if status["traffic"]:
         text.append(f"\n{status['traffic']}", "dim")
 
@@ -74,10 +79,9 @@ def _header(status: RunReport) -> Text:
             "the run continues, and a new peer would take them",
             "yellow",
         )
-    if status["clipping"]:
-        text.append(f"\n{status['clipping']}", "yellow")
-    if status["overfitting"]:
-        text.append(f"\n{status['overfitting']}", "yellow")
+    for warning in (status["clipping"], *status["coverage_warnings"], status["overfitting"]):
+        if warning:
+            text.append(f"\n{warning}", "yellow")
     return text
 
 
@@ -112,7 +116,7 @@ def _peer_cells(peer: PeerReport) -> dict[str, RenderableType]:
     state = peer["state"] or "connecting"
     return {
         "peer": Text(peer["name"] or short(peer["peer"]), "bold" if is_live else "dim"),
-        "state": state if is_live else "away",
+        "state": state if is_live else peer["absence"],
         "route": peer["route"] or "",
         "experts": format_experts(peer["experts"]),
         "steps": format_count(peer["num_steps"]) if is_trainer else "",

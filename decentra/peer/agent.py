@@ -21,6 +21,7 @@ from decentra.gossip.exchange import CheckCaller, Exchange, serve
 from decentra.gossip.ports import PeerStream
 from decentra.ids import PeerId
 from decentra.ipc.trainer_proxy import TrainerProxy
+from decentra.monitoring.coverage import bound_notices
 from decentra.peer.disk_watch import DiskWatch
 from decentra.peer.network.heartbeat import HeartbeatSender
 from decentra.peer.network.links import Links, Traffic
@@ -106,6 +107,7 @@ class Agent:
         self._is_leaving = asyncio.Event()
         self._trust = trust
         self._announced_wait: tuple[int, tuple[str, ...]] | None = None
+        self._announced_bounds: set[str] = set()
         self._disk_watch = DiskWatch(ports)
         self._share_notices = ShareNotices(manifest, hello)
 
@@ -369,6 +371,15 @@ class Agent:
                 self.ports.events.emit("rolled-back", reason=entry.reason)
         if any(isinstance(entry, log.Placed) for entry in entries):
             self._announce_shares()
+        if any(isinstance(entry, log.Participant | log.Snapshot) for entry in entries):
+            self._announce_bounds()
+
+    def _announce_bounds(self) -> None:
+        notices = bound_notices(self.view.state)
+        for name, notice in notices.items():
+            if name not in self._announced_bounds and (self.view.is_host or name == self.name):
+                self.ports.events.emit("bounded", reason=notice)
+        self._announced_bounds = set(notices)
 
     def _announce_shares(self) -> None:
         for notice in self._share_notices.update(self.view.state.shares()):

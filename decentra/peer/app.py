@@ -14,6 +14,7 @@ from decentra.config import PeerConfig, bytes_per_s
 from decentra.errors import ConfigError, ExitCode, TrainingError, Unreachable
 from decentra.ids import PeerId
 from decentra.ipc.trainer_proxy import TrainerProxy
+from decentra.monitoring.coverage import report_coverage
 from decentra.monitoring.logs import LogEvents
 from decentra.peer import state_dir
 from decentra.peer.agent import Agent
@@ -21,6 +22,7 @@ from decentra.peer.metrics import collect_metrics
 from decentra.peer.network.routes import RouteWatch
 from decentra.peer.ports import Ports
 from decentra.peer.run_files import keep_run_files
+from decentra.peer.sending.slice_sender import SliceSender
 from decentra.peer.tasks import report_failure
 from decentra.peer.weights.trainer_sync import TrainerSync
 from decentra.protocol import timing
@@ -316,6 +318,9 @@ def _summarise(agent: Agent, invite: Invite, root: Path, elapsed_s: float) -> di
         "experts": list(view.peer(view.me).experts),
         "weights": agent.replica.weights.digests(),
         "state_dir": str(root),
+        "is_trial": isinstance(agent.sender, SliceSender) and agent.sender.activity == "trial",
+        "num_rounds": view.state.num_rounds,
+        **report_coverage(view.state),
     }
 
 

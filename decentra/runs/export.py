@@ -19,6 +19,7 @@ from decentra.models.hf.export import FROZEN_WEIGHTS_FILE, copy_model
 from decentra.models.hf.format_file import write_prompt_format
 from decentra.models.hf.pretrained import load_model_config
 from decentra.models.hf.tokenizer import check_chat_template_files
+from decentra.monitoring.coverage import report_coverage, without_experts
 from decentra.monitoring.doctor.forecast import FLOAT_BYTES
 from decentra.monitoring.doctor.machine import check_resources
 from decentra.protocol import log
@@ -121,19 +122,23 @@ async def _export(
     """Downloads the weights and writes them into `folder`. Returns entries for the summary."""
     with activity.step("waiting for the run's last rounds"):
         await _wait_for_last_rounds(reader)
+    before = await reader.status()  # later rounds may reach only some of the fragments
     weights = await fetch_weights(reader, options.round_number)
     details = _position_in_log(weights)
+    coverage = report_coverage(before.state, details["num_rounds"])
 
     num_averaged = 1
     if reader.manifest.is_from_scratch and options.round_number is None:
         num_averaged = await average_last_rounds(reader, weights)
     if options.without:
-        details["without"] = asdict(await reset_experts(reader, weights, options.without))
+        removal = await reset_experts(reader, weights, options.without)
+        details["without"] = asdict(removal)
+        coverage = without_experts(coverage, before.state, removal.experts)
 
     trained = await _fetch_auxiliary_files(reader, weights, folder)
     status = await reader.status()
     evaluations = await reader.evaluations()
-    training = training_record(status.swarm.peers, evaluations, details["num_rounds"])
+    training = training_record(status.swarm.peers, evaluations, details["num_rounds"], coverage)
     trained = replace(trained, training=training)
     # The folder is written in this thread, because that is where Ctrl-C arrives.
     if options.is_merged:
@@ -148,6 +153,7 @@ async def _export(
         "num_parameters": trained.count_parameters(is_merged=options.is_merged),
         "num_averaged": num_averaged,
         "num_bytes": FLOAT_BYTES * weights.layout.num_elements,
+        **coverage,
         **details,
     }
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from decentra.averaging.client import AveragingClient
@@ -34,32 +35,32 @@ class StatusSource:
         self._manifest: Manifest | None = None
         self._survey: PeerSurvey | None = None
 
-    async def fetch(self) -> RunReport:
-        """Returns the run's present state.
+    async def fetch(self, run_dir: Path | None = None) -> RunReport:
+        """Returns the run's present state. Its commands name `run_dir`.
 
         Raises:
             Unreachable: The host does not answer, and no peer answers this user.
         """
         try:
-            return await self._ask_host()
+            return await self._ask_host(run_dir)
         except Unreachable as host_error:
             if not find_admissions(self._invite):
                 raise
             try:
-                return await self._ask_peers()
+                return await self._ask_peers(run_dir)
             except (Unreachable, ImportError) as error:
                 raise Unreachable(f"{host_error}; {error}") from None
 
-    async def _ask_host(self) -> RunReport:
+    async def _ask_host(self, run_dir: Path | None) -> RunReport:
         if self._manifest is None:
             self._manifest, _ = await self._client.describe()
         manifest = self._manifest
         status = await self._client.status(manifest)
         peers = status.swarm.peers
         await remember_as_observer(self._invite, manifest, self._client, self._key, peers)
-        return build_status(status)
+        return build_status(status, run_dir=run_dir)
 
-    async def _ask_peers(self) -> RunReport:
+    async def _ask_peers(self, run_dir: Path | None) -> RunReport:
         from decentra.runs.peer_survey import open_survey
 
         if self._survey is None:
@@ -70,9 +71,9 @@ class StatusSource:
         if not set(state.addresses) <= set(self._client.addresses):  # the host may have moved
             await self._client.follow(state.term, state.addresses)
             with suppress(Unreachable):
-                return await self._ask_host()
+                return await self._ask_host(run_dir)
         status = replace(result.status, diagnostics=Diagnostics("rounds wait for the host"))
-        return build_status(status, view_of=result.name)
+        return build_status(status, view_of=result.name, run_dir=run_dir)
 
 
 @asynccontextmanager

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from decentra.models.hf.card import PeerResult, TrainingRecord
+from decentra.monitoring.coverage import MIN_COVERAGE, CoverageReport
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import PeerView, Role
 
 
 def training_record(
-    peers: Sequence[PeerView], evaluations: Sequence[PeerEvaluation], num_rounds: int
+    peers: Sequence[PeerView],
+    evaluations: Sequence[PeerEvaluation],
+    num_rounds: int,
+    report: CoverageReport,
 ) -> TrainingRecord:
     """Returns the trainers by name, each with its evaluation that is nearest to the weights.
 
@@ -18,6 +23,7 @@ def training_record(
         peers: The run's peers.
         evaluations: Each peer's oldest first. They may be of further peers, which have left.
         num_rounds: The round of the exported weights.
+        report: Their coverage. It may name further peers, which never came.
     """
     results = {peer.peer: PeerResult(peer.name) for peer in peers if peer.role is Role.TRAINER}
     for evaluation in evaluations:
@@ -33,4 +39,12 @@ def training_record(
             loss=evaluation.held_out_loss,
             evaluated_round=evaluation.round,
         )
-    return TrainingRecord(num_rounds, sorted(results.values(), key=lambda result: result.name))
+
+    coverage = report["coverage"] if num_rounds else {}
+    by_name = {name: PeerResult(name) for name in coverage}
+    by_name |= {result.name: result for result in results.values()}
+    rows = [replace(by_name[name], coverage=coverage.get(name)) for name in sorted(by_name)]
+    warnings = [report["unfinished"]]
+    if lacking := sorted(name for name in coverage if coverage[name] < MIN_COVERAGE):
+        warnings.append(f"The model lacks some or all of the training of {', '.join(lacking)}.")
+    return TrainingRecord(num_rounds, rows, " ".join(filter(None, warnings)))

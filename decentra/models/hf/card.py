@@ -28,27 +28,30 @@ _MARKUP = re.compile(r"[\\`*_{}\[\]<>#|~&!$@:]|^[-+=]|(?<=www)\.", re.IGNORECASE
 
 @dataclass(frozen=True)
 class PeerResult:
-    """One peer's row in a card. The figures are its own account.
+    """One peer's row in a card. The losses are its own account.
 
     Attributes:
         name: The peer's name.
         initial_loss: The loss of the initial weights on its held-out data, in nats per token.
         loss: The same for the run's weights, at its evaluation nearest to the exported ones.
         evaluated_round: The round of those weights.
+        coverage: In a run with epochs, the part of its training that is in the weights.
     """
 
     name: str
     initial_loss: float | None = None
     loss: float | None = None
     evaluated_round: int | None = None
+    coverage: float | None = None
 
 
 @dataclass(frozen=True)
 class TrainingRecord:
-    """The peers that trained a model, and its round."""
+    """The peers that trained a model, its round, and a warning of what it lacks."""
 
     num_rounds: int = 0
     peers: Sequence[PeerResult] = ()
+    warning: str = ""
 
 
 @dataclass(frozen=True)
@@ -150,12 +153,15 @@ def _yaml_string(word: str) -> str:
 
 def _training_sections(training: TrainingRecord) -> list[str]:
     summary = f"Trained together with decentra, up to round {training.num_rounds}."
+    if training.warning:
+        summary += f" **{escape(training.warning)}**"
     if not training.peers:
         return ["## Training", summary]
-    rows = [
-        "| peer | held-out loss before | held-out loss after | measured at round |",
-        "|---|---|---|---|",
-    ]
+    has_coverage = any(peer.coverage is not None for peer in training.peers)
+    titles = ["peer", "held-out loss before", "held-out loss after", "measured at round"]
+    if has_coverage:
+        titles.append("coverage")
+    rows = [f"| {' | '.join(titles)} |", "|---" * len(titles) + "|"]
     for peer in training.peers:
         cells = [
             escape(peer.name),
@@ -163,11 +169,15 @@ def _training_sections(training: TrainingRecord) -> list[str]:
             _format_figure(peer.loss, ".3f"),
             _format_figure(peer.evaluated_round, "d"),
         ]
+        if has_coverage:
+            cells.append(_format_figure(peer.coverage, ".0%"))
         rows.append(f"| {' | '.join(cells)} |")
     remark = (
         "Each peer measured the losses of the shared weights on its own held-out data, "
         "in nats per token."
     )
+    if has_coverage:
+        remark += " Coverage is the part of its training up to this round that is in the weights."
     return ["## Training", summary, "\n".join(rows), remark]
 
 

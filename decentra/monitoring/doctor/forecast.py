@@ -12,7 +12,7 @@ from decentra.config import CodecSpec, Manifest, ModelSize, bytes_per_s
 from decentra.deltas.compression.codec import CODECS, SPARSE_CODECS
 from decentra.deltas.compression.packet import max_packet_bytes
 from decentra.deltas.fragments.layout import LARGE_MODEL_ELEMENTS, Fragment, Layout
-from decentra.deltas.outer.step import DENSE_CODEC, codec_of_deltas
+from decentra.deltas.outer.step import DENSE_CODEC, FINE_CODEC, codec_of_deltas
 from decentra.ids import experts_of
 from decentra.monitoring.doctor.finding import format_gib
 from decentra.protocol.coordination.clock import DEFAULT_PEERS
@@ -330,6 +330,25 @@ def _round_traffic(manifest: Manifest, num_experts: int) -> dict[str, float]:
     }
 
 
+def _total_traffic(manifest: Manifest, num_experts: int) -> dict[str, float]:
+    """Returns the bytes of a peer in all rounds of slices. The last one has a finer codec."""
+    size = manifest.model.size
+    usual = _round_traffic(manifest, num_experts)
+    num_own = (
+        size.trainable_dense + size.trainable_experts * num_experts // manifest.model.num_experts
+    )
+    num_all = size.trainable_dense + size.trainable_experts
+
+    def total(round_bytes: float, num_elements: int) -> float:
+        last_bytes = max(round_bytes, CODECS[FINE_CODEC].max_size(((0, num_elements),)))
+        return (manifest.stop.num_slices - 1) * round_bytes + last_bytes
+
+    return {
+        "total_up_bytes": total(usual["up_bytes_per_round"], num_own),
+        "total_down_bytes": total(usual["down_bytes_per_round"], num_all),
+    }
+
+
 def max_kept_rounds(manifest: Manifest) -> int:
     """Returns how many earlier rounds the host keeps for `pull --round`; at least one."""
     round_bytes = KEPT_ROUND_COPIES * max(1, manifest.model.size.trainable_bytes)
@@ -340,8 +359,8 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     """Returns the bytes of memory, disk and traffic of a peer and of the host.
 
     Disk does not include a base model in the Hub's cache. `up_mb_per_hour` is there only where
-    rounds have a minimum interval. The first download is that before round 1, and the late one the
-    most after it.
+    rounds have a minimum interval, and the totals only with epochs. The first download is that
+    before round 1, and the late one the most after it.
     """
     workload = workload or default_workload(manifest)
     size = manifest.model.size
@@ -363,7 +382,9 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
         "host_disk_bytes": FLOAT_BYTES * num_on_host_disk + manifest.file_bytes,
         **_round_traffic(manifest, workload.num_experts),
     }
-    if manifest.rounds.min_interval_s:
+    if manifest.has_slices:
+        figures |= _total_traffic(manifest, workload.num_experts)
+    elif manifest.rounds.min_interval_s:
         up_bytes = figures["up_bytes_per_round"]
         figures["up_mb_per_hour"] = up_bytes / manifest.rounds.min_interval_s * HOUR_S / 1e6
     return figures

@@ -15,10 +15,11 @@ const MAX_MARKERS = 40; // on one curve
 // Each column of the peers' table: its title, its class, and the text of a peer's cell.
 const PEER_COLUMNS = [
   ["name", "", (peer) => peer.name],
-  ["state", "", (peer) => (peer.is_live ? peer.state || "connecting" : "away")],
+  ["state", "", (peer) => (peer.is_live ? peer.state || "connecting" : peer.absence)],
   ["route", "", (peer) => peer.route ?? ""],
   ["rows", "number", (peer) => formatKnown(peer.num_rows, formatCount)],
   ["epochs", "number", (peer) => formatKnown(peer.epochs, (value) => value.toFixed(2))],
+  ["coverage", "number", (peer) => formatKnown(peer.coverage, formatPercent)],
   ["learning rate", "number", (peer) => formatKnown(peer.learning_rate, formatRate)],
   ["train", "number", (peer) => formatKnown(peer.loss, formatLoss)],
   ["held-out", "number", (peer) => formatKnown(peer.held_out_loss, formatLoss)],
@@ -79,6 +80,10 @@ function formatCount(count) {
 
 function formatLoss(loss) {
   return loss.toFixed(3);
+}
+
+function formatPercent(fraction) {
+  return `${Math.round(100 * fraction)}%`;
 }
 
 function formatRate(rate) {
@@ -180,7 +185,8 @@ function showRun(run) {
     unit.textContent = run.loss_unit;
   }
   showSummary(run);
-  showPeers(run.peers);
+  // Before the first round there is nothing to cover.
+  showPeers(run.peers.map((peer) => (run.num_rounds ? peer : { ...peer, coverage: null })));
   showExperts(run.peers, run.num_experts);
 }
 

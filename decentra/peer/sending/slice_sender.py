@@ -98,6 +98,8 @@ class SliceSender:
         view = self._view
         if self._is_trial is None and view.is_current and view.peer(view.me).name:
             self._is_trial = self._trainer.totals.has_own_end and not view.state.closed_rounds
+            if self._is_trial:
+                self._events.emit("trial")
         current = self._slice
         pace = Pace(view.swarm.clock, view.state.manifest.stop.epochs)
         limit = None if self._is_trial else 0
