@@ -9,11 +9,11 @@ All of this follows from the log. `tests/unit/protocol/test_slices_toy.py` searc
 
 from __future__ import annotations
 
-from statistics import median_high
+from statistics import fmean, median_high
 
 from decentra.ids import FragmentId, PeerId, is_trained, module_of_fragment
 from decentra.protocol import log
-from decentra.protocol.messages import Role
+from decentra.protocol.messages import DataSize, Role
 from decentra.protocol.run_state import RunState
 
 
@@ -70,6 +70,9 @@ def kept_slices(state: RunState, name: str) -> list[float | None]:
 
 
 def coverage(state: RunState, name: str) -> float:
-    """Returns how much of a participant's slices so far is in the weights, from 0 to 1."""
-    kept = kept_slices(state, name)
-    return sum(filter(None, kept)) / len(kept) if kept else 1.0
+    """Returns how much of a participant's steps so far is in the weights, from 0 to 1."""
+    num_slices = state.manifest.stop.num_slices
+    size = state.participants[name].data_size or DataSize(0, num_slices)
+    kept = [fraction or 0.0 for fraction in kept_slices(state, name)]
+    steps = [len(size.steps_of(index + 1, num_slices)) for index in range(len(kept))]
+    return fmean(kept, steps) if any(steps) else 1.0

@@ -57,6 +57,7 @@ def _simulate_faults(args: argparse.Namespace) -> int:
             "seeds": args.seeds,
             "violations": num_violations,
             "rounds_confirmed": num_commits,
+            "paced_runs": sum(outcome.has_epochs for outcome in outcomes),
             "crashes": num_crashes,
             "take_overs": sum(outcome.num_take_overs for outcome in outcomes),
         }
@@ -79,6 +80,7 @@ def _simulate_attacks(args: argparse.Namespace) -> int:
         # An attack counts only if something was forged in its history.
         "attacks": sum(len(outcome.attacks) for outcome in outcomes if outcome.num_forged),
         "take_overs": sum(outcome.num_take_overs for outcome in outcomes),
+        "paced_runs": sum(outcome.has_epochs for outcome in outcomes),
         "forged": sum(outcome.num_forged for outcome in outcomes),
     }
     print(json.dumps(result, indent=None if args.json else 2))

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import selectors
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
+from functools import wraps
 from typing import Any
 
 
@@ -43,3 +44,13 @@ def run(job: Coroutine[Any, Any, Any]) -> Any:
     """Returns the result of a coroutine, and cancels the tasks that it left running."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(job)
+
+
+def on_virtual_time(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+    """Turns an async test into a plain one that uses `run`."""
+
+    @wraps(test)
+    def run_test(**arguments: Any) -> None:
+        run(test(**arguments))
+
+    return run_test

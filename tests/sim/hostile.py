@@ -8,6 +8,9 @@ settings, this must hold:
 - The weights move the way that the honest peers train, and no further than training explains.
 - The log has not many more tokens than were trained.
 - The honest peers' deltas keep counting, and `stop` ends the run with the weights of the log.
+
+Odd seeds have epochs. There the organiser excuses a hostile peer that holds up a round. Each honest
+slice must be in the weights once, and two thirds of the honest progress must remain.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ import random
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -31,7 +35,8 @@ from decentra.peer.weights.weight_table import WeightTable
 from decentra.protocol import timing
 from decentra.protocol.messages import Heartbeat, IncludedDelta, UpdateReport
 from decentra.protocol.requests import PutUpdates
-from tests.sim.clock import run
+from tests.sim.clock import now, run
+from tests.sim.epochs import check_coverage, host_weights, with_epochs
 from tests.sim.invariants import check_all, check_final_weights
 from tests.sim.liar import LIES, Liar
 from tests.sim.small_run import ANNA, BEN, CLEO, DENSE, HOST
@@ -47,6 +52,7 @@ MIN_PROGRESS = 0.25  # of the weights, as a share of what one honest peer traine
 MAX_DISTANCE = 3.0  # of the weights, as a multiple of what one honest peer trained
 # Until three trainers are known, only the service bounds a claim of tokens.
 MAX_EARLY_TOKEN_CLAIMS = 16 << 20
+TOTAL_STEPS = 30  # of each trainer, in a run with epochs
 RECONNECT_EVERY_S = 7.0
 INVENTED = Digest("f" * 64)
 
@@ -59,6 +65,7 @@ class AttackOutcome:
     attacks: tuple[str, ...]
     num_forged: int
     num_take_overs: int
+    has_epochs: bool
     violation: str = ""
 
 
@@ -205,24 +212,33 @@ def simulate(
     attacks = [first or ATTACKS[seed % len(ATTACKS)]]
     if not is_basic:
         attacks.append(rng.choice([attack for attack in ATTACKS if attack not in attacks]))
-    settings: dict[str, dict[str, Any]] = {
+    settings: dict[str, Any] = {
+        "shapes": SHAPES,
         "model": {"num_experts": 1},
         "sft": {"learning_rate": 0.01},
         "outer": {"rule": "average"},
         "stop": {"tokens": 1 << 30},
     }
+    has_epochs = seed % 2 == 1 and first is None
+    if has_epochs:
+        settings |= with_epochs(peers=4, rounds=6)
+        settings["outer"]["lr"] = 4  # the plain sum, so that the tallies are not scaled
     for name, section in sections.items():
         settings[name] = settings.get(name, {}) | section
-    world = World(seed, latency_s=rng.choice([0.001, 0.02, 0.1]), shapes=SHAPES, **settings)
+    world = World(seed, latency_s=rng.choice([0.001, 0.02, 0.1]), **settings)
     mallory = Mallory(world, rng)
 
     async def history() -> None:
-        await _start_peers(world, rng, are_others_trusted=seed % 4 != 3)
+        await _start_peers(world, rng, are_others_trusted=seed % 8 < 6)
         for attack in attacks:
             attack(mallory)
+        loses_host = not is_basic and seed % 3 == 0
+        if has_epochs:
+            await _train_epochs(world, rng, loses_host=loses_host)
+            return
         await world.until_all_move(NUM_DELTAS // 2, 600)
         applied = None
-        if not is_basic and seed % 3 == 0:
+        if loses_host:
             applied = await _replace_host(world, rng)
         await world.until_all_move(NUM_DELTAS // 2, 600)
         await world.let_trainers_catch_up()
@@ -237,7 +253,9 @@ def simulate(
         run(history())
     except AssertionError as error:
         violation = f"seed {seed} ({', '.join(names)}): {error}"
-    return AttackOutcome(seed, names, mallory.num_forged, len(world.hosts) - 1, violation)
+    return AttackOutcome(
+        seed, names, mallory.num_forged, len(world.hosts) - 1, has_epochs, violation
+    )
 
 
 async def _start_peers(world: World, rng: random.Random, *, are_others_trusted: bool) -> None:
@@ -246,10 +264,35 @@ async def _start_peers(world: World, rng: random.Random, *, are_others_trusted: 
     world.start_host()
     await world.until(lambda: world.agent(HOST).replica.has_weights)
     step_s = world.step_s * rng.choice([0.2, 1, 1])
-    world.start(MALLORY, step_s=step_s, is_trusted=False).trainer.drift = DRIFT
+    start = partial(world.start, total_steps=TOTAL_STEPS)
+    start(MALLORY, step_s=step_s, is_trusted=False).trainer.drift = DRIFT
     await world.until(lambda: world.agent(MALLORY).replica.has_weights)
     for peer in HONEST:
-        world.start(peer, is_trusted=are_others_trusted).trainer.drift = DRIFT
+        start(peer, is_trusted=are_others_trusted).trainer.drift = DRIFT
+
+
+async def _train_epochs(world: World, rng: random.Random, *, loses_host: bool) -> None:
+    await _excuse_until(world, lambda: world.state.num_rounds >= 2)
+    if loses_host:
+        await _replace_host(world, rng)
+    await _excuse_until(world, lambda: all(world.machines[peer].agent is None for peer in HONEST))
+    assert world.state.progress == 1
+    check_coverage(world)
+    check_final_weights(world, HONEST, world.state.fragment_states)
+    num_tallies = world.machines[ANNA].trainer.num_tallies
+    distance = float(host_weights(world)[DENSE][num_tallies:].mean())
+    progress = distance / (len(HONEST) * TOTAL_STEPS * DRIFT)
+    assert 2 / 3 <= progress <= MAX_DISTANCE, f"{progress:.2f} of the honest progress remain"
+
+
+async def _excuse_until(world: World, condition: Callable[[], bool]) -> None:
+    """Acts as an organiser who reads `status`."""
+    deadline = now() + 600
+    while not condition():
+        await world.until(lambda: now() < deadline, 0)
+        if world.coordinator.views.clock.awaited == (MALLORY,):
+            await world.order("excuse", MALLORY)
+        await asyncio.sleep(1)
 
 
 async def _replace_host(world: World, rng: random.Random) -> Digest:

@@ -3,6 +3,9 @@
 When the faults are over, every trainer's deltas must count again, and `stop` must end the run with
 the same weights at all peers. Every third seed has fixed shares and no dense module, in every
 fourth the trainers wait for each round, and in every fifth no peer is trusted.
+
+Odd seeds have epochs, and also latecomers and the organiser's orders. Such a run must reach its
+last round, with each slice in the weights once, unless its peer was late or excused.
 """
 
 from __future__ import annotations
@@ -11,19 +14,21 @@ import asyncio
 import random
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from decentra.errors import Refused, Unreachable
 from decentra.ids import PeerId
+from decentra.protocol.coordination.ending import BUDGET_USED
 from decentra.protocol.messages import Role
 from tests.sim.clock import now, run
 from tests.sim.disk import MemoryDisk, MemoryLogStore
+from tests.sim.epochs import LAYOUTS, check_coverage, with_epochs
 from tests.sim.invariants import check_all, check_final_weights
 from tests.sim.liar import LIES, Liar
 from tests.sim.machine import Machine
 from tests.sim.small_run import experts_only
-from tests.sim.world import World
+from tests.sim.world import INVITE_ID, World
 
 MAX_FAULTS = 7
 MAX_FAULT_INTERVAL_S = 15.0
@@ -38,6 +43,7 @@ class Outcome:
     num_commits: int
     num_crashes: int
     num_take_overs: int
+    has_epochs: bool
     violation: str = ""
 
 
@@ -47,6 +53,7 @@ class Faults:
 
     world: World
     rng: random.Random
+    may_miss: set[PeerId] = field(default_factory=set)  # see `check_coverage`
 
     @property
     def peers(self) -> list[PeerId]:
@@ -59,7 +66,8 @@ class Faults:
     async def inject(self) -> None:
         """Injects one random fault."""
         machine = self.world.machines[self.rng.choice(self.peers)]
-        fault = self.rng.choice(FAULTS)
+        is_about_slices = self.world.manifest.has_slices and self.rng.random() < 0.4
+        fault = self.rng.choice(FAULTS_WITH_EPOCHS if is_about_slices else FAULTS)
         self.world.recorder("world").emit(fault.__name__, machine=machine.peer)
         await fault(self, machine)
         if self.rng.random() < RESTART_PROBABILITY:
@@ -209,6 +217,35 @@ class Faults:
         self.world.cut(self.rng.choice(self.peers), None)
         await self._pause(40)
 
+    async def come_late(self, _machine: Machine) -> None:
+        if "late" not in self.world.machines:
+            self.may_miss.add(PeerId("late"))
+            _start_with_rows(self.world, self.rng, "late")
+
+    async def excuse(self, machine: Machine) -> None:
+        self.may_miss.add(machine.peer)
+        with suppress(Unreachable, Refused):
+            await self.world.order("excuse", machine.peer)
+        await self._pause(30)
+        self.world.cut(machine.peer, None)  # it is back once the cut has healed
+
+    async def cut_host_off(self, machine: Machine) -> None:
+        """Takes the host's link down for a while. One peer is on the host's side of it."""
+        world = self.world
+        inside = (None, world.host.peer, machine.peer)
+        links = [(peer, other) for peer in self.peers if peer not in inside for other in inside]
+        for link in links:
+            world.cut(*link)
+        await self._pause(90)
+        for link in links:
+            world.reconnect(*link)
+
+    async def stop_and_resume(self, _machine: Machine) -> None:
+        with suppress(Unreachable, Refused):
+            await self.world.order("stop", "enough for today")
+            await self._pause(10)
+            await _resume_if_unfinished(self.world)
+
     def _fill_for_a_while(self, disk: MemoryDisk | MemoryLogStore) -> None:
         disk.is_full = True
         duration_s = self.rng.uniform(0, 30)
@@ -244,13 +281,24 @@ FAULTS = (
     Faults.split_network,
     Faults.lie_to_neighbours,
 )
+FAULTS_WITH_EPOCHS = (
+    Faults.come_late,
+    Faults.excuse,
+    Faults.cut_host_off,
+    Faults.stop_and_resume,
+    Faults.roll_back,
+)
 
 
 def simulate(seed: int) -> Outcome:
     """Runs the history of one seed."""
     rng = random.Random(seed)
-    options: dict[str, Any] = {"stop": {"date": 1e9 + 1e5}, "rounds": {"overlap": seed % 4 != 3}}
-    if seed % 3 == 2:
+    has_epochs = seed % 2 == 1
+    options: dict[str, Any] = {"stop": {"date": 1e9 + 1e5}, "rounds": {"overlap": seed % 4 != 0}}
+    if has_epochs:
+        options = with_epochs(LAYOUTS[seed % 3], rounds=rng.choice([4, 6, 10]))
+        options["outer"]["max_weight"] = 100
+    elif seed % 3 == 2:
         # With one to four trainers, some runs have experts without owners and some have overlaps.
         options |= experts_only(num_experts=4, num_shares=rng.randrange(1, 5))
     latency_s = rng.choice([0.001, 0.02, 0.2])
@@ -258,10 +306,14 @@ def simulate(seed: int) -> Outcome:
     world = World(seed, latency_s=latency_s, step_s=step_s, **options)
     violation = ""
     try:
-        run(_history(world, rng, has_trusted=seed % 5 != 1))
+        history = _history_with_epochs if has_epochs else _history
+        run(history(world, rng, has_trusted=seed % 5 != 1))
     except AssertionError as error:
         violation = f"seed {seed}: {error}"
-    return Outcome(seed, world.num_commits, world.num_crashes, len(world.hosts) - 1, violation)
+    num_take_overs = len(world.hosts) - 1
+    return Outcome(
+        seed, world.num_commits, world.num_crashes, num_take_overs, has_epochs, violation
+    )
 
 
 def simulate_large_swarm(num_peers: int, num_rounds: int) -> float:
@@ -292,15 +344,7 @@ async def _history(world: World, rng: random.Random, *, has_trusted: bool) -> No
             is_trusted=has_trusted and rng.random() < 0.8,
         )
 
-    faults = Faults(world, rng)
-    for _ in range(rng.randint(1, MAX_FAULTS)):
-        await asyncio.sleep(rng.uniform(0, MAX_FAULT_INTERVAL_S))
-        await faults.inject()
-    await asyncio.sleep(rng.uniform(0, 5))
-
-    await _heal(world, faults.peers)
-    # Until its term begins, a new host copies the former one's rounds. Those prove nothing.
-    await world.until(lambda: world.state.host == world.host.peer, 400)
+    faults = await _inject_and_heal(world, rng)
     await world.until_all_move(2, 400)
     await world.let_trainers_catch_up()
     check_all(world)
@@ -309,6 +353,58 @@ async def _history(world: World, rng: random.Random, *, has_trusted: bool) -> No
         for rollback in world.rollbacks():
             assert not rollback.keeps_progress, f"a merged update was lost: {rollback.reason}"
     await _check_stop(world, faults.peers)
+
+
+async def _history_with_epochs(world: World, rng: random.Random, *, has_trusted: bool) -> None:
+    world.invited = {f"t{number}": INVITE_ID for number in range(rng.randrange(2, 5))}
+    world.start_host()
+    for name in world.invited:
+        _start_with_rows(world, rng, name, is_trusted=has_trusted)
+        await asyncio.sleep(rng.choice([0, 0, 10]))
+    faults = await _inject_and_heal(world, rng)
+
+    deadline = now() + 1000
+    while not _is_finished(world):
+        await world.until(lambda: now() < deadline, 0)
+        _restart_all(world, faults.peers)
+        with suppress(Unreachable, Refused):
+            await _resume_if_unfinished(world)
+        await asyncio.sleep(5)
+    check_coverage(world, may_miss=faults.may_miss)
+
+
+def _start_with_rows(world: World, rng: random.Random, name: str, **options: Any) -> None:
+    total_steps = rng.choice([3, 20, 45, 200])
+    total_s = rng.choice([5, 50, 100])
+    world.start(name, total_steps=total_steps, step_s=total_s / total_steps, **options)
+
+
+def _is_finished(world: World) -> bool:
+    state = world.state
+    is_complete = state.num_rounds >= world.manifest.stop.num_slices
+    assert is_complete or state.stop_reason != BUDGET_USED, "the run ends before its last round"
+    host = world.machines[world.host.peer].server
+    return state.is_over and is_complete and host.replica.position >= state.last_move
+
+
+async def _resume_if_unfinished(world: World) -> None:
+    if world.service is not None and world.state.num_rounds < world.manifest.stop.num_slices:
+        await world.order("resume", "")
+
+
+async def _inject_and_heal(world: World, rng: random.Random) -> Faults:
+    faults = Faults(world, rng)
+    for _ in range(rng.randint(1, MAX_FAULTS)):
+        await asyncio.sleep(rng.uniform(0, MAX_FAULT_INTERVAL_S))
+        if world.service is not None and world.state.is_over:
+            break
+        await faults.inject()
+    await asyncio.sleep(rng.uniform(0, 5))
+
+    await _heal(world, faults.peers)
+    # Until its term begins, a new host copies the former one's rounds. Those prove nothing.
+    await world.until(lambda: world.state.host == world.host.peer, 400)
+    return faults
 
 
 def _restart_all(world: World, peers: Sequence[PeerId]) -> None:

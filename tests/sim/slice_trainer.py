@@ -55,6 +55,7 @@ class SliceTrainer(SimTrainer):
     """Sleeps until it gets a slice. The same steps of the same data always have the same effect.
 
     Attributes:
+        has_rows: Otherwise it still tokenises them, and does not know its steps.
         record: Each step that it made, with the fragments that it trained then.
         num_tallies: The weights at the start of each fragment that get neither noise nor drift.
     """
@@ -62,6 +63,7 @@ class SliceTrainer(SimTrainer):
     def __init__(self, data: Data, num_peers: int, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self.data = data
+        self.has_rows = True
         self.record: set[tuple[int, frozenset[FragmentId]]] = set()
         self.num_tallies = num_peers * NUM_BUDGETS * data.num_slices
         self._has_news = asyncio.Event()
@@ -119,7 +121,7 @@ class SliceTrainer(SimTrainer):
         return replace(
             totals,
             stats=replace(totals.stats, num_rows=ROWS_PER_STEP * self.data.num_steps),
-            total_steps=self.data.num_steps,
+            total_steps=self.data.num_steps if self.has_rows else None,
             has_own_end=not self.waits_for_others,
         )
 

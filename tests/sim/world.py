@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from decentra.averaging.service import Service
-from decentra.errors import DecentraError, Superseded, Unreachable
+from decentra.errors import DecentraError, RunOver, Superseded, Unreachable
 from decentra.ids import MAX_EXPERTS, FragmentId, PeerId, digest_of
 from decentra.peer.agent import Agent
 from decentra.peer.ports import Ports
@@ -24,7 +24,7 @@ from decentra.peer.sending.delta_tracker import Delta
 from decentra.protocol import log
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.signed_log import SignedLog
-from decentra.protocol.coordination.coordinator import Coordinator
+from decentra.protocol.coordination.coordinator import Coordinator, RosterOrder
 from decentra.protocol.messages import Hello, Role, next_number
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.run_state import RunState
@@ -106,6 +106,7 @@ class World:
 
     Attributes:
         max_trainers: With epochs, so many have tallies in the weights; see `slice_trainer`.
+        invited: The names that each host awaits from its start on, with their invites.
         hosts: The run's hosts, oldest first. The last one is in charge.
         written: Every entry that any host has stored, by its hash.
         serves_other_run: Another run answers at the service's address.
@@ -126,6 +127,7 @@ class World:
         self.latency_s = latency_s
         self.step_s = step_s
         self.max_trainers = 5
+        self.invited: dict[str, str] = {}
         self._initial_checkpoint = run.initial_checkpoint
         self._seed = seed
         self._rng = random.Random(seed)
@@ -305,7 +307,8 @@ class World:
         host.task = asyncio.create_task(self._run_service(host, service))
 
     async def _run_service(self, host: SimHost, service: Service) -> None:
-        advertising = asyncio.create_task(service.order(log.Advertised((host.peer,))))
+        orders = (log.Advertised((host.peer,)), RosterOrder(tuple(self.invited.items())))
+        tasks = [asyncio.create_task(service.order(order)) for order in orders]
         try:
             await service.run()
         except Crash:
@@ -317,7 +320,8 @@ class World:
         except Exception:
             self.failures.append(f"the service failed: {traceback.format_exc()}")
         finally:
-            advertising.cancel()
+            for task in tasks:
+                task.cancel()
 
     def _stop_host(self, host: SimHost) -> None:
         self.recorder(host.peer).emit("superseded")
@@ -506,7 +510,8 @@ class World:
         except* Crash:
             self._cut_power(machine)
         except* Exception as errors:
-            if machine.was_admitted or not errors.subgroup(DecentraError):
+            may_be_refused = RunOver if machine.was_admitted else DecentraError
+            if not errors.subgroup(may_be_refused):
                 self.failures.append(f"{machine.peer} left for good: {traceback.format_exc()}")
         finally:
             if training is not None:
