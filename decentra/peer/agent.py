@@ -284,7 +284,8 @@ class Agent:
             self.sender.wakeup.set()  # the trainer may have got its first weights, or other experts
 
         swarm = self.view.swarm
-        is_awaited = swarm.is_stopping and self.view.is_host  # the end waits for its position
+        is_end_near = swarm.is_stopping or self.view.state.progress == 1
+        is_awaited = is_end_near and self.view.is_host  # the end waits for its position
         if self.replica.has_weights != had_weights or (has_progressed and is_awaited):
             self.heartbeats.send()
         if not has_progressed and swarm.is_over and self.replica.is_up_to_date:

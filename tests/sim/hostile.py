@@ -9,7 +9,7 @@ settings, this must hold:
 - The log has not many more tokens than were trained.
 - The honest peers' deltas keep counting, and `stop` ends the run with the weights of the log.
 
-Odd seeds have epochs. There the organiser excuses a hostile peer that holds up a round. Each honest
+Later even seeds have epochs. There the organiser excuses the hostile peer if it stalls. Each honest
 slice must be in the weights once, and two thirds of the honest progress must remain.
 """
 
@@ -219,7 +219,7 @@ def simulate(
         "outer": {"rule": "average"},
         "stop": {"tokens": 1 << 30},
     }
-    has_epochs = seed % 2 == 1 and first is None
+    has_epochs = seed % 2 == 0 and not is_basic
     if has_epochs:
         settings |= with_epochs(peers=4, rounds=6)
         settings["outer"]["lr"] = 4  # the plain sum, so that the tallies are not scaled
@@ -229,7 +229,7 @@ def simulate(
     mallory = Mallory(world, rng)
 
     async def history() -> None:
-        await _start_peers(world, rng, are_others_trusted=seed % 8 < 6)
+        await _start_peers(world, rng, are_others_trusted=seed % 8 not in (2, 3))
         for attack in attacks:
             attack(mallory)
         loses_host = not is_basic and seed % 3 == 0

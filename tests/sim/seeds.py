@@ -366,6 +366,7 @@ async def _history_with_epochs(world: World, rng: random.Random, *, has_trusted:
     deadline = now() + 1000
     while not _is_finished(world):
         await world.until(lambda: now() < deadline, 0)
+        _retire_finished_hosts(world)
         _restart_all(world, faults.peers)
         with suppress(Unreachable, Refused):
             await _resume_if_unfinished(world)
@@ -377,6 +378,17 @@ def _start_with_rows(world: World, rng: random.Random, name: str, **options: Any
     total_steps = rng.choice([3, 20, 45, 200])
     total_s = rng.choice([5, 50, 100])
     world.start(name, total_steps=total_steps, step_s=total_s / total_steps, **options)
+
+
+def _retire_finished_hosts(world: World) -> None:
+    """Peers that end the run at a former host before they hear of the new one get its invite."""
+    for former in list(world.hosts.values())[:-1]:
+        if former.service is not None and former.service.coordinator.state.is_over:
+            world.crash_service(former)
+            for machine in world.machines.values():
+                machine.invited_to = world.host.peer
+                if machine.peer != world.host.peer:
+                    world.crash(machine.peer)
 
 
 def _is_finished(world: World) -> bool:

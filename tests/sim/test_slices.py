@@ -10,7 +10,7 @@ import pytest
 from decentra.errors import ConfigError
 from decentra.ids import PeerId
 from decentra.protocol import roster
-from decentra.protocol.messages import Role
+from decentra.protocol.messages import NO_TERM, Role
 from tests.sim.clock import now, on_virtual_time, run
 from tests.sim.epochs import (
     LAYOUTS,
@@ -33,7 +33,7 @@ async def after_two_rounds(**options: Any) -> World:
     world = hosted(*ALL, step_s=3.0, **options)
     join(world, *ALL)
     await world.until_rounds(2)
-    await asyncio.sleep(5)
+    await world.until(lambda: steps_of(world, BEN) == 10)
     return world
 
 
@@ -42,6 +42,13 @@ async def check_waits(world: World, *awaited: PeerId, duration_s: float = 60) ->
     await asyncio.sleep(duration_s)
     assert world.state.num_rounds == num_rounds
     assert world.coordinator.views.clock.awaited == awaited
+
+
+async def crash_service_after(world: World, number: int) -> None:
+    """Kills the service as soon as a peer has heard of a round."""
+    while world.agent(ANNA).view.state.num_rounds < number:
+        await world.agent(ANNA).session.changed.next().wait()
+    world.crash_service()
 
 
 async def resume(world: World) -> None:
@@ -281,7 +288,7 @@ async def test_after_restarts_only_the_open_slice_is_trained_again() -> None:
     await check_waits(world, BEN)
     join(world, BEN)
     await finish(world)
-    assert [steps_of(world, peer) for peer in ALL] == [20, 21, 20]
+    assert [steps_of(world, peer) for peer in ALL] == [20, 22, 20]
 
 
 @on_virtual_time
@@ -324,12 +331,29 @@ async def test_a_take_over_from_an_old_folder_trains_the_lost_rounds_again(
     archive = world.start("archive", Role.STORAGE).peer
     await asyncio.sleep(2)
     world.crash(archive)
-    await world.until(lambda: world.agent(ANNA).view.state.num_rounds == lost_after_round)
-    world.crash_service()
+    await crash_service_after(world, lost_after_round)
     world.crash(HOST)
     assert world.take_over(archive)
     for peer in ALL:  # the new host gets their log, and cannot fetch their weights
         world.cut(peer, world.host.peer)
+        await world.agent(peer).ports.service.follow(NO_TERM, [world.host.peer])
     await world.until(world.rollbacks)
+    world.cuts.clear()
+    await finish(world)
+
+
+@on_virtual_time
+async def test_a_merged_slice_whose_entry_is_lost_is_trained_again() -> None:
+    world = await after_two_rounds()
+    await world.until_rounds(2)
+    await asyncio.sleep(8)
+    backup = world.backup()
+    await crash_service_after(world, 5)
+    await asyncio.sleep(20)
+    for peer in ALL:
+        world.cut(peer, None)
+        world.cut(peer, HOST)
+    world.restore_host(backup)
+    await asyncio.sleep(30)
     world.cuts.clear()
     await finish(world)

@@ -147,6 +147,9 @@ class SliceSender:
         return dict(self._view.state.fragment_states), frozenset(self._trainer_sync.trackers)
 
     def _is_open(self, current: _Slice) -> bool:
+        trackers = self._trainer_sync.trackers.values()
+        if current.is_encoded and any(tracker.delta is None for tracker in trackers):
+            return False  # it was merged, although a new term may have lost that entry
         return current.round == self._view.state.open_round and current.start == self._start()
 
     async def _begin_next(self) -> bool:

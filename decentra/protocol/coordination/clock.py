@@ -6,6 +6,7 @@ after that. With epochs, each round waits for all on the `roster`.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
@@ -32,6 +33,7 @@ class Clock:
     membership: Membership
     _round: int | None = None
     _opened_at: float | None = None  # the first round opens with its first trainer
+    _majority_since: float = math.inf
     # Recent values of the progress, each with the time at which it was reached.
     _history: deque[tuple[float, float]] = field(
         default_factory=lambda: deque(maxlen=NUM_TIMED_GAINS)
@@ -41,10 +43,11 @@ class Clock:
     def state(self) -> RunState:
         return self.membership.state
 
-    def enrol(self, peer: PeerId, data_size: DataSize) -> log.Participant | None:
+    def enrol(self, peer: PeerId, data_size: DataSize | None) -> log.Participant | None:
         """Returns the entry with which a trainer joins the open round, or is back in it."""
         record = self.membership.peers[peer]
-        if not (self.state.open_round and record.may_enrol and record.role is Role.TRAINER):
+        may_enrol = record.may_enrol and record.role is Role.TRAINER
+        if data_size is None or self.state.open_round is None or not may_enrol:
             return None
         before = self.state.participants.get(record.name, log.Participant(record.name))
         after = replace(before, data_size=data_size, is_excused=False)
@@ -57,14 +60,16 @@ class Clock:
         return None if self.state.may_merge or self._num_missing() else log.Started()
 
     def due_excuse(self, now: float) -> log.Participant | None:
-        """Excuses a disconnected participant after `stop.patience_s`, if a majority is present."""
+        """Excuses a participant that has been away for `stop.patience_s` while most were here."""
         state = self.state
         patience_s = state.manifest.stop.patience_s
-        if patience_s is None or self._waited_s(now) < patience_s:
+        if patience_s is None:
             return None
         num_all = sum(not roster.is_dismissed(state, each) for each in state.participants.values())
         num_present = sum(not self._absence_of(each) for each in roster.expected(state))
-        if 2 * num_present <= num_all:
+        has_majority = 2 * num_present > num_all
+        self._majority_since = min(self._majority_since, now) if has_majority else math.inf
+        if now < self._majority_since + patience_s:
             return None
         for participant in filter(self._absence_of, self._awaited()):
             record = self._record_of(participant)
@@ -128,11 +133,8 @@ class Clock:
         record = self._record_of(participant)
         return "" if record is not None and record.is_live else "away"
 
-    def _waited_s(self, now: float) -> float:
-        return 0.0 if self._opened_at is None else now - self._opened_at
-
     def _waited_minutes(self, now: float) -> int:
-        return int(self._waited_s(now) / 60)
+        return 0 if self._opened_at is None else int((now - self._opened_at) / 60)
 
     def _describe_wait(self, awaited: list[log.Participant], now: float) -> str:
         parts = []

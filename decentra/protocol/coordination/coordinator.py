@@ -22,7 +22,7 @@ Each fragment moves as soon as the host has stored an update. With slices, all m
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 
 from decentra.config import Manifest
@@ -177,9 +177,9 @@ class Coordinator:
         self.membership.renew_lease(peer, now)
         match message:
             case Heartbeat():
+                enrolment = self.clock.enrol(peer, message.data_size)
                 self.membership.on_heartbeat(peer, message)
-                if message.data_size is not None:
-                    return self._write(self.clock.enrol(peer, message.data_size), now)
+                return self._write(enrolment, now)
             case ShardReport():
                 return self._on_shard_report(peer, message, now)
             case UpdateReport() if peer == self.state.host:
@@ -258,10 +258,7 @@ class Coordinator:
         return effects
 
     def _rebalance_experts(self, now: float, abandoned: Collection[int] = ()) -> list[Effect]:
-        effects = []
-        for entry in self.placer.rebalance(now, abandoned):
-            effects += self._write(entry, now)
-        return effects
+        return self._write_all(self.placer.rebalance(now, abandoned), now)
 
     def _change_roster(self, order: RosterOrder, now: float) -> list[Effect]:
         state = self.state
@@ -277,7 +274,7 @@ class Coordinator:
             entries.append(replace(state.participants[name], is_unbounded=True))
         if order.excuses_absent and not state.may_merge:
             entries.append(log.Started())
-        return [effect for entry in entries for effect in self._write(entry, now)]
+        return self._write_all(entries, now)
 
     def _revoke(self, order: log.Revocation, now: float) -> list[Effect]:
         """Revokes a peer with its personal invites, or an invite with all that came with it."""
@@ -312,6 +309,7 @@ class Coordinator:
         rounds_before = state.num_rounds
         effects = self._declare_formats(entry, now)
         effects += self._write(entry, now)
+        effects += self._write_all(self.placer.rebalance_for_round(), now)
         self.clipping.record(entry)
         self._committed_at = now
         if state.num_rounds > rounds_before:
@@ -336,6 +334,9 @@ class Coordinator:
             and validation.update_counts(self.state, self.peers, report)
             and validation.find_defect(self.state, report) is None
         )
+
+    def _write_all(self, entries: Iterable[log.Entry], now: float) -> list[Effect]:
+        return [effect for entry in entries for effect in self._write(entry, now)]
 
     def _write(self, entry: log.Entry | None, now: float) -> list[Effect]:
         """Applies a new entry, if there is one."""

@@ -54,7 +54,8 @@ class Ending:
         elif self._past_date_since is None:
             self._past_date_since = now
 
-        if state.progress == 1:
+        # Slices whose weights the host cannot get are rolled back, and trained again.
+        if state.progress == 1 and not (state.manifest.has_slices and self._must_wait_for_host()):
             return log.Stopping(BUDGET_USED)
         if self._past_date_since is not None and now >= self._past_date_since + DATE_GRACE_S:
             return log.Stopping("the run's last day is over")

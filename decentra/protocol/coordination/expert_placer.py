@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from decentra.errors import Refused
 from decentra.ids import name_experts
-from decentra.protocol import log, placement
+from decentra.protocol import log, placement, roster
 from decentra.protocol.coordination.membership import Membership, PeerRecord
 from decentra.protocol.messages import Hello
 
@@ -51,15 +51,31 @@ class ExpertPlacer:
         """
         state = self.membership.state
         manifest = state.manifest
-        if state.is_stopping or manifest.placement.has_fixed_shares:
+        if state.is_stopping or manifest.placement.has_fixed_shares or manifest.has_slices:
             return []
         trainers = [record for record in self.membership.present_trainers() if not record.is_done]
-        self._track_orphans(trainers, now)
+        orphans = self._orphans(trainers)
+        self.orphaned_since = {expert: self.orphaned_since.get(expert, now) for expert in orphans}
         due = set()
         for expert, since in self.orphaned_since.items():
             if expert in abandoned or now >= since + manifest.placement.adoption_timeout_s:
                 due.add(expert)
+        return self._hand_over(due, trainers)
 
+    def rebalance_for_round(self) -> list[log.Placed]:
+        """Like `rebalance`, when a round of slices opens. A later move would void a slice."""
+        state = self.membership.state
+        if state.open_round is None or state.manifest.placement.has_fixed_shares:
+            return []
+        trainers = self._expected_trainers()
+        return self._hand_over(self._orphans(trainers), trainers)
+
+    def _expected_trainers(self) -> list[PeerRecord]:
+        names = {participant.name for participant in roster.expected(self.membership.state)}
+        return [record for record in self.membership.peers.values() if record.name in names]
+
+    def _hand_over(self, due: Collection[int], trainers: list[PeerRecord]) -> list[log.Placed]:
+        manifest = self.membership.state.manifest
         groups = manifest.expert_groups()
         flexible = {record.peer: record.experts for record in trainers if not record.chose_experts}
         changes = placement.adopt([group for group in groups if group[0] in due], flexible)
@@ -69,13 +85,12 @@ class ExpertPlacer:
             changes = placement.give_back(groups, manifest.experts_per_peer, flexible, settled)
         return [log.Placed(peer, experts) for peer, experts in changes.items()]
 
-    def _track_orphans(self, trainers: list[PeerRecord], now: float) -> None:
+    def _orphans(self, trainers: list[PeerRecord]) -> list[int]:
         manifest = self.membership.state.manifest
         covered = set(manifest.placement.frozen_experts)
         for trainer in trainers:
             covered.update(trainer.experts)
-        orphans = [expert for expert in range(manifest.model.num_experts) if expert not in covered]
-        self.orphaned_since = {expert: self.orphaned_since.get(expert, now) for expert in orphans}
+        return [expert for expert in range(manifest.model.num_experts) if expert not in covered]
 
     def _fixed_share(self, hello: Hello) -> tuple[int, ...]:
         """Returns what the trainer owns, together with what it asks for beyond that."""
@@ -128,7 +143,7 @@ class ExpertPlacer:
     def _held_experts(self, now: float) -> placement.Placement:
         """Returns the experts of the peers that are present or expected back in a moment."""
         recently = now - self.membership.state.manifest.placement.adoption_timeout_s
-        held = {}
+        held = {record.peer: record.experts for record in self._expected_trainers()}
         for record in self.membership.peers.values():
             # A newcomer that has just got its experts is away while it builds its model.
             is_newcomer = bool(record.process) and not record.has_weights

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol import log, timing
-from decentra.protocol.messages import DataSize, Goodbye, Heartbeat, Hello, PeerView, Role
+from decentra.protocol.messages import Goodbye, Heartbeat, Hello, PeerView, Role
 from decentra.protocol.run_state import RunState
 
 MAX_ABSENT = 64  # peers that have left and still have a record
@@ -29,7 +29,7 @@ class PeerRecord(PeerView):
         failed_peers: See `Heartbeat`.
         stuck_weights: See `Heartbeat`.
         delivered: See `Heartbeat`.
-        may_enrol: Its entry on the roster has not changed since it connected.
+        may_enrol: It has not declared its rows to an open round since it connected.
     """
 
     has_stream: bool = False
@@ -94,10 +94,6 @@ class Membership:
                 self._put(replace(record, last_seen_at=now))
             case log.Placed():
                 self._put(replace(self._record_of(entry.peer), experts=entry.experts))
-            case log.Participant(data_size=DataSize()):
-                for record in self.present():
-                    if record.name == entry.name:
-                        self._put(replace(record, may_enrol=False), is_news=False)
             case log.Revocation():
                 self.mark_absent(PeerId(entry.subject), f"revoked: {entry.reason}")
 
@@ -146,6 +142,7 @@ class Membership:
             failed_peers=frozenset(filter(self.state.is_trusted, heartbeat.failed_peers)),
             stuck_weights=heartbeat.stuck_weights if peer == self.state.host else (),
             delivered=heartbeat.delivered if peer == self.state.host else (),
+            may_enrol=before.may_enrol and not (heartbeat.data_size and self.state.open_round),
         )
         self._put(after, is_news=_affects_plan(before, after))
 
