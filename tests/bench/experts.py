@@ -223,7 +223,7 @@ def measure_full_weights(model: str, folder: Path, num_experts: int) -> dict[str
     text = folder / "text.txt"
     text.write_text(Path(json.__file__).read_text())
     run = folder / "full"
-    init_options = ["--full", "--sft", f"max_length={STEP_TOKENS}"]
+    init_options = ["--full", "--set", ENDLESS, "--sft", f"max_length={STEP_TOKENS}"]
     init_options += ["--set", "rounds.inner_steps=2", "--set", "rounds.min_interval_s=0"]
     join_options = ["--bits", "4", "--num-experts", str(num_experts), "--max-steps", "5"]
     join_options += ["--sft", "per_device_train_batch_size=1"]

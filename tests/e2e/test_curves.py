@@ -9,6 +9,7 @@ import pytest
 from decentra.runs.run_dir import RunDir
 from tests.e2e.chats import chat, write_jsonl
 from tests.e2e.processes import LocalCluster
+from tests.runs import ENDLESS
 from tests.unit.pretrained import pretrained
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial]
@@ -21,7 +22,14 @@ def test_status_history_and_the_peer_agree(init_options: tuple[str, ...], tmp_pa
     data = write_jsonl(tmp_path / "chats.jsonl", rows)
     with LocalCluster(tmp_path) as cluster:
         run = RunDir(tmp_path / "run")
-        settings = ("--set", "rounds.min_interval_s=0", "--set", "rounds.inner_steps=5")
+        settings = (
+            "--set",
+            "rounds.min_interval_s=0",
+            "--set",
+            ENDLESS,
+            "--set",
+            "rounds.inner_steps=5",
+        )
         cluster.run(
             "init", run.root, "--model", pretrained(tmp_path / "base"), *settings, *init_options
         )

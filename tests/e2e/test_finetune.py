@@ -28,8 +28,7 @@ def start_host(cluster: LocalCluster, *init_options: str) -> Command:
     """Creates and serves a run that trains all weights of a tiny model."""
     base = pretrained(cluster.root / BASE_FOLDER)
     run = RunDir(cluster.root / "run")
-    settings = repeat_option("--set", ["rounds.min_interval_s=0", "rounds.inner_steps=5"])
-    cluster.run("init", run.root, "--model", base, "--full", *settings, *init_options)
+    cluster.run("init", run.root, "--model", base, "--full", *init_options)
     return cluster.host(run).start()
 
 
@@ -77,6 +76,7 @@ def test_two_peers_teach_one_model_their_chats(tmp_path: Path) -> None:
     """The pulled model answers in its own template, and ends with its own EOS token."""
     with LocalCluster(tmp_path) as cluster:
         settings = repeat_option("--set", ["stop.rounds=100", "outer.lr=1"])
+        settings += repeat_option("--set", ["rounds.min_interval_s=0", "rounds.inner_steps=5"])
         host = start_host(cluster, "--sft", "learning_rate=4e-4", *settings)
         invite = cluster.invite_of(host)
         peers = []

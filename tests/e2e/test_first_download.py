@@ -10,6 +10,7 @@ from decentra.runs.peer_state import FILES_DIR
 from decentra.runs.run_dir import RunDir
 from tests.e2e.chats import chat, write_jsonl
 from tests.e2e.processes import LocalCluster
+from tests.runs import ENDLESS
 from tests.unit.pretrained import pretrained
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(600)]
@@ -22,7 +23,7 @@ def test_the_first_peer_and_a_later_one_receive_only_updates(tmp_path: Path) -> 
     data = write_jsonl(tmp_path / "chats.jsonl", [chat("dog?", "lazy")] * 8)
     with LocalCluster(tmp_path) as cluster:
         run = RunDir(tmp_path / "run")
-        cluster.run("init", run.root, "--model", base, "--lora-rank", "128")
+        cluster.run("init", run.root, "--model", base, "--lora-rank", "128", "--set", ENDLESS)
         weights_bytes = run.manifest().model.size.trainable_bytes
         invite = cluster.invite_of(cluster.host(run).start())
         for name in ("anna", "ben"):

@@ -14,12 +14,13 @@ from tests.e2e.chats import write_jsonl
 from tests.e2e.command_line import REPOSITORY, repeat_option
 from tests.e2e.preference_peer import probe
 from tests.e2e.processes import Command, LocalCluster
+from tests.runs import ENDLESS
 from tests.unit.pretrained import pretrained
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(900)]
 
 PEER = Path(__file__).parent / "preference_peer.py"
-SETTINGS = ("rounds.min_interval_s=0", "rounds.inner_steps=3", "rounds.overlap=false")
+SETTINGS = (ENDLESS, "rounds.min_interval_s=0", "rounds.inner_steps=3", "rounds.overlap=false")
 START_DEADLINE_S = 300.0
 
 

@@ -177,7 +177,7 @@ def host_finetuning(cluster: LocalCluster, model: str, *options: str) -> tuple[C
     folder = cluster.root / "base"
     base = pretrained(folder) if model == "dense" else save_mixture(folder, "qwen3_moe")
     run = RunDir(cluster.root / "run")
-    settings = repeat_option("--set", ["rounds.min_interval_s=0", "rounds.inner_steps=3"])
+    settings = repeat_option("--set", ["stop.peers=1"])
     cluster.run("init", run.root, "--model", base, *settings, *options)
     chats = [chat(f"dog {number}?", "lazy") for number in range(120)]
     return cluster.host(run).start(), str(write_jsonl(cluster.root / "chats.jsonl", chats))

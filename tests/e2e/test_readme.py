@@ -36,6 +36,7 @@ def start_host(cluster: LocalCluster, args: list[str]) -> Command:
     host = cluster.command(f"host-{len(cluster.commands)}", *args).start()
     invite = cluster.wait_for("an invite", lambda: INVITE_PATTERN.search(host.out))
     Path(INVITE_FILE).write_text(f"{invite.group()}\n")
+    cluster.run("excuse", args[1])  # only the first of the invited friends will come
     return host
 
 

@@ -20,6 +20,7 @@ from tests.e2e.chats import chat, write_jsonl
 from tests.e2e.command_line import repeat_option
 from tests.e2e.in_process import decentra
 from tests.e2e.processes import Command, LocalCluster
+from tests.runs import ENDLESS
 from tests.unit.mixtures import NUM_EXPERTS, save_mixture
 
 pytestmark = pytest.mark.slow
@@ -45,6 +46,9 @@ def start_host(cluster: LocalCluster, family: str, *init_options: str) -> Comman
     base = save_mixture(cluster.root / "base", family)
     run = RunDir(cluster.root / "run")
     settings = repeat_option("--set", ["rounds.min_interval_s=0", "rounds.inner_steps=3"])
+    settings += repeat_option(
+        "--set", [ENDLESS, "stop.peers=1"]
+    )  # they may come one after the other
     options = ["--model", str(base), "--peers", "2", *settings, *init_options]
     result = decentra("init", str(run.root), *options)
     assert "A peer trains 2 of 4 experts" in result.out, result.err

@@ -25,7 +25,6 @@ from decentra.monitoring.doctor.survey import read_machine
 from decentra.runs.loading import load_base
 from decentra.runs.run_dir import RunDir
 from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.command_line import repeat_option
 from tests.e2e.in_process import decentra as run_command
 from tests.e2e.processes import Command, LocalCluster
 from tests.gpu import device_loop, measured_command
@@ -139,7 +138,7 @@ def test_updates_do_not_make_torch_compile_again(loops: Loops, device: torch.dev
 
 def finetune(cluster: LocalCluster, device: torch.device, bits: int, num_words: int) -> None:
     """Makes some steps with `join` on the model in the folder "base", and checks its forecast."""
-    settings = repeat_option("--set", ["rounds.min_interval_s=0", "rounds.inner_steps=2"])
+    settings = ("--set", "stop.peers=1")
     cluster.run("init", cluster.root / "run", "--model", cluster.root / "base", *settings)
     rows = [chat(f"Count to {number}.", "one two " * num_words) for number in range(8)]
     data = write_jsonl(cluster.root / "chats.jsonl", rows)

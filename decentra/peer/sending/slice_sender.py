@@ -97,7 +97,10 @@ class SliceSender:
         """Tells the trainer its slice. It may make steps only while that slice can still count."""
         view = self._view
         if self._is_trial is None and view.is_current and view.peer(view.me).name:
-            self._is_trial = self._trainer.totals.has_own_end and not view.state.closed_rounds
+            state = view.state
+            is_alone = state.manifest.stop.peers == 1 and len(state.participants) <= 1
+            has_begun = is_alone or bool(state.closed_rounds)
+            self._is_trial = self._trainer.totals.has_own_end and not has_begun
             if self._is_trial:
                 self._events.emit("trial")
         current = self._slice

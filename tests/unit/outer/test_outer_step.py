@@ -60,18 +60,18 @@ def test_a_learning_rate_of_two_gives_the_sum_of_two_deltas() -> None:
 
 
 @pytest.mark.parametrize("num_peers", [2, 10])
-def test_paced_peers_that_all_go_the_same_way_do_not_overshoot_more_than_two(
+def test_slices_that_all_go_the_same_way_do_not_overshoot_more_than_two(
     num_peers: int,
 ) -> None:
-    paced = replace(delta(ANNA_N), num_steps=5)
-    deltas = {PeerId(f"peer-{index}"): paced for index in range(num_peers)}
+    sliced = replace(delta(ANNA_N), fractions=(1.0,))
+    deltas = {PeerId(f"peer-{index}"): sliced for index in range(num_peers)}
     torch.testing.assert_close(outer_step(deltas, rule="average", lr=2), 2 * ANNA_N)
 
 
 def test_equal_peers_get_the_same_orthogonal_step_by_steps_as_by_tokens() -> None:
     deltas = {ANNA: delta(ANNA_N), BEN: delta(BEN_N)}
-    paced = {peer: replace(sent, num_steps=5) for peer, sent in deltas.items()}
-    torch.testing.assert_close(outer_step(paced), outer_step(deltas))
+    sliced = {peer: replace(sent, fractions=(1.0,)) for peer, sent in deltas.items()}
+    torch.testing.assert_close(outer_step(sliced), outer_step(deltas))
 
 
 def test_no_delta_is_applied_more_than_once() -> None:
