@@ -88,9 +88,9 @@ class OrderHandler:
         return f"the run goes on after round {point.num_rounds}; peers join with the same invite"
 
     async def _excuse(self, argument: str) -> str:
-        """The argument has a name on each line. Without any, all absent peers are excused."""
+        """The argument has names between "/". Without any, all absent peers are excused."""
         self._check_not_over()
-        excused = tuple(self._find_participant(name).name for name in argument.splitlines())
+        excused = tuple(self._find_participant(name).name for name in argument.split("/") if name)
         was_waiting = not self.state.may_merge
         await self.submit(RosterOrder(excused=excused, excuses_absent=not excused))
         listed = [each.name for each in self.state.participants.values() if each.is_excused]

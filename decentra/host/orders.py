@@ -43,7 +43,7 @@ class Organiser:
 
     async def excuse(self, names: Sequence[str]) -> str:
         """Lets the rounds go on without these peers, or without all absent ones."""
-        return await self._send("excuse", "\n".join(names))
+        return await self._send("excuse", "/".join(names))
 
     async def allow(self, name: str) -> str:
         """Lets a peer's deltas count in full, however they compare with the others'."""

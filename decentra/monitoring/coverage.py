@@ -155,7 +155,7 @@ def _describe_lack(state: RunState, name: str, kept: Sequence[float | None]) -> 
     # Rounds do not wait for an excused peer, and nobody can join a run that is over.
     when = f", once {name} is connected" if participant.is_excused and not state.is_over else ""
     rollback = _order("rollback", "--to", last_whole_round)
-    lines.append(f"The organiser can have these rounds trained again{when}:{rollback}")
+    lines.append(f"The organiser can go back and train again{when}:{rollback}")
     return "\n".join(lines)
 
 

@@ -32,6 +32,7 @@ _MESSAGES = {
     "router-state": "{reason}",
     "relay-attached": "{reason}",
     "relay-waiting": "{reason}",
+    "run-resumed": "the run is resumed",
     "run-stopping": "the run is ending: {reason}",
     "run-over": "the run has ended: {reason}",
     "still-serving": "{reason}\nTo get the model: {pull_command}",

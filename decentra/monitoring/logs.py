@@ -85,7 +85,16 @@ _RESOLVES = {
     "committed": "disk-full",
 }
 # Every one of these events is news, even with the same reason as the last.
-_NEVER_REPEATS = ("disk-state", "memory-state", "rolled-back", "router-state", "share")
+_NEVER_REPEATS = (
+    "disk-state",
+    "memory-state",
+    "rolled-back",
+    "router-state",
+    "run-over",
+    "run-stopping",
+    "share",
+    "still-serving",
+)
 # The user of a training loop sees only these events.
 _TRAINER_MESSAGES = {
     "training": "takes part in the run",

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from statistics import median
 from typing import TypedDict
@@ -247,6 +248,8 @@ def _shown_peers(run: RunStatus) -> list[PeerView]:
             peers.append(
                 PeerView(member.peer, name, member.role, is_live=False, experts=member.experts)
             )
+    if run.state.manifest.has_slices:  # only the host reduces
+        peers = [replace(peer, is_trusted=peer.peer == run.state.host) for peer in peers]
     return sorted(peers, key=lambda peer: (peer.role, peer.name))
 
 

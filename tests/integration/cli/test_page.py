@@ -32,6 +32,8 @@ PEER = {
     "name": "anna <b>",
     "role": "trainer",
     "is_live": True,
+    "absence": "",
+    "coverage": 0.95,
     "state": "training",
     "route": "through host",
     "num_steps": 1204,
@@ -58,6 +60,7 @@ STATUS: dict[str, Any] = {
     "progress": 0.25,
     "time_left_s": 600.0,
     "clipping": "Recent deltas were clipped.",
+    "coverage_warnings": [],
     "traffic": "A relay carries traffic of 1 peer.",
     "is_over": False,
     "peers": [PEER],
@@ -213,8 +216,9 @@ def test_a_phone_draws_the_page_and_follows_the_run() -> None:
         await tab.get_by_role("alert").get_by_text(STATUS["overfitting"]).wait_for()
         await tab.get_by_role("heading", name="Held-out loss nats per token").wait_for()
         await tab.get_by_role("cell", name="3.10", exact=True).wait_for()
+        await tab.get_by_role("cell", name="95%", exact=True).wait_for()
 
-        status["peers"][0]["is_live"] = False
+        status["peers"][0] |= {"is_live": False, "absence": "away"}
         await tab.get_by_role("cell", name="away", exact=True).wait_for()
         status["peers"][0]["is_live"] = True
         await tab.get_by_role("cell", name="training", exact=True).wait_for()

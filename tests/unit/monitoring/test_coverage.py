@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from decentra.averaging.entry_events import EntryReporter
 from decentra.cli.needs import describe_budget
 from decentra.config.sections import StopSpec
 from decentra.errors import ConfigError
@@ -16,6 +17,7 @@ from decentra.models.hf.card import ModelCard, write_card
 from decentra.monitoring import history
 from decentra.monitoring.coverage import bound_notices, report_coverage, without_experts
 from decentra.monitoring.evaluation_log import EvaluationLog, read_evaluations
+from decentra.monitoring.logs import RepeatFilter
 from decentra.monitoring.page import public_status
 from decentra.monitoring.status import RunReport, build_status
 from decentra.protocol import log
@@ -197,3 +199,14 @@ def test_the_host_says_whom_it_awaits_and_what_does_not_fit() -> None:
     assert "no effect" in trust
     assert "4 shares" in shares
     assert "waits for 3" in peers
+
+
+def test_the_host_screen_shows_the_first_round_and_the_end_again_after_a_rollback() -> None:
+    events = Recorder()
+    reporter = EntryReporter(events, num_rounds=4)
+    reporter.report(log.Rollback((), "why", round=1), 1)
+    assert reporter.num_rounds == 1
+
+    repeats = RepeatFilter()
+    for _ in range(2):
+        assert repeats(None, "info", {"event": "run-over", "reason": "the budget is used"})
