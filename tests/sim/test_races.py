@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from decentra.peer.sending import delta_sender
+from decentra.peer.sending import delta_encoder
 from decentra.peer.weights.apply import AppliedChange, ApplyJob, BatchResult, apply_batch
 from decentra.peer.weights.replica import Replica
 from decentra.protocol.auth.signed_log import Continuation
@@ -23,10 +23,10 @@ async def run_with_jumps_during_jobs() -> None:
     replacements = world.machines[CLEO].worker.replacements
     loop = asyncio.get_running_loop()
 
-    def apply_and_jump(jobs: list[ApplyJob]) -> BatchResult:
+    def apply_and_jump(jobs: list[ApplyJob], has_slices: bool) -> BatchResult:
         if any(job.change.update for job in jobs):
             loop.call_soon(lambda: replica.follow(Continuation(is_jump=True)))
-        return apply_batch(jobs)
+        return apply_batch(jobs, has_slices)
 
     replacements[apply_batch] = apply_and_jump
     await world.until_all_move(4, 60)
@@ -56,7 +56,7 @@ def test_the_simulator_sees_a_result_that_is_dropped(monkeypatch: pytest.MonkeyP
 
 
 def test_the_simulator_sees_a_job_that_shares_state(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(delta_sender, "copy", lambda tracker: tracker)
+    monkeypatch.setattr(delta_encoder, "copy", lambda tracker: tracker)
     with pytest.raises(AssertionError, match=r"shares state with the event loop.*DeltaTracker"):
         run(start_run(ANNA))
 
@@ -68,10 +68,10 @@ def test_a_peer_that_is_cancelled_during_a_job_ends_with_consistent_weights() ->
         agent = world.agent(BEN)
         applied = []
 
-        def apply_and_cancel(jobs: list[ApplyJob]) -> BatchResult:
+        def apply_and_cancel(jobs: list[ApplyJob], has_slices: bool) -> BatchResult:
             applied.extend(jobs)
             machine.task.cancel()
-            return apply_batch(jobs)
+            return apply_batch(jobs, has_slices)
 
         machine.worker.replacements[apply_batch] = apply_and_cancel
         await world.until(lambda: machine.agent is None, 60)

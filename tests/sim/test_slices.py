@@ -348,8 +348,9 @@ async def test_a_merged_slice_whose_entry_is_lost_is_trained_again() -> None:
     await world.until_rounds(2)
     await asyncio.sleep(8)
     backup = world.backup()
-    await crash_service_after(world, 5)
-    await asyncio.sleep(20)
+    host = world.agent(HOST)
+    host.heartbeats.send = host.session.is_heartbeat_due.clear  # so the run does not end yet
+    await world.until(lambda: all(world.agent(p).replica.weights.num_rounds() == 5 for p in ALL))
     for peer in ALL:
         world.cut(peer, None)
         world.cut(peer, HOST)
