@@ -30,3 +30,8 @@ def test_two_trainers_and_a_host_commit_updates() -> None:
 @pytest.mark.parametrize("seed", range(4))
 def test_a_run_survives_random_faults(seed: int) -> None:
     assert not simulate(seed).violation
+
+
+def test_a_new_host_takes_a_peers_experts_from_the_newest_log() -> None:
+    """In this history its folder has a latecomer's admission, and not yet its experts."""
+    assert not simulate(337).violation

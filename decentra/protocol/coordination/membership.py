@@ -90,10 +90,9 @@ class Membership:
             case log.Admitted():
                 if self.peers.pop(entry.replaces, None) is not None:
                     self.to_announce.add(entry.replaces)
-                record = replace(self._record_of(entry.peer), is_trusted=entry.rights.is_trusted)
-                self._put(replace(record, last_seen_at=now))
+                self._put(replace(self._record_of(entry.peer), last_seen_at=now))
             case log.Placed():
-                self._put(replace(self._record_of(entry.peer), experts=entry.experts))
+                self._put(self._record_of(entry.peer))
             case log.Revocation():
                 self.mark_absent(PeerId(entry.subject), f"revoked: {entry.reason}")
 
@@ -186,17 +185,10 @@ class Membership:
             self._put(replace(record, is_live=False, counters=counters))
 
     def _record_of(self, peer: PeerId) -> PeerRecord:
-        if peer in self.peers:
-            return self.peers[peer]
+        """The log has the last word on experts and trust, also if a peer has brought it."""
         member = self.state.members[peer]
-        return PeerRecord(
-            peer,
-            member.name,
-            member.role,
-            is_live=False,
-            experts=member.experts,
-            is_trusted=member.rights.is_trusted,
-        )
+        record = self.peers.get(peer) or PeerRecord(peer, member.name, member.role, is_live=False)
+        return replace(record, experts=member.experts, is_trusted=member.rights.is_trusted)
 
     def _put(self, record: PeerRecord, *, is_news: bool = True) -> None:
         self.peers[record.peer] = record
