@@ -38,7 +38,9 @@ def doctor(
             metavar="[INVITE]",
         ),
     ] = None,
-    name: Annotated[str, typer.Option(help="the peer whose state directory is checked")] = "peer",
+    name: Annotated[
+        str | None, typer.Option(help="the peer whose state directory is checked")
+    ] = None,
     chosen_dir: Annotated[
         Path | None,
         typer.Option(
@@ -126,16 +128,18 @@ def _print_report(findings: Sequence[Finding]) -> None:
             print(f"{finding.check}: {finding.fix}")
 
 
-def state_dir_to_check(invite: Invite | None, name: str, chosen_dir: Path | None) -> Path:
+def state_dir_to_check(invite: Invite | None, name: str | None, chosen_dir: Path | None) -> Path:
     """Returns the state directory that `join` would use, or without an invite that of all runs."""
     import platformdirs
 
-    if chosen_dir is not None:
-        return chosen_dir
-    root = platformdirs.user_state_path("decentra")
+    from decentra.config import PeerConfig, parse_config
+    from decentra.runs.identity import name_on
+    from decentra.runs.peer_state import state_dir
+
     if invite is None:
-        return root
-    return root / invite.run_id[:16] / name
+        return chosen_dir or platformdirs.user_state_path("decentra")
+    settings = {"name": name or name_on(invite), "dir": chosen_dir}
+    return state_dir(invite.run_id, parse_config(PeerConfig, settings, "options"))
 
 
 def _print_findings(findings: Sequence[Finding]) -> None:

@@ -152,10 +152,8 @@ def _describe_lack(state: RunState, name: str, kept: Sequence[float | None]) -> 
     if num_cut:
         lines.append(_explain_cuts(state, participant))
     last_whole_round = [(fraction or 0.0) < MIN_COVERAGE for fraction in kept].index(True)
-    # Rounds do not wait for an excused peer, and nobody can join a run that is over.
-    when = f", once {name} is connected" if participant.is_excused and not state.is_over else ""
     rollback = _order("rollback", "--to", last_whole_round)
-    lines.append(f"The organiser can go back and train again{when}:{rollback}")
+    lines.append(f"The organiser can go back and train again:{rollback}")
     return "\n".join(lines)
 
 

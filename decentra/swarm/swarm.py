@@ -353,6 +353,9 @@ class Swarm:
                 "give Swarm the optimizer, or call swarm.step()",
                 stacklevel=2,
             )
+        leaves_early = session.stop is not None or not self._waits_for_others
+        if leaves_early and self._sliced_steps is not None:
+            return  # it has asked for no last weights
         if not session.final_fragments and session.ending is not None and session.ending.reason:
             warnings.warn(
                 f"the model does not hold the run's last weights: {session.ending.reason}",

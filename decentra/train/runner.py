@@ -71,7 +71,7 @@ class _SignalHandler:
             interrupts.end()
         self.signal_name = interrupts.SIGNAL_NAMES[signal.Signals(number)]
         self.training.stop(self.signal_name)
-        activity.print_line("leaving after this step and a last exchange; Ctrl-C leaves at once")
+        activity.print_line("leaving after this step; Ctrl-C leaves at once")
 
 
 class _ProgressPrinter(TrainerCallback):

@@ -225,7 +225,7 @@ async def send_valid_packets(scene: Scene, header: DeltaHeader, report: UpdateRe
     def next_delta_id() -> DeltaId:
         newest = state.newest_delta(mallory.key.peer_id, DENSE)
         sequence_number = 1 if newest is None else newest.sequence_number + 1
-        return DeltaId("p", sequence_number, 0, state.term.id, header.delta_id.epochs)
+        return DeltaId("p", sequence_number, 0, state.term.id, header.delta_id.round)
 
     header = replace(header, fragment=DENSE, delta_id=next_delta_id(), num_bytes=len(packet))
     for deltas in (header, replace(header, tokens=(MAX_DELTA_TOKENS,))):

@@ -86,7 +86,6 @@ def test_two_thirds_of_the_progress_remain_and_the_peer_is_named(
     assert named == {MALLORY}
 
 
-@pytest.mark.xfail(strict=True, reason="the bound is a quarter of a sum that is mostly noise")
 def test_two_thirds_remain_where_the_honest_deltas_hardly_agree() -> None:
     progress, _ = run(train(WEAK_DRIFT, ATTACKS["straight back"], is_first=True))
     assert progress >= 2 / 3 * honest_progress(WEAK_DRIFT)

@@ -5,7 +5,7 @@ A delta is shortened until three bounds hold. What they cut off is lost, and the
 1. The limit: Adam, at the run's learning rate, could have gone so far in the slice's steps.
 2. It is at most twice as long as the median delta, and longer only as far as it has more steps.
 3. If it opposes peers that together have at least its steps, it is no longer than the median, and
-   undoes at most a quarter of their sum.
+   undoes at most a quarter of their common progress.
 
 A median needs three deltas. With fewer, only the limit holds.
 
@@ -15,7 +15,7 @@ Shapes: n elements of a part of a fragment, T tensors of that part.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median_high
 
@@ -97,17 +97,37 @@ def kept_fractions(
             kept[peer] = min(kept[peer], max_length / usual.ratio(norms[peer]))
 
     opponents = _find_opponents(part, moved)
+    if not opponents:
+        return kept
     others_n = torch.zeros(part.num_elements)
-    for peer in moved if opponents else ():
+    lengths = []
+    for peer in moved:
         if peer not in opponents:
             deltas[peer].delta.add_to(others_n, kept[peer])
+            lengths.append(kept[peer] * float(norms[peer].norm()))
+    common = _common_progress(others_n, lengths)
     median = UsualLength.of(part, votes)
     for peer in opponents:
         opposed = -float(deltas[peer].delta.dense() @ others_n)
-        undone = opposed / max(TINY, float(others_n @ others_n))
+        undone = opposed / max(TINY, common)
         excess = max(median.ratio(norms[peer]), undone / MAX_UNDONE)
         kept[peer] = min(kept[peer], 1 / excess)
     return kept
+
+
+def _common_progress(total_n: Tensor, lengths: Sequence[float]) -> float:
+    """Estimates the squared length of a sum of deltas without their noise, which is most of it.
+
+    Noise is unrelated among peers, so the products of different deltas do not have it. Two deltas
+    are too few to tell noise from different topics, and count whole.
+    """
+    num_deltas = len(lengths)
+    square = float(total_n @ total_n)
+    if num_deltas < MIN_VOTERS:
+        return square
+    own_squares = sum(length**2 for length in lengths)
+    estimate = (square - own_squares) * num_deltas / (num_deltas - 1)
+    return max(estimate, COSINE_NOISE * num_deltas * own_squares)
 
 
 def _limit(peak_lr: float | None, num_steps: float) -> Magnitude | None:

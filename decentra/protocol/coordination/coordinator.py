@@ -202,7 +202,7 @@ class Coordinator:
             case log.InviteClosed() if order.invite not in state.closed_invites:
                 return self._write(order, now)
             case log.Rollback():
-                return self._write(self.recovery.effective(order), now)
+                return self._roll_back(order, now)
             case RosterOrder():
                 return self._change_roster(order, now)
             case log.Ended() if not state.is_over:
@@ -259,6 +259,15 @@ class Coordinator:
 
     def _rebalance_experts(self, now: float, abandoned: Collection[int] = ()) -> list[Effect]:
         return self._write_all(self.placer.rebalance(now, abandoned), now)
+
+    def _roll_back(self, order: log.Rollback, now: float) -> list[Effect]:
+        """Also ends all excuses, or else the same peers would miss the same rounds again."""
+        rollback = self.recovery.effective(order)
+        if rollback is None:
+            return []
+        excused = [each for each in self.state.participants.values() if each.is_excused]
+        awaited = [replace(participant, is_excused=False) for participant in excused]
+        return self._write_all([rollback, *awaited], now)
 
     def _change_roster(self, order: RosterOrder, now: float) -> list[Effect]:
         state = self.state
