@@ -10,6 +10,7 @@ from collections.abc import Generator
 from types import FrameType
 
 import pytest
+import structlog
 from hypothesis import HealthCheck, settings
 
 # gRPC warns about the fork before each p2p daemon. The fork is harmless, because exec follows.
@@ -83,3 +84,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def _is_quick(item: pytest.Item) -> bool:
     markers = {marker.name for marker in item.iter_markers()}
     return markers.isdisjoint({"slow", "trial"})
+
+
+@pytest.fixture(autouse=True)
+def _default_logging() -> None:
+    """A command in an earlier test may have bound the log to a stream that is closed by now."""
+    structlog.reset_defaults()

@@ -110,6 +110,7 @@ class Arms:
             "forgetting": forgetting(self.base, run.final),
             "earlier_losses": earlier,
             "eta_ratio": run.eta_ratio,
+            "coverage": next(iter(run.peers.values()))["coverage"],
             "num_steps": [peer["num_steps"] for peer in run.peers.values()],
         }
 
@@ -149,7 +150,8 @@ def measure(arms: Arms) -> Result:
         losses = [figures["loss"]["together"], *together["earlier_losses"].values()]
         figures["final_over_best"] = losses[0] / min(losses)
         figures["paired"] = _compare_arms(together, pooled, alone)
-        figures |= {key: together[key] for key in ("earlier_losses", "eta_ratio", "num_steps")}
+        for key in ("earlier_losses", "eta_ratio", "num_steps", "coverage"):
+            figures[key] = together[key]
     if speeds := arms.speeds():
         figures["fast_over_equal"] = speeds["fast"] / speeds["equal"]
         figures["tiny_losses"] = speeds

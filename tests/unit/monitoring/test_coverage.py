@@ -103,7 +103,7 @@ def test_a_name_that_never_came_is_awaited_and_then_reported_as_lacking(tmp_path
     page = public_status(run.status())
     peers = {peer["name"]: (peer["coverage"], peer["absence"]) for peer in page["peers"]}
     assert peers == {"host": (None, ""), "anna": (1, ""), "*ben": (0, "excused")}
-    assert page["warning"].endswith("connected:\n    decentra rollback 'my run' --to 0")
+    assert page["warning"].endswith("again:\n    decentra rollback 'my run' --to 0")
     assert "allow" not in page["warning"]
 
     training = training_record((), (), 1, report_coverage(run.state))
