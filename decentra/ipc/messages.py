@@ -232,7 +232,7 @@ class Pace:
         budget_epochs: The manifest's `stop.epochs`. Only a run with slices has them.
         step_offset: Added to the trainer's count of steps, it gives its next step in the run.
         slice_start: The step with which its slice begins; None if it has had none.
-        num_spent_budgets: How often the run was resumed after its last round.
+        num_rounds: The run's rounds so far.
     """
 
     TAG: ClassVar[str] = "pace"
@@ -241,7 +241,7 @@ class Pace:
     budget_epochs: float | None = None
     step_offset: int = 0
     slice_start: int | None = None
-    num_spent_budgets: int = 0
+    num_rounds: int = 0
 
 
 @dataclass(frozen=True)

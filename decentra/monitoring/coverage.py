@@ -40,7 +40,7 @@ def report_coverage(state: RunState, num_rounds: int | None = None) -> CoverageR
         return CoverageReport(coverage={}, coverage_warnings=[], unfinished="")
     num_rounds = len(state.closed_rounds[:num_rounds])
     slices = {name: roster.kept_slices(state, name)[:num_rounds] for name in _trainers(state)}
-    coverage = {name: _mean_kept(kept) for name, kept in slices.items()}
+    coverage = {name: round(roster.coverage(state, name, num_rounds), 4) for name in slices}
 
     lacking = [name for name in coverage if coverage[name] < MIN_COVERAGE]
     lacking.sort(key=lambda name: roster.is_dismissed(state, state.participants[name]))
@@ -108,10 +108,6 @@ def _trainers(state: RunState) -> list[str]:
     return [name for name, member in members.items() if not member or member.role is Role.TRAINER]
 
 
-def _mean_kept(kept: Sequence[float | None]) -> float:
-    return round(sum(filter(None, kept)) / len(kept), 4) if kept else 1.0
-
-
 def _list_coverage(coverage: Mapping[str, float]) -> str:
     lowest = sorted(coverage, key=lambda name: (coverage[name], name))[:MAX_LISTED_PEERS]
     listed = [f"{name} {coverage[name]:.0%}" for name in lowest]
@@ -134,7 +130,7 @@ def _describe_unfinished(state: RunState, num_rounds: int) -> str:
 
 def _describe_lack(state: RunState, name: str, kept: Sequence[float | None]) -> str:
     participant = state.participants[name]
-    lack = f"The model has {_mean_kept(kept):.0%} of the training of {name}"
+    lack = f"The model has {roster.coverage(state, name, len(kept)):.0%} of the training of {name}"
     if roster.is_dismissed(state, participant):
         return f"{lack}, whom the organiser has shut out."
 

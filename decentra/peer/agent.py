@@ -364,7 +364,7 @@ class Agent:
         ):
             reason = (
                 "the host went on without the newest rounds that this peer had; "
-                "this peer takes the run's weights, and keeps its unmerged work"
+                "this peer takes the run's weights, and keeps its unmerged work or trains it again"
             )
             self.ports.events.emit("log-lost", reason=reason)
         for entry in entries:

@@ -255,6 +255,11 @@ class Participant:
     is_excused: bool = False
     is_unbounded: bool = False
 
+    @property
+    def size(self) -> int:
+        """Its rows, or its steps if it does not know them; 0 until it has come."""
+        return 0 if self.data_size is None else self.data_size.num_rows or self.data_size.num_steps
+
 
 @dataclass(frozen=True, slots=True)
 class ClosedRound:
@@ -264,10 +269,12 @@ class ClosedRound:
         weights: The `digest_of_all` of the weights after it.
         kept: For each participant so far, the fraction of its slice that counts; None if it
             missed the round.
+        sizes: For each of them, the `Participant.size` that its slice was cut from.
     """
 
     weights: Digest
     kept: Many[Fraction | None]
+    sizes: Many[Count]
 
 
 @dataclass(frozen=True, slots=True)

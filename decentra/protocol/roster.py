@@ -9,6 +9,7 @@ All of this follows from the log. `tests/unit/protocol/test_slices_toy.py` searc
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from statistics import fmean, median_high
 
 from decentra.ids import FragmentId, PeerId, is_trained, module_of_fragment
@@ -64,15 +65,33 @@ def counted_fractions(state: RunState) -> dict[str, float]:
 
 
 def kept_slices(state: RunState, name: str) -> list[float | None]:
-    """Returns a participant's `ClosedRound.kept` for each closed round, from the first on."""
+    """Returns a participant's `ClosedRound.kept` for each closed round, from the first on.
+
+    A slice of a sample is only a part of a slice of all rows. So it counts by its size, against
+    the largest that the participant has trained on within the same budget.
+    """
     index = list(state.participants).index(name)
-    return [each.kept[index] if index < len(each.kept) else None for each in state.closed_rounds]
+    num_slices = state.manifest.stop.num_slices
+    fractions = [_item(closed.kept, index) for closed in state.closed_rounds]
+    sizes = [_item(closed.sizes, index) or 1 for closed in state.closed_rounds]
+    for first in range(0, len(sizes), num_slices):
+        budget = range(len(sizes))[first : first + num_slices]
+        largest = max(sizes[number] for number in budget)
+        for number in budget:
+            if fraction := fractions[number]:
+                fractions[number] = fraction * (sizes[number] / largest)
+    return fractions
 
 
-def coverage(state: RunState, name: str) -> float:
-    """Returns how much of a participant's steps so far is in the weights, from 0 to 1."""
+def _item(figures: Sequence[float | None], index: int) -> float | None:
+    """A round has no figures of those that came after it."""
+    return figures[index] if index < len(figures) else None
+
+
+def coverage(state: RunState, name: str, num_rounds: int | None = None) -> float:
+    """Returns how much of a participant's steps, so far or up to a round, counts: from 0 to 1."""
     num_slices = state.manifest.stop.num_slices
     size = state.participants[name].data_size or DataSize(0, num_slices)
-    kept = [fraction or 0.0 for fraction in kept_slices(state, name)]
+    kept = [fraction or 0.0 for fraction in kept_slices(state, name)[:num_rounds]]
     steps = [len(size.steps_of(index + 1, num_slices)) for index in range(len(kept))]
     return fmean(kept, steps) if any(steps) else 1.0

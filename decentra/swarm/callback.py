@@ -69,7 +69,7 @@ class SwarmCallback(TrainerCallback):
         self._options = options
         self._stop_reason = ""
         self._evaluation = ExitStack()  # while it is open, the model holds the run's weights
-        self._evaluated_weights: Literal["first", "newest"] | None = None
+        self._evaluated_weights: Literal["first", "newest", "last"] | None = None
         self._has_tried_base = False
 
     def stop(self, reason: str = DEFAULT_STOP_REASON) -> None:
@@ -97,6 +97,13 @@ class SwarmCallback(TrainerCallback):
             self.swarm.join()
         else:
             _join_and_evaluate_base(self.swarm, self.evaluator, has_trained=has_trained)
+        if options["total_steps"] and self.swarm.next_step > state.global_step:
+            warnings.warn(
+                f"the run goes on at this peer's step {self.swarm.next_step}, and the Trainer at "
+                f"step {state.global_step}, so it repeats rows and never reaches its last ones; "
+                "resume_from_checkpoint avoids that",
+                stacklevel=2,
+            )
         _vary_randomness(args, kwargs["train_dataloader"], self.swarm.seed)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -106,7 +113,10 @@ class SwarmCallback(TrainerCallback):
         is_last_step = control.should_training_stop and not swarm.is_over
         if length_of(kwargs["train_dataloader"]) is not None:  # a stream has no epochs
             swarm.update_stats(epochs=state.epoch)
-        if args.eval_strategy == "no" and (is_last_step or swarm.is_evaluation_due):
+        if swarm.result and args.do_eval and state.global_step == state.max_steps:
+            swarm.finish()  # the last round of slices has closed inside this step
+            self._evaluated_weights = "last"
+        elif args.eval_strategy == "no" and (is_last_step or swarm.is_evaluation_due):
             if args.do_eval:
                 self._prepare_evaluation(swarm, kwargs["model"])
             elif self.evaluator is not None:
@@ -123,6 +133,8 @@ class SwarmCallback(TrainerCallback):
             loss = kwargs["metrics"].get("eval_loss")
             if self._evaluated_weights == "first":
                 self.swarm.initial_held_out_loss = loss
+            elif self._evaluated_weights == "last":
+                self.swarm.held_out_loss = loss
             elif self._evaluated_weights == "newest":
                 self.swarm.record_evaluation(loss, self._measure_general_loss())
             self._evaluated_weights = None

@@ -217,6 +217,8 @@ class SidecarSession:
         self, wait_s: float, silent_since: float = math.inf
     ) -> messages.TrainerEvent | None:
         unhandled_stop = self.stop_request if self.stop is None else None
+        if self.pace.budget_epochs is not None:
+            silent_since = math.inf  # the run would wait for a peer that gave up on its host
         return self.channel.receive(wait_s, unhandled_stop, silent_since)
 
     @property

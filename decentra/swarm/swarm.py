@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -77,6 +78,7 @@ class Swarm:
             they get only whole slices then, and none before the first round: that is a trial.
         min_peers: `join` waits until the run has this many peers.
         timeout_s: How long the host may be silent. After that `join` raises and `finish` warns.
+            Once it has reached a run with epochs, a peer waits for the host until `stop` or Ctrl-C.
         prompt_format: `PreparedRows.prompt_format`, in which `decentra generate` then asks.
         options: Further options of `decentra join`, such as `("--up", "5mbit")`, or
             `("--verbose",)` for a full log.
@@ -118,7 +120,8 @@ class Swarm:
         self.held_out_loss: float | None = None
         self.held_out_curve: list[tuple[int, float]] = []
         self.initial_held_out_loss: float | None = None
-        self.stats = TrainingStats(num_rows=num_rows, prompt_format=prompt_format)
+        self.stats = TrainingStats(prompt_format=prompt_format)
+        self.update_stats(num_rows=num_rows)
         self._evaluated_round = 0
         for steps in (total_steps, steps_per_epoch):
             if steps is not None and not 1 <= steps < math.inf:
@@ -236,6 +239,11 @@ class Swarm:
         return self._session.pace.step_offset + self._counter.num_steps
 
     @property
+    def num_rounds(self) -> int:
+        """The run's rounds so far. Known after `join`."""
+        return self._session.pace.num_rounds
+
+    @property
     def is_inside_slice(self) -> bool:
         """Whether this peer has begun a slice, which it would train again if it left now."""
         return self._session.pace.slice_start not in (None, self.next_step)
@@ -249,7 +257,8 @@ class Swarm:
         pace = self._session.pace
         if self._sliced_steps is None:
             return pace.clock.progress or 0.0
-        return min(1.0, self.next_step / self._sliced_steps - pace.num_spent_budgets)
+        num_spent_budgets = (pace.slice_start or 0) // self._sliced_steps  # before a `resume`
+        return min(1.0, self.next_step / self._sliced_steps - num_spent_budgets)
 
     def describe_progress(self) -> str:
         """Returns a bar with the run's progress and time left; "" if the run has no budget."""
@@ -304,11 +313,12 @@ class Swarm:
         try:
             with activity.step("waiting for the run's weights and its peers"):
                 self._session.begin()
+                has_joined = not self.is_over
                 self._wait_for_step()
         except BaseException:
             self.leave()
             raise
-        if self.is_over:
+        if not has_joined:
             error = DecentraError(self.reason)
             error.exit_code = self.exit_code
             self.leave()
@@ -318,8 +328,9 @@ class Swarm:
         return self
 
     def stop(self, reason: str = DEFAULT_STOP_REASON) -> None:
-        """Ends the loop after the current step, with a last exchange but no wait for other peers.
+        """Ends the loop after the current step, without a wait for other peers.
 
+        A last exchange follows; in a run with epochs, the open slice is dropped instead.
         Signal handlers and other threads may call it.
         """
         self._session.stop_request = StopCalled(reason)
@@ -355,7 +366,7 @@ class Swarm:
             )
         leaves_early = session.stop is not None or not self._waits_for_others
         if leaves_early and self._sliced_steps is not None:
-            return  # it has asked for no last weights
+            return  # it has asked for no last weights, and the sidecar has said what follows
         if not session.final_fragments and session.ending is not None and session.ending.reason:
             warnings.warn(
                 f"the model does not hold the run's last weights: {session.ending.reason}",
@@ -380,11 +391,15 @@ class Swarm:
     def batches(self, loader: Iterable[Batch], num_steps: int | None = None) -> Iterator[Batch]:
         """Yields the batches of `loader`, epoch after epoch.
 
+        In a run with epochs, a restarted or late peer skips a batch for each step before its slice.
+
         Args:
             loader: Any iterable. `set_epoch` of a `DistributedSampler` is called for you.
             num_steps: End after so many optimizer steps, whatever the run does. Default: after one
-                epoch, for which a run with epochs assumes one step for each batch.
+                epoch, or after the run's epochs, with one step for each batch.
         """
+        if self.is_over and self._counter.num_steps:
+            warnings.warn(f"no further batches are trained on: {self.reason}", stacklevel=2)
         last_step = None if num_steps is None else self._counter.num_steps + num_steps
         num_batches = length_of(loader)
         self._total_steps = self._total_steps or num_steps or None
@@ -393,13 +408,16 @@ class Swarm:
         num_rows = length_of(getattr(loader, "dataset", None))
         self.update_stats(num_rows=self.stats.num_rows or num_rows)
         self._wait_for_step()
-        epoch = 0
+        if num_steps is None and self._total_steps is None:
+            last_step = self._sliced_steps
+        num_earlier = 0 if self._counter.num_steps else self.next_step
+        epoch, num_skipped = divmod(num_earlier, num_batches) if num_batches else (0, 0)
         while True:
             sampler: Any = getattr(loader, "sampler", None)
             if hasattr(sampler, "set_epoch"):
                 sampler.set_epoch(epoch)
             is_empty = True
-            for index, batch in enumerate(loader, start=1):
+            for index, batch in islice(enumerate(loader, start=1), num_skipped, None):
                 if self.is_over:
                     return
                 is_empty = False
@@ -411,6 +429,7 @@ class Swarm:
             if last_step is None or is_empty:
                 return
             epoch += 1
+            num_skipped = 0
 
     def step(self, num_tokens: int | None = None) -> None:
         """Counts an optimizer step and exchanges weights, if `Swarm` was given no optimizer.
@@ -550,7 +569,7 @@ class Swarm:
         if epochs is None:
             return None
         if self._steps_per_epoch is None:
-            return self._total_steps
+            return None if self._total_steps is None else math.ceil(self._total_steps)
         return math.ceil(epochs * self._steps_per_epoch)
 
     @property
@@ -609,7 +628,7 @@ class Swarm:
             )
         try:
             with activity.step("waiting for the last round"):
-                self._session.finish(self._waits_for_others)
+                self._session.finish(self._waits_for_others and not self._lacks_total)
         except BaseException as error:
             self.leave()
             # Ctrl-C ends only the wait for other peers, and the user's script goes on.

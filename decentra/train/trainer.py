@@ -206,15 +206,16 @@ class SwarmTrainer(SFTTrainer):
             return self.stream(swarm)
         seed = swarm.seed if self.args.data_seed is None else self.args.data_seed
         if not self.manifest.has_slices:  # a peer that starts again reads in another order
-            num_rounds = int(swarm.metrics().get("swarm/rounds", 0))
-            return shuffled_rows(self.train_dataset, seed + num_rounds, first_row=0)
+            return shuffled_rows(self.train_dataset, seed + swarm.num_rounds, first_row=0)
         return self._rows_of_slices(swarm, seed)
 
     def _rows_of_slices(self, swarm: Swarm, seed: int) -> Iterator[Row]:
         """Yields the rows of each step that the run asks for, also if it goes back or skips."""
         expected_step = None
         while self.state.global_step < self._own_steps or swarm.is_inside_slice:
-            if swarm.next_step != expected_step:
+            # A step that fp16 has skipped does not count, and is tried with the next rows.
+            is_retry = self.accelerator.optimizer_step_was_skipped
+            if swarm.next_step != expected_step and not is_retry:
                 rows = shuffled_rows(self.train_dataset, seed, swarm.next_step * self.rows_per_step)
                 self.lr_scheduler.refresh()
             expected_step = swarm.next_step + 1

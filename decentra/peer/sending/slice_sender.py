@@ -104,15 +104,15 @@ class SliceSender:
             if self._is_trial:
                 self._events.emit("trial")
         current = self._slice
-        pace = Pace(view.swarm.clock, view.state.manifest.stop.epochs)
+        pace = Pace(
+            view.swarm.clock, view.state.manifest.stop.epochs, num_rounds=view.state.num_rounds
+        )
         limit = None if self._is_trial else 0
         if current is not None:
-            budget_number = (current.round - 1) // view.state.manifest.stop.num_slices
             pace = replace(
                 pace,
                 step_offset=current.steps.stop - current.step_limit,
                 slice_start=current.steps.start,
-                num_spent_budgets=budget_number,
             )
             limit = current.step_limit if self._is_open(current) else 0
         self._trainer.set_pace(pace)

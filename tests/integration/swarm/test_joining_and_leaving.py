@@ -162,6 +162,15 @@ async def test_batches_declare_their_total_and_wait_after_a_slice(tmp_path: Path
 
 
 @in_event_loop
+async def test_restarted_batches_go_on_at_their_slice(tmp_path: Path) -> None:
+    model = one_weight()
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        pair.proxy.set_pace(Pace(budget_epochs=3.0, step_offset=4, slice_start=4))
+        batches = pair.loop.batches([1, 2, 3])
+        assert [await in_thread(lambda: next(batches)) for _ in range(4)] == [2, 3, 1, 2]
+
+
+@in_event_loop
 async def test_a_loop_without_a_total_is_refused_in_a_run_with_epochs(tmp_path: Path) -> None:
     model = one_weight()
     async with paired(model, layout_of(model, tmp_path)) as pair:
