@@ -50,7 +50,7 @@ def init(
     patience: Annotated[
         float | None,
         typer.Option(
-            help="with epochs: go on without a peer that is disconnected for so many seconds, "
+            help="with epochs: go on without a peer that is disconnected for this many seconds, "
             "if most are present; default: wait until you excuse it"
         ),
     ] = None,

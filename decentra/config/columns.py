@@ -1,4 +1,4 @@
-"""What the columns of a table mean, as `--columns` says."""
+"""Maps the columns of a table to their roles, for `--columns`."""
 
 from __future__ import annotations
 

@@ -268,7 +268,7 @@ class StopSpec(FrozenConfig):
         None,
         ge=1,
         le=4096,
-        description="nothing is merged before so many trainers have come; "
+        description="nothing is merged before this many trainers have come; "
         "default with epochs: the invited names, or else 2",
     )
     patience_s: float | None = Field(

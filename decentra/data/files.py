@@ -10,7 +10,7 @@ from pathlib import Path
 from decentra.data.report import RowReport, add_to_tally
 from decentra.errors import DataError
 
-# What operating systems and office programs leave in folders, without a dot in front.
+# Operating systems and office programs leave these in folders, without a dot in front.
 _SYSTEM_FILE = re.compile(
     r"""
     .*[:\uf03a](Zone\.Identifier|SmartScreen|mshield|encryptable|AFP_\w+|(com|sec)\.\w+\.?.*)

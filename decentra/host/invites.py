@@ -1,4 +1,4 @@
-"""The invites that a host prints, and whom its run waits for. No network."""
+"""The invites that a host prints, and the peers that its run awaits. No network."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def parse_names(text: str | None) -> tuple[str, ...]:
 
 
 def describe_roster(guests: Guests, state: RunState) -> str:
-    """Says whom a run will wait for once these guests are invited; "" if for nobody."""
+    """Names the peers that a run will await once these guests are invited; "" if none."""
     stop = state.manifest.stop
     if state.is_stopping or (state.may_merge and not state.manifest.has_slices):
         return ""

@@ -27,7 +27,7 @@ _ORDER = re.compile(r"(:\s+decentra \w+) RUN_DIR")  # no peer's name has a colon
 
 
 class CoverageReport(TypedDict):
-    """What the weights of one round contain. All of it is empty in a run without epochs."""
+    """The coverage of one round's weights. All of it is empty in a run without epochs."""
 
     coverage: dict[str, float]  # by name: how much of its slices so far counts, from 0 to 1
     coverage_warnings: list[str]  # whose rows are lacking, and what the organiser can do

@@ -126,7 +126,7 @@ class DeltaId:
 
 @dataclass(frozen=True, slots=True)
 class DataSize:
-    """What a trainer declares in a run with slices. Nothing verifies it.
+    """The amount of data that a trainer declares in a run with slices. Nothing verifies it.
 
     Attributes:
         num_rows: Its rows; 0 if its loop does not know them.

@@ -1,4 +1,4 @@
-"""Whose slices a round takes, in a run with epochs. No I/O, no clock, no randomness.
+"""The participants of each round, in a run with epochs. No I/O, no clock, no randomness.
 
 Round k takes one delta from each participant, for slice k of its rows, and closes when all have
 delivered. The participants are the names that the host has invited, and the trainers that have
@@ -33,7 +33,7 @@ def expected(state: RunState) -> list[log.Participant]:
 
 
 def senders(state: RunState, fragment: FragmentId) -> set[PeerId]:
-    """Returns whose deltas make a fragment's update. Nobody's while the round cannot close."""
+    """Returns the senders of a fragment's update; none while the round cannot close."""
     if state.open_round is None or not state.may_merge:
         return set()
     peers = set()

@@ -129,7 +129,7 @@ class SidecarSession:
         self.wait_for_step(num_steps)
 
     def wait_for_step(self, num_steps: int) -> None:
-        """Serves all requests, and waits until the sidecar allows a step after so many."""
+        """Serves all requests, and waits until the sidecar allows a step after `num_steps`."""
         has_reported = False
         while self.ending is None:
             limit = self._conversation.step_limit

@@ -29,7 +29,7 @@ TEXT_TEMPERATURE = 0.8  # with the likeliest tokens, a model that is only pretra
 
 @dataclass(frozen=True)
 class Generation:
-    """What a model wrote, and the kind of prompt that it got."""
+    """A model's text, and the kind of prompt that it got."""
 
     text: str
     kind: PromptKind

@@ -85,7 +85,7 @@ def kept_fractions(
     if len(voters) < MIN_VOTERS:
         return kept
 
-    # Of an even number the shortest is left out, which gives the higher median.
+    # An even number of votes loses its shortest, which gives the higher median.
     votes = sorted((norms[peer] for peer in voters), key=Tensor.norm)[1 - len(voters) % 2 :]
     usual_steps = median_high(deltas[peer].num_steps for peer in voters)
     # Peers that know their few rows by heart hardly move, and are no measure of one that learns.

@@ -42,7 +42,7 @@ class ReceivedDelta:
 
 @dataclass(frozen=True)
 class SliceRound:
-    """What the log says of a round of slices.
+    """The log's facts about a round of slices.
 
     Attributes:
         steps: See `SliceDelta.num_steps`.

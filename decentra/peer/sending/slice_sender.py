@@ -78,7 +78,7 @@ class SliceSender:
 
     @property
     def data_size(self) -> DataSize | None:
-        """What this peer declares; None in a trial, and until the trainer has said it."""
+        """The declared rows and steps; None in a trial, and until the trainer has said it."""
         totals = self._trainer.totals
         if self._is_trial is not False or totals.total_steps is None:
             return None
@@ -86,7 +86,7 @@ class SliceSender:
 
     @property
     def activity(self) -> str:
-        """What the trainer does, for people."""
+        """The trainer's state, for people."""
         if self._is_trial:
             return "trial"
         if self._participant.is_excused:

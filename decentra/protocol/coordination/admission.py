@@ -94,7 +94,7 @@ def _use_another_invite(
     try:
         _check_invite_has_room(state, applicant)
     except Refused:
-        return None  # it admits nobody, and a member needs none
+        return None  # it admits no further peer, and a member needs none
     return log.Admitted(member.peer, member.role, member.name, applicant.rights)
 
 

@@ -19,7 +19,7 @@ from decentra.protocol.messages import ClockView, DataSize, Role
 from decentra.protocol.names import MAX_LISTED_PEERS
 from decentra.protocol.run_state import RunState
 
-DEFAULT_PEERS = 2  # of a run with slices whose host has invited no names
+DEFAULT_PEERS = 2  # a run with slices awaits this many if its host has invited no names
 NUM_TIMED_GAINS = 64
 
 

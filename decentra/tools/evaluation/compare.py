@@ -29,7 +29,7 @@ from decentra.tools.evaluation.scoring import BATCH_TOKENS, ModelChoice, score_r
 from decentra.tools.model_source import config_of, tokenizer_of
 from decentra.train.encoding import IGNORED_LABEL, make_encoder
 
-MAX_ANSWER_TOKENS = 40  # of an example
+MAX_ANSWER_TOKENS = 40  # examples are cut at this length
 ROW_ARGUMENTS = (
     "max_length",
     "truncation_mode",
