@@ -395,8 +395,8 @@ class Swarm:
 
         Args:
             loader: Any iterable. `set_epoch` of a `DistributedSampler` is called for you.
-            num_steps: End after this many optimizer steps, whatever the run does. Default: after one
-                epoch, or after the run's epochs, with one step for each batch.
+            num_steps: End after this many optimizer steps, whatever the run does. Default: after
+                one epoch, or after the run's epochs, with one step for each batch.
         """
         if self.is_over and self._counter.num_steps:
             warnings.warn(f"no further batches are trained on: {self.reason}", stacklevel=2)
