@@ -9,9 +9,10 @@ from decentra.runtime.hub_kernels import block_bitsandbytes_kernels
 from decentra.runtime.telemetry import disable_telemetry
 
 __version__ = "0.2.0"
-__all__ = ["Swarm", "SwarmCallback"]
+__all__ = ["Swarm", "SwarmCallback", "simulate"]
 
 if TYPE_CHECKING:
+    from decentra.simulation.own_model import simulate
     from decentra.swarm.callback import SwarmCallback
     from decentra.swarm.swarm import Swarm
 
@@ -19,7 +20,11 @@ if TYPE_CHECKING:
 block_bitsandbytes_kernels()
 disable_telemetry()
 
-_PLACES = {"Swarm": "decentra.swarm.swarm", "SwarmCallback": "decentra.swarm.callback"}
+_PLACES = {
+    "Swarm": "decentra.swarm.swarm",
+    "SwarmCallback": "decentra.swarm.callback",
+    "simulate": "decentra.simulation.own_model",
+}
 
 
 def __getattr__(name: str) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Collection
 from functools import lru_cache
 from typing import Annotated, NewType
@@ -122,3 +123,8 @@ def name_experts(experts: Collection[int]) -> str:
     """Formats experts for a sentence, such as "expert 3" or "experts 0-7"."""
     noun = "expert" if len(experts) == 1 else "experts"
     return f"{noun} {format_experts(experts)}"
+
+
+def peer_seed(run_seed: int, name: str) -> int:
+    """Returns the seed for the order of a peer's rows."""
+    return zlib.crc32(f"{run_seed} {name}".encode())

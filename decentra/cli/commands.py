@@ -20,6 +20,7 @@ from decentra.cli import (  # noqa: F401
     rollback,
     roster,
     show,
+    simulate,
     status,
     stop,
     store,

@@ -21,6 +21,7 @@ Without --model, the peers train a new model from scratch.
 GROUPS = {
     "Start here": {
         "init": "create a run",
+        "simulate": "try it on this machine first: what would each peer gain?",
         "host": "serve it, and print the invite for the other peers",
         "join": "train with this machine",
         "status": "show peers, losses, and what the run waits for",

@@ -228,6 +228,7 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
             "seconds": seconds,
             "model": result.model,
             "personalised": result.personalised,
+            "own_rows_loss": outcome.own_rows_loss,
             "held_out_loss": swarm.held_out_loss,
             "initial_held_out_loss": swarm.initial_held_out_loss,
         }
@@ -243,6 +244,11 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
         activity.print_line(
             "the shared model's loss on text that you did not train on: "
             f"{swarm.held_out_loss:.3f}, {swarm.initial_held_out_loss:.3f} at first"
+        )
+    if outcome.own_rows_loss is not None:
+        activity.print_line(
+            f"the shared model's loss on your rows: {outcome.own_rows_loss:.3f}. It was trained on "
+            "them, so expect more on new rows; 'decentra eval' also counts right answers"
         )
     if swarm.result.get("coverage"):
         _print_coverage(swarm.result)

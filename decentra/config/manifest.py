@@ -21,6 +21,7 @@ from decentra.config.sections import (
     CodecSpec,
     Count,
     FrozenConfig,
+    InnerSpec,
     ModelSpec,
     OuterSpec,
     PlacementSpec,
@@ -31,12 +32,10 @@ from decentra.config.sections import (
 from decentra.config.sft import SFT_BATCH_SIZE, SFT_MAX_LENGTH, check_shared_arguments
 from decentra.errors import ConfigError
 from decentra.ids import (
-    STATISTICS,
     Digest,
     FragmentId,
     RunId,
     digest_of,
-    module_of_fragment,
 )
 
 ADAPTER = "adapter/adapter_config.json"  # a run has this file if its peers train an adapter
@@ -62,7 +61,7 @@ class RunKind(StrEnum):
 class Manifest(FrozenConfig):
     """The frozen rules of a run. Their digest is the run's id."""
 
-    format: Literal[3] = 3  # that of 0.2.0, and the first that later versions must read
+    format: Literal[4] = 4  # that of 0.2.0, and the first that later versions must read
     nonce: int = Field(
         0,
         ge=0,
@@ -84,6 +83,7 @@ class Manifest(FrozenConfig):
     model: ModelSpec = ModelSpec()
     dataset: DatasetSpec | None = Field(None, description="the public data set that peers read")
     rounds: RoundSpec = RoundSpec()
+    inner: InnerSpec = InnerSpec()
     outer: OuterSpec = OuterSpec()
     codec: CodecSpec = CodecSpec()
     placement: PlacementSpec = PlacementSpec()
@@ -131,6 +131,8 @@ class Manifest(FrozenConfig):
                 "epochs are passes over a peer's own rows; "
                 "a public data set needs --set stop.tokens=N or stop.rounds=N instead"
             )
+        if self.kind is RunKind.CUSTOM and self.inner != InnerSpec():
+            raise ValueError("inner.optimizer: the peers of this run bring their own; leave it out")
         codecs = (self.codec_name, self.codec.updates or "")
         if self.has_slices and any(name.startswith("topk") for name in codecs):
             raise ValueError("codec: a run with epochs needs a dense one, such as int2 or int4")
@@ -261,15 +263,6 @@ class Manifest(FrozenConfig):
         if isinstance(lr, float) and lr > 0:
             return lr
         return None
-
-    def outer_optimizer_of(self, fragment: FragmentId) -> OuterSpec:
-        """Returns the outer optimizer of a fragment.
-
-        Running statistics always get the plain mean, since a variance must not become negative.
-        """
-        if module_of_fragment(fragment) == STATISTICS:
-            return OuterSpec(rule="average")
-        return self.outer
 
     # ------------------------------------------------------------ experts
 

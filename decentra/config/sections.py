@@ -19,6 +19,7 @@ _BIT_RATE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([kmg])bit", re.IGNORECA
 _BITS_PER_UNIT = {"k": 1e3, "m": 1e6, "g": 1e9}
 
 Count = Annotated[int, Field(le=MAX_COUNT)]
+_Identifier = Annotated[str, Field(pattern=r"^[a-z][a-z0-9_]{0,63}$")]
 Bits = Literal[32, 16, 8, 4]
 # From the densest to the sparsest.
 CodecName = Literal[
@@ -158,16 +159,32 @@ class RoundSpec(FrozenConfig):
         return self
 
 
-class OuterSpec(FrozenConfig):
-    """The outer optimizer, with which a reducer turns deltas into an update."""
+class InnerSpec(FrozenConfig):
+    """The optimizer of the peers of a recipe run. Its rate and other arguments are in `sft`."""
 
-    rule: Literal["orthogonal", "average"] = Field(
-        "orthogonal",
-        description="orthogonal: hidden matrices move equally far in all directions",
+    optimizer: Literal["adamw", "orthogonal_adamw"] = Field(
+        "adamw",
+        description="orthogonal_adamw, the default from scratch, makes steps nearly orthogonal",
     )
-    merge: Literal["clipped", "mean"] = Field(
-        "clipped",
-        description="clipped: each peer's influence is bounded; mean: peers trust each other",
+
+
+class OuterSpec(FrozenConfig):
+    """The outer optimizer, with which a reducer turns deltas into an update, and the clipping."""
+
+    optimizer: _Identifier = Field(
+        "orthogonal",
+        description="mean, adaptive_sum, nesterov, orthogonal, orthogonal_sum, or an installed one",
+    )
+    lr: float | None = Field(
+        None, gt=0, le=10, description="outer learning rate; default: the optimizer's"
+    )
+    options: dict[_Identifier, bool | int | float | str | None] = Field(
+        default_factory=dict,
+        max_length=32,
+        description="the optimizer's other settings, such as momentum",
+    )
+    clipping: bool = Field(
+        True, description="bound each peer's influence; false: the peers trust each other"
     )
     max_weight: float = Field(
         2.0,
@@ -175,21 +192,17 @@ class OuterSpec(FrozenConfig):
         le=1e6,
         description="a peer's rows or tokens count up to this multiple of the median peer's",
     )
-    lr: float = Field(
-        1.0,
-        gt=0,
-        le=10,
-        description="outer learning rate; rule average adds up at most this many equal deltas",
-    )
 
     @model_validator(mode="after")
     def _check(self) -> OuterSpec:
-        if self.rule == "orthogonal" and self.lr > 1:
-            raise ValueError(
-                f"lr {self.lr:g} needs rule = 'average': "
-                "the orthogonal step already adds up the progress of the peers"
-            )
+        if "lr" in self.options:
+            raise ValueError("options.lr: write outer.lr instead")
         return self
+
+    @property
+    def is_run_by_peers(self) -> bool:
+        """Whether trusted peers may reduce. Only the host has a state, or a package's optimizer."""
+        return self.optimizer in ("mean", "orthogonal")
 
 
 class CodecSpec(FrozenConfig):

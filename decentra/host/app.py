@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from decentra.averaging.client import AveragingClient
 from decentra.config import PeerConfig
+from decentra.deltas.outer.optimizers import outer_optimizer_of
 from decentra.errors import PortTaken
 from decentra.host.endpoint import AddressChoice, Endpoint, open_endpoint
 from decentra.host.invites import Guests, describe_roster, host_tokens, roster_warnings
@@ -128,6 +129,7 @@ async def run_host(
         Superseded: A later term has begun.
     """
     manifest = run.manifest()
+    outer_optimizer_of(manifest)  # fails now, and not in round 1, if it is not installed
     show_command = shell_command("decentra", "show", run.root)
     already_hosted = f"this run is already hosted here; to see its invite, run {show_command}"
     listen = join_address(options.listen_host, options.service_port)

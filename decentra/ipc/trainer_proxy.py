@@ -9,7 +9,6 @@ import asyncio
 import math
 import socket
 import time
-import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -189,18 +188,18 @@ class TrainerProxy:
         assert isinstance(hello, messages.TrainerHello)
         return cls(reader, writer, memory_fd=memory_fd, hello=hello, on_gone=on_gone)
 
-    def start(self, layout: Layout, identity: str) -> None:
+    def start(self, layout: Layout, seed: int) -> None:
         """Maps the shared memory, and sends the trainer its layout.
 
         Args:
             layout: The run's layout.
-            identity: A text that no other peer of the run has. The trainer's seed follows from it.
+            seed: See `Swarm.seed`.
 
         Raises:
             ManifestMismatch: The trainer's model is not the run's.
         """
         check_parameters(self._hello.shapes, self._hello.frozen, layout)
-        self._seed = zlib.crc32(identity.encode())
+        self._seed = seed
         self.layout = layout
         self.memory = SharedMemory(self._memory_fd, layout)
         self.holds_steps = layout.is_large

@@ -48,6 +48,9 @@ from decentra.models.hf.sanitiser import ADAPTER_WEIGHTS, MAX_RANK
 from decentra.models.new_adapter import draw_lora_a
 from decentra.models.size import why_experts_stay_fused
 
+# With a fixed alpha, one learning rate serves all ranks (LoRA, arXiv 2106.09685, section 4.1).
+DENSE_ALPHA = 16
+
 _EXPERT_NUMBER = re.compile(r"\.\d+(?=\.(gate_up|up|down)_proj$)")
 
 
@@ -80,7 +83,7 @@ def make_lora_config(
 
     Args:
         meta_model: The model with its fused experts, usually on the meta device.
-        rank: The adapter's rank. Alpha equals it, so that the adapter's scale is 1.
+        rank: The adapter's rank. In a mixture its scale is 1, and else `DENSE_ALPHA / rank`.
         targets: The ends of the names of the layers to adapt; default: all that can be.
         with_dense: Layers outside the experts must be among them. Without it, they are not among
             the default targets.
@@ -110,7 +113,7 @@ def make_lora_config(
     is_transposed = any(isinstance(meta_model.get_submodule(name), Conv1D) for name in layers)
     return LoraConfig(
         r=rank,
-        lora_alpha=rank,
+        lora_alpha=rank if has_experts else DENSE_ALPHA,
         target_modules=layers,
         target_parameters=projections or None,
         fan_in_fan_out=is_transposed,

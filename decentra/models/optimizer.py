@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from decentra.deltas.outer.aggregation import is_hidden_matrix, orthogonalise
+from decentra.deltas.outer.orthogonal import is_hidden_matrix, orthogonalise
 from decentra.models.sharding import local_part
 
 # These three were chosen in trials: tests/bench/LOG.md, 22 December 2026.

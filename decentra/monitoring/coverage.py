@@ -154,7 +154,7 @@ def _describe_lack(state: RunState, name: str, kept: Sequence[float | None]) -> 
 
 
 def _explain_cuts(state: RunState, participant: log.Participant) -> str:
-    if participant.is_unbounded or state.manifest.outer.merge == "mean":
+    if participant.is_unbounded or not state.manifest.outer.clipping:
         return "Its deltas are not compared with the others' now."
     return (
         "It may have many rows or other topics, have changed its rows or ended its loop early, "

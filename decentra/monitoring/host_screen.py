@@ -29,6 +29,7 @@ _MESSAGES = {
     "bounded": "{reason}",
     "rolled-back": "the run was rolled back: {reason}",
     "residual-lost": "{reason}",
+    "optimizer-state-lost": "{reason}",
     "router-state": "{reason}",
     "relay-attached": "{reason}",
     "relay-waiting": "{reason}",

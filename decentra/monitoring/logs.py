@@ -58,6 +58,7 @@ _INFO_EVENTS = frozenset(
         "rejected",
         "renamed",
         "residual-lost",
+        "optimizer-state-lost",
         "rolled-back",
         "router-state",
         "run-over",

@@ -465,7 +465,7 @@ def describe_clipping(peers: Sequence[PeerReport], state: RunState) -> str:
     if not clipped:
         return ""
     advice = (
-        "In a new run, outer.max_weight raises the bound, and outer.merge = 'mean' clips nothing."
+        "In a new run, outer.max_weight raises the bound, and outer.clipping=false clips nothing."
     )
     if state.manifest.has_slices:
         advice = "If you do not trust it, 'decentra revoke' shuts it out."

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from decentra.config import PeerConfig, bytes_per_s
 from decentra.errors import ConfigError, ExitCode, TrainingError, Unreachable
-from decentra.ids import PeerId
+from decentra.ids import PeerId, peer_seed
 from decentra.ipc.trainer_proxy import TrainerProxy
 from decentra.monitoring.coverage import report_coverage
 from decentra.monitoring.logs import LogEvents
@@ -103,7 +103,7 @@ async def run_peer(
         if trainer is not None:
             with naming_differences(access.manifest.libraries):
                 identity = name_on(invite) or access.key.peer_id
-                trainer.start(access.layout, f"{access.manifest.seed} {identity}")
+                trainer.start(access.layout, peer_seed(access.manifest.seed, identity))
             trainer.on_memory_notice = lambda notice: events.emit("memory-state", reason=notice)
         agent = await open_peer(stack, access, config, root, events, trainer)
 

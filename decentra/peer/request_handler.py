@@ -9,7 +9,7 @@ from functools import partial
 from weakref import WeakValueDictionary
 
 from decentra.deltas.compression.packet import max_packet_bytes
-from decentra.deltas.outer.step import EXACT_CODEC, FINE_CODEC
+from decentra.deltas.outer.encoding import EXACT_CODEC, FINE_CODEC
 from decentra.errors import Refused, RejectedPayload, Unreachable
 from decentra.ids import STATISTICS, Digest, FragmentId, PeerId, short
 from decentra.peer.network.links import Traffic

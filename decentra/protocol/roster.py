@@ -9,9 +9,10 @@ All of this follows from the log. `tests/unit/protocol/test_slices_toy.py` searc
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from statistics import fmean, median_high
 
+from decentra.config import OuterSpec
 from decentra.ids import FragmentId, PeerId, is_trained, module_of_fragment
 from decentra.protocol import log
 from decentra.protocol.messages import DataSize, Role
@@ -55,13 +56,17 @@ def counted_fractions(state: RunState) -> dict[str, float]:
     for participant in state.participants.values():
         if participant.data_size is not None and not is_dismissed(state, participant):
             steps[participant.name] = max(1, participant.data_size.num_steps)
-    outer = state.manifest.outer
+    fractions = believed_fractions(state.manifest.outer, steps)
+    unbounded = [name for name in steps if state.participants[name].is_unbounded]
+    return fractions | dict.fromkeys(unbounded, 1.0)
+
+
+def believed_fractions(outer: OuterSpec, steps: Mapping[str, int]) -> dict[str, float]:
+    """Returns `counted_fractions` for these declared steps, before any order of the organiser."""
+    if not outer.clipping:
+        return dict.fromkeys(steps, 1.0)
     max_steps = outer.max_weight * median_high(steps.values() or [0])
-    fractions = {}
-    for name, num_steps in steps.items():
-        is_unbounded = outer.merge == "mean" or state.participants[name].is_unbounded
-        fractions[name] = 1.0 if is_unbounded else min(1.0, max_steps / num_steps)
-    return fractions
+    return {name: min(1.0, max_steps / num_steps) for name, num_steps in steps.items()}
 
 
 def kept_slices(state: RunState, name: str) -> list[float | None]:

@@ -182,8 +182,8 @@ def create_run(
         meta_model = pretrained.build_meta_model(initial.config)
         size = measure_model_size(meta_model, with_experts=sharing.placement is not None)
         usual = _defaults(initial, weights, size, sharing, parse_early_rules(chosen))
-        if trained is not None:  # the default is for a scale of 1
-            usual["sft"]["learning_rate"] /= max(1.0, trained.scale)
+        if trained is not None:
+            usual["sft"]["learning_rate"] /= max(1.0, trained.relative_scale)
         merged = merge_settings(usual, chosen, computed)
         merged["sft"] = limit_length(initial.config, merged["sft"], SFT_MAX_LENGTH)
         draft = parse_config(Manifest, merged, "init")
@@ -329,7 +329,11 @@ def _defaults(
     num_shares = sharing.num_peers or defaults.NUM_SHARES
     placement = {"num_shares": num_shares} if sharing.placement == "owned" else {}
     if initial.folder is None:
-        return {"placement": placement, "sft": defaults.pretraining(sharing.num_peers)}
+        return {
+            "placement": placement,
+            "inner": {"optimizer": "orthogonal_adamw"},
+            "sft": defaults.pretraining(sharing.num_peers),
+        }
 
     is_adapter = ADAPTER in initial.files
     trains_dense = DENSE in weights.modules.values()

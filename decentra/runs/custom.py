@@ -68,7 +68,6 @@ def create_custom_run(
     early = parse_early_rules(chosen)
     rules = merge_settings(
         defaults.adapter(weights.num_parameters, early) if is_adapter else defaults.ALL_WEIGHTS,
-        defaults.CUSTOM,
         {"kind": RunKind.CUSTOM, "placement": {"experts_per_peer": ceil(weights.num_experts / 2)}},
         chosen,
     )

@@ -59,26 +59,34 @@ def expert_adapter_lr(hidden_size: int, share: float) -> float:
 
 
 # ---------------------------------------------------------------- the outer loop
-# A run from scratch has the defaults of `config.sections`. With an outer rate of 2, peers with
-# different data get the sum of two peers' progress instead of the mean.
+
+
+def outer_optimizer(draft: Manifest, *, is_dense_adapter: bool = False) -> Settings:
+    """Returns the defaults of the section `outer`; none if the organiser chose an optimizer."""
+    if "optimizer" in draft.outer.model_fields_set:
+        return {}
+    if draft.is_from_scratch:
+        return {"optimizer": "orthogonal_sum" if draft.has_slices else "orthogonal"}
+    if draft.has_slices:
+        return {"optimizer": "adaptive_sum"}
+    # A rate of 2 adds up the progress of two peers. A dense adapter then learns a little faster,
+    # and forgets three times as much (27 December 2026).
+    return {"optimizer": "mean", "lr": 1 if is_dense_adapter else 2}
+
 
 ALL_WEIGHTS: Settings = {
-    "outer": {"rule": "average", "lr": 2},
     "codec": {"name": "int4"},
     "rounds": {"inner_steps": 50},
 }
 # The codec is dense. What a sparse one holds back stays with an expert's owner, so the other peers
 # would train beside weights that the final model does not have (26 December 2026).
 EXPERT_ADAPTERS: Settings = {
-    "outer": {"rule": "average", "lr": 2},
     "codec": {"name": "int2"},
     "rounds": {"inner_steps": 5},
 }
-CUSTOM: Settings = {"outer": {"lr": 2}}  # over `ALL_WEIGHTS` or `adapter`, for own training loops
 # Over `adapter`, with a budget of epochs. A sum of deltas tolerates little staleness. So Adam
 # forgets sooner: a small peer's last ten steps may span ten rounds.
 SLICED_ADAPTER: Settings = {
-    "outer": {"lr": 2},
     "sft": {
         "per_device_train_batch_size": 4,
         "adam_beta1": 0.5,
@@ -94,8 +102,7 @@ def adapter(num_parameters: int, rules: Manifest) -> Settings:
     Where the uplink has the time, deltas are dense. With epochs they always are, see
     `Manifest.codec_name`.
     """
-    # A longer step learns a little faster and forgets three times as much (27 December 2026).
-    common = {"outer": {"rule": "average", "lr": 1}, "rounds": {"inner_steps": 5}}
+    common = {"rounds": {"inner_steps": 5}}
     for codec, bits in DENSE_CODEC_BITS.items():
         if num_parameters * bits / 8 <= MAX_UPLOAD_S * bytes_per_s(rules.rounds.up):
             return merge_settings(common, {"codec": {"name": codec}})

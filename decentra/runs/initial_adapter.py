@@ -14,7 +14,7 @@ from typing import Any
 from torch import Tensor
 
 from decentra.errors import ConfigError, IntegrityError
-from decentra.models.adapters import build_adapted_meta_model, read_b_matrices
+from decentra.models.adapters import DENSE_ALPHA, build_adapted_meta_model, read_b_matrices
 from decentra.models.hf import pretrained, sanitiser
 from decentra.models.hf.adapter_loading import HARMLESS_INITS, check_tensors_fit
 from decentra.models.hf.files import TensorFiles
@@ -73,11 +73,12 @@ class InitialAdapter:
         return bool(getattr(self.saved_config, "target_parameters", None))
 
     @property
-    def scale(self) -> float:
-        """The factor on `B @ A` in the layers that have no rank or alpha of their own."""
+    def relative_scale(self) -> float:
+        """The factor on `B @ A` in most layers, over that of a new adapter of this rank."""
         config = self.saved_config
         divisor = math.sqrt(config.r) if config.use_rslora else config.r
-        return float(config.lora_alpha / divisor)
+        usual_scale = 1.0 if self.adapts_experts else DENSE_ALPHA / config.r
+        return float(config.lora_alpha / divisor / usual_scale)
 
     def refusal(self, reason: str) -> ConfigError:
         """Returns an error with the command that makes a whole model of this adapter."""

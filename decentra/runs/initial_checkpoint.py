@@ -15,10 +15,11 @@ from rich.console import Console
 from rich.progress import track
 from torch import Tensor
 
-from decentra.config import Manifest, ModelSize, parse_config
+from decentra.config import ADAPTER, Manifest, ModelSize, OuterSpec, parse_config
 from decentra.deltas.fragments.flatten import rows_of_slot, slot_views
 from decentra.deltas.fragments.layout import Fragment, Layout, pack_layout, unpack_layout
 from decentra.deltas.fragments.vectors import as_bytes
+from decentra.deltas.outer.optimizers import outer_optimizer_of
 from decentra.errors import ConfigError
 from decentra.ids import EXPERTS, Buffer, Digest, ModuleId, digest_of, experts_of
 from decentra.models.hf import sanitiser
@@ -26,6 +27,7 @@ from decentra.models.hf.auxiliary_files import PART_BYTES, split_into_blobs
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.monitoring.doctor.forecast import with_log_sizes, with_round_defaults
 from decentra.protocol.auth.keys import Keypair, save_key
+from decentra.runs import defaults
 from decentra.runs.rules import to_toml
 from decentra.runs.run_dir import MANIFEST_FILE, RunDir
 from decentra.runtime import activity
@@ -209,6 +211,8 @@ def write_run(
             small_files[name] = sanitiser.sanitize(name, file)
         else:
             large_files[name] = file
+    has_dense_model = draft.model.is_pretrained and weights.num_experts == 1
+    draft = _complete_outer(draft, is_dense_adapter=has_dense_model and ADAPTER in files)
     manifest, layout, layout_file = add_layout(draft, weights, size)
 
     run.root.mkdir(parents=True, exist_ok=True)
@@ -237,6 +241,17 @@ def write_run(
     # The manifest comes last, because it is what marks a folder as a run.
     Folder(run.root).replace(MANIFEST_FILE, manifest.to_bytes())
     return manifest
+
+
+def _complete_outer(draft: Manifest, *, is_dense_adapter: bool) -> Manifest:
+    """Writes out the outer optimizer's defaults, so that a later version of it changes no run."""
+    usual = defaults.outer_optimizer(draft, is_dense_adapter=is_dense_adapter)
+    outer = {**usual, **draft.outer.model_dump(exclude_unset=True)}
+    draft = draft.model_copy(update={"outer": parse_config(OuterSpec, outer, "init")})
+    options = outer_optimizer_of(draft).model_dump()
+    outer["lr"] = options.pop("lr")
+    outer["options"] = options
+    return draft.model_copy(update={"outer": parse_config(OuterSpec, outer, "init")})
 
 
 def _with_progress_bar(layout: Layout) -> Iterable[Fragment]:

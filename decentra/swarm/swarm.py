@@ -174,8 +174,8 @@ class Swarm:
             parameters: The parameters to share. Default: all that have `requires_grad`.
             experts: The name of the modules that hold a mixture's experts, such as "experts". Each
                 peer then trains only some of them.
-            settings: Further settings, as `decentra init --set` takes them. `outer.lr` is 2 by
-                default, which adds up what two peers have learnt.
+            settings: Further settings, as `decentra init --set` takes them. For example,
+                `["outer.optimizer=nesterov"]` gives DiLoCo.
             tokenizer: A tokenizer of transformers. `decentra pull` writes it beside the model.
 
         Raises:
@@ -223,6 +223,12 @@ class Swarm:
         """This peer's contribution, and the digests of its weights. Empty until a regular end."""
         ending = self._session.ending
         return {} if ending is None else ending.result
+
+    @property
+    def has_last_weights(self) -> bool:
+        """Whether the training has ended by itself, and the model holds the run's weights."""
+        session = self._session
+        return not session.channel.is_open and bool(session.final_fragments) and not session.stop
 
     @property
     def seed(self) -> int:
@@ -489,8 +495,7 @@ class Swarm:
             evaluate: Returns the model's loss on held-out data. While it runs, the model holds the
                 run's weights.
         """
-        session = self._session
-        if not session.channel.is_open and session.final_fragments and session.stop is None:
+        if self.has_last_weights:
             self.held_out_loss = evaluate()
             return
         if not self.is_evaluation_due:

@@ -22,6 +22,7 @@ from decentra.config import PeerConfig
 from decentra.data.splits import MIN_TRAINING_ROWS
 from decentra.errors import ConfigError, DecentraError, is_raised_by_decentra
 from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, SidecarProcess
+from decentra.models.evaluate import evenly_spaced_indices
 from decentra.monitoring.terminal import format_bytes
 from decentra.runs.loading import mapping_out_of_memory
 from decentra.runtime import activity, interrupts
@@ -46,6 +47,7 @@ class TrainingOutcome:
         num_steps: The optimizer steps of this process.
         losses: The finite training losses from all over the training, oldest first.
         signal_name: The signal that ended the training, such as "Ctrl-C"; empty without one.
+        own_rows_loss: Without held-out rows, the final model's loss on this peer's training rows.
     """
 
     trainer: SwarmTrainer
@@ -53,6 +55,7 @@ class TrainingOutcome:
     num_steps: int
     losses: list[float]
     signal_name: str
+    own_rows_loss: float | None
 
 
 class _SignalHandler:
@@ -136,6 +139,7 @@ def run_recipe(
             trainer = _make_printing_trainer(invite, config, restart_options)
             signals.training = trainer.swarm_callback
             swarm = _train(trainer)
+            own_rows_loss = _evaluate_own_rows(trainer, swarm)
     except DecentraError:
         if not signals.signal_name:
             raise
@@ -148,7 +152,9 @@ def run_recipe(
         raise error
     logged = [float(entry["loss"]) for entry in trainer.state.log_history if "loss" in entry]
     losses = list(filter(math.isfinite, logged))
-    return TrainingOutcome(trainer, swarm, trainer.state.global_step, losses, signals.signal_name)
+    return TrainingOutcome(
+        trainer, swarm, trainer.state.global_step, losses, signals.signal_name, own_rows_loss
+    )
 
 
 def _make_printing_trainer(
@@ -191,6 +197,16 @@ def _train(trainer: SwarmTrainer) -> Swarm:
     if trainer.eval_dataset is not None:
         swarm.evaluate(lambda: float(trainer.evaluate()["eval_loss"]))
     return swarm
+
+
+def _evaluate_own_rows(trainer: SwarmTrainer, swarm: Swarm) -> float | None:
+    """A peer that is too small to hold rows out is the likeliest to be served badly."""
+    if trainer.eval_dataset is not None or not swarm.has_last_weights:
+        return None
+    rows = trainer.train_dataset  # there may be many copies of each
+    sample = rows.select(evenly_spaced_indices(len(rows), MIN_TRAINING_ROWS).tolist())
+    with activity.step("evaluating the shared model"):
+        return float(trainer.evaluate(sample)["eval_loss"])
 
 
 @contextmanager

@@ -97,7 +97,7 @@ class SwarmTrainer(SFTTrainer):
         self.steps_per_epoch = None
         if stream is None:
             num_steps = math.ceil(len(self.train_dataset) / self.rows_per_step)
-            self.steps_per_epoch = max(MIN_EPOCH_STEPS, num_steps)
+            self.steps_per_epoch = self.count_epoch_steps(len(self.train_dataset))
             if self.args.max_steps < 0:  # the Trainer cannot count the epochs of an endless stream
                 self.args.max_steps = math.ceil(self.args.num_train_epochs * num_steps)
 
@@ -131,20 +131,28 @@ class SwarmTrainer(SFTTrainer):
         """The rows of an optimizer step, over all ranks."""
         return int(self.get_total_train_batch_size(self.args))
 
+    def count_epoch_steps(self, num_rows: int) -> int:
+        """Returns the optimizer steps of one epoch over so many rows."""
+        return max(MIN_EPOCH_STEPS, math.ceil(num_rows / self.rows_per_step))
+
     def get_train_dataloader(self) -> Iterator[dict[str, Tensor]]:  # type: ignore[override]
         """Yields this rank's batches. The first is asked for when the peer has joined."""
         self.lr_scheduler.refresh()  # only now is the run's progress known
-        rows = self._stream_rows()
+        yield from self.collate(self._stream_rows())
+        self.control.should_training_stop = True  # a stream ends with the run
+
+    def collate(self, rows: Iterator[Row]) -> Iterator[dict[str, Tensor]]:
+        """Yields this rank's micro-batches of the rows."""
         num_ranks = self.args.world_size
         num_rows = self.args.per_device_train_batch_size * num_ranks
         while len(batch := list(islice(rows, num_rows))) == num_rows:
             yield self.data_collator(batch[self.args.process_index :: num_ranks])
-        self.control.should_training_stop = True  # a stream ends with the run
 
     def create_optimizer(self, model: Any = None) -> Any:
-        """Makes AdamW's steps nearly orthogonal if the run's outer step is orthogonal."""
+        """Makes AdamW's steps nearly orthogonal if the run asks for that."""
         is_adamw = self.args.optim.startswith("adamw_torch")
-        if self.optimizer is None and is_adamw and self.manifest.outer.rule == "orthogonal":
+        is_orthogonal = self.manifest.inner.optimizer == "orthogonal_adamw"
+        if self.optimizer is None and is_adamw and is_orthogonal:
             self.optimizer = make_optimizer(self.model, self.args.to_dict(), is_orthogonal=True)
         return super().create_optimizer(model)
 

@@ -172,7 +172,7 @@ def test_what_a_limit_cuts_off_comes_in_later_updates() -> None:
     """The only trainer goes on for long without the service, and then has a very long delta."""
 
     async def scenario() -> None:
-        world = World(outer={"rule": "average"}, placement={"experts_per_peer": 2})
+        world = World(outer={"optimizer": "mean"}, placement={"experts_per_peer": 2})
         host = world.start_host().agent
         anna = world.start("anna", max_steps=400)
         anna.trainer.drift = 0.01
@@ -208,4 +208,4 @@ def test_a_fast_hostile_peer_gets_no_rounds_of_its_own() -> None:
 
 def test_the_simulation_sees_an_attack_work_without_the_bounds() -> None:
     seed = hostile.ATTACKS.index(hostile.Mallory.inflate)
-    assert hostile.simulate(seed, outer={"merge": "mean"}).violation
+    assert hostile.simulate(seed, outer={"clipping": False}).violation

@@ -18,13 +18,13 @@ from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import Fragment, Slot, build_layout
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.deltas.outer.clipping import MAX_INFLUENCE, Clipper, WeightedDelta, magnitude_of
-from decentra.deltas.outer.step import make_update
 from decentra.ids import FragmentId, PeerId, expert_module
 from tests.attacks import ATTACKS, Attack
+from tests.unit.peer.merging import unclipped_update
 
 FRAGMENT = build_layout([("up.weight", (64, 128)), ("norm.weight", (16,))])[FragmentId("dense/0")]
 MANIFEST = parse_config(
-    Manifest, {"name": "m", "outer": {"rule": "average"}, "codec": {"name": "fp32"}}, "test"
+    Manifest, {"name": "m", "outer": {"optimizer": "mean"}, "codec": {"name": "fp32"}}, "test"
 )
 HONEST = (PeerId("anna"), PeerId("ben"), PeerId("cleo"))
 MALLORY = PeerId("mallory")
@@ -54,7 +54,9 @@ def forged_delta(attack: Attack) -> WeightedDelta:
 def update_of(clipper: Clipper, deltas: dict[PeerId, WeightedDelta]) -> Tensor:
     """Returns the decoded update that a reducer makes of these deltas."""
     clipped = clipper.clip(deltas)
-    update = make_update(FRAGMENT, MANIFEST, clipped.deltas, step_fraction=clipped.step_fraction)
+    update = unclipped_update(
+        FRAGMENT, MANIFEST, clipped.deltas, active_fraction=clipped.step_fraction
+    )
     return decode_packet(update.packet, FRAGMENT).dense()
 
 
@@ -121,7 +123,7 @@ def test_the_organiser_can_let_a_fast_peer_count_for_more() -> None:
 def test_one_trainer_does_not_choose_a_coarser_codec_for_the_update(codec: str) -> None:
     packet = encode_packet(FRAGMENT, noise(9), codec)
     forged = WeightedDelta(decode_packet(packet, FRAGMENT), (1,))
-    update = make_update(FRAGMENT, MANIFEST, honest_deltas() | {MALLORY: forged})
+    update = unclipped_update(FRAGMENT, MANIFEST, honest_deltas() | {MALLORY: forged})
     assert decode_packet(update.packet, FRAGMENT).codec == MANIFEST.codec_name
 
 
@@ -138,12 +140,12 @@ def test_false_tokens_for_one_expert_of_a_fragment_are_bounded_too() -> None:
 
 @pytest.mark.parametrize("codec", ["fp32", "int2", "topk256"])
 def test_an_update_is_shortened_to_its_limit(codec: str) -> None:
-    settings = {"name": "m", "outer": {"rule": "average"}, "codec": {"name": codec}}
+    settings = {"name": "m", "outer": {"optimizer": "mean"}, "codec": {"name": codec}}
     manifest = parse_config(Manifest, settings, "test")
     limit = Magnitude(0.01, 0.02)
     packet = encode_packet(FRAGMENT, 1e9 * noise(0), codec)
     delta = WeightedDelta(decode_packet(packet, FRAGMENT), (NUM_TOKENS,))
-    update = make_update(FRAGMENT, manifest, {MALLORY: delta}, limit=limit)
+    update = unclipped_update(FRAGMENT, manifest, {MALLORY: delta}, limit=limit)
 
     measured = magnitude_of(decode_packet(update.packet, FRAGMENT).dense(), FRAGMENT)
     assert 0.9 < measured.ratio_to(limit) <= 1

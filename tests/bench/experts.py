@@ -47,6 +47,7 @@ from decentra.models.hf.pretrained import build_meta_model
 from decentra.runs.defaults import LORA_RANK
 from decentra.runs.loading import load_base
 from tests.bench import experts_counts, experts_needs, experts_task
+from tests.bench.banking import score
 from tests.bench.commands import hosted_run, run_decentra, scratch_folder
 from tests.bench.measure import (
     describe_machine,
@@ -56,7 +57,6 @@ from tests.bench.measure import (
     process_tree,
     report_progress,
 )
-from tests.bench.worth_tasks import score
 from tests.e2e.chats import write_jsonl
 from tests.e2e.command_line import CLI
 from tests.runs import ENDLESS

@@ -23,9 +23,9 @@ from typing import Any
 
 from decentra.models.experts import count_experts
 from decentra.models.hf.pretrained import build_meta_model, load_model_config
+from tests.bench.banking import DESKS, Row, Task, accuracy, banking, compare, loss, score
 from tests.bench.commands import hosted_run, join_together, run_decentra
 from tests.bench.measure import report_progress
-from tests.bench.worth_tasks import DESKS, Row, Task, accuracy, banking, compare, loss, score
 from tests.e2e.chats import write_jsonl
 
 SWARM_ARMS = ("shares", "shared", "overlapping")

@@ -33,10 +33,10 @@ from typing import Any, NamedTuple
 from decentra.models.hf.hub import resolve_model
 from decentra.runs.defaults import EPOCHS
 from decentra.runs.run_dir import RunDir
+from tests.bench.banking import Task, accuracy, banking, compare, loss, score
 from tests.bench.commands import run_decentra, run_process, scratch_folder
 from tests.bench.launcher import ORGANISER, Launcher, final_result
 from tests.bench.measure import describe_machine, leave_out, make_parser, print_result, stored
-from tests.bench.worth_tasks import Task, accuracy, banking, compare, loss, score
 from tests.e2e.chats import write_jsonl
 from tests.e2e.command_line import CLI, REPOSITORY
 from tests.netlab.namespaces import KernelLab, lab_unavailable_reason

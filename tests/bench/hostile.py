@@ -2,13 +2,13 @@
 
     python -m tests.bench.hostile [--json] [--seeds 3] [--only attacks,honest,fast,several]
 
-The peers are those of `tests.bench.lab`. The model is small, the other settings are the defaults,
+The peers are a `SimulatedSwarm`. The model is small, the other settings are the defaults,
 and all peers train all fragments from the first step on.
 
 Each figure is a held-out loss over that of a baseline, minus 1, as the mean over the seeds:
     worst_over_honest   The worst attack of `tests.attacks`. The baseline is three honest peers.
     clipping_cost       The worst case of four honest peers: with the same text, with a text each,
-                        or with batches of 4, 8, 8 and 16. The baseline is `outer.merge = "mean"`.
+                        or with batches of 4, 8, 8 and 16. The baseline is `outer.clipping=false`.
     fast_peer_cost      Four honest peers, one of which makes ten times the steps. The baseline is
                         the same.
     three_over_honest   Three hostile peers of eight. The baseline is the five honest peers.
@@ -17,30 +17,20 @@ Each figure is a held-out loss over that of a baseline, minus 1, as the mean ove
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
-from torch import Tensor
 
-from decentra.config import Manifest
 from decentra.data.domains import read_embedded_domain
-from decentra.deltas.fragments.layout import Fragment
-from decentra.deltas.outer.clipping import WeightedDelta
-from decentra.ids import FragmentId, PeerId
 from decentra.models.evaluate import evaluate
+from decentra.simulation.swarm import Learner
 from tests.attacks import ATTACKS, Attack
-from tests.bench.lab import (
-    DOMAINS,
-    Peer,
-    domain_windows,
-    model_after,
-    scratch_manifest,
-    start_weights,
-)
 from tests.bench.measure import describe_machine, make_parser, print_result, report_progress
+from tests.pretraining import DOMAINS, Pretraining
+from tests.training import WindowSampler
 
 SHAPE = {
     "hidden_size": 64,
@@ -75,7 +65,7 @@ class PeerSetting:
 @dataclass(frozen=True)
 class RunSetting:
     peers: tuple[PeerSetting, ...]
-    merge: str = "clipped"
+    is_clipped: bool = True
     num_rounds: int = NUM_ROUNDS
 
 
@@ -90,35 +80,13 @@ class Comparison:
 Losses = dict[RunSetting, list[float]]  # one for each seed
 
 
-class ConfiguredPeer(Peer):
-    """Follows a `PeerSetting`. A hostile peer trains honestly, and forges only what it sends."""
-
-    def __init__(
-        self, manifest: Manifest, index: int, setting: PeerSetting, start: Mapping[str, Tensor]
-    ) -> None:
-        super().__init__(manifest, setting.domain, start)
-        self.peer_id = PeerId(f"peer-{index}")
-        self.source = domain_windows(manifest, setting.domain, self.peer_id)
-        self.batch_size = setting.batch_size
-        self._setting = setting
-        self._honest_deltas: dict[FragmentId, WeightedDelta | None] = {}
-
-    def train(self, num_steps: int) -> None:
-        super().train(self._setting.speed * num_steps)
-
-    def offer(
-        self, fragment: Fragment, weights_N: Tensor, round_number: int
-    ) -> WeightedDelta | None:
-        honest = super().offer(fragment, weights_N, round_number)
-        self._honest_deltas[fragment.id] = honest
-        if honest is None or self._setting.attack is None:
-            return honest
-        return self._setting.attack.forge(fragment, honest)
-
-    def apply(
-        self, fragment: Fragment, update_N: Tensor, own: WeightedDelta | None, step_fraction: float
-    ) -> None:
-        super().apply(fragment, update_N, self._honest_deltas[fragment.id], step_fraction)
+def make_learner(run: Pretraining, name: str, peer: PeerSetting) -> Learner:
+    """A hostile peer trains honestly, and forges only what it sends."""
+    domains = DOMAINS if peer.domain is None else [peer.domain]
+    texts = [read_embedded_domain(domain).train for domain in domains]
+    windows = WindowSampler(texts, SEQ_LEN, run.manifest.seed, name)
+    honest = run.learner(windows, peer.batch_size, peer.speed)
+    return honest if peer.attack is None else replace(honest, forge=peer.attack.forge)
 
 
 def held_out_loss(setting: RunSetting, seed: int) -> float:
@@ -130,15 +98,12 @@ def held_out_loss(setting: RunSetting, seed: int) -> float:
         "seed": seed,
         "model": {"config": SHAPE, "num_experts": SHAPE["num_experts"]},
         "sft": {"max_length": SEQ_LEN},
-        "outer": {"merge": setting.merge},
+        "outer": {"clipping": setting.is_clipped},
     }
-    manifest = scratch_manifest(settings)
-    start = start_weights(manifest)
-    peers = [
-        ConfiguredPeer(manifest, index, peer_setting, start)
-        for index, peer_setting in enumerate(setting.peers)
-    ]
-    model = model_after(setting.num_rounds, manifest, peers, start)
+    run = Pretraining(settings, setting.num_rounds)
+    peers = {f"peer-{index}": peer for index, peer in enumerate(setting.peers)}
+    run.swarm({name: make_learner(run, name, peer) for name, peer in peers.items()}).run()
+    model = run.model.module
     texts = [read_embedded_domain(domain).held_out for domain in DOMAINS]
     losses = [evaluate(model, text, SEQ_LEN, max_windows=NUM_WINDOWS) for text in texts]
     return statistics.mean(losses)
@@ -158,10 +123,12 @@ def all_comparisons() -> list[Comparison]:
         "unequal batches": tuple(PeerSetting(batch_size=size) for size in (4, 8, 8, 16)),
     }
     for name, peers in honest_swarms.items():
-        comparisons.append(Comparison("honest", name, RunSetting(peers), RunSetting(peers, "mean")))
+        comparisons.append(
+            Comparison("honest", name, RunSetting(peers), RunSetting(peers, is_clipped=False))
+        )
 
     fast = RunSetting((PeerSetting(speed=10), *3 * honest), num_rounds=24)
-    fast_baseline = replace(fast, merge="mean")
+    fast_baseline = replace(fast, is_clipped=False)
     comparisons.append(Comparison("fast", "one ten times as fast", fast, fast_baseline))
 
     hostile = (PeerSetting(attack=ATTACKS["reversed, scaled, false tokens"]),)

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from itertools import chain, islice, repeat
 from pathlib import Path
 from statistics import mean
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
@@ -33,18 +34,15 @@ from decentra.data.domains import read_embedded_domain
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.flatten import flatten, rows_of_slot, slot_views
 from decentra.deltas.fragments.layout import Layout
-from decentra.deltas.outer.step import codec_of_deltas
+from decentra.deltas.outer.encoding import codec_of_deltas
 from decentra.models.hf.pretrained import add_lora
 from decentra.models.shared import shared_tensors
 from decentra.runs.custom import create_custom_run
 from decentra.runs.defaults import ALL_WEIGHTS_LR, LORA_RANK
 from decentra.runs.run_dir import RunDir
-from decentra.train.schedule import Schedule
 from peers.differential_privacy import EPSILON, make_private, private_step
-from tests.bench import lab
-from tests.bench.lab import optimizer_for, scratch_manifest
 from tests.bench.measure import describe_machine, make_parser, print_result
-from tests.training import backward, optimizer_step
+from tests.pretraining import DOMAINS, Pretraining
 
 VOCAB_SIZE = 4096
 BATCH_SIZE = 8
@@ -65,9 +63,7 @@ class Run(NamedTuple):
 
 def tokens_of_prose() -> Tensor:
     """Returns the embedded prose in tokens of a tokenizer that was trained on all domains."""
-    texts = {
-        name: read_embedded_domain(name).train.decode(errors="replace") for name in lab.DOMAINS
-    }
+    texts = {name: read_embedded_domain(name).train.decode(errors="replace") for name in DOMAINS}
     tokenizer = ByteLevelBPETokenizer()
     tokenizer.train_from_iterator(texts.values(), vocab_size=VOCAB_SIZE, show_progress=False)
     return torch.tensor(tokenizer.encode(texts["prose"]).ids)
@@ -165,15 +161,15 @@ def attack_pretraining(rows_RT1: Tensor, uplink: str) -> dict[str, Any]:
         "model": {"config": {"vocab_size": VOCAB_SIZE}},
         "rounds": {"up": uplink},
     }
-    run = Run(*lab.describe_run(scratch_manifest(settings)))
-    manifest = run.manifest
-    before = lab.start_weights(manifest)
-    model = lab.trainable_model(manifest, before).train()
-    optimizer = optimizer_for(model, manifest)
-    rows_RT1 = rows_RT1[: manifest.rounds.inner_steps * BATCH_SIZE]
-    for step, batch_RT1 in enumerate(rows_RT1.split(BATCH_SIZE)):
-        backward(model, batch_RT1)
-        optimizer_step(optimizer, manifest.inner_lr * Schedule(manifest.sft).factor(step, 0))
+    pretraining = Pretraining(settings)
+    run = Run(pretraining.manifest, pretraining.model.layout)
+    model = pretraining.model.module
+    before = {name: weights.detach().clone() for name, weights in model.named_parameters()}
+    rows_RT1 = rows_RT1[: run.manifest.rounds.inner_steps * BATCH_SIZE]
+    batches = list(rows_RT1.split(BATCH_SIZE))
+    learner = pretraining.learner(SimpleNamespace(next_batch=lambda _size: batches.pop(0)))
+    for number in range(len(batches)):
+        learner.step(number)
     delta = decoded_delta(run, before, dict(model.named_parameters()))
     return recovered_tokens(run, delta[EMBEDDING], rows_RT1)
 

@@ -51,7 +51,7 @@ def _new_world() -> World:
             shapes=[(f"layers.{layer}.w", FRAGMENT_SHAPE) for layer in range(NUM_FRAGMENTS)],
             model={"num_experts": 1},
             admission={"max_peers": 128},
-            outer={"rule": "average", "merge": "mean"},
+            outer={"optimizer": "mean", "clipping": False},
             rounds={
                 "inner_steps": 2,
                 "min_interval_s": 7.1,

@@ -37,7 +37,6 @@ from typing import Any
 
 import torch
 
-from tests.bench.lab import layout_for, scratch_manifest
 from tests.bench.launcher import ORGANISER, Launcher, read_json_line
 from tests.bench.measure import (
     anonymous_bytes,
@@ -51,6 +50,7 @@ from tests.bench.measure import (
 from tests.e2e.command_line import REPOSITORY
 from tests.e2e.event_log import EventLog, unix_time_s
 from tests.netlab.wan import Link, WanLab, wan_unavailable_reason
+from tests.pretraining import describe_run, scratch_manifest
 from tests.runs import scratch_run
 
 BENCH_FOLDER = Path(__file__).parent
@@ -96,7 +96,7 @@ MODELS: dict[int, dict[str, int]] = {
     },
 }
 # Rounds follow each other at once. Otherwise the pauses for home links would be measured.
-BACK_TO_BACK_ROUNDS = ("rounds.min_interval_s=0", "rounds.up=1gbit", "outer.rule=average")
+BACK_TO_BACK_ROUNDS = ("rounds.min_interval_s=0", "rounds.up=1gbit", "outer.optimizer=mean")
 
 
 @dataclass(frozen=True)
@@ -303,7 +303,8 @@ def main() -> None:
     torch.set_num_threads(1)
     shape = TINY if args.quick else model_shape(args.params, args.experts)
     manifest = scratch_manifest({"name": "bench", "model": {"config": shape}})
-    num_params = layout_for(manifest).num_elements
+    _, layout = describe_run(manifest)
+    num_params = layout.num_elements
     setup = Setup(
         num_peers=2 if args.quick else args.peers,
         num_rounds=1 if args.quick else NUM_ROUNDS,

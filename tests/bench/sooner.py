@@ -2,7 +2,7 @@
 
     python -m tests.bench.sooner [--json] [--quick] [--seeds 1,2,3]
 
-The peers are those of `tests.bench.lab`. All read the same 50 MB of installed source code, in
+The peers are a `SimulatedSwarm`. All read the same 50 MB of installed source code, in
 windows of 128 bytes. A single machine applies the same outer step to its own deltas, and gets the
 same mean of its last weights. For each loss, its best batch size counts.
 
@@ -31,7 +31,7 @@ from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import dataclass
 from functools import cache, partial
 from importlib.util import find_spec
-from itertools import islice, pairwise
+from itertools import pairwise
 from math import ceil, inf
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -40,19 +40,10 @@ import torch
 from torch import Tensor
 
 from decentra.config import Manifest, bytes_per_s
-from decentra.ids import PeerId
 from decentra.models.evaluate import window_losses
 from decentra.monitoring.doctor.forecast import up_bytes_per_round, with_round_defaults
 from decentra.runs.weight_average import num_averaged_rounds
-from tests.bench.lab import (
-    FragmentWeights,
-    Peer,
-    describe_run,
-    model_with,
-    run_rounds,
-    scratch_manifest,
-    start_weights,
-)
+from decentra.simulation.swarm import CommonModel, Weights
 from tests.bench.measure import (
     describe_machine,
     make_parser,
@@ -60,6 +51,7 @@ from tests.bench.measure import (
     print_result,
     report_progress,
 )
+from tests.pretraining import Pretraining, describe_run, scratch_manifest
 from tests.training import WindowSampler
 
 PEER_BATCH_SIZE = 4
@@ -145,14 +137,13 @@ def make_manifest(**settings: Any) -> Manifest:
     return scratch_manifest(values)
 
 
-def loss_of_mean(
-    manifest: Manifest, history: Sequence[FragmentWeights], windows_BT1: Tensor
-) -> float:
+def loss_of_mean(common: CommonModel, history: Sequence[Weights], windows_BT1: Tensor) -> float:
     """Returns the loss of the mean of several rounds' weights, which is what `pull` writes."""
     mean_weights = {}
     for fragment in history[0]:
         mean_weights[fragment] = torch.stack([weights[fragment] for weights in history]).mean(0)
-    model = model_with(manifest, mean_weights).eval()
+    common.load(mean_weights)
+    model = common.module.eval()
     with torch.no_grad():
         losses = [window_losses(model, batch_BT1) for batch_BT1 in windows_BT1.split(32)]
     return torch.cat(losses).mean().item()
@@ -164,24 +155,25 @@ def train(job: Job) -> Curve:
     manifest = make_manifest(seed=job.seed, **job.settings)
     corpus = load_corpus()
     seq_len = manifest.max_length
-    start = start_weights(manifest)
-    peers = [Peer(manifest, None, start) for _ in range(job.num_peers)]
-    for index, peer in enumerate(peers):
-        peer.peer_id = PeerId(f"peer-{index}")
-        peer.source = WindowSampler([corpus.train], seq_len, job.seed, peer.peer_id)
+    inner_steps = manifest.rounds.inner_steps
+    run = Pretraining(manifest.model_dump(), ceil(job.num_steps / inner_steps))
+    learners = {}
+    for name in (f"peer-{index}" for index in range(job.num_peers)):
+        learners[name] = run.learner(WindowSampler([corpus.train], seq_len, job.seed, name))
     held_out = WindowSampler([corpus.held_out], seq_len, 0, "held out")
     windows_BT1 = held_out.next_batch(NUM_HELD_OUT_WINDOWS)
 
-    inner_steps = manifest.rounds.inner_steps
-    rounds = run_rounds(manifest, peers, start, job.delay_steps)
-    history: deque[FragmentWeights] = deque(maxlen=num_averaged_rounds(10**6))
+    swarm = run.swarm(learners, job.delay_steps)
+    history: deque[Weights] = deque(maxlen=num_averaged_rounds(10**6))
     curve: Curve = []
-    for num_rounds, weights in enumerate(islice(rounds, ceil(job.num_steps / inner_steps)), 1):
-        history.append(weights)
+    while not swarm.is_over:
+        swarm.run_round()
+        history.append(dict(swarm.weights))
+        num_rounds = swarm.num_rounds
         num_steps = num_rounds * inner_steps
         if num_steps % EVALUATION_STEPS < inner_steps:
             averaged = list(history)[-num_averaged_rounds(num_rounds) :]
-            curve.append((num_steps, loss_of_mean(manifest, averaged, windows_BT1)))
+            curve.append((num_steps, loss_of_mean(run.model, averaged, windows_BT1)))
     return curve
 
 
@@ -214,13 +206,12 @@ def measure_step_s(batch_sizes: Sequence[int], num_turns: int = 20) -> dict[int,
     torch.set_num_threads(1)
     peers = {}
     for size in batch_sizes:
-        manifest = scratch_manifest(
-            {"name": "sooner", "sft": {"per_device_train_batch_size": size}}
-        )
-        peers[size] = Peer(manifest, None, start_weights(manifest))
+        run = Pretraining({"name": "sooner"})
+        windows = WindowSampler([load_corpus().train], run.manifest.max_length, 0, "timed")
+        peers[size] = run.learner(windows, size)
     turns = []
     for _ in range(num_turns):
-        turns.append({size: median_duration_s(partial(peers[size].train, 1), 3) for size in peers})
+        turns.append({size: median_duration_s(partial(peers[size].step, 0), 3) for size in peers})
 
     reference = batch_sizes[0]
     reference_s = statistics.median(turn[reference] for turn in turns)

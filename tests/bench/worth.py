@@ -32,11 +32,11 @@ from typing import Any
 
 from decentra.runs.defaults import EPOCHS
 from tests.bench import worth_baselines as baselines
+from tests.bench.banking import Row, accuracy, banking, compare, forgetting, loss, score
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
 from tests.bench.pretrained_base import base_model
 from tests.bench.worth_swarm import train_together
-from tests.bench.worth_tasks import Row, accuracy, banking, compare, forgetting, loss, score
 from tests.unit.pretrained import pretrained
 
 Result = dict[str, Any]

@@ -14,7 +14,7 @@ import peft
 import transformers
 import trl
 
-from tests.bench.worth_tasks import Row, Scores, loss, score
+from tests.bench.banking import Row, Scores, loss, score
 
 LORA_RANK = 16
 BATCH_SIZE = 8

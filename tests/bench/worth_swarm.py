@@ -20,9 +20,9 @@ from typing import Any
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from decentra.cli.main import main as command_line
+from tests.bench.banking import Task
 from tests.bench.commands import hosted_run, run_decentra, run_process
 from tests.bench.measure import report_progress
-from tests.bench.worth_tasks import Task
 from tests.e2e.chats import write_jsonl
 from tests.e2e.command_line import CLI
 

@@ -318,18 +318,13 @@ def test_private_peers_keep_their_budget_and_report_no_loss(cluster: LocalCluste
     run.host.interrupt()
 
 
-known_limit_of_adam = pytest.mark.xfail(
-    reason="peers do not share Adam's second moment; see docs/own-loops.md", strict=True
-)
-
-
 @pytest.mark.trial
 @pytest.mark.parametrize(
     ("loop", "optimizer"),
     [
         ("plain", "sgd"),
         ("trainer", "sgd"),
-        pytest.param("plain", "adam", marks=known_limit_of_adam),
+        ("plain", "adam"),
     ],
 )
 def test_peers_with_few_and_many_steps_learn_what_one_machine_learns(

@@ -28,7 +28,10 @@ from tests.bench.launcher import Launcher, final_result
 NUM_STEPS = {"a": 100, "b": 600}
 NUM_ROUNDS = 60
 BATCH_SIZE = 32
-OPTIMIZERS = {"sgd": partial(torch.optim.SGD, lr=0.1), "adam": partial(torch.optim.AdamW, lr=1e-3)}
+OPTIMIZERS = {
+    "sgd": partial(torch.optim.SGD, lr=0.1),
+    "adam": partial(torch.optim.AdamW, lr=0.02, betas=(0.5, 0.999), eps=0.1),  # docs/own-loops.md
+}
 NUM_TRAINING_IMAGES = 1400
 # The peers wait for each round, so the result does not depend on the machine's speed.
 

@@ -30,7 +30,7 @@ def with_epochs(layout: str = "dense", **stop: Any) -> dict[str, Any]:
         "model": {"num_experts": 1 if layout == "dense" else len(experts)},
         "placement": {"num_shares": 2, "experts_per_peer": None} if layout == "owned" else {},
         "stop": {"epochs": 3, "rounds": 5} | stop,
-        "outer": {"rule": "average", "lr": 2},
+        "outer": {"optimizer": "adaptive_sum"},
         "sft": {"learning_rate": 0.02},
     }
 

@@ -216,7 +216,7 @@ def simulate(
         "shapes": SHAPES,
         "model": {"num_experts": 1},
         "sft": {"learning_rate": 0.01},
-        "outer": {"rule": "average"},
+        "outer": {"optimizer": "mean"},
         "stop": {"tokens": 1 << 30},
     }
     has_epochs = seed % 2 == 0 and not is_basic

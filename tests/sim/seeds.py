@@ -21,6 +21,7 @@ from decentra.errors import Refused, Unreachable
 from decentra.ids import PeerId
 from decentra.protocol.coordination.ending import BUDGET_USED
 from decentra.protocol.messages import Role
+from decentra.storage.contacts import read_contacts
 from tests.sim.clock import now, run
 from tests.sim.disk import MemoryDisk, MemoryLogStore
 from tests.sim.epochs import LAYOUTS, check_coverage, with_epochs
@@ -176,7 +177,13 @@ class Faults:
         former = world.host
         if machine.peer == former.peer or not world.take_over(machine.peer):
             return
-        if self.rng.random() < 0.7:
+        if not read_contacts(machine.disk):
+            # A folder from a peer's first second names nobody; docs/organising.md says what to do.
+            world.crash_service(former)
+            for peer in [former.peer, *sorted(set(self.peers) - world.hosts.keys())]:
+                world.machines[peer].invited_to = world.host.peer
+                world.crash(peer)
+        elif self.rng.random() < 0.7:
             world.crash_service(former)
             world.crash(former.peer)
             await self._pause(60)

@@ -102,7 +102,7 @@ def test_a_run_stops_after_its_tokens_and_counts_each_once() -> None:
 @pytest.mark.parametrize("is_trusted", [False, True])
 def test_the_delta_of_a_sole_owner_is_its_update_byte_for_byte(is_trusted: bool) -> None:
     async def scenario() -> None:
-        world = await start_with_shares(codec={"name": "int4"}, outer={"rule": "average"})
+        world = await start_with_shares(codec={"name": "int4"}, outer={"optimizer": "mean"})
         await join(world, ANNA, is_trusted=is_trusted)
         await join(world, BEN, is_trusted=is_trusted)
         await world.until_all_move(4, 60)

@@ -377,7 +377,7 @@ def test_a_peer_sleeps_through_a_rollback_and_many_rounds_with_a_delta_in_flight
 
 def test_a_peer_that_trained_alone_does_not_outweigh_the_others() -> None:
     async def scenario() -> None:
-        world = await start_run(ANNA, BEN, CLEO, outer={"rule": "average", "lr": 1.0})
+        world = await start_run(ANNA, BEN, CLEO, outer={"optimizer": "mean", "lr": 1.0})
         await world.until(lambda: not world.delta_in_flight(CLEO, DENSE))
         world.cut(CLEO, None)
         live_weights = world.machines[CLEO].trainer.values

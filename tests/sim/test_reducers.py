@@ -91,7 +91,7 @@ def test_what_a_lossy_codec_leaves_out_of_an_update_counts_exactly_once(fault: s
             shapes=[("embed.weight", (16, 64))],
             model={"num_experts": 1},
             codec={"name": "int4"},
-            outer={"rule": "average", "lr": 1.0, "merge": "mean"},
+            outer={"optimizer": "mean", "lr": 1.0, "clipping": False},
         )
         if fault != "the host restarts":
             world.start(ANNA, Role.STORAGE)

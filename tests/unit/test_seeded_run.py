@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import json
 import sys
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -21,8 +20,7 @@ import torch
 
 from decentra.ids import digest_of
 from decentra.models.evaluate import evaluate
-from tests.bench import lab
-from tests.bench.lab import scratch_manifest
+from tests.pretraining import Pretraining
 from tests.unit.tiny import CONFIG
 
 RECORD = Path(__file__).parent / "stored" / "seeded_runs.json"
@@ -36,7 +34,7 @@ TEXTS = {
 }
 SETTINGS: dict[str, dict[str, Any]] = {
     "sparse": {"codec": {"name": "topk256"}},
-    "int8": {"codec": {"name": "int8"}, "outer": {"merge": "mean"}},
+    "int8": {"codec": {"name": "int8"}, "outer": {"clipping": False}},
     "int4": {"codec": {"name": "int4"}},
 }
 
@@ -62,20 +60,21 @@ def run_seeded(name: str) -> dict[str, Any]:
         "rounds": {"inner_steps": 3, "up": "1gbit"},
         **SETTINGS[name],
     }
-    manifest = scratch_manifest(values)
-    start = lab.start_weights(manifest)
-    peers = []
-    for domain, text in zip(lab.DOMAINS, TEXTS.values(), strict=False):
-        peer = lab.Peer(manifest, domain, start)
-        peer.source = SeededWindows(text, manifest.max_length)
-        peers.append(peer)
+    run = Pretraining(values, NUM_ROUNDS + 1)  # the last round would have another codec
+    manifest = run.manifest
+    learners = {}
+    for index, text in enumerate(TEXTS.values()):
+        learners[f"peer-{index}"] = run.learner(SeededWindows(text, manifest.max_length))
+    swarm = run.swarm(learners, delay_steps=1)
     held_out = "".join(text[:200] for text in TEXTS.values())
     held_out_tokens = torch.tensor(list(held_out.encode()))
 
     losses = []
     digests = []
-    for weights in islice(lab.run_rounds(manifest, peers, start, delay_steps=1), NUM_ROUNDS):
-        model = lab.model_with(manifest, weights)
+    for _ in range(NUM_ROUNDS):
+        swarm.run_round()
+        run.model.load(swarm.weights)
+        model = run.model.module
         losses.append(evaluate(model, held_out_tokens, manifest.max_length))
         values_N = torch.nn.utils.parameters_to_vector(model.parameters()).detach()
         digests.append(digest_of(values_N.numpy().tobytes())[:16])

@@ -53,7 +53,7 @@ class WeightedDelta:
         delta: The peer's live weights minus the run's.
         tokens: The tokens behind the delta, for each of the fragment's parts.
         weights: The weight of each part in a mean. Default: its tokens.
-        fractions: In a round of slices, how much of each part goes into the sum.
+        fractions: In a round of slices, how much of each part counts.
         is_clipped: Whether it weighs notably less than the peer claims.
         packet: The delta as its peer encoded it.
     """
@@ -68,6 +68,10 @@ class WeightedDelta:
     def weight(self, part: int) -> float:
         """Returns the weight of the part with this index."""
         return self.weights[part] if self.weights else self.tokens[part]
+
+    def kept(self, part: int) -> float:
+        """Returns the factor on the part with this index."""
+        return self.fractions[part] if self.fractions else 1.0
 
 
 @dataclass(frozen=True)

@@ -12,10 +12,12 @@ from decentra.config import CodecSpec, Manifest, ModelSize, bytes_per_s
 from decentra.deltas.compression.codec import CODECS, SPARSE_CODECS
 from decentra.deltas.compression.packet import max_packet_bytes
 from decentra.deltas.fragments.layout import LARGE_MODEL_ELEMENTS, Fragment, Layout
-from decentra.deltas.outer.step import DENSE_CODEC, FINE_CODEC, codec_of_deltas
+from decentra.deltas.outer.encoding import DENSE_CODEC, FINE_CODEC, codec_of_deltas
+from decentra.deltas.outer.optimizers import BUILT_IN
 from decentra.ids import experts_of
 from decentra.monitoring.doctor.finding import format_gib
 from decentra.protocol.coordination.clock import DEFAULT_PEERS
+from decentra.storage.optimizer_states import MAX_STATES
 
 FLOAT_BYTES = 4
 BYTES_PER_WEIGHT = {32: 4.0, 16: 2.0, 8: 1.01, 4: 0.5625}  # with their scales
@@ -368,6 +370,8 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     num_mapped = size.trainable_experts if _is_large(size) else 0
     num_in_host_memory = SIDECAR_COPIES * (num_trainable - num_mapped)
     host_copies = HOST_DISK_COPIES + KEPT_ROUND_COPIES * max_kept_rounds(manifest)
+    optimizer = BUILT_IN.get(manifest.outer.optimizer)  # a peer may lack any other
+    host_copies += MAX_STATES * (0 if optimizer is None else optimizer.num_state_vectors)
     num_on_host_disk = host_copies * num_trainable + num_mapped
     files_bytes = manifest.file_bytes
     if workload.place == "disk":

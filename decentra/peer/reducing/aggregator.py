@@ -8,21 +8,27 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
+
+from torch import Tensor
 
 from decentra.deltas.compression.packet import max_packet_bytes
 from decentra.deltas.outer.clipping import Clipper
-from decentra.deltas.outer.step import FINE_CODEC
+from decentra.deltas.outer.encoding import FINE_CODEC
+from decentra.deltas.outer.optimizers import OuterOptimizer, outer_optimizer_of
+from decentra.deltas.outer.round import Round, SliceRound
 from decentra.errors import DecentraError
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.peer.network.links import Links
 from decentra.peer.ports import Ports
-from decentra.peer.reducing.merge import MergeJob, SliceRound, merge_all
+from decentra.peer.reducing.merge import MergeJob, MergeResult, merge_all
 from decentra.peer.reducing.reducer import SMALL_PACKET_BYTES, Reducer
-from decentra.peer.reducing.update_checker import ProposedUpdate, UpdateChecker
+from decentra.peer.reducing.update_checker import UpdateChecker
 from decentra.peer.tasks import Signal, loop_time
 from decentra.peer.view import RunView
 from decentra.peer.weights.replica import Replica
 from decentra.protocol import limits, roster, timing, validation
+from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import UpdateReport
 from decentra.protocol.requests import GetBlob, PutUpdates
 from decentra.protocol.run_state import RunState
@@ -68,6 +74,7 @@ class Aggregator:
         self._clippers: dict[FragmentId, Clipper] = {}
         self._proposals: dict[FragmentId, _Proposal] = {}
         self._pinned_residuals: set[Digest] = set()
+        self._has_pinned_states = False
 
     async def step(self) -> bool:
         """Merges the next batch of fragments, and returns whether one was due.
@@ -76,22 +83,31 @@ class Aggregator:
             OSError: The disk is full.
             DecentraError: The host did not take the updates.
         """
+        if self._view.is_host and self._optimizer.num_state_vectors and not self._has_pinned_states:
+            fragments = tuple(self._view.state.manifest.initial_checkpoint)
+            await self._ports.compute(self._checker.optimizer_states.pin, fragments)
+            self._has_pinned_states = True
         if not self._view.state.is_trusted(self._view.me) or not self._view.state.may_merge:
             return False
         await self._pin_residuals()
         batch = self._next_batch(loop_time())
         if not batch:
             return False
-        residuals = {fragment: await self._residual_of(fragment) for fragment in batch}
+        starts = [self._view.state.fragment_states[fragment] for fragment in batch]
+        residuals = [await self._residual_of(start) for start in starts]
+        states = [await self._optimizer_state_of(start) for start in starts]
         has_all_slices = self._has_all_slices()  # the roster may have changed meanwhile
         jobs = []
-        for fragment, (start, residual) in residuals.items():
-            if start == self._view.state.fragment_states[fragment].entry and has_all_slices:
-                jobs.append(self._job_for(fragment, residual))
-        updates = await self._merge(jobs)
-        if updates:
-            await self._propose(updates)
+        for start, residual, state_SN in zip(starts, residuals, states, strict=True):
+            if start == self._view.state.fragment_states[start.fragment] and has_all_slices:
+                jobs.append(self._job_for(start.fragment, residual, state_SN))
+        await self._propose(await self._merge(jobs))
         return True
+
+    @cached_property
+    def _optimizer(self) -> OuterOptimizer:
+        """A peer that never reduces need not have it installed."""
+        return outer_optimizer_of(self._view.state.manifest)
 
     # ------------------------------------------------------------ when
 
@@ -179,27 +195,38 @@ class Aggregator:
             completed_at.append(max(delta.arrived_at for delta in deltas))
         return max(until, min(completed_at) + timing.TICK_S)
 
-    # ------------------------------------------------------------ residuals
+    # ------------------------------------------------------------ what earlier rounds left
 
-    async def _residual_of(self, fragment: FragmentId) -> tuple[int, bytes]:
-        """Returns the fragment's newest entry and its residual, which its reducer may hand on."""
-        state = self._view.state.fragment_states[fragment]
+    async def _optimizer_state_of(self, state: FragmentState) -> Tensor | None:
+        num_vectors = self._optimizer.num_state_vectors
+        initial_weights = self._view.state.manifest.initial_checkpoint[state.fragment]
+        if not num_vectors:
+            return None
+        layout = self._replica.weights.layout[state.fragment]
+        read = self._checker.optimizer_states.read
+        state_SN = await self._ports.compute(read, layout, state.weights, num_vectors)
+        if state_SN is None and state.weights != initial_weights:
+            reason = f"this host lacks the outer optimizer's state of {state.fragment}; it restarts"
+            self._ports.events.emit("optimizer-state-lost", reason=reason)
+        return state_SN
+
+    async def _residual_of(self, state: FragmentState) -> bytes:
+        """Returns a fragment's residual, which its former reducer may hand on."""
+        fragment = state.fragment
         if not state.residual:
-            return state.entry, b""
+            return b""
         residual = await self._ports.compute(self._ports.blobs.read, state.residual)
         if residual is not None:
-            return state.entry, residual
+            return residual
         max_bytes = max_packet_bytes(self._replica.weights.layout[fragment], FINE_CODEC)
         sources = [state.reducer] if self._view.peer(state.reducer).is_live else []
         try:
             downloader = self._links.downloader
-            return state.entry, await downloader.download(
-                GetBlob(state.residual), max_bytes, sources
-            )
+            return await downloader.download(GetBlob(state.residual), max_bytes, sources)
         except DecentraError as error:
             reason = f"the run goes on without the rounding error of the last update of {fragment}"
             self._ports.events.emit("residual-lost", reason=reason, detail=str(error))
-            return state.entry, b""
+            return b""
 
     async def _pin_residuals(self) -> None:
         """Keeps on disk the residuals that the log names or may name, and deletes older ones."""
@@ -214,7 +241,7 @@ class Aggregator:
 
     # ------------------------------------------------------------ merging
 
-    def _job_for(self, fragment: FragmentId, residual: bytes) -> MergeJob:
+    def _job_for(self, fragment: FragmentId, residual: bytes, state_SN: Tensor | None) -> MergeJob:
         view = self._view
         manifest = view.state.manifest
         fragment_state = view.state.fragment_states[fragment]
@@ -222,49 +249,59 @@ class Aggregator:
         self._reducer.drop_stale(fragment)
         inbox = self._reducer.inbox(fragment)
         awaited = self._trainers_to_await(fragment)
-        slices = None
+        bounds: SliceRound | Clipper
         if manifest.has_slices:
             deltas = {peer: inbox.deltas[peer] for peer in awaited}
-            slices = _describe_round(view.state, awaited) if awaited else None
+            bounds = _describe_round(view.state, awaited)
         else:
             deltas = inbox.select(awaited, loop_time())
-        clipper = self._clippers.pop(fragment, Clipper(layout, manifest.outer.max_weight))
-        return MergeJob(
+            bounds = self._clippers.pop(fragment, Clipper(layout, manifest.outer.max_weight))
+            # At the end, the votes of those that have left bound a late delta.
+            if not view.state.is_stopping:
+                bounds.keep_only({*view.trainers(fragment), *deltas})
+        active_fraction = 1.0
+        if view.plan.current_trainers:
+            active_fraction = min(1.0, len(deltas) / max(1, len(view.trainers(fragment))))
+        current = Round(
             manifest=manifest,
             fragment=layout,
-            start=fragment_state.entry,
-            reducer=view.me,
-            deltas=deltas,
-            trainers=view.trainers(fragment),
-            takes_turns=bool(view.plan.current_trainers),
+            optimizer=self._optimizer,
+            bounds=bounds,
             limit=limits.limit_of(manifest, fragment_state),
+            active_fraction=active_fraction,
             residual=residual,
-            clipper=clipper,
-            slices=slices,
-            is_stopping=view.state.is_stopping,
+            state_SN=state_SN,
         )
+        return MergeJob(current, fragment_state.entry, view.me, deltas)
 
-    async def _merge(self, jobs: Sequence[MergeJob]) -> list[ProposedUpdate]:
+    async def _merge(self, jobs: Sequence[MergeJob]) -> list[MergeResult]:
         try:
             results = await self._ports.compute(merge_all, jobs, self._ports.blobs)
         finally:
-            self._clippers |= {job.fragment.id: job.clipper for job in jobs}
-        updates = []
+            for job in jobs:
+                if isinstance(job.round.bounds, Clipper):
+                    self._clippers[job.round.fragment.id] = job.round.bounds
         for job, result in zip(jobs, results, strict=True):
-            waiting = self._reducer.inbox(job.fragment.id).deltas
+            waiting = self._reducer.inbox(job.round.fragment.id).deltas
             for sender in result.damaged:
                 if waiting.get(sender) is job.deltas[sender]:
                     del waiting[sender]
+        return results
+
+    async def _propose(self, results: Sequence[MergeResult]) -> None:
+        updates = []
+        states = {}
+        for result in results:
             if result.report is not None:
                 updates.append((result.report, result.packet))
-        return updates
-
-    async def _propose(self, updates: Sequence[ProposedUpdate]) -> None:
+                states[result.report.fragment] = result.optimizer_state
+        if not updates:
+            return
         view = self._view
         host_process = view.peer(view.host).process
         reports = tuple(report for report, _ in updates)
         if view.is_host:
-            await self._checker.accept(updates)
+            await self._checker.accept(updates, states)
         else:
             packets = [packet for _, packet in updates]
             await self._links.upload(view.host, PutUpdates(reports), packets)

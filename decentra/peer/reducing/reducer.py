@@ -99,7 +99,7 @@ class DeltaInbox:
         slow, its sender would outweigh them by the number of its rounds.
         """
         num_arrived = len(self.deltas.keys() & set(awaited))
-        is_bounded = self._manifest.outer.merge != "mean" and len(awaited) >= MIN_VOTERS
+        is_bounded = self._manifest.outer.clipping and len(awaited) >= MIN_VOTERS
         if not is_bounded or 2 * num_arrived >= len(awaited):
             return 0.0
         return self._stragglers.round_began_at + self._manifest.rounds.straggler_timeout_s

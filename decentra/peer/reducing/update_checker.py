@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.outer.clipping import magnitude_of
 from decentra.errors import RejectedPayload, Unreachable
-from decentra.ids import FragmentId
+from decentra.ids import Digest, FragmentId
 from decentra.peer.network.session import ServiceSession
 from decentra.peer.ports import Ports
 from decentra.peer.weights.replica import Replica
@@ -17,6 +17,7 @@ from decentra.protocol import timing, validation
 from decentra.protocol.messages import UpdateReport
 from decentra.storage.files import BlobStore
 from decentra.storage.fragment_store import CheckedUpdate, FragmentStore
+from decentra.storage.optimizer_states import OptimizerStates
 
 ProposedUpdate = tuple[UpdateReport, bytes]  # with its packet
 
@@ -29,17 +30,28 @@ class _CheckJob:
 
 
 class UpdateChecker:
-    """Checks the updates of all reducers, the host's own too, and reports them to the service."""
+    """Checks the updates of all reducers, the host's own too, and reports them to the service.
+
+    Attributes:
+        optimizer_states: The outer optimizer's state after each of the recent updates.
+    """
 
     def __init__(self, session: ServiceSession, replica: Replica, ports: Ports) -> None:
+        self.optimizer_states = OptimizerStates(ports.disk, ports.blobs)
         self._session = session
         self._view = session.view
         self._replica = replica
         self._ports = ports
         self._reports: dict[FragmentId, UpdateReport] = {}  # the newest of each fragment
 
-    async def accept(self, updates: Sequence[ProposedUpdate]) -> None:
+    async def accept(
+        self, updates: Sequence[ProposedUpdate], states: Mapping[FragmentId, Digest] = {}
+    ) -> None:
         """Stores and reports updates. Those that other updates have overtaken are dropped.
+
+        Args:
+            updates: At most one for each fragment.
+            states: See `MergeResult.optimizer_state`.
 
         Raises:
             RejectedPayload: An update is damaged, not finite, or over its limit.
@@ -57,6 +69,10 @@ class UpdateChecker:
             results = await self._ports.compute(_check_and_store, jobs, self._ports.blobs)
             for report, checked in results:
                 weights.remember_check(report.fragment, checked)
+                if digest := states.get(report.fragment):
+                    files = weights[report.fragment].files
+                    add = self.optimizer_states.add
+                    await self._ports.compute(add, files, checked.weights, digest)
 
         state = self._view.state
         for report, _ in results:

@@ -34,7 +34,7 @@ from decentra.deltas.compression.codec import COARSE_CODECS, SPARSE_CODECS
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import Fragment
-from decentra.deltas.outer.step import codec_of_deltas
+from decentra.deltas.outer.encoding import codec_of_deltas
 from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.protocol import log
 from decentra.protocol.messages import DeltaId
@@ -174,12 +174,17 @@ class DeltaTracker:
             delta_id = replace(delta.delta_id, num_rollbacks=fragment_state.num_rollbacks)
             self.delta = replace(delta, delta_id=delta_id)
             return None
+        return self.count(1.0 if newest is None else newest.step_fraction)
 
+    def count(self, step_fraction: float) -> Delta:
+        """Returns the delta in flight, and notes that an update has this fraction of it."""
+        delta = self.delta
+        assert delta is not None
         self.delta = None
         self.num_steps = delta.num_steps
         self.is_complete = not delta.is_coarse
         # The rest of a shortened final delta is sent again, as long as it keeps getting smaller.
-        if newest is not None and newest.step_fraction < 1 and delta.norm < self._shortened_norm:
+        if step_fraction < 1 and delta.norm < self._shortened_norm:
             self.is_complete = False
             self._shortened_norm = delta.norm
         counted = self.counted_tokens or (0,) * len(delta.tokens)

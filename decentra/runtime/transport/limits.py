@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-PROTOCOL_VERSION = 38
+PROTOCOL_VERSION = 39
 
 MAX_MESSAGE_BYTES = 4 << 20
 MAX_SERVICE_MESSAGE_BYTES = 16 << 20  # from the service; it may hold a snapshot

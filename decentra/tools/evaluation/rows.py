@@ -15,7 +15,7 @@ from decentra.data.normalize import DataRow
 from decentra.data.report import RowReport
 from decentra.data.rows import read_rows
 from decentra.errors import DataError
-from decentra.train.encoding import IGNORED_LABEL, EncodedRow, RowEncoder
+from decentra.train.encoding import IGNORED_LABEL, EncodedRow, RowEncoder, TokenSequence
 from decentra.train.packing import pack
 from decentra.train.preparation import encode_rows, keep_usable
 
@@ -73,9 +73,17 @@ def open_eval_rows(
     report = RowReport()
     encoded = encode_rows(read_rows(data, report, columns), encoder, Path(gettempdir()))
     usable = keep_usable(_with_questions(encoded), report)
+    sequences = pack(usable, replace(encoder, max_length=window_tokens, is_packing=False))
+    with store_eval_rows(sequences, report) as rows:
+        yield rows
+
+
+@contextmanager
+def store_eval_rows(sequences: Iterable[TokenSequence], report: RowReport) -> Iterator[EvalRows]:
+    """Writes encoded rows to a temporary file. Raises DataError if there are none."""
     with TemporaryFile("w+") as file:
         num_rows = 0
-        for sequence in pack(usable, replace(encoder, max_length=window_tokens, is_packing=False)):
+        for sequence in sequences:
             row = EvalRow(sequence["input_ids"], sequence["labels"], sequence.get("question", ""))
             print(json.dumps(vars(row)), file=file)
             num_rows += 1

@@ -6,6 +6,7 @@ Shapes: R rows.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -35,6 +36,15 @@ class Scores:
     nats_R: Figures
     num_tokens_R: Figures
     matches_R: Figures
+
+    @staticmethod
+    def concatenate(parts: Sequence[Scores]) -> Scores:
+        """Returns one model's results on the rows of all parts."""
+        return Scores(
+            nats_R=np.concatenate([part.nats_R for part in parts]),
+            num_tokens_R=np.concatenate([part.num_tokens_R for part in parts]),
+            matches_R=np.concatenate([part.matches_R for part in parts]),
+        )
 
     @property
     def loss(self) -> Estimate:

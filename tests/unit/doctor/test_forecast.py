@@ -16,7 +16,7 @@ from decentra.monitoring.doctor.forecast import (
     lr_warning,
     up_bytes_per_round,
 )
-from tests.bench.lab import describe_run
+from tests.pretraining import describe_run
 
 
 def test_a_peer_with_fewer_experts_needs_less_memory_and_upload() -> None:

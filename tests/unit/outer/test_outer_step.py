@@ -12,11 +12,12 @@ from decentra.config import Manifest, parse_config
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.flatten import slot_views
-from decentra.deltas.outer.aggregation import HIDDEN_STEP
 from decentra.deltas.outer.clipping import WeightedDelta, magnitude_of
-from decentra.deltas.outer.step import codec_of_deltas, make_update
+from decentra.deltas.outer.encoding import codec_of_deltas
+from decentra.deltas.outer.orthogonal import HIDDEN_STEP
 from decentra.ids import PeerId
 from tests.unit.compression.helpers import fragment_of, large_fragment, through_packet, vector
+from tests.unit.peer.merging import unclipped_update
 
 ANNA = PeerId("anna")
 BEN = PeerId("ben")
@@ -29,6 +30,8 @@ BEN_N = vector(NUM_ELEMENTS, seed=2)
 
 def make_manifest(codec_name: str = "fp32", **outer: object) -> Manifest:
     settings = {"name": "test", "outer": outer, "codec": {"name": codec_name}}
+    if str(outer.get("optimizer")).endswith("_sum"):
+        settings["stop"] = {"epochs": 1}
     return parse_config(Manifest, settings, "test")
 
 
@@ -41,7 +44,7 @@ def delta(values_N: Tensor, num_tokens: int = 1) -> WeightedDelta:
 
 
 def outer_step(deltas: dict[PeerId, WeightedDelta], **outer: object) -> Tensor:
-    update = make_update(FRAGMENT, make_manifest(**outer), deltas)
+    update = unclipped_update(FRAGMENT, make_manifest(**outer), deltas)
     return decode_packet(update.packet, FRAGMENT).dense()
 
 
@@ -51,12 +54,12 @@ def tensor_in(values_N: Tensor, name: str) -> Tensor:
 
 def test_deltas_are_weighted_by_their_tokens() -> None:
     deltas = {ANNA: delta(ANNA_N, num_tokens=3), BEN: delta(BEN_N, num_tokens=1)}
-    torch.testing.assert_close(outer_step(deltas, rule="average"), 0.75 * ANNA_N + 0.25 * BEN_N)
+    torch.testing.assert_close(outer_step(deltas, optimizer="mean"), 0.75 * ANNA_N + 0.25 * BEN_N)
 
 
 def test_a_learning_rate_of_two_gives_the_sum_of_two_deltas() -> None:
     deltas = {ANNA: delta(ANNA_N), BEN: delta(BEN_N)}
-    torch.testing.assert_close(outer_step(deltas, rule="average", lr=2), ANNA_N + BEN_N)
+    torch.testing.assert_close(outer_step(deltas, optimizer="mean", lr=2), ANNA_N + BEN_N)
 
 
 @pytest.mark.parametrize("num_peers", [2, 10])
@@ -65,22 +68,22 @@ def test_slices_that_all_go_the_same_way_do_not_overshoot_more_than_two(
 ) -> None:
     sliced = replace(delta(ANNA_N), fractions=(1.0,))
     deltas = {PeerId(f"peer-{index}"): sliced for index in range(num_peers)}
-    torch.testing.assert_close(outer_step(deltas, rule="average", lr=2), 2 * ANNA_N)
+    torch.testing.assert_close(outer_step(deltas, optimizer="adaptive_sum"), 2 * ANNA_N)
 
 
 def test_equal_peers_get_the_same_orthogonal_step_by_steps_as_by_tokens() -> None:
     deltas = {ANNA: delta(ANNA_N), BEN: delta(BEN_N)}
     sliced = {peer: replace(sent, fractions=(1.0,)) for peer, sent in deltas.items()}
-    torch.testing.assert_close(outer_step(sliced), outer_step(deltas))
+    torch.testing.assert_close(outer_step(sliced, optimizer="orthogonal_sum"), outer_step(deltas))
 
 
 def test_no_delta_is_applied_more_than_once() -> None:
-    torch.testing.assert_close(outer_step({ANNA: delta(ANNA_N)}, rule="average", lr=2), ANNA_N)
+    torch.testing.assert_close(outer_step({ANNA: delta(ANNA_N)}, optimizer="mean", lr=2), ANNA_N)
 
 
 def test_a_hidden_matrix_moves_equally_far_in_all_directions() -> None:
     sent = tensor_in(ANNA_N, "up.weight")
-    step = tensor_in(outer_step({ANNA: delta(ANNA_N)}, rule="orthogonal"), "up.weight")
+    step = tensor_in(outer_step({ANNA: delta(ANNA_N)}, optimizer="orthogonal"), "up.weight")
     sent_spectrum = torch.linalg.svdvals(sent)
     step_spectrum = torch.linalg.svdvals(step)
     assert sent_spectrum.max() > 2 * sent_spectrum.min()
@@ -94,19 +97,19 @@ def test_embeddings_move_by_the_sum_of_the_deltas() -> None:
         ({ANNA: delta(ANNA_N)}, ANNA_N),
         ({ANNA: delta(ANNA_N), BEN: delta(BEN_N)}, ANNA_N + BEN_N),
     ):
-        step = tensor_in(outer_step(deltas, rule="orthogonal"), "embed.weight")
+        step = tensor_in(outer_step(deltas, optimizer="orthogonal"), "embed.weight")
         torch.testing.assert_close(step, tensor_in(sum_N, "embed.weight"))
 
 
 def test_opposite_deltas_cancel() -> None:
-    assert not outer_step({ANNA: delta(ANNA_N), BEN: delta(-ANNA_N)}, rule="orthogonal").any()
+    assert not outer_step({ANNA: delta(ANNA_N), BEN: delta(-ANNA_N)}, optimizer="orthogonal").any()
 
 
 def test_the_residual_holds_what_a_sparse_update_leaves_out() -> None:
     fragment = large_fragment()
     sent = through_packet(fragment, vector(fragment.num_elements, seed=1), "topk64")
-    manifest = make_manifest("topk64", rule="average")
-    update = make_update(fragment, manifest, {ANNA: WeightedDelta(sent, tokens=(1,))})
+    manifest = make_manifest("topk64", optimizer="mean")
+    update = unclipped_update(fragment, manifest, {ANNA: WeightedDelta(sent, tokens=(1,))})
     update_N = decode_packet(update.packet, fragment).dense()
     residual_N = decode_packet(update.residual, fragment).dense()
     torch.testing.assert_close(update_N + residual_N, sent.dense(), atol=0.2, rtol=0.0)
@@ -115,9 +118,9 @@ def test_the_residual_holds_what_a_sparse_update_leaves_out() -> None:
 def test_a_shortened_step_loses_nothing_of_the_previous_residual() -> None:
     fragment = large_fragment()
     anna_N, ben_N, old_N = (vector(fragment.num_elements, seed) for seed in (1, 2, 3))
-    update = make_update(
+    update = unclipped_update(
         fragment,
-        make_manifest("int4", rule="average", lr=2),
+        make_manifest("int4", optimizer="mean", lr=2),
         {
             ANNA: WeightedDelta(through_packet(fragment, anna_N, "int4"), tokens=(1,)),
             BEN: WeightedDelta(through_packet(fragment, ben_N, "int4"), tokens=(1,)),
@@ -137,8 +140,8 @@ def test_a_lone_delta_is_its_own_update_and_leaves_the_residual_for_later() -> N
     packet = encode_packet(fragment, vector(fragment.num_elements, seed=1), "int4")
     residual = encode_packet(fragment, vector(fragment.num_elements, seed=2), "int8")
     lone = WeightedDelta(decode_packet(packet, fragment), tokens=(1,), packet=packet)
-    manifest = make_manifest("int4", rule="average")
-    update = make_update(fragment, manifest, {ANNA: lone}, residual=residual)
+    manifest = make_manifest("int4", optimizer="mean")
+    update = unclipped_update(fragment, manifest, {ANNA: lone}, residual=residual)
     assert (update.packet, update.residual) == (packet, residual)
 
 
@@ -169,7 +172,7 @@ def test_an_update_is_dense_once_half_of_its_deltas_are(coarse: str) -> None:
             ANNA: WeightedDelta(through_packet(fragment, values_N, annas_codec), tokens=(1,)),
             BEN: WeightedDelta(through_packet(fragment, values_N, bens_codec), tokens=(1,)),
         }
-        update = make_update(fragment, make_manifest(coarse), deltas)
+        update = unclipped_update(fragment, make_manifest(coarse), deltas)
         return decode_packet(update.packet, fragment).codec
 
     assert codec_of_update(coarse, coarse) == coarse

@@ -3,29 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
 
 from decentra.config import Manifest
 from decentra.deltas.fragments.layout import Fragment
-from decentra.deltas.outer.clipping import Clipper
+from decentra.deltas.outer.clipping import Clipper, WeightedDelta
+from decentra.deltas.outer.encoding import EncodedUpdate
+from decentra.deltas.outer.optimizers import outer_optimizer_of
+from decentra.deltas.outer.round import Round, reduce_round
 from decentra.ids import PeerId
 from decentra.peer.reducing.merge import MergeJob, ReceivedDelta
+
+
+def round_of(manifest: Manifest, fragment: Fragment) -> Round:
+    """Returns a first round without epochs and without a limit."""
+    clipper = Clipper(fragment, manifest.outer.max_weight)
+    return Round(manifest, fragment, outer_optimizer_of(manifest), clipper)
 
 
 def job_of(
     manifest: Manifest, fragment: Fragment, deltas: Mapping[PeerId, ReceivedDelta]
 ) -> MergeJob:
-    """Returns the job of a first round without a limit, in which all trainers have sent."""
-    return MergeJob(
-        manifest=manifest,
-        fragment=fragment,
-        start=1,
-        reducer=PeerId("host"),
-        deltas=deltas,
-        trainers=tuple(deltas),
-        takes_turns=False,
-        limit=None,
-        residual=b"",
-        clipper=Clipper(fragment, manifest.outer.max_weight),
-        slices=None,
-        is_stopping=False,
-    )
+    return MergeJob(round_of(manifest, fragment), start=1, reducer=PeerId("host"), deltas=deltas)
+
+
+def unclipped_update(
+    fragment: Fragment, manifest: Manifest, deltas: Mapping[PeerId, WeightedDelta], **fields: Any
+) -> EncodedUpdate:
+    """Returns the update of deltas that count as they are, in a `Round` with these fields."""
+    outer = manifest.outer.model_copy(update={"clipping": False})
+    current = round_of(manifest.model_copy(update={"outer": outer}), fragment)
+    return reduce_round(replace(current, **fields), deltas).update

@@ -49,7 +49,7 @@ def test_a_finished_peer_sends_what_its_last_coarse_delta_left_out(codec: str) -
 
 
 def test_a_finished_peer_sends_the_rest_of_a_shortened_delta() -> None:
-    tracker = new_tracker("fp32", outer={"rule": "average"})
+    tracker = new_tracker("fp32", outer={"optimizer": "mean"})
     live_N = noise(0)
     weights_N = torch.zeros_like(live_N)
     for sequence_number, step_fraction in enumerate((0.25, 0.5, 1.0), start=1):

@@ -14,8 +14,9 @@ import torch
 
 from decentra.config import Manifest, parse_config
 from decentra.deltas.compression.packet import decode_packet, encode_packet
+from decentra.deltas.outer.round import SliceRound
 from decentra.ids import PeerId
-from decentra.peer.reducing.merge import MergeJob, ReceivedDelta, SliceRound, merge_all
+from decentra.peer.reducing.merge import MergeJob, ReceivedDelta, merge_all
 from decentra.protocol.messages import DeltaId
 from decentra.protocol.requests import DeltaHeader
 from decentra.storage.files import BlobStore
@@ -41,7 +42,7 @@ def job_with(deltas: list[torch.Tensor], **stop: int) -> MergeJob:
         "stop": stop,
         "sft": {"learning_rate": LR},
         "codec": {"name": "fp32"},
-        "outer": {"rule": "average", "lr": 2},
+        "outer": {"optimizer": "adaptive_sum" if "epochs" in stop else "mean", "lr": 2},
     }
     received = {}
     for index, delta_N in enumerate(deltas):
@@ -57,7 +58,9 @@ def merge(
     """Returns the update, and what is reported to count of each delta."""
     job = job_with(deltas, epochs=3)
     slices = SliceRound(dict(zip(job.deltas, steps, strict=True)), {unbounded}, 0.0, is_last=False)
-    (result,) = merge_all([replace(job, slices=slices)], BlobStore(folder))
+    (result,) = merge_all(
+        [replace(job, round=replace(job.round, bounds=slices))], BlobStore(folder)
+    )
     update_N = decode_packet(result.packet, FRAGMENT).dense()
     return update_N, [delta.kept for delta in result.report.included]
 
@@ -109,8 +112,6 @@ def test_a_damaged_delta_counts_as_nothing_and_holds_up_no_round(tmp_path: Path)
 
 def test_without_slices_a_late_delta_is_clipped_after_the_others_have_left(tmp_path: Path) -> None:
     first = job_with([delta_of(row) for row in range(4)], rounds=9)
-    late = replace(
-        job_with([1000 * delta_of(0)], rounds=9), clipper=first.clipper, is_stopping=True
-    )
+    late = replace(job_with([1000 * delta_of(0)], rounds=9), round=first.round)
     _, result = merge_all([first, late], BlobStore(tmp_path))
     assert decode_packet(result.packet, FRAGMENT).dense().norm() < 5 * delta_of(0).norm()

@@ -37,12 +37,25 @@ class Task:
     test: list[Row]
 
 
+def read_rows(name: str) -> list[Row]:
+    lines = (BANKING / f"{name}.jsonl").read_text(encoding="utf-8").splitlines()
+    return [json.loads(line) for line in lines]
+
+
+def desks_by_topic(*, has_more_rows: bool = False) -> dict[str, list[Row]]:
+    """Deals the desks' 510 rows, or else 3,000, so that each desk has intents of its own."""
+    names = (*DESKS, "more") if has_more_rows else DESKS
+    rows = [row for name in names for row in read_rows(name)]
+    topics = json.loads((BANKING / "topics.json").read_text())
+    return {desk: [row for row in rows if row["completion"] in own] for desk, own in topics.items()}
+
+
 def banking(scale: float) -> Task:
     """Three help desks sort their customers' messages into the same 30 intents."""
 
     def read(name: str) -> list[Row]:
-        lines = (BANKING / f"{name}.jsonl").read_text(encoding="utf-8").splitlines()
-        return [json.loads(line) for line in lines[: round(scale * len(lines))]]
+        rows = read_rows(name)
+        return rows[: round(scale * len(rows))]
 
     train = {desk: read(desk) for desk in DESKS}
     return Task(train, read("test"))

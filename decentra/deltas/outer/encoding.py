@@ -1,31 +1,9 @@
-"""The outer step of DiLoCo (arXiv 2311.08105, algorithm 1): a round's deltas become one update.
+"""Encodes an outer step within its limit, and chooses the codecs of deltas and updates. No I/O.
 
-Each trainer makes some inner steps, and sends its delta: its live weights minus the run's. With
-weights w_p that follow the peers' tokens and sum to 1, the fragment's reducer computes
+A lone delta that the outer optimizer leaves as it is becomes the update, byte for byte. Any other
+update is encoded, and its residual goes into the next one of that kind.
 
-    mean   = sum over p of w_p * delta_p
-    update = min(lr, 1 / max w_p) * mean
-
-So an outer learning rate of 1 gives the mean, a higher one approaches the sum, and no delta is
-applied more than once. In pretraining, `aggregation.stretch` goes between the two lines. DiLoCo has
-Nesterov momentum in its place, which did worse in our trials (tests/bench/LOG.md).
-
-In a round of slices (`protocol.roster`), a peer with more rows has a longer delta already, and a
-weighted mean would count its rows twice. Their deltas are added up, to about what one machine
-would have made of all rows. But if each has gone the whole of a common way, the sum overshoots. So,
-much as in Adasum (arXiv 2006.02924),
-
-    total  = sum over p of delta_p
-    update = min(1, lr * sum over p of |delta_p|^2 / |total|^2) * total
-
-Unrelated deltas count in full, and equal ones `lr` times together. Up to 2, that is stable.
-
-A lone delta that these rules leave as it is becomes the update, byte for byte. Any other update is
-encoded, and its residual goes into the next one of that kind.
-
-Only the reducer does this arithmetic. All other peers decode the update and add it.
-
-Shapes: N elements of a fragment, n of a part of it.
+Shapes: N elements of a fragment.
 """
 
 from __future__ import annotations
@@ -36,15 +14,14 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from decentra.config import Manifest, RunKind
+from decentra.config import Manifest
 from decentra.deltas.compression.codec import COARSE_CODECS, CODECS
 from decentra.deltas.compression.codec.block import BLOCK_ELEMENTS
-from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.fragments.magnitude import TOLERANCE, Magnitude
-from decentra.deltas.outer.aggregation import is_token_table, stretch
 from decentra.deltas.outer.clipping import WeightedDelta, magnitude_of
+from decentra.deltas.outer.orthogonal import is_token_table
 from decentra.ids import STATISTICS, PeerId
 
 # For running statistics: a variance that rounding makes negative would ruin the model.
@@ -74,24 +51,24 @@ class EncodedUpdate:
     residual: bytes = b""
 
 
-def make_update(
+def encode_update(
     fragment: Fragment,
     manifest: Manifest,
+    update_N: Tensor,
     deltas: Mapping[PeerId, WeightedDelta],
     *,
-    active_fraction: float = 1.0,
     residual: bytes = b"",
     step_fraction: float = 1.0,
     limit: Magnitude | None = None,
     is_last: bool = False,
 ) -> EncodedUpdate:
-    """Makes the outer step, and encodes it.
+    """Encodes an outer step.
 
     Args:
         fragment: The fragment that the deltas belong to.
-        manifest: The run, with its outer learning rate and codecs.
-        deltas: Each peer's delta and weight, in the order in which they are added.
-        active_fraction: If trainers take turns, the fraction of them whose turn it is.
+        manifest: The run, with its codecs.
+        update_N: The step, fp32. It is overwritten.
+        deltas: The deltas that it was made of.
         residual: The residual of the previous update, which is added to this one.
         step_fraction: The factor by which `Clipper` shortens the step.
         limit: The step is shortened further until the decoded update is within this.
@@ -100,7 +77,6 @@ def make_update(
     Raises:
         TrainingError: The step is not finite.
     """
-    update_N = _outer_step(fragment, manifest, deltas, active_fraction)
     lone, *others = deltas.values()
     is_lone = not others and bool(lone.packet) and torch.equal(update_N, lone.delta.dense())
     is_lone = is_lone and not (is_last and residual)
@@ -143,69 +119,6 @@ def make_update(
     tokens_by_part = zip(*(delta.tokens for delta in deltas.values()), strict=True)
     tokens = tuple(sum(part_tokens) for part_tokens in tokens_by_part)
     return EncodedUpdate(packet, tokens, magnitude, step_fraction, residual=residual)
-
-
-def _outer_step(
-    fragment: Fragment,
-    manifest: Manifest,
-    deltas: Mapping[PeerId, WeightedDelta],
-    active_fraction: float,
-) -> Tensor:
-    """Returns the step, fp32 [N]. Each expert of the fragment has weights of its own."""
-    outer = manifest.outer_optimizer_of(fragment.id)
-    is_stretched = outer.rule == "orthogonal" and manifest.kind is RunKind.RECIPE
-    parts_by_peer = {peer: parts_of(deltas[peer].delta, fragment) for peer in deltas}
-
-    step_N = torch.zeros(fragment.num_elements)
-    for index, (start, length) in enumerate(fragment.spans):
-        counted = {peer: delta for peer, delta in deltas.items() if delta.weight(index)}
-        if not counted:
-            continue
-        total_weight = sum(delta.weight(index) for delta in counted.values())
-        weights = {peer: delta.weight(index) / total_weight for peer, delta in counted.items()}
-        largest = max(weights.values())
-        parts = {peer: parts_by_peer[peer][index] for peer in counted}
-        step_n = step_N[start : start + length]
-
-        if not all(delta.fractions for delta in counted.values()):
-            for peer, part in parts.items():
-                part.add_to(step_n, weights[peer])
-            # This is min(lr, 1 / max w_p), so that no delta is applied more than once.
-            factor = active_fraction * outer.lr / max(1.0, outer.lr * largest)
-        else:
-            kept = {peer: delta.fractions[index] for peer, delta in counted.items()}
-            overlap = _add_up(step_n, parts, kept)
-            # `stretch` expects the length of a mean.
-            factor = outer.lr * largest if is_stretched else outer.lr / max(outer.lr, overlap)
-
-        if is_stretched:
-            # Kish's effective sample size: P for equal weights, 1 if one peer has all the weight.
-            num_effective_peers = 1 / sum(weight**2 for weight in weights.values())
-            stretch(fragment.parts[index], step_n, num_effective_peers)
-        if factor != 1:
-            step_n.mul_(factor)
-    return step_N
-
-
-def _add_up(
-    total_n: Tensor, deltas: Mapping[PeerId, DecodedPacket], fractions: Mapping[PeerId, float]
-) -> float:
-    """Adds a fraction of each delta to `total_n`, which is zero before.
-
-    Returns:
-        How much they overlap: 1 if they are orthogonal, and their number if they are equal.
-    """
-    sum_of_squares = 0.0
-    for peer, delta in deltas.items():
-        values_n = delta.dense()
-        total_n.add_(values_n, alpha=fractions[peer])
-        sum_of_squares += fractions[peer] ** 2 * float(values_n @ values_n)
-    return float(total_n @ total_n) / sum_of_squares if sum_of_squares else 1.0
-
-
-def parts_of(delta: DecodedPacket, fragment: Fragment) -> list[DecodedPacket]:
-    """Returns a delta for each expert of a fragment, or the whole one."""
-    return delta.split(fragment.spans) if len(fragment.parts) > 1 else [delta]
 
 
 def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = False) -> str:

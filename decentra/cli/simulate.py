@@ -1,0 +1,139 @@
+"""`decentra simulate`: prints what each peer would gain from a run, before anybody hosts it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from decentra.cli.app import (
+    ColumnsOpt,
+    JsonOpt,
+    SftOpt,
+    app,
+    configure_plain_logging,
+    disable_progress_bars,
+    parse_columns,
+    parse_sft_arguments,
+)
+from decentra.cli.join import BitsOpt
+from decentra.cli.output import print_json
+from decentra.data.files import check_locations
+from decentra.errors import ConfigError, DataError
+from decentra.runtime import activity
+
+if TYPE_CHECKING:
+    from decentra.simulation.partition import Partition
+
+MAX_PEERS = 200  # a split keeps a file open for each
+
+Locations = Mapping[str, str | Path]  # by the name of a peer
+
+
+@app.command()
+@activity.announce("simulating")
+def simulate(
+    run_dir: Annotated[Path, typer.Argument(metavar="RUN_DIR", help="from 'decentra init'")],
+    data: Annotated[
+        list[str],
+        typer.Option(help="one peer's data, as for 'join', whose name is the file's; repeatable"),
+    ],
+    test: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="rows to score on: once for all peers, or once for each --data; "
+            "default: the rows that peers hold out"
+        ),
+    ] = None,
+    split: Annotated[
+        int | None,
+        typer.Option(min=2, max=MAX_PEERS, help="deal one --data and --test to so many peers"),
+    ] = None,
+    by: Annotated[
+        str | None,
+        typer.Option(help="with --split: one peer gets all rows with a value of this column"),
+    ] = None,
+    dirichlet: Annotated[
+        float | None,
+        typer.Option(help="with --by: spread each value over the peers; 0.1 is uneven, 100 even"),
+    ] = None,
+    columns: ColumnsOpt = None,
+    seeds: Annotated[int, typer.Option(min=1, help="how many orders of the rows to try")] = 1,
+    arms: Annotated[str, typer.Option(help="what to train")] = "together,pooled,alone",
+    upload: Annotated[
+        str | None,
+        typer.Option(help="the uplink for which times are computed; default: the run's"),
+    ] = None,
+    device: Annotated[str, typer.Option(help="auto, cpu, mps, cuda or cuda:N")] = "auto",
+    bits: BitsOpt = None,
+    sft: SftOpt = None,
+    as_json: JsonOpt = False,
+) -> None:
+    """Try a run on this machine: each peer alone, all together, and all data pooled.
+
+    After an interruption, the same command goes on with the arms that are left.
+
+    Example: decentra simulate my-run --data anna.csv --data ben.csv --test test.csv
+    """
+    from decentra.config import PeerConfig, parse_config
+
+    test = test or []
+    if split is None and (by is not None or dirichlet is not None):
+        raise ConfigError("--by and --dirichlet need --split, the number of peers")
+    if (split is None) == (len(data) == 1):
+        raise ConfigError("expected --data for each of several peers, or one --data with --split N")
+    if len(test) not in (0, 1, len(data)):
+        raise ConfigError(
+            f"expected --test once, or once for each --data; got it {len(test)} times"
+        )
+    check_locations([*data, *test])
+    peer = parse_config(PeerConfig, {"device": device, "bits": bits, "up": upload}, "simulate")
+    configure_plain_logging()
+    with activity.step(activity.LOADING_LIBRARIES):
+        from decentra.simulation.partition import Partition
+        from decentra.simulation.recipe import CommonOptions, simulate_recipe
+    disable_progress_bars()
+    options = CommonOptions(
+        parse_columns(columns), parse_sft_arguments(sft), peer.device, peer.bits
+    )
+
+    with TemporaryDirectory(prefix="decentra-") as scratch:
+        if split is None:
+            peer_data, test_data = _name_peers(data, test)
+        else:
+            peer_data, test_data = _deal(Partition(split, by, dirichlet), data, test, Path(scratch))
+        report = simulate_recipe(
+            run_dir, peer_data, test_data, options, wanted_arms=arms.split(","), num_seeds=seeds
+        )
+    report = replace(report, uplink=upload or report.uplink)
+    if as_json:
+        print_json({"ok": True, **report.to_json()})
+    else:
+        print(report)
+
+
+def _name_peers(data: Sequence[str], test: Sequence[str]) -> tuple[Locations, Locations]:
+    from decentra.simulation.report import EVERYBODY
+
+    names = [Path(os.path.abspath(location)).stem for location in data]
+    if len(set(names)) < len(names):  # as in anna/train.csv and ben/train.csv
+        names = [f"{name}-{number}" for number, name in enumerate(names, start=1)]
+    test_names = [EVERYBODY] if len(test) == 1 else names[: len(test)]
+    return dict(zip(names, data, strict=True)), dict(zip(test_names, test, strict=True))
+
+
+def _deal(
+    partition: Partition, data: Sequence[str], test: Sequence[str], folder: Path
+) -> tuple[Locations, Locations]:
+    peer_data = partition.write(data[0], folder / "train")
+    if len(peer_data) < len(partition.names):
+        raise DataError(
+            f"only {len(peer_data)} of {len(partition.names)} peers get rows of {data[0]}; "
+            "split it among fewer"
+        )
+    return peer_data, partition.write(test[0], folder / "test") if test else {}

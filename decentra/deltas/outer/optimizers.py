@@ -1,0 +1,213 @@
+"""Outer optimizers: each turns the deltas of a round into one step. No clock, no randomness.
+
+The manifest names one. Other packages add theirs as entry points of `ENTRY_POINT_GROUP`, as
+peers/outer_median does. Only the reducer runs it; all other peers add the update that it made.
+
+Shapes: n elements of a part of a fragment, S state vectors.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass
+from importlib.metadata import entry_points
+from typing import ClassVar
+
+import torch
+from pydantic import Field
+from torch import Tensor
+
+from decentra.config import Manifest, parse_config
+from decentra.config.sections import FrozenConfig
+from decentra.deltas.compression.decoded import DecodedPacket
+from decentra.deltas.fragments.layout import Fragment
+from decentra.deltas.outer.orthogonal import stretch
+from decentra.errors import ConfigError
+
+ENTRY_POINT_GROUP = "decentra.outer_optimizers"
+
+
+@dataclass(frozen=True)
+class PeerDelta:
+    """One peer's live weights minus the run's, after clipping.
+
+    Attributes:
+        sent: The delta as the peer sent it.
+        weight: Its share of the round's tokens, or with epochs of the steps. All sum to 1.
+            Without epochs, clipping lowers this.
+        kept: The factor that is left of the delta. With epochs, clipping lowers this.
+    """
+
+    sent: DecodedPacket
+    weight: float
+    kept: float = 1.0
+
+    def values(self) -> Tensor:
+        """Returns the clipped delta as a new tensor, fp32 [n]."""
+        return self.sent.dense() * self.kept
+
+
+class OuterOptimizer(FrozenConfig):
+    """The base class. Fields of a subclass are the run's `outer.options`.
+
+    Attributes:
+        lr: The run's `outer.lr`.
+        num_state_vectors: S, such as 1 for a momentum.
+        needs_epochs: It ignores `PeerDelta.weight`, so only a run with epochs bounds its deltas.
+    """
+
+    num_state_vectors: ClassVar[int] = 0
+    needs_epochs: ClassVar[bool] = False
+
+    lr: float = 1.0
+
+    @abstractmethod
+    def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
+        """Returns what is added to the weights, fp32 [n].
+
+        Args:
+            part: A fragment, or one expert of it. `flatten.slot_views` gives its tensors.
+            deltas: At least one.
+            state_Sn: The part's state, fp32 and zero at first. Change it in place.
+        """
+
+
+class Mean(OuterOptimizer):
+    """The weighted mean; with `lr` 1 it is FedAvg (arXiv 1602.05629, algorithm 1).
+
+        step = min(lr, 1 / max w_p) * sum over p of w_p * delta_p
+
+    A higher rate approaches the sum, and no delta is applied more than once.
+    """
+
+    def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
+        largest = max(delta.weight for delta in deltas)
+        return weighted_mean(part, deltas).mul_(self.lr / max(1.0, self.lr * largest))
+
+
+class AdaptiveSum(OuterOptimizer):
+    """The sum, shortened where deltas say the same, much as in Adasum (arXiv 2006.02924).
+
+        total = sum over p of delta_p
+        step  = min(1, lr * sum over p of |delta_p|^2 / |total|^2) * total
+
+    With epochs a peer with more rows has a longer delta, so a weighted mean counts its rows twice.
+    The sum is about what one machine makes of all rows, but it overshoots if each peer has gone the
+    whole of a common way. Here unrelated deltas count in full, and equal ones `lr` times together.
+    """
+
+    needs_epochs = True
+
+    lr: float = 2.0
+
+    def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
+        total_n = torch.zeros(part.num_elements)
+        sum_of_squares = 0.0
+        for delta in deltas:
+            values_n = delta.values()
+            total_n.add_(values_n)
+            sum_of_squares += float(values_n @ values_n)
+        overlap = float(total_n @ total_n) / sum_of_squares if sum_of_squares else 1.0
+        return total_n.mul_(self.lr / max(self.lr, overlap))
+
+
+class Nesterov(OuterOptimizer):
+    """DiLoCo's SGD with Nesterov momentum, and its defaults (arXiv 2311.08105, algorithm 1).
+
+        velocity = momentum * velocity + mean
+        step     = lr * (mean + momentum * velocity)
+
+    The weighted mean of the deltas is the outer gradient with the opposite sign.
+    """
+
+    num_state_vectors = 1
+
+    lr: float = 0.7
+    momentum: float = Field(0.9, ge=0, lt=1)
+
+    def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
+        mean_n = weighted_mean(part, deltas)
+        velocity_n = state_Sn[0].mul_(self.momentum).add_(mean_n)
+        return mean_n.add_(velocity_n, alpha=self.momentum).mul_(self.lr)
+
+
+class Orthogonal(OuterOptimizer):
+    """The weighted mean, lengthened and orthogonalised by `orthogonal.stretch`; for pretraining.
+
+    That already adds up the progress of the peers, so `lr` is at most 1.
+    """
+
+    lr: float = Field(1.0, le=1)
+
+    def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
+        step_n = self._combine(part, deltas)
+        # Kish's effective sample size: P for equal weights, 1 if one peer has all the weight.
+        num_effective_peers = 1 / sum(delta.weight**2 for delta in deltas)
+        stretch(part, step_n, num_effective_peers)
+        return step_n.mul_(self.lr)
+
+    def _combine(self, part: Fragment, deltas: Sequence[PeerDelta]) -> Tensor:
+        return weighted_mean(part, deltas)
+
+
+class OrthogonalSum(Orthogonal):
+    """`Orthogonal` for runs with epochs. It takes the sum, at the length of a mean."""
+
+    needs_epochs = True
+
+    def _combine(self, part: Fragment, deltas: Sequence[PeerDelta]) -> Tensor:
+        largest = max(delta.weight for delta in deltas)
+        return weighted_mean(part, [PeerDelta(delta.sent, largest, delta.kept) for delta in deltas])
+
+
+BUILT_IN: dict[str, type[OuterOptimizer]] = {
+    "mean": Mean,
+    "adaptive_sum": AdaptiveSum,
+    "nesterov": Nesterov,
+    "orthogonal": Orthogonal,
+    "orthogonal_sum": OrthogonalSum,
+}
+
+
+def weighted_mean(part: Fragment, deltas: Sequence[PeerDelta]) -> Tensor:
+    """Returns the mean of the clipped deltas, fp32 [n]. One delta at a time is decoded."""
+    mean_n = torch.zeros(part.num_elements)
+    for delta in deltas:
+        delta.sent.add_to(mean_n, delta.weight * delta.kept)
+    return mean_n
+
+
+def outer_optimizer_of(manifest: Manifest) -> OuterOptimizer:
+    """Returns the outer optimizer that a run names.
+
+    Raises:
+        ConfigError: It is not installed, lacks one of the options, or does not fit the budget.
+    """
+    outer = manifest.outer
+    kind = BUILT_IN.get(outer.optimizer) or _load_installed(outer.optimizer)
+    if kind.needs_epochs and not manifest.has_slices:
+        raise ConfigError(
+            f"outer.optimizer={outer.optimizer} is for runs with epochs; give this run epochs, "
+            "or take mean, nesterov or orthogonal"
+        )
+    rate = {} if outer.lr is None else {"lr": outer.lr}
+    return parse_config(kind, {**outer.options, **rate}, f"outer.optimizer={outer.optimizer}")
+
+
+def _load_installed(name: str) -> type[OuterOptimizer]:
+    """The name may come from a hostile organiser, so it is never taken as a path to import."""
+    installed = entry_points(group=ENTRY_POINT_GROUP)
+    if name not in installed.names:
+        raise ConfigError(
+            f"outer.optimizer: expected one of {', '.join([*BUILT_IN, *sorted(installed.names)])}, "
+            f"got {name}. If another package has it, install that on the host's machine"
+        )
+    entry_point = installed[name]
+    try:
+        kind = entry_point.load()
+    except (ImportError, AttributeError) as error:
+        raise ConfigError(f"outer.optimizer={name}: {error}; install its package again") from None
+    if not isinstance(kind, type) or not issubclass(kind, OuterOptimizer):
+        raise ConfigError(f"expected a subclass of OuterOptimizer, got {entry_point.value}")
+    return kind

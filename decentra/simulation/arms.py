@@ -1,0 +1,209 @@
+"""Trains the arms of a comparison: all peers together, their data pooled, and each peer alone.
+
+Pooled and alone are one machine with the run's inner optimizer and all experts, without rounds.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+import torch
+from pydantic import ValidationError
+from tqdm import tqdm
+
+from decentra.config import Manifest
+from decentra.deltas.outer.optimizers import OuterOptimizer
+from decentra.errors import ConfigError, IntegrityError
+from decentra.ids import Digest, digest_of, peer_seed
+from decentra.runs.run_dir import RunDir
+from decentra.runtime import activity
+from decentra.simulation.report import ARMS, ArmResult, Metrics, SimulationReport
+from decentra.simulation.swarm import CommonModel, Costs, Learner, SimulatedSwarm, Weights
+from decentra.storage.files import BlobStore, Folder
+from decentra.storage.fragment_store import decode_weights
+
+PROGRESS_INTERVAL_S = 2.0
+
+
+@dataclass(frozen=True)
+class Experiment:
+    """A run, its model, and its peers' data.
+
+    Attributes:
+        manifest: The run.
+        model: The model that all arms use.
+        initial_weights: The weights that each arm begins with.
+        peers: The peers' names.
+        make_learner: Returns a new loop over the rows of some peers, in the order of a seed.
+        evaluate: Scores the model on each peer's test rows, and under `report.EVERYBODY` on all.
+        optimizer: Replaces the run's outer optimizer.
+    """
+
+    manifest: Manifest
+    model: CommonModel
+    initial_weights: Weights
+    peers: Sequence[str]
+    make_learner: Callable[[Sequence[str], int], Learner]
+    evaluate: Callable[[], Mapping[str, Metrics]]
+    optimizer: OuterOptimizer | None = None
+
+
+def run_arms(
+    experiment: Experiment, arms: Collection[str], num_seeds: int, folder: Path | None = None
+) -> SimulationReport:
+    """Trains and scores some arms, with a progress bar for each on stderr.
+
+    Args:
+        experiment: What to train.
+        arms: Some of `ARMS`.
+        num_seeds: Each seed is another order of the rows. The first is that of the real run.
+        folder: Finished arms are stored here, and those that it has are not trained again.
+
+    Raises:
+        ConfigError: An arm is unknown.
+        TrainingError: The training has diverged.
+    """
+    check_arms(arms, num_seeds)
+    jobs = [(arm, "") for arm in ARMS if arm in arms and arm != "alone"]
+    if "alone" in arms:
+        jobs += [("alone", peer) for peer in experiment.peers]
+    results = []
+    for seed in range(num_seeds):
+        for arm, peer in jobs:
+            train = partial(run_arm, experiment, arm, seed, peer)
+            label = _label(arm, seed, peer)
+            results.append(train() if folder is None else _stored(Folder(folder), label, train))
+    return SimulationReport(experiment.peers, results, experiment.manifest.rounds.up)
+
+
+def run_arm(experiment: Experiment, arm: str, seed: int, peer: str = "") -> ArmResult:
+    """Trains and scores one arm, whose weights stay in the model. `peer` is for the arm "alone"."""
+    run_seed = experiment.manifest.seed + seed
+    torch.manual_seed(run_seed)
+    experiment.model.load(experiment.initial_weights)
+    owners: Mapping[str, Sequence[str]] = {name: [name] for name in experiment.peers}
+    if arm != "together":
+        owners = {peer: [peer]} if arm == "alone" else {arm: experiment.peers}
+    learners = {}
+    for name, peers in owners.items():
+        learners[name] = experiment.make_learner(peers, peer_seed(run_seed, name))
+
+    began_at = time.perf_counter()
+    bar = tqdm(
+        desc=_label(arm, seed, peer),
+        total=sum(learner.num_steps for learner in learners.values()),
+        unit=" steps",
+        mininterval=PROGRESS_INTERVAL_S,
+    )
+    with activity.pause(), bar:
+        learners = {name: _counting(learner, bar.update) for name, learner in learners.items()}
+        if arm == "together":
+            costs, coverage = _train_together(experiment, learners)
+        else:
+            costs = _train_on_one_machine(*learners.values())
+            coverage = {}
+    return ArmResult(
+        arm=arm,
+        peer=peer,
+        seed=seed,
+        duration_s=time.perf_counter() - began_at,
+        costs=costs,
+        coverage=coverage,
+        metrics=experiment.evaluate(),
+    )
+
+
+def _train_together(
+    experiment: Experiment, learners: Mapping[str, Learner]
+) -> tuple[Costs, dict[str, float]]:
+    swarm = SimulatedSwarm(
+        experiment.manifest,
+        experiment.model,
+        experiment.initial_weights,
+        learners,
+        optimizer=experiment.optimizer,
+    )
+    swarm.run()
+    return swarm.costs, swarm.coverage() if experiment.manifest.has_slices else {}
+
+
+def _train_on_one_machine(learner: Learner) -> Costs:
+    began_at = time.perf_counter()
+    for number in range(learner.num_steps):
+        learner.step(number)
+    return Costs(training_s=time.perf_counter() - began_at)
+
+
+def _counting(learner: Learner, count: Callable[[], object]) -> Learner:
+    def step(number: int) -> None:
+        learner.step(number)
+        count()
+
+    return replace(learner, step=step)
+
+
+def _label(arm: str, seed: int, peer: str) -> str:
+    return f"{peer} {arm}, seed {seed}".strip()
+
+
+def _stored(folder: Folder, label: str, train: Callable[[], ArmResult]) -> ArmResult:
+    name = f"{digest_of(label.encode())[:16]}.json"
+    try:
+        result = ArmResult.model_validate_json(folder.read(name) or b"")
+    except ValidationError:
+        result = train()
+        folder.replace(name, result.model_dump_json().encode())
+    else:
+        activity.print_line(f"{label}: finished earlier; to repeat it, delete {folder.root}")
+    return result
+
+
+# ---------------------------------------------------------------- the run
+
+
+def check_arms(arms: Collection[str], num_seeds: int) -> None:
+    """Raises ConfigError unless there is something to train."""
+    if not arms or not set(arms) <= set(ARMS):
+        raise ConfigError(f"arms: expected some of {', '.join(ARMS)}, got {list(arms)!r:.80}")
+    if num_seeds < 1:
+        raise ConfigError(f"expected at least one seed, got {num_seeds}")
+
+
+def check_budget(manifest: Manifest) -> None:
+    """Raises ConfigError unless the run's budget says how many rounds it has."""
+    stop = manifest.stop
+    if not manifest.has_slices and (stop.rounds is None or stop.tokens is not None):
+        raise ConfigError(
+            f"expected a run with a budget of epochs or rounds, and '{manifest.name}' has another; "
+            "create one with 'init --rounds N', or with Swarm.create(..., rounds=N)"
+        )
+
+
+def count_steps(manifest: Manifest, num_peers: int, steps_of_epochs: int) -> int:
+    """Returns the steps of a machine that stands for some peers, under the run's budget."""
+    if manifest.has_slices:
+        return steps_of_epochs
+    return num_peers * manifest.stop.num_slices * manifest.rounds.inner_steps
+
+
+def read_initial_weights(run: RunDir, manifest: Manifest) -> Weights:
+    """Returns the weights that a run begins with. Raises IntegrityError for a damaged folder."""
+    weights = {}
+    for fragment in run.layout(manifest).fragments:
+        blob = read_initial_blob(run, manifest.initial_checkpoint[fragment.id])
+        weights[fragment.id] = decode_weights(fragment, blob)
+    return weights
+
+
+def read_initial_blob(run: RunDir, digest: Digest) -> bytes:
+    """Returns a file that `decentra init` wrote. Raises IntegrityError for a damaged folder."""
+    blob = BlobStore(run.initial_checkpoint).read(digest)
+    if blob is None:
+        raise IntegrityError(
+            f"{run.initial_checkpoint / digest} is missing or damaged; create the run again"
+        )
+    return blob

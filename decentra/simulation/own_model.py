@@ -1,0 +1,134 @@
+"""`decentra.simulate`: compares alone, together and pooled for any PyTorch model."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import chain, repeat
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import ConcatDataset, DataLoader, Dataset
+
+from decentra.deltas.outer.optimizers import OuterOptimizer
+from decentra.errors import ConfigError
+from decentra.runs.run_dir import RunDir
+from decentra.simulation.arms import (
+    Experiment,
+    check_budget,
+    count_steps,
+    read_initial_weights,
+    run_arms,
+)
+from decentra.simulation.report import ARMS, EVERYBODY, Metrics, SimulationReport
+from decentra.simulation.swarm import CommonModel, Learner
+from decentra.swarm.counting import length_of
+
+
+def simulate(
+    run: str | Path,
+    model: nn.Module,
+    train: Mapping[str, Dataset[Any]],
+    test: Mapping[str, Dataset[Any]],
+    *,
+    optimizer: Callable[[Iterable[Tensor]], Optimizer],
+    loss: Callable[[nn.Module, Any], Tensor],
+    evaluate: Callable[[nn.Module, DataLoader[Any]], Metrics],
+    epochs: float | None = None,
+    batch_size: int = 32,
+    collate_fn: Callable[[list[Any]], Any] | None = None,
+    outer_optimizer: OuterOptimizer | None = None,
+    arms: Collection[str] = ARMS,
+    num_seeds: int = 1,
+    results: str | Path | None = None,
+) -> SimulationReport:
+    """Trains a model alone, together and on pooled data, in this process.
+
+    The peers take turns on `model`, which ends with the weights of the last arm. For another kind
+    of loop, give a `simulation.arms.Experiment` to `run_arms`.
+
+    Args:
+        run: A folder from `Swarm.create(folder, model, rounds=N)`. It stays as it is.
+        model: The model that the run was created with.
+        train: Each peer's rows, by its name.
+        test: Other rows of some or all of these peers.
+        optimizer: Makes a peer's inner optimizer for the model's parameters.
+        loss: Returns the model's loss on a batch.
+        evaluate: Returns the model's metrics on test rows, such as `{"accuracy": 0.9}`.
+        epochs: The passes of each peer over its rows; default: the run's.
+        batch_size: The rows of a step.
+        collate_fn: As for a `DataLoader`.
+        outer_optimizer: Replaces the run's. It need not be installed.
+        arms: Some of "together", "pooled" and "alone".
+        num_seeds: Each seed is another order of the rows.
+        results: A folder for finished arms, which a later call does not train again. Take another
+            one if you change the data or the code.
+
+    Returns:
+        The report, which you can print.
+
+    Raises:
+        ConfigError: The run has no number of rounds, or the model or the data do not fit it.
+        TrainingError: The training has diverged.
+    """
+    run_dir = RunDir(Path(run))
+    manifest = run_dir.manifest()
+    check_budget(manifest)
+    _check_data(train, test)
+    if epochs is not None and not (manifest.has_slices and 0 < epochs < math.inf):
+        raise ConfigError(
+            f"epochs={epochs}: expected a positive number, and a run from "
+            "Swarm.create(..., rounds=N)"
+        )
+    num_epochs = epochs or manifest.stop.epochs or 1
+
+    def make_learner(peers: Sequence[str], seed: int) -> Learner:
+        loader: DataLoader[Any] = DataLoader(
+            ConcatDataset([train[peer] for peer in peers]),
+            batch_size,
+            shuffle=True,
+            collate_fn=collate_fn,
+            generator=torch.Generator().manual_seed(seed),
+        )
+        batches = chain.from_iterable(repeat(loader))
+        inner_optimizer = optimizer(model.parameters())
+
+        def step(_number: int) -> None:
+            model.train()
+            model.zero_grad()
+            torch.autograd.backward(loss(model, next(batches)))
+            inner_optimizer.step()
+
+        return Learner(step, count_steps(manifest, len(peers), math.ceil(num_epochs * len(loader))))
+
+    @torch.no_grad()
+    def evaluate_all() -> dict[str, Metrics]:
+        model.eval()
+        metrics: dict[str, Metrics] = {}
+        for name, rows in {**test, EVERYBODY: ConcatDataset(test.values())}.items():
+            values = evaluate(model, DataLoader(rows, batch_size, collate_fn=collate_fn))
+            metrics[name] = {key: float(value) for key, value in values.items()}
+        return metrics
+
+    experiment = Experiment(
+        manifest=manifest,
+        model=CommonModel(model, run_dir.layout(manifest)),
+        initial_weights=read_initial_weights(run_dir, manifest),
+        peers=list(train),
+        make_learner=make_learner,
+        evaluate=evaluate_all,
+        optimizer=outer_optimizer,
+    )
+    folder = None if results is None else Path(results) / manifest.run_id()[:16]
+    return run_arms(experiment, arms, num_seeds, folder)
+
+
+def _check_data(train: Mapping[str, Dataset[Any]], test: Mapping[str, Dataset[Any]]) -> None:
+    if not test or not test.keys() <= train.keys():
+        raise ConfigError(f"test: expected rows of some of {list(train)}, got {list(test)}")
+    for name, rows in [*train.items(), *test.items()]:
+        if not length_of(rows):
+            raise ConfigError(f"{name}: expected a data set with a length and at least one row")

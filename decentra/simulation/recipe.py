@@ -1,0 +1,246 @@
+"""Gives a simulation the model, the rows and the training steps of `decentra join`."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import datasets
+import torch
+from accelerate.optimizer import AcceleratedOptimizer
+from blake3 import blake3
+from transformers.integrations.neftune import activate_neftune
+from trl import SFTConfig
+
+from decentra import __version__
+from decentra.config import ColumnMap, RunKind
+from decentra.errors import ConfigError, DataError
+from decentra.models.hf.auxiliary_files import files_to_fetch
+from decentra.runs.cache import run_state_dir
+from decentra.runs.loading import mapping_out_of_memory
+from decentra.runs.run_dir import RunDir
+from decentra.runtime import activity
+from decentra.runtime.system import create_private_dir
+from decentra.simulation import arms
+from decentra.simulation.report import EVERYBODY, Metrics, SimulationReport
+from decentra.simulation.swarm import CommonModel, Learner
+from decentra.tools.evaluation.rows import EvalRows, open_eval_rows, store_eval_rows
+from decentra.tools.evaluation.scores import Scores
+from decentra.tools.evaluation.scoring import score_rows
+from decentra.train.run import Run
+from decentra.train.schedule import DEFAULT_SCHEDULER, Schedule
+from decentra.train.trainer import PretrainingTrainer, SwarmTrainer, shuffled_rows
+
+
+@dataclass(frozen=True)
+class CommonOptions:
+    """The options of `decentra join` that all simulated peers have."""
+
+    columns: ColumnMap | None = None
+    sft: Mapping[str, Any] = field(default_factory=dict)
+    device: str = "auto"
+    bits: int | None = None
+
+
+def simulate_recipe(
+    run_dir: Path,
+    data: Mapping[str, str | Path],
+    test: Mapping[str, str | Path],
+    options: CommonOptions,
+    *,
+    wanted_arms: Sequence[str],
+    num_seeds: int,
+) -> SimulationReport:
+    """Simulates a run of `decentra init`. Arms that this machine has finished are not repeated.
+
+    Args:
+        run_dir: The run's folder, which stays as it is.
+        data: Each peer's data, by its name.
+        test: The test data of each peer, or of `EVERYBODY`. Without any, the held-out rows serve.
+        options: How the peers read and train.
+        wanted_arms: See `run_arms`.
+        num_seeds: See `run_arms`.
+
+    Raises:
+        ConfigError: The run cannot be simulated, or its model does not fit this machine.
+        DataError: Some data cannot be read, or there are no test rows.
+        TrainingError: The training has diverged.
+    """
+    arms.check_arms(wanted_arms, num_seeds)
+    with ExitStack() as stack:
+        run = stack.enter_context(open_run(run_dir))
+        rows = {}
+        test_rows = {}
+        for name, location in data.items():
+            prepared = run.prepare_rows([location], options.sft, options.columns)
+            num_held_out = len(prepared.held_out or ())
+            activity.print_line(f"{name}: {num_held_out} held out; {prepared.report}")
+            rows[name] = prepared.train
+            if num_held_out and not test:
+                held_out = store_eval_rows(prepared.held_out, prepared.report)
+                test_rows[name] = stack.enter_context(held_out)
+        for name, location in test.items():
+            test_rows[name] = stack.enter_context(open_test_rows(run, location, options))
+            activity.print_line(f"test rows of {Path(location).name}: {test_rows[name].report}")
+        if not test_rows:
+            raise DataError("no peer has enough rows to hold any out; give test rows with --test")
+
+        key = _digest_of_inputs(options, rows, test_rows)
+        results = run_state_dir(run.manifest.run_id()) / "simulations" / key
+        trainer = make_common_trainer(run, rows, options)
+        experiment = make_experiment(RunDir(run_dir), trainer, rows, test_rows)
+        assert trainer.plan is not None
+        with mapping_out_of_memory(trainer.plan):
+            return arms.run_arms(experiment, wanted_arms, num_seeds, results)
+
+
+@contextmanager
+def open_run(run_dir: Path) -> Iterator[Run]:
+    """Yields a run as a peer would fetch it. It needs no host. Raises as `simulate_recipe` does."""
+    source = RunDir(run_dir)
+    manifest = source.manifest()
+    if manifest.kind is RunKind.CUSTOM:
+        raise ConfigError(
+            f"the peers of run '{manifest.name}' bring their own model: "
+            "call decentra.simulate from Python"
+        )
+    arms.check_budget(manifest)
+    state_dir = run_state_dir(manifest.run_id())
+    create_private_dir(state_dir)
+    with TemporaryDirectory(dir=state_dir) as scratch:
+        folder = Path(scratch) / "model"
+        for name in files_to_fetch(manifest):
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            with (folder / name).open("wb") as file:
+                for digest in manifest.files[name]:
+                    file.write(arms.read_initial_blob(source, digest))
+        yield Run(folder, manifest, trust_tokenizer=True)  # nothing leaves this machine
+
+
+@contextmanager
+def open_test_rows(run: Run, location: str | Path, options: CommonOptions) -> Iterator[EvalRows]:
+    """Yields rows that are encoded as the peers encode theirs."""
+    encoder = run.row_encoder(options.sft)
+    window_tokens = encoder.max_length or run.manifest.max_length
+    with open_eval_rows([location], options.columns, encoder, window_tokens) as rows:
+        yield rows
+
+
+def make_common_trainer(
+    run: Run, rows: Mapping[str, datasets.Dataset], options: CommonOptions
+) -> SwarmTrainer:
+    """Loads the model, and returns the trainer whose single steps all peers use."""
+    if own_budget := options.sft.keys() & {"max_steps", "num_train_epochs", "seed", "data_seed"}:
+        raise ConfigError(f"--sft {min(own_budget)}: the run and --seeds set this; leave it out")
+    all_rows = datasets.concatenate_datasets(list(rows.values()))
+    plan = run.plan(
+        all_rows,
+        options.sft,
+        device=options.device,
+        bits=options.bits,
+        num_experts=run.manifest.model.num_experts,
+    )
+    arguments = {"lr_scheduler_type": DEFAULT_SCHEDULER} | run.arguments(
+        all_rows, options.sft, plan
+    )
+    trainer_class = PretrainingTrainer if run.manifest.has_pretraining_loss else SwarmTrainer
+    trainer = trainer_class(
+        model=run.model(plan=plan),
+        args=SFTConfig(**arguments),
+        train_dataset=all_rows,
+        processing_class=run.tokenizer(),
+        run=run,
+        plan=plan,
+    )
+    # `Trainer.train` would do this before its first step.
+    args = trainer.args
+    if args.activation_checkpointing:
+        trainer.model.activation_checkpointing_enable()
+    if args.neftune_noise_alpha is not None:
+        activate_neftune(trainer.model, args.neftune_noise_alpha)
+    trainer.accelerator.prepare_model(trainer.model)
+    trainer.current_gradient_accumulation_steps = args.gradient_accumulation_steps
+    return trainer
+
+
+def make_experiment(
+    run: RunDir,
+    trainer: SwarmTrainer,
+    rows: Mapping[str, datasets.Dataset],
+    test_rows: Mapping[str, EvalRows],
+) -> arms.Experiment:
+    """Returns the experiment for peers with these prepared rows."""
+    manifest = trainer.manifest
+    return arms.Experiment(
+        manifest=manifest,
+        model=CommonModel(trainer.model, run.layout(manifest)),
+        initial_weights=arms.read_initial_weights(run, manifest),
+        peers=list(rows),
+        make_learner=partial(_make_learner, trainer, rows),
+        evaluate=partial(_evaluate, trainer.model, test_rows),
+    )
+
+
+def _make_learner(
+    trainer: SwarmTrainer, rows: Mapping[str, datasets.Dataset], peers: Sequence[str], seed: int
+) -> Learner:
+    args = trainer.args
+    own_rows = datasets.concatenate_datasets([rows[peer] for peer in peers])
+    steps_of_epochs = math.ceil(args.num_train_epochs * trainer.count_epoch_steps(len(own_rows)))
+    num_steps = arms.count_steps(trainer.manifest, len(peers), steps_of_epochs)
+    batches = trainer.collate(shuffled_rows(own_rows, seed, first_row=0))
+    schedule = Schedule(args.to_dict())
+    trainer.optimizer = None
+    optimizer = AcceleratedOptimizer(trainer.create_optimizer(), scaler=trainer.accelerator.scaler)
+    parameters = [parameter for parameter in trainer.model.parameters() if parameter.requires_grad]
+
+    def step(number: int) -> None:
+        num_batches = args.gradient_accumulation_steps
+        micro_batches, num_labels = trainer.get_batch_samples(batches, num_batches, args.device)
+        for batch in micro_batches:
+            trainer.training_step(trainer.model, batch, num_labels)
+        if args.max_grad_norm > 0:
+            trainer.accelerator.unscale_gradients(optimizer)
+            torch.nn.utils.clip_grad_norm_(parameters, args.max_grad_norm)
+        for group in optimizer.param_groups:
+            group["lr"] = args.learning_rate * schedule.factor(number, number / num_steps)
+        optimizer.step()
+        optimizer.zero_grad()
+
+    return Learner(step, num_steps)
+
+
+def _evaluate(model: torch.nn.Module, test_rows: Mapping[str, EvalRows]) -> dict[str, Metrics]:
+    model.eval()
+    scores = {
+        name: score_rows(lambda _: model, rows, "scoring") for name, rows in test_rows.items()
+    }
+    scores[EVERYBODY] = Scores.concatenate(list(scores.values()))
+    return {name: metrics_of(each) for name, each in scores.items()}
+
+
+def metrics_of(scores: Scores) -> Metrics:
+    """Returns the loss in nats per token and, for rows with answers, the fraction of right ones."""
+    metrics = {"loss": scores.loss.value}
+    if scores.exact_match is not None:
+        metrics["exact_match"] = scores.exact_match.value
+    return metrics
+
+
+def _digest_of_inputs(
+    options: CommonOptions, rows: Mapping[str, datasets.Dataset], test_rows: Mapping[str, EvalRows]
+) -> str:
+    """Stored results are only taken for the same tokens, whatever their files are called."""
+    digest = blake3(f"{__version__} {options}".encode())
+    for name, sequences in [*rows.items(), *test_rows.items()]:
+        digest.update(json.dumps(name).encode())
+        for sequence in sequences:
+            digest.update(repr(sequence).encode())
+    return digest.hexdigest()[:16]

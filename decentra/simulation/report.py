@@ -1,0 +1,165 @@
+"""The results of a simulation, as JSON and as text. No I/O."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean, stdev
+from typing import Any
+
+from pydantic import BaseModel, ConfigDict
+
+from decentra.config import bytes_per_s
+from decentra.monitoring.coverage import describe_coverage
+from decentra.monitoring.terminal import format_bytes
+from decentra.simulation.swarm import Costs
+
+ARMS = ("together", "pooled", "alone")  # in the order in which they are trained
+SHOWN_ARMS = ("alone", "together", "pooled")
+EVERYBODY = "*"  # stands for the test rows of all peers
+BAR_WIDTH = 24  # in characters
+
+Metrics = Mapping[str, float]  # such as the loss, by name
+
+
+class ArmResult(BaseModel):
+    """The outcome of one training.
+
+    Attributes:
+        arm: One of `ARMS`.
+        peer: The peer that trained alone; empty in other arms.
+        seed: From 0 on.
+        metrics: On each peer's test rows, if it has any, and under `EVERYBODY` on all.
+        costs: What a real run would take.
+        coverage: Together and with epochs: how much of each peer's training counts, 0 to 1.
+        duration_s: What the simulation took, without scoring.
+    """
+
+    model_config = ConfigDict(frozen=True, ser_json_inf_nan="strings")
+
+    arm: str
+    peer: str
+    seed: int
+    metrics: Mapping[str, Metrics]
+    costs: Costs
+    coverage: Mapping[str, float]
+    duration_s: float
+
+
+@dataclass(frozen=True)
+class SimulationReport:
+    """All arms and seeds. `print(report)` shows them as a table with bars.
+
+    Attributes:
+        peers: The peers' names.
+        results: One for each training.
+        uplink: The speed of the host's and the peers' uplinks, such as "10mbit".
+    """
+
+    peers: Sequence[str]
+    results: Sequence[ArmResult]
+    uplink: str
+
+    def by_seed(self, peer: str, arm: str, rows: str) -> dict[str, list[float]]:
+        """Returns each metric's values for the model that a peer gets from an arm.
+
+        Args:
+            peer: The peer.
+            arm: One of `ARMS`.
+            rows: Whose test rows: a peer's name, or `EVERYBODY`.
+        """
+        values: dict[str, list[float]] = {}
+        for result in self.results:
+            if result.arm == arm and result.peer in ("", peer):
+                for name, value in result.metrics.get(rows, {}).items():
+                    values.setdefault(name, []).append(value)
+        return values
+
+    def mean(self, peer: str, arm: str, rows: str) -> dict[str, float]:
+        """Returns the means of `by_seed`."""
+        return {name: fmean(values) for name, values in self.by_seed(peer, arm, rows).items()}
+
+    def costs(self) -> dict[str, float]:
+        """Returns the bytes and the seconds of training together; nothing without that arm."""
+        costs = [result.costs for result in self.results if result.arm == "together"]
+        if not costs:
+            return {}
+        return {
+            "num_bytes": fmean(each.num_bytes for each in costs),
+            "training_s": fmean(each.training_s for each in costs),
+            "transfer_s": fmean(each.awaited_bytes for each in costs) / bytes_per_s(self.uplink),
+        }
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the means for each peer and arm, the costs, and all single results."""
+        peers: dict[str, Any] = {peer: {} for peer in self.peers}
+        for peer in self.peers:
+            for arm in dict.fromkeys(result.arm for result in self.results):
+                peers[peer][arm] = {
+                    "own_rows": self.mean(peer, arm, peer),
+                    "all_rows": self.mean(peer, arm, EVERYBODY),
+                }
+        results = [result.model_dump(mode="json") for result in self.results]
+        return {"peers": peers, **self.costs(), "uplink": self.uplink, "results": results}
+
+    def __str__(self) -> str:
+        own = {}
+        for peer in self.peers:
+            own |= {(peer, arm): self.by_seed(peer, arm, peer) for arm in SHOWN_ARMS}
+        common = {(peer, "alone"): self.by_seed(peer, "alone", EVERYBODY) for peer in self.peers}
+        common |= {("all", arm): self.by_seed("", arm, EVERYBODY) for arm in SHOWN_ARMS[1:]}
+        lines = [
+            *_table("On each peer's own test rows:", own),
+            *_table("On all test rows:", common),
+            *self._notes(),
+        ]
+        return "\n".join(lines)
+
+    def _notes(self) -> Iterator[str]:
+        num_seeds = len({result.seed for result in self.results})
+        if num_seeds == 1:
+            yield "This is one seed, so small differences may be noise."
+        else:
+            yield f"These are means of {num_seeds} seeds, +- their standard deviation."
+        if costs := self.costs():
+            yield (
+                f"Together transfers {format_bytes(costs['num_bytes'])} in all. With a machine "
+                f"like this for each peer and uplinks of {self.uplink},\nit takes "
+                f"{costs['training_s']:,.0f} s of training and {costs['transfer_s']:,.0f} s of "
+                "transfers."
+            )
+        if coverages := [result.coverage for result in self.results if result.coverage]:
+            means = {peer: fmean(each[peer] for each in coverages) for peer in self.peers}
+            yield describe_coverage(means)
+
+
+def _table(title: str, rows: Mapping[tuple[str, str], Mapping[str, list[float]]]) -> Iterator[str]:
+    """Yields a line for each peer and arm that has metrics. The bars show the first metric."""
+    rows = {key: metrics for key, metrics in rows.items() if metrics}
+    if not rows:
+        return
+    names = list(dict.fromkeys(name for metrics in rows.values() for name in metrics))
+    lengths = {key: abs(fmean(metrics.get(names[0], [0.0]))) for key, metrics in rows.items()}
+    longest = max(filter(math.isfinite, lengths.values()), default=0.0) or 1.0
+    width = max(len(peer) for peer, _ in rows)
+
+    def line(peer: str, arm: str, cells: Sequence[str], bar: str) -> str:
+        columns = "".join(f"{cell:>16}" for cell in cells)
+        return f"{peer:{width}}  {arm:8}{columns}  {bar}".rstrip()
+
+    yield title
+    yield line("", "", names, names[0])
+    for (peer, arm), metrics in rows.items():
+        cells = [_format(metrics.get(name, [])) for name in names]
+        yield line(peer, arm, cells, "#" * round(BAR_WIDTH * min(1, lengths[peer, arm] / longest)))
+    yield ""
+
+
+def _format(values: Sequence[float]) -> str:
+    if not values:
+        return "-"
+    mean = fmean(values)
+    if len(values) == 1 or not math.isfinite(mean):
+        return f"{mean:.3f}"
+    return f"{mean:.3f} +- {stdev(values):.3f}"

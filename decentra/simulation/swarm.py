@@ -1,0 +1,322 @@
+"""The rounds of a run without faults, for peers that take turns on one model. No I/O.
+
+Slices, shares, codecs, clipping and the outer step are the code of a real run. With epochs the
+weights are therefore those of a real run. Without, all peers are taken to be equally fast.
+
+Shapes: N elements of a fragment, S state vectors of the outer optimizer.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import fmean
+
+import torch
+from torch import Tensor, nn
+
+from decentra.config import Manifest
+from decentra.deltas.compression.packet import decode_packet
+from decentra.deltas.fragments.layout import Fragment, Layout
+from decentra.deltas.outer.clipping import Clipper, WeightedDelta
+from decentra.deltas.outer.optimizers import OuterOptimizer, outer_optimizer_of
+from decentra.deltas.outer.round import Round, RoundResult, SliceRound, reduce_round
+from decentra.errors import ConfigError
+from decentra.ids import FragmentId, PeerId, is_trained
+from decentra.ipc.trainer_proxy import TrainerProgress
+from decentra.models.shared import SharedModel, shared_tensors
+from decentra.peer.sending.delta_tracker import DeltaTracker
+from decentra.protocol import limits, log, placement, roster
+from decentra.protocol.messages import NO_DIGEST, DataSize, DeltaId
+from decentra.runtime.ranks import Ranks
+from decentra.swarm.counting import TokenCounter
+
+Weights = Mapping[FragmentId, Tensor]  # fp32 [N] for each fragment
+
+
+@dataclass(frozen=True)
+class Learner:
+    """A peer's training loop, with its own rows and optimizer.
+
+    Attributes:
+        step: Makes the optimizer step with this number, from 0 on.
+        num_steps: Its steps in the whole run.
+        forge: For a hostile peer: returns what it sends instead of a delta.
+    """
+
+    step: Callable[[int], None]
+    num_steps: int
+    forge: Callable[[Fragment, WeightedDelta], WeightedDelta] | None = None
+
+
+class CommonModel:
+    """The one model that all peers use in turn.
+
+    Args:
+        module: The model.
+        layout: The run's fragments.
+        parameters: As for `decentra.Swarm`.
+
+    Raises:
+        ConfigError: The model does not have the run's tensors.
+    """
+
+    def __init__(
+        self, module: nn.Module, layout: Layout, parameters: Iterable[Tensor] | None = None
+    ) -> None:
+        self.module = module
+        self.layout = layout
+        tensors = shared_tensors(module, parameters)
+        shapes = {name: tensor.shape for name, tensor in tensors.items()}
+        if differences := shapes.items() ^ layout.shapes.items():
+            name, _ = min(differences)
+            raise ConfigError(
+                f"{name}: the run has the shape {layout.shapes.get(name)}, and the model "
+                f"{shapes.get(name)}; give the model that the run was created with"
+            )
+        self._shared = SharedModel(module, tensors, optimizer=None)
+        self._vectors = {each.id: torch.empty(each.num_elements) for each in layout.fragments}
+        self._shared.attach(layout.fragments, list(self._vectors.values()))
+        self._ranks = Ranks.connect()
+
+    def load(self, weights: Weights, trained: Collection[FragmentId] | None = None) -> None:
+        """Gives the model these weights. Only `trained` fragments get gradients; default: all."""
+        own_fragments = weights if trained is None else trained
+        own_names = {slot.name for key in own_fragments for slot in self.layout[key].slots}
+        self._shared.leave_to_others(self._shared.shared.keys() - own_names)
+        for fragment, values_N in weights.items():
+            self._vectors[fragment].copy_(values_N)
+            self._shared.transfer("load", fragment, self._ranks)
+
+    def copy_to(self, weights: Weights) -> None:
+        """Overwrites the vectors of some fragments with the model's weights."""
+        for fragment, values_N in weights.items():
+            self._shared.transfer("snapshot", fragment, self._ranks)
+            values_N.copy_(self._vectors[fragment])
+
+
+@dataclass
+class Costs:
+    """The traffic and the time of the rounds so far.
+
+    Attributes:
+        num_bytes: The packets of all deltas, and of the updates for each peer.
+        awaited_bytes: The bytes that peers wait for: in each round the largest upload, and then
+            the host's upload to every peer.
+        training_s: The slowest peer's steps in each round, on this machine.
+    """
+
+    num_bytes: int = 0
+    awaited_bytes: int = 0
+    training_s: float = 0.0
+
+
+@dataclass
+class _Peer:
+    """A trainer and its sidecar. `shifts` has the updates that have not reached it yet."""
+
+    learner: Learner
+    live: dict[FragmentId, Tensor]
+    trackers: dict[FragmentId, DeltaTracker]
+    shifts: dict[FragmentId, Tensor] = field(default_factory=dict)
+    counter: TokenCounter = field(default_factory=TokenCounter)
+    steps: range = range(0)
+    kept_steps: float = 0.0
+
+
+@dataclass
+class _FragmentHistory:
+    """The records of the reducer and the log about one fragment."""
+
+    clipper: Clipper
+    logged: log.FragmentState
+    residual: bytes = b""
+    state_SN: Tensor | None = None
+
+
+class SimulatedSwarm:
+    """Plays the peers and the host of a run.
+
+    Args:
+        manifest: The run, with a budget of epochs or rounds.
+        model: The model that the learners train.
+        weights: The initial weights, which stay as they are.
+        learners: By name, in the order in which they join and get their experts.
+        optimizer: Replaces the run's outer optimizer.
+        delay_steps: Without epochs, the steps that a peer makes before an update reaches it.
+
+    Attributes:
+        weights: The run's weights. Each round makes new tensors.
+        num_rounds: The rounds so far.
+        costs: What they took.
+    """
+
+    def __init__(
+        self,
+        manifest: Manifest,
+        model: CommonModel,
+        weights: Weights,
+        learners: Mapping[str, Learner],
+        *,
+        optimizer: OuterOptimizer | None = None,
+        delay_steps: int = 0,
+    ) -> None:
+        self.weights = dict(weights)
+        self.num_rounds = 0
+        self.costs = Costs()
+        self._manifest = manifest
+        self._model = model
+        self._optimizer = optimizer or outer_optimizer_of(manifest)
+        self._delay_steps = delay_steps
+        fragments = model.layout.fragments
+        self._peers: dict[PeerId, _Peer] = {}
+        # By name, as a host adds up their deltas.
+        for name, experts in sorted(share_out(manifest, list(learners)).items()):
+            own = [fragment for fragment in fragments if is_trained(fragment.module, experts)]
+            self._peers[name] = _Peer(
+                learners[name],
+                live={fragment.id: weights[fragment.id].clone() for fragment in own},
+                trackers={fragment.id: DeltaTracker(fragment, manifest) for fragment in own},
+            )
+        self._histories = {}
+        for fragment in fragments:
+            clipper = Clipper(fragment, manifest.outer.max_weight)
+            logged = log.FragmentState(fragment.id, NO_DIGEST)
+            self._histories[fragment.id] = _FragmentHistory(clipper, logged)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the last round has begun."""
+        return self.num_rounds >= self._manifest.stop.num_slices
+
+    def coverage(self) -> dict[str, float]:
+        """Returns by name how much of a peer's steps the clipping of slices has left, 0 to 1."""
+        return {
+            name: peer.kept_steps / max(1, peer.steps.stop) for name, peer in self._peers.items()
+        }
+
+    def run(self) -> None:
+        """Makes the remaining rounds, and gives the model the run's weights."""
+        while not self.is_over:
+            self.run_round()
+        self._model.load(self.weights)
+
+    def run_round(self) -> None:
+        """Lets each peer make its steps, and reduces their deltas.
+
+        Raises:
+            TrainingError: The training has diverged.
+        """
+        self.num_rounds += 1
+        self.costs.training_s += max(map(self._train, self._peers.values()))
+        sent_bytes = dict.fromkeys(self._peers, 0)
+        update_bytes = 0
+        for fragment in self._model.layout.fragments:
+            deltas = self._collect_deltas(fragment)
+            if not deltas:
+                continue
+            result = self._reduce(fragment, deltas)
+            self._apply(fragment, result)
+            update_bytes += len(result.update.packet) * len(self._peers)
+            for name, delta in deltas.items():
+                sent_bytes[name] += len(delta.packet)
+        self.costs.num_bytes += sum(sent_bytes.values()) + update_bytes
+        self.costs.awaited_bytes += max(sent_bytes.values()) + update_bytes
+
+    def _train(self, peer: _Peer) -> float:
+        """Returns the seconds that the peer's steps took."""
+        size = DataSize(0, peer.learner.num_steps)
+        peer.steps = size.steps_of(self.num_rounds, self._manifest.stop.num_slices)
+        began_at = time.perf_counter()
+        self._make_steps(peer, peer.steps[: self._delay_steps])
+        while peer.shifts:
+            fragment, shift_N = peer.shifts.popitem()
+            peer.live[fragment].add_(shift_N)
+        self._make_steps(peer, peer.steps[self._delay_steps :])
+        return time.perf_counter() - began_at
+
+    def _make_steps(self, peer: _Peer, steps: range) -> None:
+        if not steps:
+            return
+        self._model.load(self.weights | peer.live, trained=peer.live)
+        with self._model.module.register_forward_pre_hook(peer.counter, with_kwargs=True):
+            for number in steps:
+                peer.learner.step(number)
+        self._model.copy_to(peer.live)
+
+    def _collect_deltas(self, fragment: Fragment) -> dict[PeerId, WeightedDelta]:
+        deltas = {}
+        for name, peer in self._peers.items():
+            if fragment.id not in peer.trackers:
+                continue
+            num_tokens = max(peer.steps.stop, peer.counter.num_tokens)
+            delta = peer.trackers[fragment.id].encode(
+                peer.live[fragment.id],
+                self.weights[fragment.id],
+                TrainerProgress(peer.steps.stop, (num_tokens,) * len(fragment.parts)),
+                DeltaId(name, self.num_rounds),
+                is_last=self.is_over,
+            )
+            if delta is not None:
+                honest = WeightedDelta(delta.decoded(fragment), delta.tokens, packet=delta.packet)
+                forge = peer.learner.forge
+                deltas[name] = honest if forge is None else forge(fragment, honest)
+        return deltas
+
+    def _reduce(self, fragment: Fragment, deltas: Mapping[PeerId, WeightedDelta]) -> RoundResult:
+        manifest = self._manifest
+        history = self._histories[fragment.id]
+        current = Round(
+            manifest=manifest,
+            fragment=fragment,
+            optimizer=self._optimizer,
+            bounds=self._describe_slices() if manifest.has_slices else history.clipper,
+            limit=limits.limit_of(manifest, history.logged),
+            residual=history.residual,
+            state_SN=history.state_SN,
+        )
+        result = reduce_round(current, deltas)
+        limit = limits.next_limit(manifest, history.logged, result.update.magnitude)
+        history.logged = replace(history.logged, limit=limit)
+        history.residual = result.update.residual
+        history.state_SN = result.state_SN
+        return result
+
+    def _describe_slices(self) -> SliceRound:
+        declared = {str(name): peer.learner.num_steps for name, peer in self._peers.items()}
+        believed = roster.believed_fractions(self._manifest.outer, declared)
+        steps = {name: believed[name] * len(peer.steps) for name, peer in self._peers.items()}
+        progress = (self.num_rounds - 1) / self._manifest.stop.num_slices
+        return SliceRound(steps, (), progress, is_last=self.is_over)
+
+    def _apply(self, fragment: Fragment, result: RoundResult) -> None:
+        """Moves the weights as the table in `delta_tracker` says."""
+        update_N = decode_packet(result.update.packet, fragment).dense()
+        self.weights[fragment.id] = self.weights[fragment.id] + update_N
+        step_fraction = result.update.step_fraction
+        for name, peer in self._peers.items():
+            if name in result.deltas:
+                own_N = peer.trackers[fragment.id].count(step_fraction).decoded(fragment).dense()
+                peer.shifts[fragment.id] = update_N.sub(own_N, alpha=step_fraction)
+                kept = fmean(result.deltas[name].fractions or [1])
+                peer.kept_steps += kept * len(peer.steps) / len(peer.trackers)
+            elif fragment.id in peer.trackers:
+                peer.shifts[fragment.id] = update_N
+
+
+def share_out(manifest: Manifest, names: Sequence[str]) -> placement.Placement:
+    """Returns the experts that peers get if they join in this order, and ask for no others."""
+    groups = manifest.expert_groups()
+    frozen = manifest.placement.frozen_experts
+    shares: dict[PeerId, tuple[int, ...]] = {}
+    if manifest.placement.has_fixed_shares:
+        for index, peer in enumerate(map(PeerId, names)):
+            size = manifest.default_share_size(index)
+            shares[peer] = placement.grow_share((), size, groups, shares.values(), frozen)
+        return shares
+    for peer in map(PeerId, names):
+        shares[peer] = placement.place(peer, manifest.experts_per_peer, groups, shares, frozen)
+    taken = set(frozen).union(*shares.values())
+    orphans = [group for group in groups if group[0] not in taken]
+    return {**shares, **placement.adopt(orphans, shares)}

@@ -1,0 +1,130 @@
+"""`decentra simulate` and `decentra.simulate` compare alone, together and pooled."""
+
+from __future__ import annotations
+
+import json
+import runpy
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from decentra import Swarm, simulate
+from decentra.deltas.outer.optimizers import Mean
+from decentra.errors import ConfigError
+from decentra.simulation.partition import Partition
+from decentra.simulation.report import EVERYBODY, SimulationReport
+from tests.e2e.command_line import REPOSITORY
+from tests.e2e.in_process import decentra
+from tests.unit.mixtures import save_mixture
+from tests.unit.pretrained import pretrained
+
+COLUMNS = ("--columns", "prompt=Question,answer=Topic")
+SHORT = ("--epochs", "0.2", "--rounds", "2")
+
+
+def write_table(name: str, num_rows: int = 60) -> str:
+    rows = [f"{name} {number}?,topic {number % 6}" for number in range(num_rows)]
+    Path(name).write_text("\n".join(["Question,Topic", *rows]))
+    return name
+
+
+@pytest.fixture(autouse=True)
+def tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in ("anna.csv", "ben.csv", "test.csv"):
+        write_table(name)
+
+
+def test_a_second_call_trains_only_what_is_new(tmp_path: Path) -> None:
+    decentra("init", "run", "--model", pretrained(tmp_path / "base"), *SHORT)
+    command = ("simulate", "run", "--data", "anna.csv", "--data", "ben.csv", *COLUMNS)
+    decentra(*command).refused(2, "--test")
+    command += ("--test", "test.csv")
+    first = decentra(*command, "--arms", "together", "--json").json
+    second = decentra(*command, "--upload", "20mbit", "--json").json
+    assert second["results"][0] == first["results"][0], "with its measured times"
+    assert second["transfer_s"] == pytest.approx(first["transfer_s"] / 2)
+    assert second["peers"]["ben"].keys() == {"alone", "together", "pooled"}
+
+    write_table("ben.csv", 59)
+    assert decentra(*command, "--arms", "together", "--json").json["peers"] != first["peers"]
+
+
+@pytest.mark.parametrize("kind", ["adapter", "full", "scratch"])
+def test_an_arm_of_a_mixture_does_not_depend_on_those_before_it(tmp_path: Path, kind: str) -> None:
+    model = ["--model", save_mixture(tmp_path / "base"), *SHORT]
+    scratch = ["--rounds", "2", "--set", "rounds.inner_steps=1"]
+    options = {"adapter": model, "full": [*model, "--full"], "scratch": scratch}[kind]
+    data = ("--data", "anna.csv", "--test", "test.csv", "--split", "2", "--by", "topic", *COLUMNS)
+    pooled = []
+    for arms in ("together,pooled", "pooled"):
+        decentra("init", arms, "--peers", "2", *options)
+        report = decentra("simulate", arms, *data, "--arms", arms, "--json").json
+        pooled.append(report["peers"]["peer-1"]["pooled"])
+    assert pooled[0] == pooled[1]
+    assert pooled[0]["own_rows"]["loss"] != pooled[0]["all_rows"]["loss"]
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ("", "--split"),
+        ("--by Topic", "--split"),
+        ("--split 2 --dirichlet 0.1", "--by"),
+        ("--split 2 --by Colour", "question, topic"),
+        ("--split 7 --by Topic", "only 6 of 7"),
+        ("--split 2 --arms best", "together"),
+        ("--split 2 --upload fast", "5mbit"),
+    ],
+)
+def test_a_wrong_option_is_refused_before_the_run_is_read(options: str, words: str) -> None:
+    decentra("simulate", "no-run", "--data", "anna.csv", *options.split()).refused(2, words)
+
+
+def topics_by_peer(partition: Partition, table: str) -> dict[str, list[str]]:
+    files = partition.write(table, Path(table).with_suffix(""))
+    lines = {peer: file.read_text().splitlines() for peer, file in files.items()}
+    return {peer: [json.loads(line)["topic"] for line in lines[peer]] for peer in lines}
+
+
+def test_a_random_split_is_even() -> None:
+    assert list(map(len, topics_by_peer(Partition(4), "anna.csv").values())) == [15] * 4
+
+
+def test_a_topic_has_one_owner_in_both_tables() -> None:
+    partition = Partition(3, "Topic")
+    train = topics_by_peer(partition, "anna.csv")
+    assert [len(set(topics)) for topics in train.values()] == [2, 2, 2]
+    assert topics_by_peer(partition, "test.csv") == train
+
+
+@pytest.mark.parametrize(("concentration", "num_pairs"), [(1e-6, 6), (100, 18)])
+def test_dirichlet_goes_from_topics_to_like_data(concentration: float, num_pairs: int) -> None:
+    dealt = topics_by_peer(Partition(3, "Topic", concentration), write_table("many.csv", 600))
+    assert sum(map(len, dealt.values())) == 600
+    assert sum(len(set(topics)) for topics in dealt.values()) == num_pairs
+
+
+def simulate_digits(model: torch.nn.Module, **arguments: Any) -> SimulationReport:
+    example = runpy.run_path(str(REPOSITORY / "peers" / "simulate_digits.py"))
+    train, test = map(example["images_by_peer"], (slice(1400), slice(1400, None)))
+    usual = {name: example[name] for name in ("loss", "evaluate")}
+    return simulate("run", model, train, test, optimizer=example["OPTIMIZER"], **usual | arguments)
+
+
+def test_every_peer_of_an_own_model_gains_over_training_alone() -> None:
+    torch.manual_seed(0)
+    model = torch.nn.Linear(64, 10)
+    Swarm.create("run", model, rounds=100)
+    report = simulate_digits(model, epochs=5, num_seeds=2)
+    for peer in report.peers:
+        alone, together = (report.mean(peer, arm, EVERYBODY) for arm in ("alone", "together"))
+        assert together["accuracy"] > alone["accuracy"] + 0.1
+    assert "+-" in str(report)
+
+    still = simulate_digits(model, arms=["together"], outer_optimizer=Mean(lr=1e-9))
+    assert still.mean("anna", "together", EVERYBODY)["accuracy"] < 0.3
+    with pytest.raises(ConfigError, match="shape"):
+        simulate_digits(torch.nn.Linear(64, 11))

@@ -1,0 +1,79 @@
+"""The outer optimizer's state survives a restart of the host, and follows a rollback.
+
+Slice k of R is in the weights `(1 - momentum ** (R - k + 2)) / (1 - momentum)` times.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from decentra.storage.optimizer_states import MAX_STATES, OptimizerStates
+from tests.sim.clock import on_virtual_time
+from tests.sim.epochs import hosted, join, measure_slices
+from tests.sim.small_run import ANNA, BEN, HOST
+from tests.sim.world import World, start_run
+
+MOMENTUM = 0.5
+# Twice the mean of two peers is their sum.
+NESTEROV = {"optimizer": "nesterov", "lr": 2, "options": {"momentum": MOMENTUM}}
+
+
+async def after_rounds(num_rounds: int, total: int = 5) -> World:
+    world = hosted(ANNA, BEN, outer=NESTEROV, stop={"rounds": total})
+    join(world, ANNA, BEN, total_steps=2 * total, step_s=2.0)
+    await world.until_rounds(num_rounds)
+    await asyncio.sleep(1)
+    return world
+
+
+async def has_whole_momentum(world: World) -> bool:
+    await world.until(lambda: world.state.is_over)
+    await asyncio.sleep(5)
+    total = world.state.num_rounds
+    expected = [(1 - MOMENTUM ** (total - index + 1)) / (1 - MOMENTUM) for index in range(total)]
+    measured = list(measure_slices(world, ANNA).values())[:total]
+    return measured == pytest.approx(expected, abs=0.01)
+
+
+@on_virtual_time
+async def test_a_power_cut_at_the_host_loses_no_momentum() -> None:
+    world = await after_rounds(2)
+    world.crash_service()
+    world.crash(HOST)
+    world.start_host()
+    assert await has_whole_momentum(world)
+
+
+@pytest.mark.parametrize("target", [0, 1, 2])
+@on_virtual_time
+async def test_a_rollback_takes_the_momentum_back(target: int) -> None:
+    world = await after_rounds(target)
+    entry = world.state.number
+    await world.until_rounds(2)
+    await world.order("rollback", str(entry))
+    assert world.state.num_rounds == target
+    assert await has_whole_momentum(world)
+
+
+@on_virtual_time
+async def test_a_new_host_says_that_it_lacks_the_momentum() -> None:
+    world = await after_rounds(3)
+    world.crash_service()
+    world.crash(HOST)
+    assert world.take_over(BEN)
+    assert not await has_whole_momentum(world)
+    assert [event.name for event in world.events].count("optimizer-state-lost") == 1
+
+
+@on_virtual_time
+async def test_only_the_host_reduces_and_it_keeps_few_states() -> None:
+    world = await start_run(ANNA, BEN, outer={"optimizer": "nesterov"})
+    await world.until_rounds(2 * MAX_STATES)
+    fragments = world.state.fragment_states.values()
+    assert {fragment.reducer for fragment in fragments} == {HOST}
+    disk = world.machines[HOST].disk
+    for fragment in world.state.fragment_states:
+        assert 0 < len(OptimizerStates(disk, disk).index_of(fragment)) <= MAX_STATES
+    assert "optimizer-state-lost" not in [event.name for event in world.events]
