@@ -45,7 +45,11 @@ def init(
     ] = None,
     rounds: Annotated[
         int | None,
-        typer.Option(min=1, help="with epochs, the slices that they are cut into; default: 20"),
+        typer.Option(
+            min=1,
+            help="with epochs, the slices that they are cut into; default: 80 for an "
+            "adapter, and else 20",
+        ),
     ] = None,
     patience: Annotated[
         float | None,
@@ -73,7 +77,12 @@ def init(
         typer.Option("--full", help="fine-tune full weights instead of LoRA adapters"),
     ] = False,
     lora_rank: Annotated[
-        int | None, typer.Option(min=1, help="the rank of the adapters; default: 16")
+        int | None,
+        typer.Option(
+            min=1,
+            help="the rank of the adapters; default: 8, or 4 if --upload is slow for a dense "
+            "model; without epochs 16",
+        ),
     ] = None,
     lora_targets: Annotated[
         str | None,
@@ -144,7 +153,7 @@ def init(
         str | None,
         typer.Option(
             help="the peers' usual uplink; default: 10mbit. "
-            "Rounds are spaced so that they use half of it"
+            "It decides the rank, or without epochs the codec and the time between rounds"
         ),
     ] = None,
     as_json: JsonOpt = False,
@@ -164,7 +173,7 @@ def init(
     lora = None
     if lora_rank is not None or lora_targets is not None:
         targets = [] if lora_targets is None else lora_targets.split(",")
-        lora = Lora(lora_rank or Lora.rank, tuple(target.strip() for target in targets))
+        lora = Lora(lora_rank, tuple(target.strip() for target in targets))
     manifest = create_run(
         run_dir,
         model,

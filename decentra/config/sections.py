@@ -273,7 +273,7 @@ class StopSpec(FrozenConfig):
         description="passes of each peer over its own rows, of which each round takes a slice",
     )
     rounds: int | None = Field(
-        None, ge=1, description="committed rounds; with epochs, the slices (default: 20)"
+        None, ge=1, description="committed rounds; with epochs, the slices (see --rounds)"
     )
     tokens: int | None = Field(None, ge=1, description="tokens that all peers trained on")
     date: float | None = Field(None, description="Unix time in seconds")

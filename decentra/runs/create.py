@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settings, parse_config
+from decentra.config.sections import DEFAULT_SLICES
 from decentra.config.sft import SFT_MAX_LENGTH
 from decentra.errors import ConfigError
 from decentra.ids import DENSE
@@ -52,12 +53,12 @@ class Lora:
     """The shape of a new LoRA adapter.
 
     Attributes:
-        rank: Its rank.
+        rank: Its rank; default: see `default_rank`.
         targets: The ends of the names of the layers that get it, such as "q_proj". Default: all
             linear layers in the blocks of a dense model, or the experts of a mixture.
     """
 
-    rank: int = defaults.LORA_RANK
+    rank: int | None = None
     targets: tuple[str, ...] = ()
 
 
@@ -169,11 +170,17 @@ def create_run(
         shares = {"placement": {"num_shares": sharing.num_peers}}
         chosen = merge_settings(chosen, shares, settings)
 
+    early = parse_early_rules(chosen)
+    lora = lora or Lora()
+    rank = lora.rank if trained is None else trained.lora_config().r
+    if rank is None and is_adapter:
+        rank = default_rank(initial.config, lora.targets, early)
+
     with ExitStack() as open_files:
         if trained is not None:
             initial, weights = _add_trained_adapter(initial, trained)
-        elif is_adapter:
-            initial, weights = _add_new_adapter(initial, lora or Lora(), sharing)
+        elif rank is not None:
+            initial, weights = _add_new_adapter(initial, rank, lora.targets, sharing)
         elif model is not None:
             initial, weights = _open_weights(initial, sharing, open_files)
         else:
@@ -181,10 +188,12 @@ def create_run(
             weights = full_weights(initial.config, read)
         meta_model = pretrained.build_meta_model(initial.config)
         size = measure_model_size(meta_model, with_experts=sharing.placement is not None)
-        usual = _defaults(initial, weights, size, sharing, parse_early_rules(chosen))
+        usual = _defaults(initial, weights, size, sharing, early, rank)
         if trained is not None:
             usual["sft"]["learning_rate"] /= max(1.0, trained.relative_scale)
         merged = merge_settings(usual, chosen, computed)
+        if early.has_slices:
+            merged["stop"] = {"rounds": DEFAULT_SLICES, **merged["stop"]}
         merged["sft"] = limit_length(initial.config, merged["sft"], SFT_MAX_LENGTH)
         draft = parse_config(Manifest, merged, "init")
         _warn_of_few_experts(draft, weights.num_experts, sharing)
@@ -195,7 +204,7 @@ def _default_budget(rules: Manifest, is_pretrained: bool) -> Settings:
     stop = rules.stop
     has_own_rows = is_pretrained and rules.dataset is None
     if rules.has_slices or (has_own_rows and not stop.has_budget):
-        return {"epochs": defaults.EPOCHS, "rounds": stop.num_slices}
+        return {"epochs": defaults.EPOCHS}
     return {} if stop.has_budget else {"rounds": defaults.ROUNDS}
 
 
@@ -261,6 +270,25 @@ def _warn_of_few_experts(draft: Manifest, num_experts: int, sharing: Sharing) ->
 # ---------------------------------------------------------------- what is trained
 
 
+def default_rank(config: Any, targets: tuple[str, ...], rules: Manifest) -> int:
+    """Returns the rank of a new adapter. With epochs, that of a dense model follows the uplink.
+
+    Args:
+        config: The model's configuration.
+        targets: See `Lora`.
+        rules: What the organiser chose.
+    """
+    if not rules.has_slices:
+        return defaults.LORA_RANK
+    meta_model = pretrained.build_meta_model(config)
+    if why_experts_stay_fused(meta_model) is None:
+        return defaults.SLICED_RANK
+    adapter = make_lora_config(meta_model, defaults.SLICED_RANK, targets, with_dense=True)
+    weights = adapter_weights(build_adapted_meta_model(config, adapter))
+    is_slow = defaults.sliced_transfer_s(weights.num_parameters, rules) > defaults.TRANSFER_BUDGET_S
+    return defaults.SLOW_LINK_RANK if is_slow else defaults.SLICED_RANK
+
+
 def _check_keeps_shape(trained: InitialAdapter, sharing: Sharing, *, is_reshaped: bool) -> None:
     if is_reshaped:
         raise trained.refusal("--full, --lora-rank and --lora-targets ask for other weights")
@@ -278,10 +306,10 @@ def _add_trained_adapter(
 
 
 def _add_new_adapter(
-    initial: InitialModel, lora: Lora, sharing: Sharing
+    initial: InitialModel, rank: int, targets: tuple[str, ...], sharing: Sharing
 ) -> tuple[InitialModel, InitialWeights]:
     meta_model = pretrained.build_meta_model(initial.config)
-    adapter = make_lora_config(meta_model, lora.rank, lora.targets, with_dense=sharing.trains_dense)
+    adapter = make_lora_config(meta_model, rank, targets, with_dense=sharing.trains_dense)
     return _add_adapter(initial, adapter)
 
 
@@ -325,6 +353,7 @@ def _defaults(
     size: ModelSize,
     sharing: Sharing,
     rules: Manifest,
+    rank: int | None,
 ) -> Settings:
     num_shares = sharing.num_peers or defaults.NUM_SHARES
     placement = {"num_shares": num_shares} if sharing.placement == "owned" else {}
@@ -335,21 +364,22 @@ def _defaults(
             "sft": defaults.pretraining(sharing.num_peers),
         }
 
-    is_adapter = ADAPTER in initial.files
+    is_adapter = rank is not None
     trains_dense = DENSE in weights.modules.values()
-    if not is_adapter:
+    if rank is None:
         outer_loop = defaults.ALL_WEIGHTS
         lr = defaults.ALL_WEIGHTS_LR
     elif sharing.placement is None:
         outer_loop = defaults.adapter(weights.num_parameters, rules)
-        if rules.stop.epochs is not None:
-            outer_loop = merge_settings(outer_loop, defaults.SLICED_ADAPTER)
-        lr = defaults.adapter_lr(size.hidden_size)
+        lr = defaults.adapter_lr(size.hidden_size, has_slices=rules.has_slices)
     else:
         outer_loop = defaults.EXPERT_ADAPTERS
         share = sharing.num_experts / weights.num_experts if sharing.num_experts else 1 / num_shares
         # An adapter on attention sees every token.
-        lr = defaults.expert_adapter_lr(size.hidden_size, 1.0 if trains_dense else min(1.0, share))
+        seen_share = 1.0 if trains_dense else min(1.0, share)
+        lr = defaults.expert_adapter_lr(size.hidden_size, seen_share, rank)
+    if is_adapter and rules.has_slices:
+        outer_loop = defaults.SLICED_ADAPTER
     sft = dict(defaults.finetuning(lr))
     if sharing.placement is not None and (is_adapter or not trains_dense):
         sft["router_aux_loss_coef"] = 0.0  # a frozen router has nothing to balance

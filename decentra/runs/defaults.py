@@ -8,6 +8,8 @@ from __future__ import annotations
 from decentra.config import Manifest, Settings, merge_settings
 from decentra.config.sections import bytes_per_s
 from decentra.config.sft import PRETRAINING_DEFAULTS
+from decentra.deltas.compression.codec import CODECS
+from decentra.deltas.outer.encoding import FINE_CODEC
 
 LORA_RANK = 16
 NUM_SHARES = 4  # of a mixture whose experts are owned
@@ -47,15 +49,19 @@ def finetuning(learning_rate: float) -> Settings:
     return {"learning_rate": learning_rate, "warmup_steps": WARMUP_STEPS}
 
 
-def adapter_lr(hidden_size: int) -> float:
+def adapter_lr(hidden_size: int, *, has_slices: bool = False) -> float:
     """Returns the learning rate of an adapter on a dense model."""
-    return round(ADAPTER_LR_SCALE / hidden_size, 5)
+    scale = SLICED_LR_SCALE if has_slices else ADAPTER_LR_SCALE
+    return round(scale / hidden_size, 5)
 
 
-def expert_adapter_lr(hidden_size: int, share: float) -> float:
-    """Returns the learning rate of adapters that see this share of a peer's tokens."""
-    boost: float = min(MAX_LR_BOOST, share**-0.5)
-    return round(boost * ADAPTER_LR_SCALE / hidden_size, 5)
+def expert_adapter_lr(hidden_size: int, share: float, rank: int) -> float:
+    """Returns the learning rate of adapters that see this share of a peer's tokens.
+
+    Their scale is 1 at any rank, so the effect of a step grows with the rank.
+    """
+    boost: float = min(MAX_LR_BOOST, share**-0.5) * LORA_RANK / rank
+    return float(f"{boost * ADAPTER_LR_SCALE / hidden_size:.2g}")
 
 
 # ---------------------------------------------------------------- the outer loop
@@ -84,16 +90,6 @@ EXPERT_ADAPTERS: Settings = {
     "codec": {"name": "int2"},
     "rounds": {"inner_steps": 5},
 }
-# Over `adapter`, with a budget of epochs. A sum of deltas tolerates little staleness. So Adam
-# forgets sooner: a small peer's last ten steps may span ten rounds.
-SLICED_ADAPTER: Settings = {
-    "sft": {
-        "per_device_train_batch_size": 4,
-        "adam_beta1": 0.5,
-        "lr_scheduler_type": "linear",
-        "warmup_steps": 0.05,
-    },
-}
 
 
 def adapter(num_parameters: int, rules: Manifest) -> Settings:
@@ -109,3 +105,45 @@ def adapter(num_parameters: int, rules: Manifest) -> Settings:
     if rules.stop.epochs is not None:
         return merge_settings(common, {"codec": {"name": "int2"}})
     return merge_settings(common, {"codec": {"name": "topk128", "updates": "topk256"}})
+
+
+# ---------------------------------------------------------------- an adapter with epochs
+# Peers with different data need many rounds, so bits and rank are low (30 December 2026).
+
+SLICED_ADAPTER: Settings = {
+    "codec": {"name": "int2"},
+    "stop": {"rounds": 80},
+    "sft": {
+        "per_device_train_batch_size": 4,
+        "lr_scheduler_type": "linear",
+        "warmup_steps": 0.05,
+        # A sum of deltas tolerates little staleness, and ten steps may span more than ten rounds.
+        "adam_beta1": 0.5,
+        # Clipped gradients all have one length. A peer that the model already serves would then
+        # push as hard as one that it fails, and the one with more steps would win.
+        "max_grad_norm": 0.0,
+    },
+}
+SLICED_LR_SCALE = 0.75  # replaces `ADAPTER_LR_SCALE` on a dense model
+SLICED_RANK = 8
+SLOW_LINK_RANK = 4  # on a dense model whose transfers would exceed the budget
+# A GPU with 5,000 rows and 3 steps a second trains for 1,250 s, so it idles a quarter of the time.
+TRANSFER_BUDGET_S = 400.0
+USUAL_PEERS = 3
+
+
+def sliced_transfer_s(num_parameters: int, rules: Manifest) -> float:
+    """Returns the seconds for which the peers of a dense adapter wait for transfers, in all rounds.
+
+    In a round they upload at the same time, and then the host sends the update to each of them.
+
+    Args:
+        num_parameters: The size of the adapter.
+        rules: What the organiser chose; the rest is `SLICED_ADAPTER`.
+    """
+    spans = ((0, num_parameters),)
+    packet_bytes = CODECS[rules.codec.name or SLICED_ADAPTER["codec"]["name"]].max_size(spans)
+    num_rounds: int = rules.stop.rounds or SLICED_ADAPTER["stop"]["rounds"]
+    total_bytes = (num_rounds - 1) * packet_bytes + CODECS[FINE_CODEC].max_size(spans)
+    num_transfers = 1 + (rules.stop.peers or USUAL_PEERS)
+    return num_transfers * total_bytes / bytes_per_s(rules.rounds.up)

@@ -54,7 +54,7 @@ def read_rules(run: RunDir, file: Path | None, *overrides: Settings) -> dict[str
 
 def parse_early_rules(chosen: Settings) -> Manifest:
     """Returns a manifest with only those rules that are needed before the defaults are known."""
-    keys = chosen.keys() & {"name", "seed", "model", "sft", "stop", "dataset", "rounds"}
+    keys = chosen.keys() & {"name", "seed", "model", "sft", "stop", "dataset", "rounds", "codec"}
     return parse_config(Manifest, {key: chosen[key] for key in keys}, "init")
 
 

@@ -11,14 +11,12 @@ from typing import Any
 
 import numpy as np
 
-from decentra.data.domains import read_embedded_domain
 from decentra.tools.evaluation import compare as evaluation
 from decentra.tools.evaluation import scores as product
 from tests.e2e.chats import write_jsonl
 
 BANKING = Path(__file__).with_name("banking77")
 DESKS = ("desk-300", "desk-150", "desk-60")
-GENERAL_CHARS = 4000
 
 Row = dict[str, Any]  # a prompt and its completion
 Scores = dict[str, list[float]]  # the fields of the product's `Scores`, as JSON can hold them
@@ -70,13 +68,6 @@ def score(model: Path, rows: Sequence[Row]) -> Scores:
         data = write_jsonl(Path(folder) / "test.jsonl", rows)
         scores = evaluation.compare(model, [data]).model
     return {name: figures.tolist() for name, figures in vars(scores).items()}
-
-
-def forgetting(base: Path, adapter: Path) -> float:
-    """Returns how much an adapter raises the loss on English prose, in nats per token."""
-    text = read_embedded_domain("prose").held_out.decode(errors="ignore")
-    rows = [{"text": text[:GENERAL_CHARS]}]
-    return loss(score(adapter, rows)) - loss(score(base, rows))
 
 
 def loss(scores: Scores) -> float:

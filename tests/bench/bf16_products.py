@@ -1,9 +1,9 @@
 """Lets a CPU multiply with frozen matrices in bf16, as a GPU does. All else stays in fp32.
 
-It only shortens long benchmarks, on CPUs with AVX512-BF16. It replaces two methods for the whole
+It only shortens long benchmarks, on CPUs with AVX512-BF16. It replaces methods for the whole
 process, and uses operators that torch does not document, so the product has nothing of it.
 
-Shapes: T tokens, I inputs, O outputs.
+Shapes: T tokens, A of them learnt, V vocabulary, I inputs, O outputs.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ import torch
 from torch import Tensor, nn
 
 from decentra.models.grouped import Loop
+from decentra.train.encoding import IGNORED_LABEL
+from decentra.train.trainer import SwarmTrainer
 
 MIN_SIDE = 128  # an adapter's matrices are narrower
 USUAL_TOKENS = 64
@@ -24,9 +26,10 @@ _packed: dict[tuple[int, ...], tuple[Tensor, Tensor]] = {}
 
 
 def install() -> None:
-    """Changes linear layers and experts. Only for adapter runs with frozen weights in 32 bits."""
+    """Changes linear layers, experts and the loss. Only for adapters, in `splits_trial`."""
     nn.Linear.forward = _with_frozen_product(nn.Linear.forward)
     Loop.multiply = _multiply_experts
+    SwarmTrainer.compute_loss = _loss_of_answers
 
 
 def release() -> None:
@@ -68,3 +71,12 @@ def _with_frozen_product(original: Callable[..., Tensor]) -> Callable[..., Tenso
 def _multiply_experts(loop: Loop, x_TI: Tensor, matrices_EIO: Any) -> Tensor:
     by_expert = enumerate(x_TI.split(loop.counts_E.tolist()))
     return torch.cat([_product(x, matrices_EIO[number].T) for number, x in by_expert if len(x)])
+
+
+def _loss_of_answers(_trainer: Any, model: Any, inputs: Any, num_items_in_batch: Tensor) -> Tensor:
+    """TRL's loss for a batch without padding. TRL also computes the logits of the prompts."""
+    (labels_T,) = inputs.pop("labels")
+    (positions_A,) = torch.where(labels_T[1:] != IGNORED_LABEL)
+    (logits_AV,) = model(**inputs, use_cache=False, logits_to_keep=positions_A).logits
+    nats = nn.functional.cross_entropy(logits_AV, labels_T[positions_A + 1], reduction="sum")
+    return nats / num_items_in_batch

@@ -71,7 +71,7 @@ def adapter_run(name: str) -> Manifest:
     """
     config = AutoConfig.for_model(**MODELS[name])
     meta_model = build_meta_model(config)
-    adapter = make_lora_config(meta_model, defaults.LORA_RANK)
+    adapter = make_lora_config(meta_model, defaults.SLICED_RANK)
     weights = adapter_weights(build_adapted_meta_model(config, adapter))
     draft = Manifest(
         name="needs",

@@ -2,7 +2,7 @@
 
     python -m tests.bench.flower --json [--keep DIR] [--only ARM ...]
 
-Both have the same model, rank of LoRA, rows and epochs. The server and each desk have a network
+Both have the same model, rows and epochs. The server and each desk have a network
 namespace. decentra has its defaults. Flower runs `flower_app`, and the better of two rates counts.
 In the arms `decentra_killed` and `flower_killed`, the second desk loses all its processes after a
 third of the run, and starts them again half a minute later.

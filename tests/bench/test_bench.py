@@ -12,7 +12,7 @@ from tests.bench.measure import EXIT_LEFT_OUT
 from tests.e2e.command_line import REPOSITORY
 
 # The quick modes of the others take many minutes, and `make report` runs them in full.
-QUICK_BENCHMARKS = ("ages", "experts", "flower", "leakage", "real_size", "round", "worth")
+QUICK_BENCHMARKS = ("ages", "experts", "flower", "leakage", "real_size", "round", "splits")
 
 
 @pytest.mark.trial

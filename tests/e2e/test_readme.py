@@ -118,3 +118,13 @@ def test_the_commands_of_the_docs_work(cluster: LocalCluster) -> None:
     run_section(cluster, "docs/experts.md", "Sharing out a pretrained mixture")
     assert has_learnt("tuned-model")
     assert has_learnt("moe-tuned")
+
+
+@pytest.mark.trial
+def test_the_commands_that_simulate_a_run_work(cluster: LocalCluster) -> None:
+    for name in ("anna", "ben"):
+        Path(f"{name}.csv").write_text(f"Question,Answer\n{name}?,lazy\n")
+    for args in commands_in("docs/simulating.md", "With a file for each peer"):
+        result = decentra(*args)
+        assert result.code == 0, result.err
+    assert "pooled" in result.out

@@ -128,3 +128,9 @@ def test_every_peer_of_an_own_model_gains_over_training_alone() -> None:
     assert still.mean("anna", "together", EVERYBODY)["accuracy"] < 0.3
     with pytest.raises(ConfigError, match="shape"):
         simulate_digits(torch.nn.Linear(64, 11))
+
+
+@pytest.mark.trial
+def test_the_example_runs(capsys: pytest.CaptureFixture[str]) -> None:
+    runpy.run_path(str(REPOSITORY / "peers" / "simulate_digits.py"), run_name="__main__")
+    assert "3 seeds" in capsys.readouterr().out

@@ -9,10 +9,12 @@ from typing import Any
 import peft
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig
 
+from decentra.config import Manifest
 from decentra.errors import ConfigError
 from decentra.models.shared import shared_tensors
+from decentra.runs.create import default_rank
 from decentra.runs.run_dir import RunDir
 from decentra.tools.convert import upcycle_model
 from decentra.train import Lora, Sharing, create_run
@@ -156,3 +158,20 @@ def test_choices_that_do_not_fit_are_refused(
     with pytest.raises(ConfigError, match=message):
         finetuning_run(tmp_path, bases / base, **options)
     assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize(
+    ("uplink", "stop", "rank"),
+    [
+        ("20mbit", {"epochs": 3}, 4),
+        ("50mbit", {"epochs": 3}, 8),
+        ("50mbit", {"epochs": 3, "peers": 10}, 4),
+        ("20mbit", {"epochs": 3, "rounds": 20}, 8),
+        ("20mbit", {"rounds": 20}, 16),
+    ],
+)
+def test_the_rank_for_a_7b_model_follows_its_transfers(
+    uplink: str, stop: dict[str, int], rank: int
+) -> None:
+    rules = Manifest(name="rank", rounds={"up": uplink}, stop=stop)
+    assert default_rank(LlamaConfig(), (), rules) == rank
