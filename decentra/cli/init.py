@@ -99,13 +99,14 @@ def init(
         ),
     ] = None,
     shared: Annotated[
-        bool,
+        bool | None,
         typer.Option(
-            "--shared",
+            "--shared/--no-shared",
             help="besides their experts, all peers train an adapter on attention; "
-            "with --full, the routers and all dense parameters",
+            "with --full, the routers and all dense parameters. Default: on for a new adapter "
+            "with epochs. 'pull --without' needs --no-shared",
         ),
-    ] = False,
+    ] = None,
     sft: SftOpt = None,
     chat_template: Annotated[
         Path | None,

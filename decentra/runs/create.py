@@ -71,13 +71,14 @@ class Sharing:
         num_experts: The number of experts of each peer.
         trains_dense: All peers also train an adapter on attention, or without adapters the routers
             and all other dense parameters. They always do from scratch, and with movable experts.
+            Default: only with epochs, for a new adapter with the default targets.
         placement: Whether a peer keeps its experts for good, or others take them over when it
             leaves. Default: owned for a pretrained model, else movable.
     """
 
     num_peers: int | None = None
     num_experts: int | None = None
-    trains_dense: bool = False
+    trains_dense: bool | None = None
     placement: Literal["owned", "movable"] | None = None
 
 
@@ -165,13 +166,15 @@ def create_run(
             "model": {"is_pretrained": True, "has_new_adapter": is_adapter and trained is None},
             "hub": initial.hub if is_adapter else None,
         }
-    sharing = _complete_sharing(sharing, initial, trained)
+    early = parse_early_rules(chosen)
+    lora = lora or Lora()
+    # Without a common adapter, the peer with the most rows crowds out the topics of the others.
+    prefers_dense = is_adapter and trained is None and not lora.targets and early.has_slices
+    sharing = _complete_sharing(sharing, initial, trained, prefers_dense=prefers_dense)
     if sharing.placement == "owned" and sharing.num_peers is not None:
         shares = {"placement": {"num_shares": sharing.num_peers}}
         chosen = merge_settings(chosen, shares, settings)
 
-    early = parse_early_rules(chosen)
-    lora = lora or Lora()
     rank = lora.rank if trained is None else trained.lora_config().r
     if rank is None and is_adapter:
         rank = default_rank(initial.config, lora.targets, early)
@@ -223,7 +226,7 @@ def _sharing_settings(sharing: Sharing) -> Settings:
 
 
 def _complete_sharing(
-    sharing: Sharing, initial: InitialModel, trained: InitialAdapter | None
+    sharing: Sharing, initial: InitialModel, trained: InitialAdapter | None, *, prefers_dense: bool
 ) -> Sharing:
     """Fills in the defaults. The result lacks a placement only if there are no experts to place."""
     reason = why_experts_stay_fused(pretrained.build_meta_model(initial.config))
@@ -234,7 +237,13 @@ def _complete_sharing(
     if reason is None:
         is_pretrained = initial.folder is not None
         placement = sharing.placement or ("owned" if is_pretrained else "movable")
-        trains_dense = sharing.trains_dense or placement == "movable" or not is_pretrained
+        needs_dense = placement == "movable" or not is_pretrained
+        if needs_dense and sharing.trains_dense is False:
+            raise ConfigError(
+                "--no-shared is for owned experts of a pretrained model: leave it out"
+            )
+        is_wanted = prefers_dense if sharing.trains_dense is None else sharing.trains_dense
+        trains_dense = needs_dense or is_wanted
         return replace(sharing, placement=placement, trains_dense=trains_dense)
 
     if sharing.num_experts or sharing.trains_dense or sharing.placement:
@@ -309,7 +318,7 @@ def _add_new_adapter(
     initial: InitialModel, rank: int, targets: tuple[str, ...], sharing: Sharing
 ) -> tuple[InitialModel, InitialWeights]:
     meta_model = pretrained.build_meta_model(initial.config)
-    adapter = make_lora_config(meta_model, rank, targets, with_dense=sharing.trains_dense)
+    adapter = make_lora_config(meta_model, rank, targets, with_dense=bool(sharing.trains_dense))
     return _add_adapter(initial, adapter)
 
 
@@ -340,7 +349,7 @@ def _open_weights(
     if is_declared_tied and not checkpoint.config.tie_word_embeddings:
         untied = read_json(initial.folder / CONFIG_FILE) | {"tie_word_embeddings": False}
         files[CONFIG_FILE] = json.dumps(untied).encode()
-    weights = full_weights(checkpoint.config, checkpoint, trains_dense=sharing.trains_dense)
+    weights = full_weights(checkpoint.config, checkpoint, trains_dense=bool(sharing.trains_dense))
     return replace(initial, config=checkpoint.config, files=files), weights
 
 
@@ -377,7 +386,9 @@ def _defaults(
         share = sharing.num_experts / weights.num_experts if sharing.num_experts else 1 / num_shares
         # An adapter on attention sees every token.
         seen_share = 1.0 if trains_dense else min(1.0, share)
-        lr = defaults.expert_adapter_lr(size.hidden_size, seen_share, rank)
+        is_like_dense = trains_dense and rules.has_slices
+        scale = defaults.SLICED_LR_SCALE if is_like_dense else defaults.ADAPTER_LR_SCALE
+        lr = defaults.expert_adapter_lr(size.hidden_size, seen_share, rank, scale)
     if is_adapter and rules.has_slices:
         outer_loop = defaults.SLICED_ADAPTER
     sft = dict(defaults.finetuning(lr))

@@ -55,13 +55,13 @@ def adapter_lr(hidden_size: int, *, has_slices: bool = False) -> float:
     return round(scale / hidden_size, 5)
 
 
-def expert_adapter_lr(hidden_size: int, share: float, rank: int) -> float:
+def expert_adapter_lr(hidden_size: int, share: float, rank: int, lr_scale: float) -> float:
     """Returns the learning rate of adapters that see this share of a peer's tokens.
 
     Their scale is 1 at any rank, so the effect of a step grows with the rank.
     """
     boost: float = min(MAX_LR_BOOST, share**-0.5) * LORA_RANK / rank
-    return float(f"{boost * ADAPTER_LR_SCALE / hidden_size:.2g}")
+    return float(f"{boost * lr_scale / hidden_size:.2g}")
 
 
 # ---------------------------------------------------------------- the outer loop
@@ -124,7 +124,7 @@ SLICED_ADAPTER: Settings = {
         "max_grad_norm": 0.0,
     },
 }
-SLICED_LR_SCALE = 0.75  # replaces `ADAPTER_LR_SCALE` on a dense model
+SLICED_LR_SCALE = 0.75  # replaces `ADAPTER_LR_SCALE` where all peers train some of the adapter
 SLICED_RANK = 8
 SLOW_LINK_RANK = 4  # on a dense model whose transfers would exceed the budget
 # A GPU with 5,000 rows and 3 steps a second trains for 1,250 s, so it idles a quarter of the time.

@@ -34,6 +34,7 @@ def read_rules(run: RunDir, file: Path | None, *overrides: Settings) -> dict[str
         ConfigError: The file cannot be read, or a setting is one that `init` computes.
     """
     written = read_toml(file or run.toml) if file or run.toml.exists() else {}
+    _drop_settings_of_replaced_optimizer(written, merge_settings({}, *overrides))
     name = run.root.resolve().name[:64] or "run"
     empty = {"name": name, "model": {}, "placement": {}, "sft": {}}
     rules = merge_settings(empty, written, *overrides)
@@ -50,6 +51,14 @@ def read_rules(run: RunDir, file: Path | None, *overrides: Settings) -> dict[str
                 "change that with --set model.config.KEY=VALUE, or give one with --config"
             )
     return rules
+
+
+def _drop_settings_of_replaced_optimizer(written: dict[str, Any], overrides: Settings) -> None:
+    """A file's rate and options belong to the outer optimizer that it names."""
+    match written, overrides:
+        case {"outer": {"optimizer": old}}, {"outer": {"optimizer": new}} if old != new:
+            written["outer"].pop("lr", None)
+            written["outer"].pop("options", None)
 
 
 def parse_early_rules(chosen: Settings) -> Manifest:

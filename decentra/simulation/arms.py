@@ -84,7 +84,7 @@ def run_arm(experiment: Experiment, arm: str, seed: int, peer: str = "") -> ArmR
     """Trains and scores one arm, whose weights stay in the model. `peer` is for the arm "alone"."""
     run_seed = experiment.manifest.seed + seed
     torch.manual_seed(run_seed)
-    experiment.model.load(experiment.initial_weights)
+    experiment.model.restart(experiment.initial_weights)
     owners: Mapping[str, Sequence[str]] = {name: [name] for name in experiment.peers}
     if arm != "together":
         owners = {peer: [peer]} if arm == "alone" else {arm: experiment.peers}

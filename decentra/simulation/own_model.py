@@ -15,6 +15,7 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset
 
 from decentra.deltas.outer.optimizers import OuterOptimizer
 from decentra.errors import ConfigError
+from decentra.ids import digest_of
 from decentra.runs.run_dir import RunDir
 from decentra.simulation.arms import (
     Experiment,
@@ -37,6 +38,7 @@ def simulate(
     optimizer: Callable[[Iterable[Tensor]], Optimizer],
     loss: Callable[[nn.Module, Any], Tensor],
     evaluate: Callable[[nn.Module, DataLoader[Any]], Metrics],
+    parameters: Iterable[Tensor] | None = None,
     epochs: float | None = None,
     batch_size: int = 32,
     collate_fn: Callable[[list[Any]], Any] | None = None,
@@ -58,6 +60,7 @@ def simulate(
         optimizer: Makes a peer's inner optimizer for the model's parameters.
         loss: Returns the model's loss on a batch.
         evaluate: Returns the model's metrics on test rows, such as `{"accuracy": 0.9}`.
+        parameters: As given to `Swarm.create`. All others must be frozen.
         epochs: The passes of each peer over its rows; default: the run's.
         batch_size: The rows of a step.
         collate_fn: As for a `DataLoader`.
@@ -65,7 +68,7 @@ def simulate(
         arms: Some of "together", "pooled" and "alone".
         num_seeds: Each seed is another order of the rows.
         results: A folder for finished arms, which a later call does not train again. Take another
-            one if you change the data or the code.
+            one if you change the contents of the rows or one of the three functions.
 
     Returns:
         The report, which you can print.
@@ -115,14 +118,16 @@ def simulate(
 
     experiment = Experiment(
         manifest=manifest,
-        model=CommonModel(model, run_dir.layout(manifest)),
+        model=CommonModel(model, run_dir.layout(manifest), parameters),
         initial_weights=read_initial_weights(run_dir, manifest),
         peers=list(train),
         make_learner=make_learner,
         evaluate=evaluate_all,
         optimizer=outer_optimizer,
     )
-    folder = None if results is None else Path(results) / manifest.run_id()[:16]
+    sizes = [(name, length_of(rows)) for name, rows in [*train.items(), *test.items()]]
+    inputs = repr((manifest.run_id(), sizes, num_epochs, batch_size, outer_optimizer))
+    folder = None if results is None else Path(results) / digest_of(inputs.encode())[:16]
     return run_arms(experiment, arms, num_seeds, folder)
 
 

@@ -147,9 +147,8 @@ def make_common_trainer(
         bits=options.bits,
         num_experts=run.manifest.model.num_experts,
     )
-    arguments = {"lr_scheduler_type": DEFAULT_SCHEDULER} | run.arguments(
-        all_rows, options.sft, plan
-    )
+    arguments = run.arguments(all_rows, options.sft, plan)
+    arguments.setdefault("lr_scheduler_type", DEFAULT_SCHEDULER)
     trainer_class = PretrainingTrainer if run.manifest.has_pretraining_loss else SwarmTrainer
     trainer = trainer_class(
         model=run.model(plan=plan),
@@ -164,7 +163,7 @@ def make_common_trainer(
     if args.activation_checkpointing:
         trainer.model.activation_checkpointing_enable()
     if args.neftune_noise_alpha is not None:
-        activate_neftune(trainer.model, args.neftune_noise_alpha)
+        activate_neftune(trainer.model, args.neftune_noise_alpha)  # type: ignore[no-untyped-call]
     trainer.accelerator.prepare_model(trainer.model)
     trainer.current_gradient_accumulation_steps = args.gradient_accumulation_steps
     return trainer
@@ -205,7 +204,7 @@ def _make_learner(
         num_batches = args.gradient_accumulation_steps
         micro_batches, num_labels = trainer.get_batch_samples(batches, num_batches, args.device)
         for batch in micro_batches:
-            trainer.training_step(trainer.model, batch, num_labels)
+            trainer.training_step(trainer.model, batch, num_labels)  # type: ignore[no-untyped-call]
         if args.max_grad_norm > 0:
             trainer.accelerator.unscale_gradients(optimizer)
             torch.nn.utils.clip_grad_norm_(parameters, args.max_grad_norm)

@@ -104,7 +104,7 @@ class SimulationReport:
         return {"peers": peers, **self.costs(), "uplink": self.uplink, "results": results}
 
     def __str__(self) -> str:
-        own = {}
+        own: dict[tuple[str, str], dict[str, list[float]]] = {}
         for peer in self.peers:
             own |= {(peer, arm): self.by_seed(peer, arm, peer) for arm in SHOWN_ARMS}
         common = {(peer, "alone"): self.by_seed(peer, "alone", EVERYBODY) for peer in self.peers}

@@ -79,6 +79,14 @@ class CommonModel:
         self._vectors = {each.id: torch.empty(each.num_elements) for each in layout.fragments}
         self._shared.attach(layout.fragments, list(self._vectors.values()))
         self._ranks = Ranks.connect()
+        norms = [layer for layer in module.modules() if hasattr(layer, "running_mean")]
+        self._statistics = [(each, each.clone()) for layer in norms for each in layer.buffers()]
+
+    def restart(self, weights: Weights) -> None:
+        """Like `load`, and also forgets the running statistics that peers do not share."""
+        for buffer, initial in self._statistics:
+            buffer.copy_(initial)
+        self.load(weights)
 
     def load(self, weights: Weights, trained: Collection[FragmentId] | None = None) -> None:
         """Gives the model these weights. Only `trained` fragments get gradients; default: all."""

@@ -152,6 +152,8 @@ class SwarmTrainer(SFTTrainer):
         """Makes AdamW's steps nearly orthogonal if the run asks for that."""
         is_adamw = self.args.optim.startswith("adamw_torch")
         is_orthogonal = self.manifest.inner.optimizer == "orthogonal_adamw"
+        if is_orthogonal and not is_adamw:
+            warnings.warn("this peer's sft.optim replaces the run's inner.optimizer", stacklevel=1)
         if self.optimizer is None and is_adamw and is_orthogonal:
             self.optimizer = make_optimizer(self.model, self.args.to_dict(), is_orthogonal=True)
         return super().create_optimizer(model)

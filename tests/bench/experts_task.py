@@ -3,7 +3,7 @@
     python -m tests.bench.experts --only task [--arms ARM ...] [--keep DIR]
 
 Every arm is a real run with the defaults, and is scored on 240 unseen rows:
-    shares       the three desks together, each with a third of the experts
+    shares       the three desks together, each with a third of the experts, and `--no-shared`
     shared       the same with `init --shared`; it runs only if it is asked for
     overlapping  the same, but each desk trains all experts; it runs only if it is asked for
     pooled       one peer with all rows and all experts
@@ -55,7 +55,9 @@ def run_arm(arm: str, model: str, task: Task, folder: Path) -> Path:
     """Returns the folder of the arm's adapter."""
     rows_by_peer = task.train
     options = []
-    if arm == "shared":
+    if arm == "shares":
+        options = ["--no-shared"]
+    elif arm == "shared":
         options = ["--shared"]
     elif arm == "overlapping":
         options = ["--num-experts", str(count_experts(build_meta_model(load_model_config(model))))]

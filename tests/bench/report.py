@@ -28,7 +28,7 @@ from tests.e2e.command_line import REPOSITORY
 
 # The module and the options of each benchmark. KEEP stands for the folder of its finished parts.
 BENCHMARKS = {
-    "splits": "splits --bf16 --keep KEEP",
+    "splits": "splits --only splits,shares,idle --share-seeds 1 --bf16 --keep KEEP",
     "flower": "flower --keep KEEP",
     "task": "experts --only task --keep KEEP",
     "facts": "experts --only facts,step,whole",

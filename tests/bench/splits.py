@@ -2,7 +2,7 @@
 
     python -m tests.bench.splits --json [--keep DIR] [--only PART,...] [--bf16]
 
-All trainings have the defaults, and are scored on 1,118 test rows; see `splits_trial.py`.
+The desks have the defaults, and are scored on 1,118 test rows; see `splits_trial.py`.
     splits   SmolLM2-135M-Instruct in `decentra simulate`: three desks and ten, three seeds
     shares   the same for Granite 3.1 1B-A400M: three desks by topic with shares of the experts
     hostile  one desk of four sends its delta reversed and 100 times as long, against three desks
@@ -41,6 +41,7 @@ SPLITS = ("like-3", "topics-3", "like-10", "topics-10")
 TEST_ROWS = "test-all"
 NUM_SEEDS = 3
 ATTACK = "reversed, scaled, false tokens"
+ALL_EXPERTS = "--peers 1 --no-shared --sft max_grad_norm=1.0"
 
 LLAMA_8B = LlamaConfig(intermediate_size=14336, num_key_value_heads=8, vocab_size=128256)
 GPU_ROWS = 5000
@@ -84,9 +85,9 @@ def compare(name: str, together: Sequence[Result], pooled: Sequence[Result]) -> 
 
 
 def measure_shares(num_seeds: int, keep: Path) -> Result:
-    """One machine has the defaults of a run with one peer."""
+    """One machine trains all experts, with clipped gradients and without attention."""
     together = run_seeds(Trial("topics-3", model=MIXTURE), num_seeds, keep)
-    pooled = run_seeds(Trial("pooled", model=MIXTURE, init="--peers 1"), num_seeds, keep)
+    pooled = run_seeds(Trial("pooled", model=MIXTURE, init=ALL_EXPERTS), num_seeds, keep)
     return compare("topics-3", together, pooled)
 
 

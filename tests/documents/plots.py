@@ -10,25 +10,6 @@ SIZE_INCHES = (7, 3.4)
 MAX_SHOWN_LOSS = 2.6
 
 
-def plot_worth(figures: dict[str, Any]) -> Figure:
-    accuracy = figures["accuracy"]
-    large, medium, small = accuracy["alone"]
-    bars = {
-        "one machine with all rows": accuracy["pooled"],
-        "together with decentra": accuracy["together"],
-        "alone with 300 rows": large,
-        "alone with 150 rows": medium,
-        "alone with 60 rows": small,
-    }
-    figure = Figure(SIZE_INCHES, layout="constrained")
-    axes = figure.subplots()
-    colours = ["tab:blue" if "decentra" in label else "silver" for label in bars]
-    drawn = axes.barh(list(bars), [100 * value for value in bars.values()], color=colours)
-    axes.bar_label(drawn, fmt="%.0f", padding=3)
-    axes.set(xlabel="right answers on unseen questions, %", xlim=(0, 100))
-    return figure
-
-
 def plot_sooner(figures: dict[str, Any]) -> Figure:
     """Plots the loss over seconds, for one machine with each batch size and for the faster link."""
     figure = Figure(SIZE_INCHES, layout="constrained")
@@ -53,4 +34,4 @@ def plot_sooner(figures: dict[str, Any]) -> Figure:
     return figure
 
 
-PLOTS = {"worth": plot_worth, "sooner": plot_sooner}
+PLOTS = {"sooner": plot_sooner}

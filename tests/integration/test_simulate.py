@@ -134,3 +134,12 @@ def test_every_peer_of_an_own_model_gains_over_training_alone() -> None:
 def test_the_example_runs(capsys: pytest.CaptureFixture[str]) -> None:
     runpy.run_path(str(REPOSITORY / "peers" / "simulate_digits.py"), run_name="__main__")
     assert "3 seeds" in capsys.readouterr().out
+
+
+def test_no_arm_gets_the_statistics_or_the_stored_result_of_another() -> None:
+    frozen = torch.nn.BatchNorm1d(64).requires_grad_(False)
+    model = torch.nn.Sequential(frozen, torch.nn.Linear(64, 10))
+    Swarm.create("run", model, rounds=2)
+    first = simulate_digits(model, arms=["pooled"], num_seeds=2, results="stored")
+    assert frozen.num_batches_tracked == 44, "one epoch of 1,400 rows"
+    assert simulate_digits(model, arms=["pooled"], num_seeds=2, results="stored", epochs=2) != first

@@ -118,3 +118,9 @@ def test_a_run_records_the_defaults_of_its_own_optimizer(
     decentra.Swarm.create(tmp_path, torch.nn.Linear(4, 4), **arguments)
     outer = RunDir(tmp_path).manifest().outer
     assert (outer.optimizer, outer.lr, outer.options) == expected
+
+
+def test_another_optimizer_does_not_inherit_the_settings_in_a_file(tmp_path: Path) -> None:
+    (tmp_path / "run.toml").write_text('[outer]\noptimizer = "mean"\nlr = 2.0\n')
+    decentra.Swarm.create(tmp_path, torch.nn.Linear(4, 4), settings=["outer.optimizer=nesterov"])
+    assert RunDir(tmp_path).manifest().outer.lr == 0.7
