@@ -21,7 +21,6 @@ Without --model, the peers train a new model from scratch.
 GROUPS = {
     "Start here": {
         "init": "create a run",
-        "simulate": "try it on this machine first: what would each peer gain?",
         "host": "serve it, and print the invite for the other peers",
         "join": "train with this machine",
         "status": "show peers, losses, and what the run waits for",
@@ -35,6 +34,7 @@ GROUPS = {
         "store": "store and serve the model, without training",
     },
     "Organisers": {
+        "simulate": "try a run on this machine first: what would each peer gain?",
         "invite, revoke": "create another invite; revoke an invite or a peer",
         "stop, resume": "end the run; continue a run that has ended",
         "excuse, allow": "go on without a peer; let a large one count in full",

@@ -65,13 +65,13 @@ PROTOCOL_BYTES = 500_000
 
 
 def adapter_run(name: str) -> Manifest:
-    """Returns the manifest of a run with the default settings, without writing the run.
+    """Returns the manifest of a run with the defaults without epochs, without writing the run.
 
     Its `file_sizes` have all that the host sends beside the weights.
     """
     config = AutoConfig.for_model(**MODELS[name])
     meta_model = build_meta_model(config)
-    adapter = make_lora_config(meta_model, defaults.SLICED_RANK)
+    adapter = make_lora_config(meta_model, defaults.LORA_RANK)
     weights = adapter_weights(build_adapted_meta_model(config, adapter))
     draft = Manifest(
         name="needs",

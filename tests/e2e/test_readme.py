@@ -10,6 +10,7 @@ from pathlib import Path
 import peft
 import pytest
 
+from decentra.runs.run_dir import RunDir
 from tests.e2e.chats import chat, write_jsonl
 from tests.e2e.command_line import REPOSITORY
 from tests.e2e.in_process import decentra
@@ -67,6 +68,7 @@ def run_section(cluster: LocalCluster, page: str, title: str) -> None:
         verb = args[0]
         if verb == "host":
             host = start_host(cluster, args)
+            has_epochs = RunDir(Path(args[1])).manifest().has_slices
         elif verb == "join":
             trainer = start_trainer(cluster, args)
         else:
@@ -74,7 +76,9 @@ def run_section(cluster: LocalCluster, page: str, title: str) -> None:
             assert result.code == 0, f"decentra {shlex.join(args)}: {result.err}"
         if verb == "stop":
             wait_for_end_of_run(cluster, trainer)
-    if trainer.is_running:
+    if has_epochs:  # a signal could arrive while it saves the model
+        trainer.wait_for_success(90)
+    elif trainer.is_running:
         trainer.interrupt()
     host.interrupt()
 

@@ -57,11 +57,13 @@ def test_an_arm_of_a_mixture_does_not_depend_on_those_before_it(tmp_path: Path, 
     model = ["--model", save_mixture(tmp_path / "base"), *SHORT]
     scratch = ["--rounds", "2", "--set", "rounds.inner_steps=1"]
     options = {"adapter": model, "full": [*model, "--full"], "scratch": scratch}[kind]
-    data = ("--data", "anna.csv", "--test", "test.csv", "--split", "2", "--by", "topic", *COLUMNS)
+    data = ("--data", "anna.csv", "--test", "test.csv", "--split", "2", "--by", "topic")
+    data += ("--columns", "text=Question")
     pooled = []
     for arms in ("together,pooled", "pooled"):
         decentra("init", arms, "--peers", "2", *options)
         report = decentra("simulate", arms, *data, "--arms", arms, "--json").json
+        assert report["ok"], report
         pooled.append(report["peers"]["peer-1"]["pooled"])
     assert pooled[0] == pooled[1]
     assert pooled[0]["own_rows"]["loss"] != pooled[0]["all_rows"]["loss"]

@@ -28,6 +28,8 @@ def test_host_toml_has_the_default_values() -> None:
         description=manifest.description,
         organiser=manifest.organiser,
         sft=dict(PRETRAINING_DEFAULTS),
+        inner={"optimizer": "orthogonal_adamw"},
+        outer={"lr": 1.0},
         stop=StopSpec(rounds=manifest.stop.rounds),
     )
 

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from decentra.deltas.fragments.layout import Layout, Transfer
-from decentra.ids import FragmentId, PeerId
+from decentra.ids import FragmentId
 from decentra.ipc.shared_memory import create_memory
 from decentra.ipc.sidecar import SidecarProcess
 from decentra.ipc.trainer_proxy import TrainerProgress, TrainerProxy
@@ -103,7 +103,7 @@ async def connect(loop: InProcessSwarm) -> TrainerProxy:
 
 async def start_training(proxy: TrainerProxy, layout: Layout, num_peers: int = 1) -> None:
     """Lets the loop train all fragments, from the weights that it has."""
-    proxy.start(layout, PeerId("anna"))
+    proxy.start(layout, seed=1)
     await proxy.set_trained(frozenset(fragment.id for fragment in layout.fragments))
     await proxy.start_training()
     proxy.send_metrics({"peers": num_peers})
