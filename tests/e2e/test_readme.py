@@ -125,8 +125,12 @@ def test_the_commands_of_the_docs_work(cluster: LocalCluster) -> None:
 
 
 @pytest.mark.trial
-def test_the_commands_that_simulate_a_run_work(cluster: LocalCluster) -> None:
-    for name in ("anna", "ben"):
+def test_the_commands_that_simulate_a_run_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    pretrained(Path("HuggingFaceTB/SmolLM2-135M-Instruct"))
+    for name in ("anna", "ben", "test"):
         Path(f"{name}.csv").write_text(f"Question,Answer\n{name}?,lazy\n")
     for args in commands_in("docs/simulating.md", "With a file for each peer"):
         result = decentra(*args)
