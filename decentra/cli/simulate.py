@@ -1,4 +1,4 @@
-"""`decentra simulate`: prints what each peer would gain from a run, before anybody hosts it."""
+"""`decentra simulate`: prints what each peer would gain from a run, before it is hosted."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def simulate(
     ] = None,
     split: Annotated[
         int | None,
-        typer.Option(min=2, max=MAX_PEERS, help="deal one --data and --test to so many peers"),
+        typer.Option(min=2, max=MAX_PEERS, help="the number of peers to split one table among"),
     ] = None,
     by: Annotated[
         str | None,

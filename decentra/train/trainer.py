@@ -132,7 +132,7 @@ class SwarmTrainer(SFTTrainer):
         return int(self.get_total_train_batch_size(self.args))
 
     def count_epoch_steps(self, num_rows: int) -> int:
-        """Returns the optimizer steps of one epoch over so many rows."""
+        """Returns the optimizer steps of one epoch over `num_rows` rows."""
         return max(MIN_EPOCH_STEPS, math.ceil(num_rows / self.rows_per_step))
 
     def get_train_dataloader(self) -> Iterator[dict[str, Tensor]]:  # type: ignore[override]
