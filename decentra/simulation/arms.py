@@ -1,6 +1,6 @@
 """Trains the arms of a comparison: all peers together, their data pooled, and each peer alone.
 
-Pooled and alone are one machine with the run's inner optimizer and all experts, without rounds.
+Pooled and alone are one machine with the run's inner optimizer, without shares and rounds.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tqdm import tqdm
 from decentra.config import Manifest
 from decentra.deltas.outer.optimizers import OuterOptimizer
 from decentra.errors import ConfigError, IntegrityError
-from decentra.ids import Digest, digest_of, peer_seed
+from decentra.ids import Digest, digest_of, experts_of, peer_seed
 from decentra.runs.run_dir import RunDir
 from decentra.runtime import activity
 from decentra.simulation.report import ARMS, ArmResult, Metrics, SimulationReport
@@ -104,7 +104,7 @@ def run_arm(experiment: Experiment, arm: str, seed: int, peer: str = "") -> ArmR
         if arm == "together":
             costs, coverage = _train_together(experiment, learners)
         else:
-            costs = _train_on_one_machine(*learners.values())
+            costs = _train_on_one_machine(experiment, *learners.values())
             coverage = {}
     return ArmResult(
         arm=arm,
@@ -131,7 +131,11 @@ def _train_together(
     return swarm.costs, swarm.coverage() if experiment.manifest.has_slices else {}
 
 
-def _train_on_one_machine(learner: Learner) -> Costs:
+def _train_on_one_machine(experiment: Experiment, learner: Learner) -> Costs:
+    frozen = set(experiment.manifest.placement.frozen_experts)
+    fragments = experiment.model.layout.fragments
+    trained = [each.id for each in fragments if frozen.isdisjoint(experts_of(each.module))]
+    experiment.model.load(experiment.initial_weights, trained)
     began_at = time.perf_counter()
     for number in range(learner.num_steps):
         learner.step(number)

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import ConcatDataset, DataLoader, Dataset
 
-from decentra.deltas.outer.optimizers import OuterOptimizer
+from decentra.deltas.outer.optimizers import OuterOptimizer, check_fits_budget
 from decentra.errors import ConfigError
 from decentra.ids import digest_of
 from decentra.runs.run_dir import RunDir
@@ -80,6 +80,9 @@ def simulate(
     run_dir = RunDir(Path(run))
     manifest = run_dir.manifest()
     check_budget(manifest)
+    if outer_optimizer is not None:
+        kind = type(outer_optimizer)
+        check_fits_budget(kind, kind.__name__, manifest)
     _check_data(train, test)
     if epochs is not None and not (manifest.has_slices and 0 < epochs < math.inf):
         raise ConfigError(

@@ -14,6 +14,9 @@ from typing import Any
 
 from tests.e2e.command_line import CLI, MANY_USES, loopback_options
 
+# These change no result.
+FASTER_ON_A_CPU = ("--sft=padding_free=true", "--sft=activation_checkpointing=false")
+
 
 @contextmanager
 def scratch_folder(benchmark: str) -> Iterator[Path]:

@@ -6,7 +6,7 @@ The desks have the defaults, and are scored on 1,118 test rows; see `splits_tria
     splits   SmolLM2-135M-Instruct in `decentra simulate`: three desks and ten, three seeds
     shares   the same for Granite 3.1 1B-A400M: three desks by topic with shares of the experts
     hostile  one desk of four sends its delta reversed and 100 times as long, against three desks
-    real     the first seed of three desks by topic, as a real swarm
+    real     the first seed of three desks by topic, as a real swarm; `real_shares` for Granite
     idle     computed: three GPUs with Llama-8B, 5,000 rows each, 3 steps a second and 20 Mbit/s
 
 A desk's right answers on its intents are averaged over the seeds, and then the worst desk counts.
@@ -18,6 +18,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 
@@ -31,17 +32,33 @@ from decentra.runs.create import default_rank
 from decentra.runs.initial_weights import adapter_weights
 from tests.bench import bf16_products
 from tests.bench.banking import accuracy, desks_by_topic, loss, read_rows, score
-from tests.bench.commands import hosted_run, join_together, run_decentra, scratch_folder
+from tests.bench.commands import (
+    FASTER_ON_A_CPU,
+    hosted_run,
+    join_together,
+    run_decentra,
+    scratch_folder,
+)
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
-from tests.bench.splits_trial import MIXTURE, Result, Trial, accuracy_by_desk, run_trial
+from tests.bench.splits_trial import (
+    DENSE_MODEL,
+    MIXTURE,
+    Result,
+    Trial,
+    accuracy_by_desk,
+    run_trial,
+)
 from tests.e2e.chats import write_jsonl
 from tests.unit.pretrained import pretrained
 
 SPLITS = ("like-3", "topics-3", "like-10", "topics-10")
 TEST_ROWS = "test-all"
 NUM_SEEDS = 3
+NUM_MIXTURE_SEEDS = 2
 ATTACK = "reversed, scaled, false tokens"
 ALL_EXPERTS = "--peers 1 --no-shared --sft max_grad_norm=1.0"
+# Granite's checkpoint has 16 bits, so only the smallest desk's frozen weights are rounded.
+REAL_SWARMS = {"real": (DENSE_MODEL, (32, 32, 32)), "real_shares": (MIXTURE, (16, 16, 4))}
 
 LLAMA_8B = LlamaConfig(intermediate_size=14336, num_key_value_heads=8, vocab_size=128256)
 GPU_ROWS = 5000
@@ -79,16 +96,20 @@ def compare(name: str, together: Sequence[Result], pooled: Sequence[Result]) -> 
         "worst_peer_points_below_pooled": 100 * max(gaps),
         "num_bytes": together[0]["costs"]["num_bytes"],
         "least_coverage": min(min(result["coverage"].values()) for result in together),
+        "first_seed": summarise(together[:1], intents),
         "together": ours,
         "pooled": theirs,
     }
 
 
-def measure_shares(num_seeds: int, keep: Path) -> Result:
+def measure_shares(keep: Path) -> Result:
     """One machine trains all experts, with clipped gradients and without attention."""
-    together = run_seeds(Trial("topics-3", model=MIXTURE), num_seeds, keep)
-    pooled = run_seeds(Trial("pooled", model=MIXTURE, init=ALL_EXPERTS), num_seeds, keep)
-    return compare("topics-3", together, pooled)
+    trial = Trial("topics-3", model=MIXTURE)
+    together = run_seeds(trial, NUM_MIXTURE_SEEDS, keep)
+    pooled = run_seeds(replace(trial, split="pooled", init=ALL_EXPERTS), NUM_MIXTURE_SEEDS, keep)
+    reset = run_trial(trial, TEST_ROWS, keep, without_experts=True)
+    figures = compare("topics-3", together, pooled)
+    return figures | {"without_experts": summarise([reset], reset["intents"])}
 
 
 def measure_hostile(trial: Trial, keep: Path) -> Result:
@@ -102,12 +123,13 @@ def measure_hostile(trial: Trial, keep: Path) -> Result:
     }
 
 
-def measure_real_swarm(model: str, folder: Path) -> Result:
+def measure_real_swarm(model: str, bits_by_desk: Sequence[int], folder: Path) -> Result:
+    folder.mkdir()
     options = {}
     intents = {}
-    for desk, rows in desks_by_topic().items():
+    for (desk, rows), bits in zip(desks_by_topic().items(), bits_by_desk, strict=True):
         data = write_jsonl(folder / f"{desk}.jsonl", rows)
-        options[desk] = ["--data", str(data), "--sft", "padding_free=true"]
+        options[desk] = ["--data", str(data), f"--bits={bits}", *FASTER_ON_A_CPU]
         intents[desk] = [row["completion"].strip() for row in rows]
     with hosted_run(folder / "run", "--model", model, "--peers", "3") as invite:
         join_together(invite, options)
@@ -140,10 +162,10 @@ def measure(args: argparse.Namespace, folder: Path) -> Result:
         num_seeds = 1
 
     figures: Result = {}
-    if "real" in parts:  # first, so that it is scored in fp32
-        figures["real"] = stored(
-            keep / "real.json", lambda: measure_real_swarm(trial.model, folder)
-        )
+    for part, (model, bits) in REAL_SWARMS.items():  # first, so that they are scored in fp32
+        if part in parts:
+            train = partial(measure_real_swarm, model, bits, folder / part)
+            figures[part] = stored(keep / f"{part}.json", train)
     if args.bf16:
         bf16_products.install()
     if "splits" in parts:
@@ -153,7 +175,7 @@ def measure(args: argparse.Namespace, folder: Path) -> Result:
             for name in SPLITS
         ]
     if "shares" in parts:
-        figures["shares"] = measure_shares(args.share_seeds, keep)
+        figures["shares"] = measure_shares(keep)
     if "hostile" in parts:
         figures["hostile"] = measure_hostile(trial, keep)
     if "idle" in parts:
@@ -163,9 +185,8 @@ def measure(args: argparse.Namespace, folder: Path) -> Result:
 
 def main() -> None:
     parser = make_parser(__doc__)
-    parser.add_argument("--only", default="splits,shares,hostile,real,idle")
+    parser.add_argument("--only", default="splits,shares,hostile,real,real_shares,idle")
     parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
-    parser.add_argument("--share-seeds", type=int, default=2)
     parser.add_argument("--bf16", action="store_true", help="see tests.bench.bf16_products")
     args = parser.parse_args()
     with scratch_folder("splits") as folder:

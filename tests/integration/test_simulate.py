@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from decentra import Swarm, simulate
-from decentra.deltas.outer.optimizers import Mean
+from decentra.deltas.outer.optimizers import AdaptiveSum, Mean
 from decentra.errors import ConfigError
 from decentra.simulation.partition import Partition
 from decentra.simulation.report import EVERYBODY, SimulationReport
@@ -145,3 +145,21 @@ def test_no_arm_gets_the_statistics_or_the_stored_result_of_another() -> None:
     first = simulate_digits(model, arms=["pooled"], num_seeds=2, results="stored")
     assert frozen.num_batches_tracked == 44, "one epoch of 1,400 rows"
     assert simulate_digits(model, arms=["pooled"], num_seeds=2, results="stored", epochs=2) != first
+
+
+def test_a_sum_is_refused_without_epochs_also_as_an_instance() -> None:
+    model = torch.nn.Linear(64, 10)
+    Swarm.create("run", model, settings=["stop.rounds=2"])
+    with pytest.raises(ConfigError, match="for runs with epochs"):
+        simulate_digits(model, outer_optimizer=AdaptiveSum())
+
+
+def test_one_machine_does_not_train_frozen_experts(tmp_path: Path) -> None:
+    model = ["--model", save_mixture(tmp_path / "base"), "--peers", "1", *SHORT]
+    model += ["--sft", "learning_rate=0.01"]
+    data = ("--data", "anna.csv", "--data", "ben.csv", "--test", "test.csv", *COLUMNS)
+    results = []
+    for run, frozen in {"all": [], "some": [0, 1]}.items():
+        decentra("init", run, *model, "--set", f"placement.frozen_experts={frozen}")
+        results.append(decentra("simulate", run, *data, "--arms", "pooled", "--json").json["peers"])
+    assert results[0] != results[1]

@@ -186,13 +186,18 @@ def outer_optimizer_of(manifest: Manifest) -> OuterOptimizer:
     """
     outer = manifest.outer
     kind = BUILT_IN.get(outer.optimizer) or _load_installed(outer.optimizer)
-    if kind.needs_epochs and not manifest.has_slices:
-        raise ConfigError(
-            f"outer.optimizer={outer.optimizer} is for runs with epochs; give this run epochs, "
-            "or take mean, nesterov or orthogonal"
-        )
+    check_fits_budget(kind, outer.optimizer, manifest)
     rate = {} if outer.lr is None else {"lr": outer.lr}
     return parse_config(kind, {**outer.options, **rate}, f"outer.optimizer={outer.optimizer}")
+
+
+def check_fits_budget(kind: type[OuterOptimizer], name: str, manifest: Manifest) -> None:
+    """Raises ConfigError if the run's clipping would not bound the steps of this optimizer."""
+    if kind.needs_epochs and not manifest.has_slices:
+        raise ConfigError(
+            f"outer.optimizer={name} is for runs with epochs; give this run epochs, "
+            "or take mean, nesterov or orthogonal"
+        )
 
 
 def _load_installed(name: str) -> type[OuterOptimizer]:

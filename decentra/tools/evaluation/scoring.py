@@ -51,7 +51,9 @@ def score_rows(
         TrainingError: Its loss is not finite.
     """
     figures_R3 = np.empty((rows.num_rows, 3))
-    bar = tqdm(desc=label, total=rows.num_rows, unit=" rows", mininterval=PROGRESS_INTERVAL_S)
+    bar = tqdm(
+        desc=label, total=rows.num_rows, unit=" rows", mininterval=PROGRESS_INTERVAL_S, leave=False
+    )
     with activity.pause(), bar:
         for batch in _batches(rows, batch_tokens):
             numbers, batch_rows = zip(*batch, strict=True)
