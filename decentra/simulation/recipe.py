@@ -165,7 +165,6 @@ def make_common_trainer(
     if args.neftune_noise_alpha is not None:
         activate_neftune(trainer.model, args.neftune_noise_alpha)  # type: ignore[no-untyped-call]
     trainer.accelerator.prepare_model(trainer.model)
-    trainer.current_gradient_accumulation_steps = args.gradient_accumulation_steps
     return trainer
 
 
@@ -192,16 +191,18 @@ def _make_learner(
 ) -> Learner:
     args = trainer.args
     own_rows = datasets.concatenate_datasets([rows[peer] for peer in peers])
-    steps_of_epochs = math.ceil(args.num_train_epochs * trainer.count_epoch_steps(len(own_rows)))
+    size = trainer.step_size_for(len(own_rows)).filling_slices(trainer.manifest.stop)
+    steps_of_epochs = math.ceil(args.num_train_epochs * size.steps_per_epoch)
     num_steps = arms.count_steps(trainer.manifest, len(peers), steps_of_epochs)
-    batches = trainer.collate(shuffled_rows(own_rows, seed, first_row=0))
-    schedule = Schedule(args.to_dict())
+    batches = trainer.collate(shuffled_rows(own_rows, seed, first_row=0), size.micro_batch_size)
+    schedule = Schedule(args.to_dict() | {"learning_rate": size.learning_rate})
     trainer.optimizer = None
     optimizer = AcceleratedOptimizer(trainer.create_optimizer(), scaler=trainer.accelerator.scaler)
     parameters = [parameter for parameter in trainer.model.parameters() if parameter.requires_grad]
 
     def step(number: int) -> None:
-        num_batches = args.gradient_accumulation_steps
+        num_batches = size.num_micro_batches
+        trainer.current_gradient_accumulation_steps = num_batches
         micro_batches, num_labels = trainer.get_batch_samples(batches, num_batches, args.device)
         for batch in micro_batches:
             trainer.training_step(trainer.model, batch, num_labels)  # type: ignore[no-untyped-call]
@@ -209,7 +210,7 @@ def _make_learner(
             trainer.accelerator.unscale_gradients(optimizer)
             torch.nn.utils.clip_grad_norm_(parameters, args.max_grad_norm)
         for group in optimizer.param_groups:
-            group["lr"] = args.learning_rate * schedule.factor(number, number / num_steps)
+            group["lr"] = size.learning_rate * schedule.factor(number, number / num_steps)
         optimizer.step()
         optimizer.zero_grad()
 

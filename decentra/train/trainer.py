@@ -25,6 +25,7 @@ from decentra.models.hf.format_file import write_prompt_format
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import training_loss
 from decentra.monitoring.doctor.plan import DevicePlan
+from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.callback import SwarmCallback
 from decentra.swarm.swarm import Swarm
@@ -32,9 +33,9 @@ from decentra.train.evaluation import make_evaluator
 from decentra.train.expert_tokens import ExpertTokensCallback
 from decentra.train.run import Run
 from decentra.train.schedule import ProgressScheduler
+from decentra.train.step_size import MIN_EPOCH_STEPS, StepSize
 
 ENDLESS_STEPS = 1_000_000_000  # the end of the run stops the trainer
-MIN_EPOCH_STEPS = 15  # fewer rows repeat within an epoch, so that a handful of facts is learnt
 
 Row = dict[str, Any]
 
@@ -94,17 +95,22 @@ class SwarmTrainer(SFTTrainer):
         if self.args.world_size > 1 and not self.manifest.is_adapter:
             unfreeze_experts(self.model)  # DDP and FSDP2 note all shapes before the share is known
 
+        if swarm_options is not None:
+            self._warn_of_other_step_size()
         self.steps_per_epoch = None
         if stream is None:
+            step_size = self.step_size_for(len(self.train_dataset))
+            if swarm_options is not None:
+                step_size = step_size.filling_slices(self.manifest.stop)
+                self._adopt(step_size)
+            self.steps_per_epoch = step_size.steps_per_epoch
             num_steps = math.ceil(len(self.train_dataset) / self.rows_per_step)
-            self.steps_per_epoch = self.count_epoch_steps(len(self.train_dataset))
             if self.args.max_steps < 0:  # the Trainer cannot count the epochs of an endless stream
                 self.args.max_steps = math.ceil(self.args.num_train_epochs * num_steps)
 
         self._own_steps = math.inf  # it leaves at the end of the slice that has the last of them
         self.swarm_callback = None
         if swarm_options is not None:
-            self._warn_of_other_step_size()
             if self.manifest.has_slices:
                 self._own_steps = self.args.max_steps
                 self.args.max_steps = ENDLESS_STEPS
@@ -129,22 +135,30 @@ class SwarmTrainer(SFTTrainer):
     @property
     def rows_per_step(self) -> int:
         """The rows of an optimizer step, over all ranks."""
-        return int(self.get_total_train_batch_size(self.args))
+        args = self.args
+        return int(
+            args.per_device_train_batch_size * args.gradient_accumulation_steps * args.world_size
+        )
 
-    def count_epoch_steps(self, num_rows: int) -> int:
-        """Returns the optimizer steps of one epoch over `num_rows` rows."""
-        return max(MIN_EPOCH_STEPS, math.ceil(num_rows / self.rows_per_step))
+    def step_size_for(self, num_rows: int) -> StepSize:
+        """Returns the steps that this trainer's arguments make of so many rows."""
+        return StepSize(
+            micro_batch_size=self.args.per_device_train_batch_size,
+            num_micro_batches=self.args.gradient_accumulation_steps,
+            learning_rate=self.args.learning_rate,
+            steps_per_epoch=max(MIN_EPOCH_STEPS, math.ceil(num_rows / self.rows_per_step)),
+        )
 
     def get_train_dataloader(self) -> Iterator[dict[str, Tensor]]:  # type: ignore[override]
         """Yields this rank's batches. The first is asked for when the peer has joined."""
         self.lr_scheduler.refresh()  # only now is the run's progress known
-        yield from self.collate(self._stream_rows())
+        yield from self.collate(self._stream_rows(), self.args.per_device_train_batch_size)
         self.control.should_training_stop = True  # a stream ends with the run
 
-    def collate(self, rows: Iterator[Row]) -> Iterator[dict[str, Tensor]]:
+    def collate(self, rows: Iterator[Row], micro_batch_size: int) -> Iterator[dict[str, Tensor]]:
         """Yields this rank's micro-batches of the rows."""
         num_ranks = self.args.world_size
-        num_rows = self.args.per_device_train_batch_size * num_ranks
+        num_rows = micro_batch_size * num_ranks
         while len(batch := list(islice(rows, num_rows))) == num_rows:
             yield self.data_collator(batch[self.args.process_index :: num_ranks])
 
@@ -181,6 +195,17 @@ class SwarmTrainer(SFTTrainer):
     def floating_point_ops(self, inputs: Any) -> int:
         """Counts nothing: the estimate visits every matrix of every expert in each step."""
         return 0
+
+    def _adopt(self, step_size: StepSize) -> None:
+        usual_rows = self.rows_per_step
+        self.args.per_device_train_batch_size = step_size.micro_batch_size
+        self.args.gradient_accumulation_steps = step_size.num_micro_batches
+        self.args.learning_rate = step_size.learning_rate
+        if self.rows_per_step != usual_rows:
+            activity.print_line(
+                f"so that its few rows reach all rounds, this peer takes {self.rows_per_step} "
+                f"instead of {usual_rows} in a step, at a rate of {step_size.learning_rate:.2g}"
+            )
 
     def _refuse_unused_arguments(self) -> None:
         for name in self.unused_arguments:

@@ -17,7 +17,8 @@ from decentra.runtime.devices import is_out_of_memory
 from decentra.train import Run
 from decentra.train.expert_tokens import ExpertTokensCallback
 from decentra.train.personalise import personalise
-from decentra.train.trainer import MIN_EPOCH_STEPS, shuffled_rows
+from decentra.train.step_size import MIN_EPOCH_STEPS
+from decentra.train.trainer import shuffled_rows
 from tests.trainers import ROWS, TOKENS, tiny_scratch_run, trainer_alone
 from tests.unit.mixtures import save_mixture
 from tests.unit.pretrained import pretrained

@@ -1,0 +1,35 @@
+"""A peer with few rows makes smaller steps, so that it takes part in every round."""
+
+from __future__ import annotations
+
+from itertools import product
+
+import pytest
+
+from decentra.config.sections import StopSpec
+from decentra.protocol.messages import DataSize
+from decentra.train.step_size import MIN_EPOCH_STEPS, StepSize
+
+USUAL = StopSpec(epochs=3, rounds=80)
+
+
+def test_no_slice_is_empty_and_the_micro_batch_changes_nothing() -> None:
+    for steps, micro_batch_size in product(range(MIN_EPOCH_STEPS, 40), (1, 2, 4)):
+        size = StepSize(micro_batch_size, 4 // micro_batch_size, 1.0, steps).filling_slices(USUAL)
+        declared = DataSize(0, 3 * size.steps_per_epoch)
+        assert all(declared.steps_of(number, 80) for number in range(1, 81))
+        num_rows = size.micro_batch_size * size.num_micro_batches
+        assert num_rows == StepSize(4, 1, 1.0, steps).filling_slices(USUAL).micro_batch_size
+        assert size.micro_batch_size <= micro_batch_size
+        assert num_rows * size.steps_per_epoch == pytest.approx(4 * steps, rel=0.2)
+
+
+def test_more_rounds_do_not_become_more_epochs() -> None:
+    many = StopSpec(epochs=3, rounds=500)
+    assert StepSize(4, 1, 1.0, 15).filling_slices(many) == StepSize(1, 1, 0.5, 60)
+
+
+@pytest.mark.parametrize("stop", [USUAL, StopSpec(rounds=1000)])
+def test_other_peers_keep_their_steps(stop: StopSpec) -> None:
+    size = StepSize(4, 1, 1.0, 27)
+    assert size.filling_slices(stop) == size
