@@ -27,7 +27,7 @@ class StepSize:
     steps_per_epoch: int
 
     def filling_slices(self, stop: StopSpec) -> StepSize:
-        """Returns more and smaller steps for about the same rows, if a slice would be empty.
+        """Returns more and smaller steps for the same rows, if a slice would be empty.
 
         An empty slice wastes a round, and its peer does not help to bound a hostile delta. The
         rate falls with the root of the batch size, as Adam needs (arXiv 2205.10287). A step has at
@@ -37,13 +37,13 @@ class StepSize:
             return self
         old_rows = self.micro_batch_size * self.num_micro_batches
         epoch_rows = old_rows * self.steps_per_epoch
-        steps_per_epoch = min(math.ceil(stop.num_slices / stop.epochs), epoch_rows)
-        new_rows = round(epoch_rows / steps_per_epoch)
+        needed_steps = math.ceil(stop.num_slices / stop.epochs)
+        new_rows = max(1, epoch_rows // needed_steps)
         sizes_that_fit = range(1, self.micro_batch_size + 1)
         micro_batch_size = max(size for size in sizes_that_fit if new_rows % size == 0)
         return StepSize(
             micro_batch_size=micro_batch_size,
             num_micro_batches=new_rows // micro_batch_size,
             learning_rate=self.learning_rate * math.sqrt(new_rows / old_rows),
-            steps_per_epoch=steps_per_epoch,
+            steps_per_epoch=math.ceil(epoch_rows / new_rows),
         )

@@ -100,11 +100,12 @@ class SwarmTrainer(SFTTrainer):
         self.steps_per_epoch = None
         if stream is None:
             step_size = self.step_size_for(len(self.train_dataset))
-            if swarm_options is not None:
+            num_steps = math.ceil(len(self.train_dataset) / self.rows_per_step)
+            if swarm_options is not None and self.manifest.has_slices:
                 step_size = step_size.filling_slices(self.manifest.stop)
                 self._adopt(step_size)
+                num_steps = step_size.steps_per_epoch
             self.steps_per_epoch = step_size.steps_per_epoch
-            num_steps = math.ceil(len(self.train_dataset) / self.rows_per_step)
             if self.args.max_steps < 0:  # the Trainer cannot count the epochs of an endless stream
                 self.args.max_steps = math.ceil(self.args.num_train_epochs * num_steps)
 

@@ -9,7 +9,7 @@ All splits have the same rows: those that the desks of `topics-3` do not hold ou
     pooled             one machine
     topics-3           desks with 17, 9 and 4 of the 30 intents
     like-3             desks of the same sizes, with random rows
-    topics-N, like-N   N equal desks; ten repeat some rows, and make 3.5 passes in 3 epochs
+    topics-N, like-N   N equal desks; ten repeat some rows, and make 3.9 passes in 3 epochs
     dirichlet-N        each intent is spread over N desks, with a concentration of 0.1
     honest-3           the first three desks of like-4
 """

@@ -21,7 +21,9 @@ def test_no_slice_is_empty_and_the_micro_batch_changes_nothing() -> None:
         num_rows = size.micro_batch_size * size.num_micro_batches
         assert num_rows == StepSize(4, 1, 1.0, steps).filling_slices(USUAL).micro_batch_size
         assert size.micro_batch_size <= micro_batch_size
-        assert num_rows * size.steps_per_epoch == pytest.approx(4 * steps, rel=0.2)
+        assert 0 <= num_rows * size.steps_per_epoch - 4 * steps < num_rows, (
+            "an epoch keeps its rows"
+        )
 
 
 def test_more_rounds_do_not_become_more_epochs() -> None:
