@@ -16,7 +16,7 @@ def history(
     invite_source: InviteArg,
     csv_file: Annotated[
         Path | None,
-        typer.Option("--csv", help="write each peer's losses, epochs and learning rate"),
+        typer.Option("--csv", help="write each peer's metrics by round"),
     ] = None,
     as_json: JsonOpt = False,
 ) -> None:

@@ -237,17 +237,18 @@ class EvaluationLog:
 
 
 def _is_new(reported: PeerEvaluation, curve: Sequence[PeerEvaluation]) -> bool:
-    """Returns whether a report has a new evaluation, or a training loss that is due."""
+    """Returns whether a report has a new evaluation, or metrics of the training that are due."""
     losses = (reported.held_out_loss, reported.stats.general_loss)
     is_evaluated = losses != (None, None)
     if not curve:
-        return is_evaluated or reported.training_loss is not None
+        return is_evaluated or reported.training_loss is not None or bool(reported.stats.logged)
 
     last = curve[-1]
     last_losses = (last.held_out_loss, last.stats.general_loss)
     if is_evaluated and (reported.round, losses) != (last.round, last_losses):
         return True
     has_trained = reported.training_loss not in (None, last.training_loss)
+    has_trained |= reported.stats.logged not in ((), last.stats.logged)
     return has_trained and reported.training_round > (1 + TRAINING_GAP) * last.training_round
 
 

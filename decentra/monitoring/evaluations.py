@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from statistics import median, median_high
 
 from decentra.config import Manifest, RunKind
+from decentra.monitoring.metrics import format_metric
 from decentra.protocol.evaluation import PeerEvaluation
 
 MAX_NAMED_PEERS = 6  # in one sentence
@@ -81,16 +82,10 @@ def summarise_evaluations(
 
 
 def describe_evaluation(evaluation: PeerEvaluation) -> str:
-    """Returns a line with the figures of one evaluation that are known."""
-    stats = evaluation.stats
-    figures = [
-        ("{} rows", stats.num_rows),
-        ("{:.2f} epochs", stats.epochs),
-        ("learning rate {:.2e}", stats.learning_rate),
-        ("held-out {:.3f}", evaluation.held_out_loss),
-        ("forgetting {:+.3f}", stats.forgetting),
-    ]
-    known = [template.format(value) for template, value in figures if value is not None]
+    """Returns a line with the rows and the metrics of one record."""
+    known = [f"{name} {format_metric(value)}" for name, value in evaluation.metrics.items()]
+    if evaluation.stats.num_rows is not None:
+        known.insert(0, f"{evaluation.stats.num_rows} rows")
     return f"{evaluation.name} at round {evaluation.training_round}: {', '.join(known)}"
 
 

@@ -1,36 +1,16 @@
-"""Derives a run's history from its log and from the losses that peers reported. No I/O."""
+"""Derives a run's history from its log. No I/O."""
 
 from __future__ import annotations
 
-import csv
-import io
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
-from datetime import UTC, datetime
-from typing import Any
+from dataclasses import dataclass
 
 from decentra.errors import ConfigError
-from decentra.ids import DENSE, Digest, FragmentId, PeerId, experts_of, module_of_fragment, short
+from decentra.ids import DENSE, Digest, FragmentId, PeerId, experts_of, module_of_fragment
 from decentra.protocol import log
-from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.names import Subject, SubjectKind
-
-Curve = Sequence[tuple[float, float]]  # points of (round, value)
-
-CSV_COLUMNS = (
-    "time",
-    "peer",
-    "name",
-    "round",
-    "loss",
-    "epochs",
-    "learning_rate",
-    "held_out_round",
-    "held_out_loss",
-    "forgetting",
-)
 
 # ---------------------------------------------------------------- commits
 
@@ -293,106 +273,3 @@ def _round_of(state: log.FragmentState, num_rounds: int) -> int:
     if module_of_fragment(state.fragment) == DENSE:
         return max(state.num_updates, num_rounds)
     return max(min(1, state.num_updates), num_rounds)
-
-
-# ---------------------------------------------------------------- losses that peers reported
-
-
-def peer_labels(records: Iterable[PeerEvaluation]) -> dict[PeerId, str]:
-    """Returns each peer's name, with its short id added where the name is missing or not unique."""
-    names = {record.peer: record.name for record in records}
-    name_counts = Counter(names.values())
-    labels = {}
-    for peer in sorted(names, key=lambda peer: (names[peer], peer)):
-        name = names[peer]
-        is_unique = name and name_counts[name] == 1
-        labels[peer] = name if is_unique else f"{name} ({short(peer)})".strip()
-    return labels
-
-
-@dataclass(frozen=True)
-class RunCurves:
-    """A run's curves over its rounds. Each field has one for each peer that reports it, by label.
-
-    Attributes:
-        held_out: The shared model's loss on the peer's held-out data.
-        forgetting: Its loss on a general text less that of the base model.
-        training: The peer's training loss.
-        learning_rate: Its learning rate.
-    """
-
-    held_out: dict[str, Curve] = field(default_factory=dict)
-    forgetting: dict[str, Curve] = field(default_factory=dict)
-    training: dict[str, Curve] = field(default_factory=dict)
-    learning_rate: dict[str, Curve] = field(default_factory=dict)
-
-
-def run_curves(evaluations: Sequence[PeerEvaluation]) -> RunCurves:
-    """Returns the curves that the page and `decentra history` draw."""
-    evaluations_by_peer: dict[PeerId, list[PeerEvaluation]] = {}
-    for evaluation in evaluations:
-        evaluations_by_peer.setdefault(evaluation.peer, []).append(evaluation)
-
-    curves = RunCurves()
-    for peer, label in peer_labels(evaluations).items():
-        own = evaluations_by_peer[peer]
-        _add_curve(curves.held_out, label, _held_out_points(own))
-        _add_curve(curves.forgetting, label, _forgetting_points(own))
-        losses = [(item.training_round, item.training_loss) for item in own]
-        _add_curve(curves.training, label, losses)
-        rates = [(item.training_round, item.stats.learning_rate) for item in own]
-        _add_curve(curves.learning_rate, label, rates)
-    return curves
-
-
-def _add_curve(
-    curves: dict[str, Curve], label: str, points: Sequence[tuple[float, float | None]]
-) -> None:
-    known = [(x, value) for x, value in points if value is not None]
-    if known:
-        curves[label] = list(dict.fromkeys(known))  # records repeat an evaluation until the next
-
-
-def _held_out_points(own: Sequence[PeerEvaluation]) -> list[tuple[float, float | None]]:
-    own = [item for item in own if item.held_out_loss is not None]
-    points: list[tuple[float, float | None]] = [(item.round, item.held_out_loss) for item in own]
-    # A peer that could not evaluate the initial weights gives its first loss in their place.
-    if own and own[0].initial_held_out_loss != own[0].held_out_loss:
-        points.insert(0, (0, own[0].initial_held_out_loss))
-    return points
-
-
-def _forgetting_points(own: Sequence[PeerEvaluation]) -> list[tuple[float, float | None]]:
-    if all(item.stats.forgetting is None for item in own):
-        return []
-    return [(0, 0.0), *((item.round, item.stats.forgetting) for item in own)]
-
-
-def to_csv(evaluations: Sequence[PeerEvaluation]) -> str:
-    """Returns CSV with one row for each record, sorted by time."""
-    output = io.StringIO()
-    writer = csv.DictWriter(output, CSV_COLUMNS)
-    writer.writeheader()
-    for evaluation in sorted(evaluations, key=lambda item: (item.time_s, item.peer)):
-        writer.writerow(_evaluation_row(evaluation))
-    return output.getvalue()
-
-
-def _evaluation_row(evaluation: PeerEvaluation) -> dict[str, Any]:
-    return {
-        "time": f"{datetime.fromtimestamp(evaluation.time_s, UTC):%Y-%m-%dT%H:%M:%SZ}",
-        "peer": _escape_formula(evaluation.peer),
-        "name": _escape_formula(evaluation.name),
-        "round": evaluation.training_round,
-        "loss": evaluation.training_loss,
-        "epochs": evaluation.stats.epochs,
-        "learning_rate": evaluation.stats.learning_rate,
-        "held_out_round": evaluation.round,
-        "held_out_loss": evaluation.held_out_loss,
-        "forgetting": evaluation.stats.forgetting,
-    }
-
-
-def _escape_formula(text: str) -> str:
-    """Keeps a spreadsheet from evaluating a name that begins like a formula."""
-    return f"'{text}" if text.startswith(("=", "+", "-", "@")) else text

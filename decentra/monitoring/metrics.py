@@ -1,101 +1,90 @@
-"""Formats a snapshot for Prometheus, in its text format 0.0.4.
-
-`deploy/grafana.json` is a dashboard of these metrics.
-"""
+"""Turns the metrics that peers reported into curves and CSV, whatever their names are. No I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any
+import csv
+import io
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
 
-from decentra.ids import short
-from decentra.monitoring.status import RunReport
+from decentra.ids import PeerId, short
+from decentra.protocol.bounds import MAX_METRICS
+from decentra.protocol.evaluation import EVALUATED_METRICS, PeerEvaluation
 
+MAX_SHOWN_METRICS = 2 * MAX_METRICS  # each peer may log other names
 
-@dataclass(frozen=True)
-class PrometheusMetric:
-    """A metric, and the `key` under which a snapshot has its value."""
-
-    key: str
-    name: str
-    help_text: str
-
-
-RUN_METRICS = (
-    PrometheusMetric("num_rounds", "decentra_rounds_total", "rounds of the run"),
-    PrometheusMetric(
-        "held_out_loss",
-        "decentra_held_out_loss",
-        "loss of the shared model on held-out data, as the median over the peers",
-    ),
-    PrometheusMetric(
-        "forgetting",
-        "decentra_forgetting",
-        "loss of the shared model on a general text, less that of the base model",
-    ),
-    PrometheusMetric("num_live", "decentra_peers_connected", "peers that are connected now"),
-    PrometheusMetric(
-        "num_participating",
-        "decentra_peers_training",
-        "peers with a delta in one of the last two rounds",
-    ),
-    PrometheusMetric("num_tokens", "decentra_tokens_total", "tokens that peers trained on"),
-)
-PEER_METRICS = (
-    PrometheusMetric("is_live", "decentra_peer_connected", "1 while the peer is connected"),
-    PrometheusMetric("num_steps", "decentra_peer_steps_total", "training steps"),
-    PrometheusMetric("tokens_per_s", "decentra_peer_tokens_per_second", "training speed"),
-    PrometheusMetric(
-        "loss",
-        "decentra_peer_loss",
-        "training loss on the peer's own data",
-    ),
-    PrometheusMetric(
-        "held_out_loss",
-        "decentra_peer_held_out_loss",
-        "loss of the shared model on the peer's held-out data",
-    ),
-    PrometheusMetric("epochs", "decentra_peer_epochs", "passes through the peer's rows"),
-    PrometheusMetric("learning_rate", "decentra_peer_learning_rate", "current learning rate"),
-    PrometheusMetric(
-        "is_overfitting",
-        "decentra_peer_overfitting",
-        "1 while the model seems to overfit the peer's data",
-    ),
-    PrometheusMetric("sent_bytes", "decentra_peer_sent_bytes_total", "bytes sent"),
-    PrometheusMetric("received_bytes", "decentra_peer_received_bytes_total", "bytes received"),
-)
+Curve = Sequence[tuple[float, float]]  # points of (round, value)
+RunCurves = Mapping[str, Mapping[str, Curve]]  # by metric, and then by the peer's label
 
 
-def format_metrics(status: RunReport) -> str:
-    """Returns the response to a scrape. Values that are not known yet have no sample."""
-    run_labels = f'run="{_escape(status["name"])}"'
-    peers = {}
-    for peer in status["peers"]:
-        name = _escape(peer["name"])
-        peers[f'{run_labels},peer="{name}",peer_id="{short(peer["peer"])}"'] = peer
-
-    lines = []
-    for metric in RUN_METRICS:
-        lines += _format_metric(metric, {run_labels: status})
-    for metric in PEER_METRICS:
-        lines += _format_metric(metric, peers)
-    return "\n".join(lines) + "\n"
+def metric_names(reports: Iterable[Mapping[str, float]]) -> list[str]:
+    """Returns the names that views show, in the reports' order; of too many, the most common."""
+    counts = Counter(name for metrics in reports for name in metrics)
+    shown = dict(counts.most_common(MAX_SHOWN_METRICS))
+    return [name for name in counts if name in shown]
 
 
-def _format_metric(
-    metric: PrometheusMetric,
-    values_by_labels: Mapping[str, Mapping[str, Any]],
-) -> list[str]:
-    kind = "counter" if metric.name.endswith("_total") else "gauge"
-    lines = [f"# HELP {metric.name} {metric.help_text}", f"# TYPE {metric.name} {kind}"]
-    for labels, values in values_by_labels.items():
-        value = values[metric.key]
-        if value is not None:
-            lines.append(f"{metric.name}{{{labels}}} {float(value)}")
-    return lines
+def format_metric(value: float | None) -> str:
+    """Returns four significant digits, or "" for an unknown value."""
+    return "" if value is None else f"{value:.4g}"
 
 
-def _escape(label_value: str) -> str:
-    return label_value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", " ")
+def peer_labels(records: Iterable[PeerEvaluation]) -> dict[PeerId, str]:
+    """Returns each peer's name, with its short id added where the name is missing or not unique."""
+    names = {record.peer: record.name for record in records}
+    name_counts = Counter(names.values())
+    labels = {}
+    for peer in sorted(names, key=lambda peer: (names[peer], peer)):
+        name = names[peer]
+        is_unique = name and name_counts[name] == 1
+        labels[peer] = name if is_unique else f"{name} ({short(peer)})".strip()
+    return labels
+
+
+def run_curves(evaluations: Sequence[PeerEvaluation]) -> RunCurves:
+    """Returns the curves that the page and `decentra history` draw."""
+    names = metric_names(evaluation.metrics for evaluation in evaluations)
+    curves: dict[str, dict[str, list[tuple[float, float]]]] = {name: {} for name in names}
+    for peer, label in peer_labels(evaluations).items():
+        own = [evaluation for evaluation in evaluations if evaluation.peer == peer]
+        # Records repeat an evaluation until the next one.
+        for name, at_round, value in dict.fromkeys(_points(own)):
+            if name in curves:
+                curves[name].setdefault(label, []).append((at_round, value))
+    curves.pop("initial_held_out_loss", None)  # it is the first point of another curve
+    return curves
+
+
+def _points(own: Sequence[PeerEvaluation]) -> Iterator[tuple[str, int, float]]:
+    """Yields the name, the round and the value of all that one peer has reported."""
+    first = next((item for item in own if item.held_out_loss is not None), None)
+    initial_loss = first and first.initial_held_out_loss
+    # A peer that could not evaluate the initial weights gives its first loss in their place.
+    if first and initial_loss and initial_loss != first.held_out_loss:
+        yield "held_out_loss", 0, initial_loss
+    if any(item.stats.forgetting is not None for item in own):
+        yield "forgetting", 0, 0.0
+    for item in own:
+        for name, value in item.metrics.items():
+            yield name, item.round if name in EVALUATED_METRICS else item.training_round, value
+
+
+def to_csv(evaluations: Sequence[PeerEvaluation]) -> str:
+    """Returns CSV with one row for each record, sorted by time, and a column for each metric."""
+    names = metric_names(evaluation.metrics for evaluation in evaluations)
+    output = io.StringIO()
+    writer = csv.writer(output)
+    header = ["time", "peer", "name", "round", "held_out_round", *names]
+    writer.writerow(map(_escape_formula, header))
+    for item in sorted(evaluations, key=lambda item: (item.time_s, item.peer)):
+        time = f"{datetime.fromtimestamp(item.time_s, UTC):%Y-%m-%dT%H:%M:%SZ}"
+        sender = map(_escape_formula, (item.peer, item.name))
+        values = map(item.metrics.get, names)
+        writer.writerow([time, *sender, item.training_round, item.round, *values])
+    return output.getvalue()
+
+
+def _escape_formula(text: str) -> str:
+    """Keeps a spreadsheet from evaluating a name that begins like a formula."""
+    return f"'{text}" if text.startswith(("=", "+", "-", "@")) else text

@@ -8,7 +8,6 @@ the host's own machine only.
 from __future__ import annotations
 
 import asyncio
-import gzip
 import json
 import math
 import secrets
@@ -17,8 +16,6 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
-from functools import cache
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -33,9 +30,9 @@ from starlette.routing import Route
 from decentra.averaging.service import Service
 from decentra.errors import PortTaken
 from decentra.monitoring.evaluation_log import EvaluationLog
-from decentra.monitoring.history import Curve, RunCurves, run_curves
-from decentra.monitoring.metrics import format_metrics
+from decentra.monitoring.metrics import Curve, RunCurves, metric_names, run_curves
 from decentra.monitoring.progress_bar import format_progress
+from decentra.monitoring.prometheus import format_metrics
 from decentra.monitoring.status import RunReport, build_status, describe_shares
 from decentra.protocol.coordination.views import RunStatus
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address
@@ -65,24 +62,19 @@ _PUBLIC_PEER_KEYS = (
     "route",
     "num_steps",
     "tokens_per_s",
-    "loss",
     "sent_bytes",
     "received_bytes",
     "max_up",
     "experts",
     "num_rows",
     "num_held_out_rows",
-    "epochs",
-    "learning_rate",
-    "held_out_loss",
-    "initial_held_out_loss",
-    "forgetting",
+    "metrics",
     "is_overfitting",
 )
 _CONTENT_SECURITY_POLICY = (
     "default-src 'none'",
     "script-src 'self'",
-    "style-src 'self' 'unsafe-inline'",
+    "style-src 'self'",
     "img-src 'self' data:",
     "connect-src 'self'",
     "base-uri 'none'",
@@ -254,6 +246,7 @@ def public_status(status: RunReport) -> dict[str, Any]:
         "traffic": status["traffic"],
         "shares": describe_shares(status),
         "num_experts": len(status["tokens_per_expert"]),
+        "metrics": metric_names(peer["metrics"] for peer in live_first),
         "peers": peers,
     }
 
@@ -311,11 +304,10 @@ class _PageEndpoints:
     def routes(self) -> list[Route]:
         endpoints: dict[str, _Endpoint] = {
             "": self._static_file,
-            "losses": self._losses,
+            "curves": self._curves,
             "events": self._events,
             "invite": self._invite,
             "metrics": self._metrics,
-            "plotly.js": self._plotly,
             "{name}": self._static_file,
         }
         return [
@@ -348,13 +340,8 @@ class _PageEndpoints:
             return Response("not found", 404)
         return Response(path.read_bytes(), media_type=_MEDIA_TYPES.get(path.suffix, "text/plain"))
 
-    async def _plotly(self, _request: Request) -> Response:
-        script = await asyncio.to_thread(_gzipped_plotly)
-        headers = {"Content-Encoding": "gzip", "Cache-Control": "max-age=86400"}
-        return Response(script, media_type=_MEDIA_TYPES[".js"], headers=headers)
-
-    async def _losses(self, _request: Request) -> Response:
-        charts = vars(self._get_curves())
+    async def _curves(self, _request: Request) -> Response:
+        charts = self._get_curves()
         body = {chart: _longest_curves(curves) for chart, curves in charts.items()}
         return Response(json.dumps(body), media_type="application/json")
 
@@ -412,14 +399,6 @@ def _bind_preferred_port(host: str) -> socket.socket:
 
 def _is_one_of(candidate: bytes, valid_secrets: Sequence[str]) -> bool:
     return any(secrets.compare_digest(candidate, secret.encode()) for secret in valid_secrets)
-
-
-@cache
-def _gzipped_plotly() -> bytes:
-    """Returns plotly.js from the Python package, without the second that importing it takes."""
-    spec: Any = find_spec("plotly")
-    script = Path(spec.origin).parent / "package_data" / "plotly.min.js"
-    return gzip.compress(script.read_bytes(), compresslevel=6)
 
 
 def _longest_curves(curves: Mapping[str, Curve]) -> dict[str, Curve]:

@@ -9,7 +9,7 @@ from statistics import median_low
 
 from decentra.config import Manifest
 from decentra.monitoring.evaluations import loss_unit
-from decentra.monitoring.history import Curve, RunCurves
+from decentra.monitoring.metrics import Curve, RunCurves
 
 WIDTH = 78  # in characters
 HEIGHT = 16  # in lines
@@ -21,16 +21,17 @@ def plot_curves(manifest: Manifest, curves: RunCurves) -> str:
     """Returns plots of the training loss and, if there are any, of the evaluations."""
     unit = loss_unit(manifest)
     in_unit = f" ({unit})" if unit else ""
-    labels = sorted({*curves.training, *curves.held_out, *curves.forgetting})
+    labels = sorted({label for lines in curves.values() for label in lines})
     markers = dict(zip(labels, cycle(_MARKERS)))
-    max_loss = _max_loss(manifest, curves.training)
+    training = curves.get("loss", {})
+    max_loss = _max_loss(manifest, training)
 
-    plots = [(f"training loss{in_unit}", curves.training)]
-    if curves.held_out:
-        plots.append((f"held-out loss{in_unit}", curves.held_out))
-    if curves.forgetting:
+    plots = [(f"training loss{in_unit}", training)]
+    if "held_out_loss" in curves:
+        plots.append((f"held-out loss{in_unit}", curves["held_out_loss"]))
+    if "forgetting" in curves:
         title = f"loss on general text above the base model's{in_unit}"
-        plots.append((title, curves.forgetting))
+        plots.append((title, curves["forgetting"]))
     drawn = [_plot(title, lines, markers, max_loss) for title, lines in plots]
     return "\n".join([*drawn, *_legend_lines(markers, WIDTH)])
 

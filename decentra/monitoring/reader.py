@@ -23,14 +23,12 @@ from decentra.monitoring.history import (
     RollbackRecord,
     commit_records,
     count_rounds,
-    peer_labels,
     rollback_records,
-    run_curves,
-    to_csv,
     tokens_per_expert,
     tokens_per_peer,
     without_undone_rounds,
 )
+from decentra.monitoring.metrics import peer_labels, run_curves, to_csv
 from decentra.monitoring.plot import plot_curves
 from decentra.monitoring.status import RunReport, build_status
 from decentra.monitoring.terminal import format_count

@@ -29,12 +29,12 @@ from decentra.monitoring.coverage import bound_notices, report_coverage, with_fo
 from decentra.monitoring.evaluations import loss_unit, summarise_evaluations
 from decentra.protocol import log
 from decentra.protocol.coordination.views import RunStatus
-from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
+from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import NO_PEER, PeerView, Role, Route, Share, SwarmView
 from decentra.protocol.run_state import RunState
 
-SCHEMA_VERSION = 7
+SCHEMA_VERSION = 8
 NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it
 MAX_NAMED_PEERS = 16  # in one sentence
 OFTEN_CLIPPED_FRACTION = 0.5  # honest peers are clipped now and then, but less often
@@ -55,7 +55,6 @@ class PeerReport(TypedDict):
     num_steps: int
     num_tokens: int
     tokens_per_s: float
-    loss: float | None  # training loss on its own data
     sent_bytes: int
     received_bytes: int
     max_up: float  # its upload limit in bytes per second; 0 if it has none
@@ -67,12 +66,8 @@ class PeerReport(TypedDict):
     coverage: float | None  # see `CoverageReport`; None without epochs, and for other roles
     num_rows: int | None  # the rows that it trains on
     num_held_out_rows: int | None
-    epochs: float | None
-    learning_rate: float | None
-    held_out_loss: float | None  # the shared model's loss on its held-out data
-    initial_held_out_loss: float | None
+    metrics: dict[str, float]  # see `PeerEvaluation.metrics`
     held_out_round: int | None  # the round of the weights that it evaluated last
-    forgetting: float | None  # their loss on a general text, less that of the base model
     is_overfitting: bool
 
 
@@ -295,9 +290,16 @@ def _peer_report(
     absence: str,
 ) -> PeerReport:
     counters = peer.counters
-    evaluated = TrainingStats() if evaluation is None else evaluation.stats
+    newest = evaluation or PeerEvaluation(peer.peer, peer.name, time_s=0, round=0)
     # A restarted host has no counters of the peers that are gone, but it has their evaluations.
-    stats = counters.stats if counters.num_steps else evaluated
+    if counters.num_steps:
+        stats = replace(
+            counters.stats,
+            initial_general_loss=newest.stats.initial_general_loss,
+            general_loss=newest.stats.general_loss,
+            is_overfitting=newest.stats.is_overfitting,
+        )
+        newest = replace(newest, training_loss=counters.loss, stats=stats)
     return PeerReport(
         peer=peer.peer,
         name=peer.name,
@@ -311,7 +313,6 @@ def _peer_report(
         num_steps=counters.num_steps,
         num_tokens=counters.num_tokens,
         tokens_per_s=round(counters.tokens_per_s, 1),
-        loss=counters.loss,
         sent_bytes=counters.sent_bytes,
         received_bytes=counters.received_bytes,
         max_up=counters.max_upload_bytes_per_s,
@@ -321,15 +322,11 @@ def _peer_report(
         num_reduced_fragments=counters.num_reduced_fragments if peer.is_live else 0,
         clipped_share=clipped_share,
         coverage=coverage,
-        num_rows=stats.num_rows,
-        num_held_out_rows=stats.num_held_out_rows,
-        epochs=stats.epochs,
-        learning_rate=stats.learning_rate,
-        held_out_loss=None if evaluation is None else evaluation.held_out_loss,
-        initial_held_out_loss=None if evaluation is None else evaluation.initial_held_out_loss,
+        num_rows=newest.stats.num_rows,
+        num_held_out_rows=newest.stats.num_held_out_rows,
+        metrics=newest.metrics,
         held_out_round=None if evaluation is None else evaluation.round,
-        forgetting=evaluated.forgetting,
-        is_overfitting=evaluated.is_overfitting,
+        is_overfitting=newest.stats.is_overfitting,
     )
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import accumulate
 
 from rich.console import Group, RenderableType
 from rich.table import Table
@@ -10,6 +11,7 @@ from rich.text import Text
 
 from decentra.ids import DENSE, ROUTER, experts_of, format_experts, short
 from decentra.monitoring.coverage import describe_coverage
+from decentra.monitoring.metrics import format_metric, metric_names
 from decentra.monitoring.progress_bar import format_bar
 from decentra.monitoring.status import (
     ModuleReport,
@@ -18,13 +20,16 @@ from decentra.monitoring.status import (
     describe_shares,
 )
 
+METRICS_CHARS = 68  # of a line, beside the peer's name
+VALUE_CHARS = 7
+COLUMN_GAP = 2
+
 
 def render_status(status: RunReport, *, with_modules: bool = False) -> RenderableType:
     """Returns the run's state and a table of its peers, and optionally a table of its modules."""
     sections: list[RenderableType] = [_header(status), Text(), _peers_table(status)]
-    learners = [peer for peer in status["peers"] if _has_learning_figures(peer)]
-    if learners:
-        sections += [Text(), _learning_table(learners, status["loss_unit"])]
+    for table in _metric_tables(status["peers"]):
+        sections += [Text(), table]
     if with_modules:
         sections += [Text(), _modules_table(status)]
     return Group(*sections)
@@ -97,7 +102,7 @@ def _peers_table(status: RunReport) -> Table:
         text_columns.append("route")
     if _has_experts(status):
         text_columns.append("experts")
-    number_columns = ["steps", "tokens/s", "loss", "sent", "received"]
+    number_columns = ["rows", "steps", "tokens/s", "sent", "received"]
 
     table = Table(box=None, pad_edge=False, header_style="dim")
     for column in text_columns:
@@ -121,51 +126,32 @@ def _peer_cells(peer: PeerReport) -> dict[str, RenderableType]:
         "experts": format_experts(peer["experts"]),
         "steps": format_count(peer["num_steps"]) if is_trainer else "",
         "tokens/s": f"{peer['tokens_per_s']:.0f}" if is_trainer and is_live else "",
-        "loss": "" if peer["loss"] is None else f"{peer['loss']:.3f}",
+        "rows": "" if peer["num_rows"] is None else format_count(peer["num_rows"]),
         "sent": format_bytes(peer["sent_bytes"]),
         "received": format_bytes(peer["received_bytes"]),
     }
 
 
-def _has_learning_figures(peer: PeerReport) -> bool:
-    return peer["num_rows"] is not None or peer["held_out_round"] is not None
+def _metric_tables(peers: Sequence[PeerReport]) -> Iterator[Table]:
+    """Yields as many tables as a narrow terminal needs for a column of each metric."""
+    names = metric_names(peer["metrics"] for peer in peers)
+    while names:
+        widths = accumulate(max(len(name), VALUE_CHARS) + COLUMN_GAP for name in names)
+        num_columns = max(1, sum(width <= METRICS_CHARS for width in widths))
+        yield _metric_table(peers, names[:num_columns])
+        del names[:num_columns]
 
 
-def _learning_table(peers: Sequence[PeerReport], unit: str) -> Table:
-    """Puts each peer's training loss beside its held-out loss. Empty columns are left out."""
-    rows = [_learning_cells(peer) for peer in peers]
-    columns = [column for column in rows[0] if any(row[column] for row in rows)]
-    table = Table(
-        box=None,
-        pad_edge=False,
-        header_style="dim",
-        caption=f"losses in {unit}" if unit else None,
-        caption_justify="left",
-    )
-    table.add_column("peer")
-    for column in columns:
-        table.add_column(column, justify="right", no_wrap=True)
-    for peer, row in zip(peers, rows, strict=True):
-        name = Text(peer["name"] or short(peer["peer"]))
-        style = "yellow" if peer["is_overfitting"] else None
-        table.add_row(name, *(row[column] for column in columns), style=style)
+def _metric_table(peers: Sequence[PeerReport], names: Sequence[str]) -> Table:
+    table = Table("peer", box=None, pad_edge=False, header_style="dim")
+    for name in names:
+        table.add_column(name, justify="right", no_wrap=True)
+    for peer in peers:
+        cells = [format_metric(peer["metrics"].get(name)) for name in names]
+        if any(cells):
+            style = "yellow" if peer["is_overfitting"] else None
+            table.add_row(Text(peer["name"] or short(peer["peer"])), *cells, style=style)
     return table
-
-
-def _learning_cells(peer: PeerReport) -> dict[str, str]:
-    return {
-        "rows": "" if peer["num_rows"] is None else format_count(peer["num_rows"]),
-        "epochs": _format_known(peer["epochs"], ".2f"),
-        "learning rate": _format_known(peer["learning_rate"], ".2e"),
-        "train": _format_known(peer["loss"], ".3f"),
-        "held-out": _format_known(peer["held_out_loss"], ".3f"),
-        "at first": _format_known(peer["initial_held_out_loss"], ".3f"),
-        "forgetting": _format_known(peer["forgetting"], "+.3f"),
-    }
-
-
-def _format_known(value: float | None, spec: str) -> str:
-    return "" if value is None else format(value, spec)
 
 
 def _modules_table(status: RunReport) -> Table:

@@ -1,4 +1,7 @@
-"""The trainers' reports of their losses. Nothing verifies them. No I/O."""
+"""The trainers' reports of their metrics. Nothing verifies them. No I/O.
+
+Every view shows `PeerEvaluation.metrics`, so a new metric needs only a call of `Swarm.log`.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,10 @@ from typing import ClassVar
 
 from decentra.config.prompt_format import PromptFormat
 from decentra.ids import Digest, PeerId
-from decentra.protocol.bounds import Count, Label, Loss, Rate, Seconds
+from decentra.protocol.bounds import Count, Label, Loss, NamedValues, Rate, Seconds
+
+# These belong to the weights that a trainer evaluated last, and all others to its newest step.
+EVALUATED_METRICS = ("held_out_loss", "initial_held_out_loss", "forgetting")
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,7 +24,7 @@ class TrainingStats:
         num_rows: The rows that it trains on.
         num_held_out_rows: The rows that it evaluates on.
         epochs: How often it has passed through its rows.
-        learning_rate: That of its newest step.
+        logged: The newest value of each metric that its loop has logged.
         general_loss: The loss of the weights that it evaluated last, on a general text.
         initial_general_loss: The loss of the base model on the same text.
         best_held_out_loss: Its lowest held-out loss so far.
@@ -29,7 +35,7 @@ class TrainingStats:
     num_rows: Count | None = None
     num_held_out_rows: Count | None = None
     epochs: Rate | None = None
-    learning_rate: Rate | None = None
+    logged: NamedValues = ()
     general_loss: Loss | None = None
     initial_general_loss: Loss | None = None
     best_held_out_loss: Loss | None = None
@@ -88,3 +94,18 @@ class PeerEvaluation:
     training_round: Count = 0
     training_loss: Loss | None = None
     best: BestRound | None = None
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """All values that are known, by name. A logged one does not replace one of the fields."""
+        fields = {
+            "epochs": self.stats.epochs,
+            "loss": self.training_loss,
+            "held_out_loss": self.held_out_loss,
+            "initial_held_out_loss": self.initial_held_out_loss,
+            "forgetting": self.stats.forgetting,
+        }
+        metrics = {name: value for name, value in fields.items() if value is not None}
+        for name, value in self.stats.logged:
+            metrics.setdefault(name, value)
+        return metrics

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, fields
+from numbers import Real
 from pathlib import Path
 from typing import Any, Literal
 
@@ -17,6 +19,10 @@ from decentra.swarm.counting import length_of
 from decentra.swarm.swarm import DEFAULT_STOP_REASON, Swarm
 
 NUM_SEEDS = 1 << 64  # that torch accepts
+# A run counts these itself. The learning rate comes from the optimizer, after every step.
+_BOOKKEEPING = re.compile(
+    r"epoch|learning_rate|total_flos|train_loss|.*(num_tokens|_runtime|_per_second|_time)"
+)
 
 
 @dataclass(frozen=True)
@@ -148,7 +154,8 @@ class SwarmCallback(TrainerCallback):
 
     def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         if self.swarm is not None:
-            self.swarm.loss = kwargs.get("logs", {}).get("loss", self.swarm.loss)
+            logs = kwargs["logs"].items()
+            self.swarm.log({name: value for name, value in logs if _is_metric(name, value)})
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         assert self.swarm is not None
@@ -177,6 +184,10 @@ class SwarmCallback(TrainerCallback):
 
     def _measure_general_loss(self) -> float | None:
         return None if self.evaluator is None else self.evaluator.general_loss()
+
+
+def _is_metric(name: str, value: object) -> bool:
+    return isinstance(value, Real) and not _BOOKKEEPING.fullmatch(name)
 
 
 def _join_and_evaluate_base(swarm: Swarm, evaluator: Evaluator, *, has_trained: bool) -> None:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, SupportsFloat, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -34,6 +34,7 @@ from decentra.protocol.shards import ShardCursor
 from decentra.runtime import activity
 from decentra.swarm.counting import StepCounter, length_of
 from decentra.swarm.evaluation import EvaluationSchedule, is_overfitting
+from decentra.swarm.logged_metrics import with_metrics
 from decentra.swarm.session import SidecarSession
 
 Batch = TypeVar("Batch")
@@ -84,7 +85,7 @@ class Swarm:
             `("--verbose",)` for a full log.
 
     Attributes:
-        loss: Set it now and then, and `decentra status` and `decentra history` show it.
+        loss: The training loss. Set it now and then, or give it to `log`.
         expert_tokens: Set it to the total tokens routed to each expert of a mixture. By default
             every expert counts all tokens.
         held_out_loss: The held-out loss of the run's weights, from `evaluate`.
@@ -275,7 +276,7 @@ class Swarm:
         """Returns the figures of `decentra status` that are known so far, for logging.
 
         They are the run's peers, rounds and median training loss, and this peer's traffic, rows,
-        epochs, learning rate, held-out loss and forgetting. `swarm/is_overfitting` is 0 or 1.
+        epochs, held-out loss and forgetting. `swarm/is_overfitting` is 0 or 1.
         `swarm/evaluation_s` is the time that the `swarm/evaluations` during the training took.
         """
         stats = self.stats
@@ -285,7 +286,6 @@ class Swarm:
             "time_left_s": clock.time_left_s,
             "num_rows": stats.num_rows,
             "epochs": stats.epochs,
-            "learning_rate": stats.learning_rate,
             "held_out_loss": self.held_out_loss,
             "initial_held_out_loss": self.initial_held_out_loss,
             "general_loss": stats.general_loss,
@@ -295,6 +295,21 @@ class Swarm:
             "is_overfitting": int(stats.is_overfitting) if self.held_out_curve else None,
         }
         return {f"swarm/{name}": value for name, value in figures.items() if value is not None}
+
+    def log(self, metrics: Mapping[str, SupportsFloat]) -> None:
+        """Shows metrics in `decentra status`, on the page, in the CSV and to Prometheus.
+
+        `SwarmCallback` passes on what its `Trainer` logs. Everybody with an invite can read them.
+
+        Args:
+            metrics: Numbers or scalar tensors, such as `{"loss": 1.2, "reward": 0.4}`. A peer has
+                up to 32 names, of 64 letters, digits and `_./-`; other characters become `_`.
+                A metric is unknown while its value is NaN or beyond 1e12.
+        """
+        others = dict(metrics)
+        if "loss" in others:
+            self.loss = float(others.pop("loss"))
+        self.stats = replace(self.stats, logged=with_metrics(self.stats.logged, others))
 
     def update_stats(self, **figures: float | None) -> None:
         """Sets fields of `stats`, such as `num_rows`. Values are brought within their bounds."""
@@ -613,7 +628,7 @@ class Swarm:
                 "Swarm(..., total_steps=N), or loop over swarm.batches(loader, num_steps=N)"
             )
         if self._model.optimizer is not None:
-            self.update_stats(learning_rate=self._model.optimizer.param_groups[0].get("lr"))
+            self.log({"learning_rate": self._model.optimizer.param_groups[0].get("lr") or 0.0})
         self._counter.count_step(self._session.channel.ranks.num_ranks, num_tokens)
         if self._steps_per_epoch is not None:
             self.update_stats(epochs=self.next_step / self._steps_per_epoch)

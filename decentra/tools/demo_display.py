@@ -16,6 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from decentra.ids import format_experts
+from decentra.monitoring.metrics import format_metric
 from decentra.monitoring.status import PeerReport, RunReport
 from decentra.runtime import activity
 
@@ -170,7 +171,7 @@ def _peers_table(progress: DemoProgress) -> Table:
             format_experts(peer["experts"]),
             _describe_state(peer, phase),
             str(peer["num_steps"]),
-            "" if peer["loss"] is None else f"{peer['loss']:.2f}",
+            format_metric(peer["metrics"].get("loss")),
             style=CRASH_STYLES[phase],
         )
     return table

@@ -27,7 +27,7 @@ from decentra.averaging.client import GrpcSession
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.errors import DecentraError, Refused
 from decentra.monitoring import page, reader
-from decentra.monitoring.metrics import format_metrics
+from decentra.monitoring.prometheus import format_metrics
 from decentra.monitoring.terminal import render_status
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import serialization
@@ -317,7 +317,7 @@ async def check_page(host: Hosted) -> None:
     async with pages as (address, _):
         first_event = await asyncio.to_thread(download, f"{address}events")
         check_strict_json(first_event.removeprefix("data: "))
-        check_strict_json(await asyncio.to_thread(download, f"{address}losses"))
+        check_strict_json(await asyncio.to_thread(download, f"{address}curves"))
         assert "decentra_rounds_total" in await asyncio.to_thread(download, f"{address}metrics")
 
 

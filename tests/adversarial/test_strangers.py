@@ -29,7 +29,6 @@ from decentra.gossip.daemon import Stream
 from decentra.gossip.node import GossipNode
 from decentra.ids import PeerId
 from decentra.monitoring import page
-from decentra.monitoring.history import RunCurves
 from decentra.monitoring.page import serve_page
 from decentra.protocol import timing
 from decentra.protocol.addresses import relayed_address
@@ -205,7 +204,7 @@ def test_the_page_loads_during_a_flood() -> None:
         return {}
 
     async def scenario() -> None:
-        async with serve_page(empty_status, RunCurves, "secret", "127.0.0.1", "127.0.0.1") as url:
+        async with serve_page(empty_status, dict, "secret", "127.0.0.1", "127.0.0.1") as url:
             port = urlsplit(url).port or 0
             async with flood("page", port, NUM_CONNECTIONS) as counts:
                 await until(lambda: counts.num_opened > 2 * NUM_CONNECTIONS)

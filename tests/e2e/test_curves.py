@@ -49,11 +49,13 @@ def test_status_history_and_the_peer_agree(init_options: tuple[str, ...], tmp_pa
     assert "on 12 rows of anna" in status["headline"]
 
     (anna,) = [peer for peer in status["peers"] if peer["name"] == "anna"]
-    assert anna["held_out_loss"] == evaluations[-1]["held_out_loss"]
-    assert anna["held_out_loss"] < anna["initial_held_out_loss"]
-    assert anna["initial_held_out_loss"] > evaluations[0]["held_out_loss"], "of the base model"
+    metrics = anna["metrics"]
+    assert {"learning_rate", "grad_norm"} <= metrics.keys(), "from the optimizer and the Trainer"
+    assert metrics["held_out_loss"] == evaluations[-1]["held_out_loss"]
+    assert metrics["held_out_loss"] < metrics["initial_held_out_loss"]
+    assert metrics["initial_held_out_loss"] > evaluations[0]["held_out_loss"], "of the base model"
     assert anna["num_rows"] == 108
-    assert anna["epochs"] > 1
-    assert anna["forgetting"] != 0
-    for figure in ("num_rows", "epochs", "learning_rate", "forgetting", "initial_held_out_loss"):
-        assert result[f"swarm/{figure}"] == anna[figure]
+    assert metrics["epochs"] > 1
+    assert metrics["forgetting"] != 0
+    for figure in ("epochs", "forgetting", "initial_held_out_loss"):
+        assert result[f"swarm/{figure}"] == metrics[figure]

@@ -39,7 +39,9 @@ def test_a_run_ends_by_itself_and_is_resumed_with_and_without_its_host(tmp_path:
             assert result["losses"][-1] < result["losses"][0]
         assert cluster.status(invite)["progress"] == 1
         for name in ROWS:
-            assert cluster.peers_by_name(invite)[name]["epochs"] == pytest.approx(2, abs=0.1)
+            assert cluster.peers_by_name(invite)[name]["metrics"]["epochs"] == pytest.approx(
+                2, abs=0.1
+            )
 
         too_late = join(cluster, invite, "anna")
         assert too_late.exit_code() == 4

@@ -314,7 +314,7 @@ def test_private_peers_keep_their_budget_and_report_no_loss(cluster: LocalCluste
     for name, length in num_steps.items():
         assert reported[name]["num_steps"] == length
         assert reported[name]["num_tokens"] == length * expected_batch_size
-        assert reported[name]["loss"] is None
+        assert "loss" not in reported[name]["metrics"]
     run.host.interrupt()
 
 

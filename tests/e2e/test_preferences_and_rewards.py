@@ -59,6 +59,8 @@ def test_a_late_peer_gets_the_runs_policy_and_keeps_the_base_as_its_reference(
         peers = [join("anna"), join("ben")]
         cluster.run("stop", run.root)
         anna, ben = (peer.wait_for_success() for peer in peers)
+        metrics = cluster.peers_by_name(invite)["anna"]["metrics"]
+        assert {"dpo": "rewards/margins", "grpo": "reward"}[example] in metrics
         host.interrupt()
 
     base_logits = pytest.approx(probe(AutoModelForCausalLM.from_pretrained(base)), abs=1e-6)

@@ -1,16 +1,21 @@
 // Shows a run's state, which the host sends as server-sent events. Names come from other people,
 // so they are only ever inserted as text.
-"use strict";
 
-const LOSSES_INTERVAL_MS = 10000;
+import { drawChart, formatNumber } from "./chart.js";
+
+const CURVES_INTERVAL_MS = 10000;
 const BYTE_UNITS = [["GB", 1e9], ["MB", 1e6], ["kB", 1e3]];
-const TRANSPARENT = "rgba(0,0,0,0)";
 
 const COLORS = [
   "#4e79a7", "#f28e2b", "#59a14f", "#e15759", "#b07aa1",
   "#76b7b2", "#edc948", "#ff9da7", "#9c755f", "#bab0ac",
 ];
-const MAX_MARKERS = 40; // on one curve
+// These charts come first. Every other metric has a chart under its own name.
+const LOSS_CAPTIONS = new Map([
+  ["held_out_loss", ["Held-out loss", "The shared model on each peer's held-out data."]],
+  ["forgetting", ["Forgetting", "The loss on a general text, less that of the base model."]],
+  ["loss", ["Training loss", "Each peer on its own data, so the levels cannot be compared."]],
+]);
 
 // Each column of the peers' table: its title, its class, and the text of a peer's cell.
 const PEER_COLUMNS = [
@@ -18,12 +23,7 @@ const PEER_COLUMNS = [
   ["state", "", (peer) => (peer.is_live ? peer.state || "connecting" : peer.absence)],
   ["route", "", (peer) => peer.route ?? ""],
   ["rows", "number", (peer) => formatKnown(peer.num_rows, formatCount)],
-  ["epochs", "number", (peer) => formatKnown(peer.epochs, (value) => value.toFixed(2))],
   ["coverage", "number", (peer) => formatKnown(peer.coverage, formatPercent)],
-  ["learning rate", "number", (peer) => formatKnown(peer.learning_rate, formatRate)],
-  ["train", "number", (peer) => formatKnown(peer.loss, formatLoss)],
-  ["held-out", "number", (peer) => formatKnown(peer.held_out_loss, formatLoss)],
-  ["at first", "number", (peer) => formatKnown(peer.initial_held_out_loss, formatLoss)],
   ["steps", "number", (peer) => (isTrainer(peer) ? formatCount(peer.num_steps) : "")],
   ["tokens/s", "number", (peer) => (isTraining(peer) ? formatCount(peer.tokens_per_s) : "")],
   ["sent", "number", formatUpload],
@@ -31,6 +31,7 @@ const PEER_COLUMNS = [
 ];
 
 let isOver = false;
+let lossUnit = "";
 
 function element(id) {
   return document.getElementById(id);
@@ -84,10 +85,6 @@ function formatLoss(loss) {
 
 function formatPercent(fraction) {
   return `${Math.round(100 * fraction)}%`;
-}
-
-function formatRate(rate) {
-  return rate.toExponential(2);
 }
 
 function formatKnown(value, format) {
@@ -144,8 +141,14 @@ function peerRow(peer, columns) {
   return row;
 }
 
-function showPeers(peers) {
-  const columns = PEER_COLUMNS.filter(([, , textOf]) => peers.some(textOf));
+function metricColumn(name) {
+  const isKnown = (peer) => Object.hasOwn(peer.metrics, name);
+  return [name, "number", (peer) => (isKnown(peer) ? formatNumber(peer.metrics[name]) : "")];
+}
+
+function showPeers(peers, metrics) {
+  const allColumns = [...PEER_COLUMNS, ...metrics.map(metricColumn)];
+  const columns = allColumns.filter(([, , textOf]) => peers.some(textOf));
   const header = tableRow(columns.map(([title, className]) => headerCell(title, "col", className)));
   element("peers").replaceChildren(header, ...peers.map((peer) => peerRow(peer, columns)));
 }
@@ -181,12 +184,14 @@ function showRun(run) {
   setText("shares", run.shares);
   setText("warning", run.warning);
   element("warning").hidden = !run.warning;
+  lossUnit = run.loss_unit;
   for (const unit of document.querySelectorAll(".unit")) {
-    unit.textContent = run.loss_unit;
+    unit.textContent = lossUnit;
   }
   showSummary(run);
   // Before the first round there is nothing to cover.
-  showPeers(run.peers.map((peer) => (run.num_rounds ? peer : { ...peer, coverage: null })));
+  const peers = run.peers.map((peer) => (run.num_rounds ? peer : { ...peer, coverage: null }));
+  showPeers(peers, run.metrics);
   showExperts(run.peers, run.num_experts);
 }
 
@@ -199,64 +204,41 @@ function showHostAway() {
   }
 }
 
-// Plotly interprets HTML tags in the names of traces.
-function escapeHtml(text) {
-  return text.replaceAll("&", "&amp;").replaceAll("<", "&lt;");
+function create(tag, className, ...children) {
+  const node = document.createElement(tag);
+  node.className = className;
+  node.append(...children);
+  return node;
 }
 
-function trace(label, curve, color) {
-  return {
-    name: escapeHtml(label),
-    type: "scatter",
-    mode: curve.length <= MAX_MARKERS ? "lines+markers" : "lines",
-    x: curve.map(([position]) => position),
-    y: curve.map(([, value]) => value),
-    line: { width: 2, color },
-  };
-}
-
-// Plotly modifies the objects that it gets, so each axis needs its own.
-function axisLayout(settings) {
-  return { gridcolor: "rgba(128,128,128,0.25)", zeroline: false, automargin: true, ...settings };
-}
-
-function showChart(id, curves, labels) {
-  const traces = Object.entries(curves).map(([label, curve]) => {
-    return trace(label, curve, COLORS[labels.indexOf(label) % COLORS.length]);
+function chartFigure(name, pointsByLabel, colors) {
+  const [title, hint] = LOSS_CAPTIONS.get(name) ?? [name, ""];
+  const unit = LOSS_CAPTIONS.has(name) ? create("span", "unit", lossUnit) : "";
+  const caption = create("figcaption", "", create("h3", "", `${title} `, unit), hint);
+  const curves = Object.entries(pointsByLabel).map(([label, points]) => {
+    return { label, points, color: colors.get(label) };
   });
-  const layout = {
-    paper_bgcolor: TRANSPARENT,
-    plot_bgcolor: TRANSPARENT,
-    font: { color: getComputedStyle(document.body).color },
-    margin: { l: 40, r: 10, t: 10, b: 30 },
-    xaxis: axisLayout({ title: { text: "round", standoff: 4 } }),
-    yaxis: axisLayout({
-      rangemode: id === "learning_rate" ? "tozero" : "normal",
-      exponentformat: "e",
-    }),
-    showlegend: true,
-    legend: { orientation: "h", y: 1, yanchor: "bottom" },
-    hovermode: "x unified",
-    uirevision: id, // keeps the reader's zoom when new points arrive
-  };
-  Plotly.react(id, traces, layout, { displayModeBar: false, responsive: true });
+  return create("figure", "", caption, drawChart(title, curves));
+}
+
+function legendItem([label, color]) {
+  const item = create("span", "", label);
+  item.style.borderColor = color;
+  return item;
 }
 
 async function showCurves() {
-  const response = await fetch("losses");
-  const charts = Object.entries(await response.json());
-  const drawn = charts.filter(([, curves]) => Object.keys(curves).length > 0);
+  const response = await fetch("curves");
+  const charts = new Map(Object.entries(await response.json()));
   // A peer has the same colour in all charts.
-  const labels = [...new Set(charts.flatMap(([, curves]) => Object.keys(curves)))].sort();
-  element("no-curves").hidden = drawn.length > 0;
-  // Plotly measures a chart's box, so all boxes must be in place first.
-  for (const chart of charts) {
-    element(chart[0]).parentElement.hidden = !drawn.includes(chart);
-  }
-  for (const [id, curves] of drawn) {
-    showChart(id, curves, labels);
-    Plotly.Plots.resize(id);
-  }
+  const labels = [...new Set([...charts.values()].flatMap(Object.keys))].sort();
+  const colors = new Map(labels.map((label, index) => [label, COLORS[index % COLORS.length]]));
+  const order = new Set([...LOSS_CAPTIONS.keys(), ...charts.keys()]);
+  const names = [...order].filter((name) => charts.has(name));
+  const figures = names.map((name) => chartFigure(name, charts.get(name), colors));
+  element("no-curves").hidden = names.length > 0;
+  element("legend").replaceChildren(...[...colors].map(legendItem));
+  element("charts").replaceChildren(...figures);
 }
 
 async function showInvite() {
@@ -275,6 +257,6 @@ events.onerror = showHostAway;
 
 window.addEventListener("load", () => {
   showCurves();
-  setInterval(showCurves, LOSSES_INTERVAL_MS);
+  setInterval(showCurves, CURVES_INTERVAL_MS);
   showInvite();
 });

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import gzip
 import json
 import os
 import shutil
@@ -17,8 +16,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from decentra.host.interfaces import local_address
-from decentra.monitoring.history import RunCurves
-from decentra.monitoring.page import _gzipped_plotly, serve_page
+from decentra.monitoring.page import serve_page
 from decentra.runtime.transport.reach import Scope, scope_of
 
 CHROMIUM = (
@@ -38,18 +36,13 @@ PEER = {
     "route": "through host",
     "num_steps": 1204,
     "tokens_per_s": 812.0,
-    "loss": 1.913,
     "sent_bytes": 12_400_000,
     "received_bytes": 500,
     "max_up": 625_000.0,
     "experts": [0],
     "num_rows": 236,
     "num_held_out_rows": 14,
-    "epochs": 3.1,
-    "learning_rate": 0.002,
-    "held_out_loss": 1.5,
-    "initial_held_out_loss": 2.5,
-    "forgetting": 0.04,
+    "metrics": {"loss": 1.913, "reward": 0.125},
     "is_overfitting": True,
     "position": 9,
     "addresses": ["/ip4/203.0.113.7/tcp/7420"],
@@ -78,11 +71,11 @@ STATUS: dict[str, Any] = {
     "num_tokens": 5,
     "waits_for": "peers train; the newest round was 3 s ago",
 }
-CURVES = RunCurves(
-    held_out={"anna <b>": [(0, 2.5), (40, 1.4), (96, 1.5)]},
-    forgetting={"anna <b>": [(0, 0.0), (40, 0.02), (96, 0.04)]},
-    training={"anna <b>": [(step, 2.0 - step / 2000) for step in range(1000)]},
-)
+CURVES = {
+    "held_out_loss": {"anna <b>": [(0, 2.5), (40, 1.4), (96, 1.5)]},
+    "loss": {"anna <b>": [(step, 2.0 - step / 2000) for step in range(1000)]},
+    "reward": {"anna <b>": [(0, 0.0)]},
+}
 
 
 @dataclass(frozen=True)
@@ -143,7 +136,7 @@ def test_browsers_get_no_peer_ids_and_no_addresses() -> None:
 
 
 def test_curves_are_downsampled_and_keep_their_newest_point() -> None:
-    curve = json.loads(fetch("/secret/losses").body)["training"]["anna <b>"]
+    curve = json.loads(fetch("/secret/curves").body)["loss"]["anna <b>"]
     assert len(curve) <= 300
     assert curve[-1] == [999, pytest.approx(1.5005)]
 
@@ -178,12 +171,6 @@ def test_the_invite_does_not_leave_the_machine() -> None:
     assert json.loads(asyncio.run(scenario()))["invite"] == ""
 
 
-def test_plotly_is_served_compressed_and_is_compressed_only_once() -> None:
-    assert fetch("/secret/plotly.js").headers["content-encoding"] == "gzip"
-    assert b"plotly.js" in gzip.decompress(_gzipped_plotly())[:400]
-    assert _gzipped_plotly() is _gzipped_plotly()
-
-
 @pytest.mark.parametrize("path", ["/secrxx/", "/", "/secret/..%2fpage.py", "/secret/nothing.js"])
 def test_a_wrong_secret_or_path_is_not_found(path: str) -> None:
     assert fetch(path).status == 404
@@ -210,12 +197,11 @@ def test_a_phone_draws_the_page_and_follows_the_run() -> None:
         await tab.get_by_text(STATUS["traffic"]).wait_for()
         await tab.get_by_role("cell", name=PEER["route"]).wait_for()
         await tab.get_by_role("cell", name="anna <b>", exact=True).wait_for()  # not read as HTML
-        for chart in ("held_out", "forgetting", "training"):
-            await tab.locator(f"#{chart} .scatterlayer path").first.wait_for(state="attached")
-        assert await tab.locator("#learning_rate").is_hidden(), "it has no curve"
+        for title in ("Held-out loss", "Training loss", "reward"):
+            await tab.get_by_role("img", name=title).locator("circle").first.wait_for()
         await tab.get_by_role("alert").get_by_text(STATUS["overfitting"]).wait_for()
         await tab.get_by_role("heading", name="Held-out loss nats per token").wait_for()
-        await tab.get_by_role("cell", name="3.10", exact=True).wait_for()
+        await tab.get_by_role("cell", name="0.125", exact=True).wait_for()
         await tab.get_by_role("cell", name="95%", exact=True).wait_for()
 
         status["peers"][0] |= {"is_live": False, "absence": "away"}

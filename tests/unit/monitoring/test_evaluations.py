@@ -12,8 +12,9 @@ from decentra.config import AdmissionSpec, Manifest, ModelSpec, RunKind
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.monitoring.evaluation_log import EVALUATIONS_FILE, MAX_POINTS_PER_PEER, EvaluationLog
 from decentra.monitoring.evaluations import loss_unit, summarise_evaluations
-from decentra.monitoring.history import run_curves, to_csv
+from decentra.monitoring.metrics import MAX_SHOWN_METRICS, run_curves, to_csv
 from decentra.monitoring.page import public_status
+from decentra.monitoring.prometheus import format_metrics
 from decentra.monitoring.reader import History, describe_history, summarise_history
 from decentra.monitoring.status import RunReport, build_status
 from decentra.protocol.coordination.views import RunStatus
@@ -35,7 +36,7 @@ STATS = TrainingStats(
     num_rows=236,
     num_held_out_rows=14,
     epochs=3.1,
-    learning_rate=0.002,
+    logged=(("learning_rate", 0.002),),
     general_loss=3.25,
     initial_general_loss=3.0,
     best_held_out_loss=0.88,
@@ -115,7 +116,7 @@ def test_all_screens_have_the_same_figures_and_the_same_warning(run: EvaluatingR
     for screen in (rendered(status, width=400), run.history()):
         assert status["overfitting"] in screen
         assert status["evaluation"] in screen
-        assert all(figure in screen for figure in ("236", "3.10", "2.00e-03", "+0.250"))
+        assert all(figure in screen for figure in ("236", "3.1", "0.002", "+0.250"))
         assert "expert" not in screen
 
 
@@ -127,9 +128,9 @@ def test_curves_begin_with_the_base_model_and_survive_a_restart(run: EvaluatingR
     after_restart.sample()
 
     curves = run_curves(after_restart.read())
-    assert curves.held_out == {"fred": [(0, 4.5), (3, 2.0), (9, 1.0)]}
-    assert curves.forgetting == {"fred": [(0, 0.0), (3, 0.25), (9, 0.5)]}
-    assert to_csv(after_restart.read()).splitlines()[-1].endswith(",3.1,0.002,9,1.0,0.5")
+    assert curves["held_out_loss"] == {"fred": [(0, 4.5), (3, 2.0), (9, 1.0)]}
+    assert curves["forgetting"] == {"fred": [(0, 0.0), (3, 0.25), (9, 0.5)]}
+    assert to_csv(after_restart.read()).splitlines()[-1].endswith(",12,9,3.1,0.4,1.0,4.5,0.5,0.002")
 
 
 def test_training_losses_are_recorded_between_evaluations_and_without_any(
@@ -143,8 +144,8 @@ def test_training_losses_are_recorded_between_evaluations_and_without_any(
     run.log.sample()
 
     curves = run_curves(run.log.read())
-    assert curves.training["fred"] == curves.training["gus"] == [(12, 0.4), (13, 0.2)]
-    assert curves.held_out == {"fred": [(0, 4.5), (10, 1.0)]}
+    assert curves["loss"]["fred"] == curves["loss"]["gus"] == [(12, 0.4), (13, 0.2)]
+    assert curves["held_out_loss"] == {"fred": [(0, 4.5), (10, 1.0)]}
 
 
 def test_a_peer_that_never_had_the_base_model_gets_its_loss_from_the_others(
@@ -192,3 +193,25 @@ def test_the_evaluation_of_a_peer_that_left_long_ago_does_not_count() -> None:
 )
 def test_the_unit_follows_the_kind_of_run(kind: RunKind, unit: str) -> None:
     assert loss_unit(DENSE_RUN.model_copy(update={"kind": kind})) == unit
+
+
+def test_a_logged_metric_is_in_every_view_even_if_the_loss_stays(run: EvaluatingRun) -> None:
+    for num_rounds, reward in ((12, 0.125), (20, 0.875)):
+        run.advance_to(num_rounds)
+        run.report("fred", 0, None, 0.0, logged=(("rewards/mean", reward), ("loss", 9.0)))
+    status = run.status()
+    views = [rendered(status), str(public_status(status)), format_metrics(status), run.history()]
+    for view in (*views, to_csv(run.log.read())):
+        assert "rewards/mean" in view
+        assert "0.875" in view
+    curves = run_curves(run.log.read())
+    assert curves["rewards/mean"] == {"fred": [(12, 0.125), (20, 0.875)]}
+    assert curves["loss"] == {"fred": [(12, 0.0), (20, 0.0)]}
+
+
+def test_ever_new_names_do_not_widen_the_views(run: EvaluatingRun) -> None:
+    for number in range(100):
+        run.report("gus", 3, float(number), logged=((f"name{number}", 1.0),))
+    curves = run_curves(run.log.read())
+    assert len(curves) <= MAX_SHOWN_METRICS
+    assert "loss" in curves

@@ -11,11 +11,10 @@ from decentra.monitoring.history import (
     commit_records,
     rollback_records,
     rollback_target,
-    run_curves,
-    to_csv,
     tokens_per_expert,
     tokens_per_peer,
 )
+from decentra.monitoring.metrics import run_curves, to_csv
 from decentra.protocol import log
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import Role, Term
@@ -122,14 +121,14 @@ def test_peers_with_the_same_name_stay_apart_in_curves_and_csv() -> None:
         PeerEvaluation(BEN, "anna", 90_000.4, 0, training_round=2, training_loss=5.25),
         PeerEvaluation(ANNA, "anna", 60.0, 0, training_round=1, training_loss=5.5),
     ]
-    assert run_curves(evaluations).training == {
+    assert run_curves(evaluations)["loss"] == {
         "anna (12D3KooA)": [(1, 5.5)],
         "anna (12D3KooB)": [(2, 5.25)],
     }
     assert to_csv(evaluations).splitlines() == [
-        "time,peer,name,round,loss,epochs,learning_rate,held_out_round,held_out_loss,forgetting",
-        "1970-01-01T00:01:00Z,12D3KooA,anna,1,5.5,,,0,,",
-        "1970-01-02T01:00:00Z,12D3KooB,anna,2,5.25,,,0,,",
+        "time,peer,name,round,held_out_round,loss",
+        "1970-01-01T00:01:00Z,12D3KooA,anna,1,0,5.5",
+        "1970-01-02T01:00:00Z,12D3KooB,anna,2,0,5.25",
     ]
 
 

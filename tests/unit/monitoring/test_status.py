@@ -12,7 +12,6 @@ from rich.console import Console
 
 from decentra.config import Manifest, ModelSpec
 from decentra.ids import Digest, FragmentId, PeerId
-from decentra.monitoring.history import RunCurves
 from decentra.monitoring.page import public_status
 from decentra.monitoring.plot import plot_curves
 from decentra.monitoring.status import RunReport, build_status, headline
@@ -203,7 +202,7 @@ def test_the_plot_has_labels_and_caps_a_diverging_loss() -> None:
         "peer-1": [(0.0, 5.5), (7200.0, 3.0)],
         "_$x^": [(1.0, 5.4), (9.0, 1e300)],
     }
-    plot = plot_curves(manifest, RunCurves(training=curves))
+    plot = plot_curves(manifest, {"loss": curves})
     assert "nats per token" in plot
     assert "round" in plot
     assert "11.1" in plot, "twice the loss of guessing"
@@ -212,4 +211,4 @@ def test_the_plot_has_labels_and_caps_a_diverging_loss() -> None:
 
 
 def test_a_plot_without_curves_says_so() -> None:
-    assert "no peer has trained yet" in plot_curves(Manifest(name="new"), RunCurves())
+    assert "no peer has trained yet" in plot_curves(Manifest(name="new"), {})

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from decentra.monitoring.metrics import PEER_METRICS, RUN_METRICS, format_metrics
+from decentra.monitoring.prometheus import PEER_METRICS, RUN_METRICS, TRAINER_METRIC, format_metrics
 
 DASHBOARD = Path(__file__).parents[3] / "deploy/grafana.json"
 
@@ -14,7 +14,7 @@ DASHBOARD = Path(__file__).parents[3] / "deploy/grafana.json"
 def scrape() -> str:
     """Returns the metrics of a run with one peer, before any loss is known."""
     peer: dict[str, Any] = {metric.key: 1 for metric in PEER_METRICS}
-    peer.update(loss=None, name='a"b', peer="12D3KooWabcdefgh")
+    peer.update(metrics={}, name='a"b', peer="12D3KooWabcdefgh")
     status: Any = {metric.key: 2 for metric in RUN_METRICS}
     status.update(name="my-run", held_out_loss=None, peers=[peer])
     return format_metrics(status)
@@ -23,7 +23,7 @@ def scrape() -> str:
 def test_the_dashboard_uses_only_metrics_that_exist() -> None:
     used = set(re.findall(r"decentra_\w+", DASHBOARD.read_text()))
     assert used
-    assert used <= {metric.name for metric in (*RUN_METRICS, *PEER_METRICS)}
+    assert used <= {metric.name for metric in (*RUN_METRICS, *PEER_METRICS, TRAINER_METRIC)}
 
 
 def test_samples_have_escaped_labels_with_distinct_names() -> None:
@@ -34,5 +34,5 @@ def test_samples_have_escaped_labels_with_distinct_names() -> None:
 
 
 def test_unknown_values_have_no_sample() -> None:
-    assert "decentra_peer_loss{" not in scrape()
+    assert "decentra_peer_metric{" not in scrape()
     assert "decentra_held_out_loss{" not in scrape()

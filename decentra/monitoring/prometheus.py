@@ -1,0 +1,97 @@
+"""Formats a snapshot for Prometheus, in its text format 0.0.4.
+
+`deploy/grafana.json` is a dashboard of these metrics.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from decentra.ids import short
+from decentra.monitoring.status import RunReport
+
+
+@dataclass(frozen=True)
+class PrometheusMetric:
+    """A metric, and the `key` under which a snapshot has its value."""
+
+    key: str
+    name: str
+    help_text: str
+
+
+RUN_METRICS = (
+    PrometheusMetric("num_rounds", "decentra_rounds_total", "rounds of the run"),
+    PrometheusMetric(
+        "held_out_loss",
+        "decentra_held_out_loss",
+        "loss of the shared model on held-out data, as the median over the peers",
+    ),
+    PrometheusMetric(
+        "forgetting",
+        "decentra_forgetting",
+        "loss of the shared model on a general text, less that of the base model",
+    ),
+    PrometheusMetric("num_live", "decentra_peers_connected", "peers that are connected now"),
+    PrometheusMetric(
+        "num_participating",
+        "decentra_peers_training",
+        "peers with a delta in one of the last two rounds",
+    ),
+    PrometheusMetric("num_tokens", "decentra_tokens_total", "tokens that peers trained on"),
+)
+PEER_METRICS = (
+    PrometheusMetric("is_live", "decentra_peer_connected", "1 while the peer is connected"),
+    PrometheusMetric("num_steps", "decentra_peer_steps_total", "training steps"),
+    PrometheusMetric("tokens_per_s", "decentra_peer_tokens_per_second", "training speed"),
+    PrometheusMetric(
+        "is_overfitting",
+        "decentra_peer_overfitting",
+        "1 while the model seems to overfit the peer's data",
+    ),
+    PrometheusMetric("sent_bytes", "decentra_peer_sent_bytes_total", "bytes sent"),
+    PrometheusMetric("received_bytes", "decentra_peer_received_bytes_total", "bytes received"),
+)
+TRAINER_METRIC = PrometheusMetric(
+    "value", "decentra_peer_metric", "a metric of the peer's training, such as loss or reward"
+)
+
+
+def format_metrics(status: RunReport) -> str:
+    """Returns the response to a scrape. Values that are not known yet have no sample."""
+    run_labels = f'run="{_escape(status["name"])}"'
+    peers = {}
+    for peer in status["peers"]:
+        name = _escape(peer["name"])
+        peers[f'{run_labels},peer="{name}",peer_id="{short(peer["peer"])}"'] = peer
+
+    lines = []
+    for metric in RUN_METRICS:
+        lines += _format_metric(metric, {run_labels: status})
+    for metric in PEER_METRICS:
+        lines += _format_metric(metric, peers)
+    samples = {}
+    for labels, peer in peers.items():
+        for name, value in peer["metrics"].items():
+            samples[f'{labels},metric="{name}"'] = {"value": value}
+    lines += _format_metric(TRAINER_METRIC, samples)
+    return "\n".join(lines) + "\n"
+
+
+def _format_metric(
+    metric: PrometheusMetric,
+    values_by_labels: Mapping[str, Mapping[str, Any]],
+) -> list[str]:
+    kind = "counter" if metric.name.endswith("_total") else "gauge"
+    lines = [f"# HELP {metric.name} {metric.help_text}", f"# TYPE {metric.name} {kind}"]
+    for labels, values in values_by_labels.items():
+        value = values[metric.key]
+        if value is not None:
+            lines.append(f"{metric.name}{{{labels}}} {float(value)}")
+    return lines
+
+
+def _escape(label_value: str) -> str:
+    return label_value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", " ")
