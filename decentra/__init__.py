@@ -9,9 +9,10 @@ from decentra.runtime.hub_kernels import block_bitsandbytes_kernels
 from decentra.runtime.telemetry import disable_telemetry
 
 __version__ = "0.2.0"
-__all__ = ["Swarm", "SwarmCallback", "simulate"]
+__all__ = ["SidecarOptions", "Swarm", "SwarmCallback", "simulate"]
 
 if TYPE_CHECKING:
+    from decentra.config.peer import SidecarOptions
     from decentra.simulation.own_model import simulate
     from decentra.swarm.callback import SwarmCallback
     from decentra.swarm.swarm import Swarm
@@ -21,6 +22,7 @@ block_bitsandbytes_kernels()
 disable_telemetry()
 
 _PLACES = {
+    "SidecarOptions": "decentra.config.peer",
     "Swarm": "decentra.swarm.swarm",
     "SwarmCallback": "decentra.swarm.callback",
     "simulate": "decentra.simulation.own_model",

@@ -13,6 +13,7 @@ from decentra.cli.app import configure_logging
 
 if TYPE_CHECKING:
     from decentra.config import PeerConfig
+    from decentra.config.peer import SidecarOptions
     from decentra.protocol.auth.invite import Invite
     from decentra.runtime.event_loop import StopRequest
 
@@ -55,6 +56,17 @@ class PeerOptions:
     verbose: bool
     log_json: bool
     outbound_only: bool = False
+
+    def for_sidecar(self) -> SidecarOptions:
+        """Returns the options with which a `Swarm` starts the same sidecar again."""
+        from decentra.config.peer import SidecarOptions
+
+        common = self.config.model_dump(include=set(SidecarOptions.model_fields))
+        if self.outbound_only:
+            common["listen"] = ()
+        return SidecarOptions(
+            **common, wait_s=self.retry_for_s, verbose=self.verbose, log_json=self.log_json
+        )
 
 
 def peer_config(path: Path | None, overrides: dict[str, Any]) -> PeerConfig:

@@ -89,7 +89,9 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
             from decentra.train.runner import run_recipe
 
         try:
-            outcome = run_recipe(invite, config, sidecar=sidecar, restart_options=words)
+            outcome = run_recipe(
+                invite, config, sidecar=sidecar, restart_options=options.for_sidecar()
+            )
         except OutOfMemory as error:
             sidecar.close(ABORT_TIMEOUT_S)
             _restart_with_fallback(error, parsed_invite, words)
@@ -107,7 +109,9 @@ def train_beside_first_rank(invite: str, options: PeerOptions) -> None:
     parsed_invite, options = identify_peer(invite, options)
     job.connect(options.config.device)  # rank 0 comes when it has the run's files
     try:
-        outcome = run_recipe(invite, options.config, sidecar=None, restart_options=())
+        outcome = run_recipe(
+            invite, options.config, sidecar=None, restart_options=options.for_sidecar()
+        )
         _save_results(parsed_invite, outcome, options)
     except OutOfMemory as error:
         _restart_with_fallback(error, parsed_invite, [])

@@ -16,16 +16,65 @@ MAX_NAME_BYTES = 200
 _RESERVED_IN_PATHS = frozenset('/\\<>:"|?*')
 
 
-class PeerConfig(FrozenConfig):
+class _LinkConfig(FrozenConfig):
+    """The settings that `decentra join` and `decentra.Swarm` have in common."""
+
+    dir: Path | None = Field(
+        None,
+        description="state directory; default: one for this run and name in the user's state",
+    )
+    experts: tuple[int, ...] | None = Field(
+        None,
+        description="the experts to train; default: the averaging service chooses",
+    )
+    listen: tuple[str, ...] = Field(
+        ("/ip4/0.0.0.0/tcp/0",),
+        description="p2p listen addresses; if empty, the peer only makes outbound connections",
+    )
+    announce: tuple[str, ...] = Field((), description="p2p addresses that other peers should dial")
+    through_host: bool = Field(
+        False,
+        description="send everything through the host's service port instead of p2p",
+    )
+    up: str | None = Field(None, description="limit for uploads, such as '5mbit'")
+
+    @field_validator("up")
+    @classmethod
+    def _check_rate(cls, up: str | None) -> str | None:
+        if up is not None:
+            bytes_per_s(up)
+        return up
+
+
+class SidecarOptions(_LinkConfig):
+    """The settings of the process that exchanges the weights of a `decentra.Swarm`.
+
+    Attributes:
+        dir: The state directory. Default: one for this run and name in the user's state.
+        experts: The experts to train. Default: the host chooses.
+        listen: The multiaddresses to listen on. With none, the peer opens no port.
+        announce: The multiaddresses at which others reach a forwarded port.
+        through_host: Use no p2p, only the host's service port.
+        up: A limit on the upload rate, such as "5mbit".
+        wait_s: How long to try for the first contact.
+        verbose: Print every event.
+        log_json: Print events as JSON lines.
+
+    Raises:
+        ValueError: A setting is unknown or invalid.
+    """
+
+    wait_s: float | None = Field(None, ge=0)
+    verbose: bool = False
+    log_json: bool = False
+
+
+class PeerConfig(_LinkConfig):
     """One machine's name, state directory, data, device and addresses. It is never shared."""
 
     name: str | None = Field(
         None,
         description="names the peer and its state directory; default: the invite's name, or yours",
-    )
-    dir: Path | None = Field(
-        None,
-        description="state directory; default: one for this run and name in the user's state",
     )
     role: Literal["trainer", "storage", "observer"] = Field(
         "trainer",
@@ -43,10 +92,6 @@ class PeerConfig(FrozenConfig):
         description="how several ranks hold the model; default: ddp where it fits",
     )
     max_restarts: int = Field(3, ge=0, description="how often the ranks start again if one dies")
-    experts: tuple[int, ...] | None = Field(
-        None,
-        description="the experts to train; default: the averaging service chooses",
-    )
     num_experts: int | None = Field(
         None,
         ge=0,
@@ -81,15 +126,6 @@ class PeerConfig(FrozenConfig):
         ge=1,
         description="wait for this number of peers before training",
     )
-    listen: tuple[str, ...] = Field(
-        ("/ip4/0.0.0.0/tcp/0",),
-        description="p2p listen addresses; if empty, the peer only makes outbound connections",
-    )
-    announce: tuple[str, ...] = Field((), description="p2p addresses that other peers should dial")
-    through_host: bool = Field(
-        False,
-        description="send everything through the host's service port instead of p2p",
-    )
     max_steps: int | None = Field(
         None,
         ge=1,
@@ -99,12 +135,9 @@ class PeerConfig(FrozenConfig):
         False,
         description="after the run's end, train on alone, and keep that model if it is better",
     )
-    up: str | None = Field(None, description="limit for uploads, such as '5mbit'")
 
     @model_validator(mode="after")
     def _check(self) -> PeerConfig:
-        if self.up is not None:
-            bytes_per_s(self.up)
         if self.columns is not None and not self.data:
             raise ValueError("columns describes this peer's own rows: give them with --data")
         if self.personalise and not self.data:

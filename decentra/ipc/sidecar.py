@@ -23,6 +23,7 @@ from typing import NoReturn
 import torch
 from torch import Tensor
 
+from decentra.config.peer import SidecarOptions
 from decentra.errors import DecentraError, ExitCode
 from decentra.ipc.messages import (
     FilesFetched,
@@ -173,7 +174,7 @@ class SidecarProcess:
 
 
 def launch_sidecar(
-    invite: str, name: str, num_experts: int | None, options: Sequence[str]
+    invite: str, name: str, num_experts: int | None, options: SidecarOptions
 ) -> SidecarProcess:
     """Returns a sidecar for a training loop: the one that `fork_sidecar` made, or else a new one.
 
@@ -184,7 +185,7 @@ def launch_sidecar(
         invite: The invite, or the path of a file with it.
         name: The peer's name.
         num_experts: How many experts the peer trains; None for the run's default.
-        options: Further options of `decentra join`.
+        options: Its other settings.
     """
     earlier = _sidecars.get((invite, name))
     if earlier is not None:
@@ -192,14 +193,35 @@ def launch_sidecar(
             return earlier
         earlier.close(EXIT_TIMEOUT_S)
 
-    arguments = []
+    arguments = _as_arguments(options)
     if name != DEFAULT_NAME:
         arguments += ["--name", name]
     if num_experts is not None:
         arguments += ["--num-experts", str(num_experts)]
-    sidecar = _spawn(invite, [*arguments, *options])
+    sidecar = _spawn(invite, arguments)
     _sidecars[invite, name] = sidecar
     return sidecar
+
+
+def _as_arguments(options: SidecarOptions) -> list[str]:
+    values = {
+        "--dir": options.dir,
+        "--experts": None if options.experts is None else ",".join(map(str, options.experts)),
+        "--up": options.up,
+        "--wait": options.wait_s,
+    }
+    flags = {
+        "--outbound-only": not options.listen,
+        "--through-host": options.through_host,
+        "--verbose": options.verbose,
+        "--log-json": options.log_json,
+    }
+    return [
+        *(f"{option}={value}" for option, value in values.items() if value is not None),
+        *(flag for flag, is_set in flags.items() if is_set),
+        *(f"--listen={address}" for address in options.listen),
+        *(f"--announce={address}" for address in options.announce),
+    ]
 
 
 def _spawn(invite: str, arguments: Sequence[str]) -> SidecarProcess:

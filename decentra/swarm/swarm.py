@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -17,7 +17,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from decentra.config import merge_settings, parse_settings
+from decentra.config import Settings, merge_settings
+from decentra.config.peer import SidecarOptions
 from decentra.config.prompt_format import PromptFormat
 from decentra.errors import ConfigError, DecentraError, ExitCode
 from decentra.ids import STATISTICS
@@ -81,8 +82,7 @@ class Swarm:
         timeout_s: How long the host may be silent. After that `join` raises and `finish` warns.
             Once it has reached a run with epochs, a peer waits for the host until `stop` or Ctrl-C.
         prompt_format: `PreparedRows.prompt_format`, in which `decentra generate` then asks.
-        options: Further options of `decentra join`, such as `("--up", "5mbit")`, or
-            `("--verbose",)` for a full log.
+        sidecar: State directory, addresses and logging, as in `SidecarOptions(up="5mbit")`.
 
     Attributes:
         loss: The training loss. Set it now and then, or give it to `log`.
@@ -114,7 +114,7 @@ class Swarm:
         min_peers: int = 1,
         timeout_s: float = 120.0,
         prompt_format: PromptFormat | None = None,
-        options: Sequence[str] = (),
+        sidecar: SidecarOptions | None = None,
     ) -> None:
         self.loss: float | None = None
         self.expert_tokens: Mapping[int, int] = {}
@@ -141,7 +141,9 @@ class Swarm:
         if expected_batch_size is not None:
             _refuse_running_statistics(self._model)
         self._counter = StepCounter(expected_batch_size)
-        launch = partial(launch_sidecar, str(invite), name, num_experts, options)
+        launch = partial(
+            launch_sidecar, str(invite), name, num_experts, sidecar or SidecarOptions()
+        )
         channel = SidecarChannel(launch, timeout_s)
         self._session = SidecarSession(self._model, channel, self._make_report, min_peers)
         self._evaluations = EvaluationSchedule()
@@ -158,7 +160,7 @@ class Swarm:
         inner_steps: int | None = None,
         parameters: Iterable[Tensor] | None = None,
         experts: str | None = None,
-        settings: Sequence[str] = (),
+        settings: Settings | None = None,
         tokenizer: Any = None,
     ) -> None:
         """Creates a run that begins with this model. `decentra host FOLDER` then prints the invite.
@@ -175,8 +177,8 @@ class Swarm:
             parameters: The parameters to share. Default: all that have `requires_grad`.
             experts: The name of the modules that hold a mixture's experts, such as "experts". Each
                 peer then trains only some of them.
-            settings: Further settings, as `decentra init --set` takes them. For example,
-                `["outer.optimizer=nesterov"]` gives DiLoCo.
+            settings: Further settings, in the tables of run.toml. For example,
+                `{"outer": {"optimizer": "nesterov"}}` gives DiLoCo.
             tokenizer: A tokenizer of transformers. `decentra pull` writes it beside the model.
 
         Raises:
@@ -196,7 +198,7 @@ class Swarm:
             parameters=parameters,
             experts=experts,
             inner_steps=inner_steps,
-            settings=merge_settings({"stop": stop}, parse_settings(settings)),
+            settings=merge_settings({"stop": stop}, settings or {}),
             files=collect_model_files(model, tokenizer),
         )
 

@@ -9,7 +9,7 @@ import math
 import signal
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -19,6 +19,7 @@ from transformers import PrinterCallback, TrainerCallback
 from transformers.utils import logging
 
 from decentra.config import PeerConfig
+from decentra.config.peer import SidecarOptions
 from decentra.data.splits import MIN_TRAINING_ROWS
 from decentra.errors import ConfigError, DecentraError, is_raised_by_decentra
 from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, SidecarProcess
@@ -119,7 +120,7 @@ def run_recipe(
     config: PeerConfig,
     *,
     sidecar: SidecarProcess | None,
-    restart_options: Sequence[str],
+    restart_options: SidecarOptions,
 ) -> TrainingOutcome:
     """Trains until the run is over, the peer has made its steps, or a signal arrives.
 
@@ -127,7 +128,7 @@ def run_recipe(
         invite: The invite or its file, as `fork_sidecar` got it.
         config: This peer's settings.
         sidecar: From `fork_sidecar`; None on other ranks than the first.
-        restart_options: Options of `decentra join` for a new sidecar, in case this one is killed.
+        restart_options: For a new sidecar, in case this one is killed.
 
     Raises:
         OutOfMemory: The model or a step did not fit the device.
@@ -158,7 +159,7 @@ def run_recipe(
 
 
 def _make_printing_trainer(
-    invite: str, config: PeerConfig, restart_options: Sequence[str]
+    invite: str, config: PeerConfig, restart_options: SidecarOptions
 ) -> SwarmTrainer:
     datasets.disable_progress_bars()
     logging.disable_progress_bar()  # type: ignore[no-untyped-call]
@@ -174,7 +175,8 @@ def _make_printing_trainer(
         "name": config.name or DEFAULT_NAME,
         "min_peers": config.min_peers or 1,
         "wait_for_others": not config.has_own_end,
-        "options": restart_options,
+        "num_experts": config.num_experts,
+        "sidecar": restart_options,
     }
     trainer = make_trainer(invite, config.model_copy(update=resolved), swarm_options)
     if config.personalise and len(trainer.eval_dataset or ()) < MIN_JUDGING_ROWS:

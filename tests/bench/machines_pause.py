@@ -31,6 +31,7 @@ import torch
 from torch import nn
 
 import decentra
+from decentra.config import parse_settings
 from decentra.runs.run_dir import RunDir
 from tests.bench.commands import scratch_folder
 from tests.bench.launcher import Launcher, final_result
@@ -144,7 +145,9 @@ def measure(folder: Path, *, is_quick: bool) -> dict[str, Any]:
     """Runs the swarm in `folder`, and returns the figures that the module describes."""
     width = QUICK_WIDTH if is_quick else WIDTH
     run = RunDir(folder / "run")
-    decentra.Swarm.create(run.root, make_model(width), inner_steps=4, settings=SETTINGS)
+    decentra.Swarm.create(
+        run.root, make_model(width), inner_steps=4, settings=parse_settings(SETTINGS)
+    )
     with Launcher(folder) as launcher:
         _, invite = launcher.start_host(run)
         arguments = ("--train", invite, str(width))

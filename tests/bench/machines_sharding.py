@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import decentra
+from decentra.config import parse_settings
 from decentra.runs.run_dir import RunDir
 from tests.bench.launcher import Launcher
 from tests.bench.measure import report_progress
@@ -40,7 +41,9 @@ def measure(folder: Path, *, is_quick: bool) -> dict[str, Any]:
 def train_beside_plain_peer(folder: Path, strategy: str, num_steps: int) -> list[dict[str, Any]]:
     """Returns the results of both ranks and of the plain peer."""
     run = RunDir(folder / "run")
-    decentra.Swarm.create(run.root, make_mixture(), inner_steps=INNER_STEPS, settings=SETTINGS)
+    decentra.Swarm.create(
+        run.root, make_mixture(), inner_steps=INNER_STEPS, settings=parse_settings(SETTINGS)
+    )
     with Launcher(folder) as launcher:
         _, invite = launcher.start_host(run)
         arguments = [*PEER_MODULE, "--steps", str(num_steps), invite]
@@ -62,7 +65,7 @@ def measure_memory(folder: Path, *, is_quick: bool) -> dict[str, Any]:
     run = RunDir(folder / "run")
     model = make_stack(num_layers)
     num_params = sum(parameter.numel() for parameter in model.parameters())
-    decentra.Swarm.create(run.root, model, inner_steps=2, settings=SETTINGS)
+    decentra.Swarm.create(run.root, model, inner_steps=2, settings=parse_settings(SETTINGS))
     del model
     with Launcher(folder) as launcher:
         _, invite = launcher.start_host(run)

@@ -1,6 +1,6 @@
 """A peer for `tests.bench.round`. Like the rivals' peers, it exchanges weights without training.
 
-Usage: python -m tests.bench.peer INVITE MANIFEST NAME [OPTIONS OF JOIN]
+Usage: python -m tests.bench.peer INVITE MANIFEST NAME STATE_DIR ADDRESS
 """
 
 from __future__ import annotations
@@ -16,12 +16,14 @@ from decentra.models.experts import unfreeze_experts
 from decentra.models.scratch import build_model, make_config
 
 
-def main(invite: str, manifest_path: str, name: str, *options: str) -> None:
+def main(invite: str, manifest_path: str, name: str, state_dir: str, address: str) -> None:
     torch.set_num_threads(1)
     manifest = manifest_from_bytes(Path(manifest_path).read_bytes())
     model = build_model(make_config(manifest.model.config), manifest.seed)
     unfreeze_experts(model)
-    with torch.no_grad(), decentra.Swarm(invite, model, name=name, options=options) as swarm:
+    listen = (f"/ip4/{address}/tcp/0",)
+    sidecar = decentra.SidecarOptions(dir=state_dir, listen=listen, verbose=True, log_json=True)
+    with torch.no_grad(), decentra.Swarm(invite, model, name=name, sidecar=sidecar) as swarm:
         while not swarm.is_over:
             for parameter in model.parameters():
                 parameter.mul_(1.001)  # the changes then vary in size, as real ones do

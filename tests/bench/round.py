@@ -161,7 +161,7 @@ def measure_decentra(setup: Setup, shape: dict[str, Any], codec: str) -> dict[st
         _, invite = launcher.start_host(run, "--trusted", "--verbose")
         manifest_path = str(run.root / "manifest.json")
         for name in setup.peer_names:
-            options = launcher.peer_options(name)
+            options = [str(launcher.folder / name), launcher.address(name)]
             launcher.start_module(name, "tests.bench.peer", invite, manifest_path, name, *options)
         return watch_rounds(launcher, setup) | {"codec": codec}
 

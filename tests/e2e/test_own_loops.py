@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 import decentra
+from decentra.config import parse_settings
 from decentra.runs.run_dir import RunDir
 from tests.bench.launcher import Launcher
 from tests.e2e import unequal_peers
@@ -92,7 +93,9 @@ def create_and_serve(
     **options: Any,
 ) -> HostedRun:
     folder = cluster.root / "run"
-    decentra.Swarm.create(folder, model, inner_steps=inner_steps, settings=settings, **options)
+    decentra.Swarm.create(
+        folder, model, inner_steps=inner_steps, settings=parse_settings(settings), **options
+    )
     return serve(cluster)
 
 

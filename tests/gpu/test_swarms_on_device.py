@@ -17,6 +17,7 @@ import torch
 import transformers
 
 import decentra
+from decentra.config import parse_settings
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import build_meta_model
 from decentra.models.frozen import FrozenStorage
@@ -89,7 +90,7 @@ class Loops:
         if is_tiny:  # or the steps are over before the first round
             settings.append("rounds.overlap=false")
         decentra.Swarm.create(
-            cluster.root / "run", model, inner_steps=inner_steps, settings=settings
+            cluster.root / "run", model, inner_steps=inner_steps, settings=parse_settings(settings)
         )
         self.model_bytes = 4 * model.num_parameters()
         self.invite = serve(cluster)

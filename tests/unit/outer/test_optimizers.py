@@ -11,6 +11,7 @@ import pytest
 import torch
 
 import decentra
+from decentra.config import parse_settings
 from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.outer.clipping import magnitude_of
 from decentra.deltas.outer.optimizers import BUILT_IN, ENTRY_POINT_GROUP, outer_optimizer_of
@@ -99,7 +100,9 @@ def test_the_example_adds_an_optimizer_from_outside(
 )
 def test_a_setting_without_effect_is_refused(tmp_path: Path, setting: str, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
-        decentra.Swarm.create(tmp_path / "run", torch.nn.Linear(4, 4), settings=[setting])
+        decentra.Swarm.create(
+            tmp_path / "run", torch.nn.Linear(4, 4), settings=parse_settings([setting])
+        )
     assert not (tmp_path / "run").exists()
 
 
@@ -122,5 +125,7 @@ def test_a_run_records_the_defaults_of_its_own_optimizer(
 
 def test_another_optimizer_does_not_inherit_the_settings_in_a_file(tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text('[outer]\noptimizer = "mean"\nlr = 2.0\n')
-    decentra.Swarm.create(tmp_path, torch.nn.Linear(4, 4), settings=["outer.optimizer=nesterov"])
+    decentra.Swarm.create(
+        tmp_path, torch.nn.Linear(4, 4), settings={"outer": {"optimizer": "nesterov"}}
+    )
     assert RunDir(tmp_path).manifest().outer.lr == 0.7
