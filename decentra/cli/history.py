@@ -22,13 +22,14 @@ def history(
 ) -> None:
     """Plot each peer's losses, and count rounds and tokens in the verified log."""
     configure_logging()
-    from decentra.monitoring import reader
+    from decentra.monitoring.history_report import describe_history, summarise_history
+    from decentra.runs.reader import fetch_history
     from decentra.runtime.event_loop import run_once
 
     invite = parse_invite_argument(invite_source)
-    run_history = run_once(lambda: reader.fetch_history(invite))
-    totals = reader.summarise_history(run_history, csv_file)
+    run_history = run_once(lambda: fetch_history(invite))
+    totals = summarise_history(run_history, csv_file)
     if as_json:
         print_json(totals)
     else:
-        print(reader.describe_history(run_history, totals))
+        print(describe_history(run_history, totals))

@@ -93,7 +93,7 @@ def _read_run(source: str) -> tuple[Invite, Manifest, float]:
 
 async def _fetch_manifest(invite: Invite) -> tuple[Manifest, float]:
     """Returns the run's manifest, and the seconds by which the service's clock is ahead."""
-    from decentra.monitoring.reader import read_only_client
+    from decentra.runs.reader import read_only_client
 
     async with read_only_client(invite) as client:
         manifest, channel = await client.describe()

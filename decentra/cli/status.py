@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import aclosing, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -61,11 +61,23 @@ def status(
         Console(markup=False).print(render_status(snapshot, with_modules=details))
 
 
-async def _fetch_snapshot(invite: Invite, run_dir: Path | None) -> RunReport:
-    from decentra.runs.status_source import open_status_source
+async def _follow(invite: Invite, run_dir: Path | None) -> AsyncGenerator[RunReport]:
+    """Yields the newest status whenever it is asked. Raises Unreachable if nobody answers."""
+    from decentra.monitoring.status import build_status
+    from decentra.runs.sources import open_source
 
-    async with open_status_source(invite) as source:
-        return await source.fetch(run_dir)
+    while True:
+        async with open_source(invite, needs_weights=False) as reader:
+            run = await reader.live_status()
+            yield build_status(run, run_dir=run_dir)
+            with suppress(Unreachable):
+                while run.view_of is None:  # otherwise the host may be back
+                    yield build_status(await reader.live_status(), run_dir=run_dir)
+
+
+async def _fetch_snapshot(invite: Invite, run_dir: Path | None) -> RunReport:
+    async with aclosing(_follow(invite, run_dir)) as reports:
+        return await anext(reports)
 
 
 async def _watch(
@@ -82,21 +94,24 @@ async def _watch(
     from rich.text import Text
 
     from decentra.monitoring.terminal import render_status
-    from decentra.runs.status_source import open_status_source
 
-    async with open_status_source(invite) as source:
-        with _open_display() as display:
-            while not stop.event.is_set():
-                try:
-                    snapshot = await source.fetch(run_dir)
-                except Unreachable as error:
-                    display(Text(f"{error}; trying again", "yellow"))
-                else:
-                    display(render_status(snapshot, with_modules=with_modules))
-                    if snapshot["is_over"]:
-                        return
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(stop.event.wait(), interval_s)
+    async def is_stopped_in_pause() -> bool:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(stop.event.wait(), interval_s)
+        return stop.event.is_set()
+
+    with _open_display() as display:
+        while True:
+            try:
+                async with aclosing(_follow(invite, run_dir)) as reports:
+                    async for report in reports:
+                        display(render_status(report, with_modules=with_modules))
+                        if report["is_over"] or await is_stopped_in_pause():
+                            return
+            except Unreachable as error:
+                display(Text(f"{error}; trying again", "yellow"))
+            if await is_stopped_in_pause():
+                return
 
 
 @contextmanager

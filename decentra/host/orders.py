@@ -75,7 +75,8 @@ class Organiser:
         Raises:
             ConfigError: The log has no later round, or no delta of this peer.
         """
-        from decentra.monitoring import history, reader
+        from decentra.monitoring import history
+        from decentra.runs import reader
 
         invite = self._run.invite()
         before = await reader.fetch_history(invite)

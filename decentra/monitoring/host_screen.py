@@ -18,38 +18,9 @@ import structlog
 
 from decentra.monitoring.coverage import with_folder
 from decentra.monitoring.logs import RepeatFilter, redacted, set_up_logging
+from decentra.runtime.events import kind_of
 
 MIN_ROWS_BETWEEN_REMINDERS = 5  # for a terminal that is too small to keep the reminder in view
-
-_MESSAGES = {
-    "peer-came": "{name} has joined ({num_peers} connected)",
-    "peer-left": "{name} has left ({num_peers} connected)",
-    "committed": "round {number} is done; the page and 'decentra status' show the next ones",
-    "service-resumed": "the run continues from its log",
-    "bounded": "{reason}",
-    "rolled-back": "the run was rolled back: {reason}",
-    "residual-lost": "{reason}",
-    "optimizer-state-lost": "{reason}",
-    "router-state": "{reason}",
-    "relay-attached": "{reason}",
-    "relay-waiting": "{reason}",
-    "run-resumed": "the run is resumed",
-    "run-stopping": "the run is ending: {reason}",
-    "run-over": "the run has ended: {reason}",
-    "still-serving": "{reason}\nTo get the model: {pull_command}",
-}
-# These events are part of every healthy run. Unknown events are shown, so that no fault is hidden.
-_ROUTINE_EVENTS = frozenset(
-    {
-        "admitted",
-        "bootstrap-attached",
-        "leaving",
-        "placed",
-        "service-connected",
-        "service-started",
-        "weights-fetched",
-    }
-)
 
 
 class HostScreen:
@@ -83,7 +54,7 @@ class HostScreen:
 
     def __call__(self, _logger: object, _level: str, fields: Mapping[str, Any]) -> str:
         event = fields["event"]
-        if event in _ROUTINE_EVENTS or (event == "committed" and self._has_shown_round):
+        if kind_of(event).is_routine or (event == "committed" and self._has_shown_round):
             raise structlog.DropEvent
         self._has_shown_round |= event == "committed"
         self._has_shown_round &= event != "rolled-back"
@@ -92,9 +63,9 @@ class HostScreen:
 
     def _describe(self, fields: Mapping[str, Any]) -> str:
         event = fields["event"]
-        if event in _MESSAGES:
+        if template := kind_of(event).host:
             values = defaultdict(str, fields, pull_command=self._pull_command)
-            return with_folder(_MESSAGES[event].format_map(values), self._run_dir)
+            return with_folder(template.format_map(values), self._run_dir)
         details = [
             f"{name}={value}"
             for name, value in fields.items()

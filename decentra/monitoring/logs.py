@@ -17,107 +17,13 @@ from structlog.typing import EventDict, Processor
 
 from decentra.errors import without_escapes
 from decentra.protocol.auth.invite import without_invites
+from decentra.runtime.events import EVENTS, kind_of
 
 LOG_FILE = "log"
 MAX_LOG_BYTES = 5_000_000
 REMINDER_INTERVAL_S = 3600.0  # a lasting state is logged again after this time
 MAX_REMEMBERED_LINES = 1000
 
-# These events are logged as INFO, all others as DEBUG.
-_INFO_EVENTS = frozenset(
-    {
-        "admitted",
-        "bootstrap-attached",
-        "bootstrap-waiting",
-        "bounded",
-        "caught-up",
-        "clock-skew",
-        "damaged-file",
-        "damaged-weights",
-        "disk-full",
-        "disk-state",
-        "fetching-model",
-        "leaving",
-        "log-forked",
-        "log-lost",
-        "log-restored",
-        "memory-state",
-        "committed",
-        "operation-failed",
-        "p2p-died",
-        "p2p-restarted",
-        "peer-came",
-        "peer-left",
-        "placed",
-        "progress-not-saved",
-        "reading-folder",
-        "reading-peers",
-        "relay-attached",
-        "relay-waiting",
-        "weights-fetched",
-        "rejected",
-        "renamed",
-        "residual-lost",
-        "optimizer-state-lost",
-        "rolled-back",
-        "router-state",
-        "run-over",
-        "run-resumed",
-        "run-stopping",
-        "service-away",
-        "service-connected",
-        "service-fault",
-        "service-resumed",
-        "service-started",
-        "share",
-        "state-dir",
-        "still-serving",
-        "through-host",
-        "training",
-        "trial",
-        "waiting",
-    }
-)
-# Each key ends the state that its value reports.
-_RESOLVES = {
-    "service-connected": "service-away",
-    "bootstrap-attached": "bootstrap-waiting",
-    "relay-attached": "relay-waiting",
-    "committed": "disk-full",
-}
-# Every one of these events is news, even with the same reason as the last.
-_NEVER_REPEATS = (
-    "disk-state",
-    "memory-state",
-    "rolled-back",
-    "router-state",
-    "run-over",
-    "run-stopping",
-    "share",
-    "still-serving",
-)
-# The user of a training loop sees only these events.
-_TRAINER_MESSAGES = {
-    "training": "takes part in the run",
-    "trial": "makes a trial, since it has a limit of steps before round 1: it sends no delta",
-    "bounded": "{reason}",
-    "service-away": ("the run's host does not answer; rounds resume when it is back"),
-    "service-connected": "the run's host answers again",
-    "rolled-back": "the run was rolled back to other weights: {reason}",
-    "caught-up": "catches up with other peers while the host is away",
-    "clock-skew": "{reason}",
-    "log-forked": "{reason}",
-    "log-lost": "{reason}",
-    "disk-state": "{reason}",
-    "memory-state": "{reason}",
-    "operation-failed": "{reason}",
-    "renamed": "{reason}",
-    "share": "{reason}",
-    "state-dir": "{reason}",
-    "still-serving": "{reason}",
-    "through-host": "{reason}",
-    "waiting": "{reason}",
-}
 _SECRET_FIELDS = frozenset(
     {"token", "invite", "credentials", "seed", "run_key", "service_key", "key"}
 )
@@ -131,7 +37,7 @@ class LogEvents:
         self._logger = structlog.get_logger().bind(**context)
 
     def emit(self, event: str, **fields: Any) -> None:
-        level = logging.INFO if event in _INFO_EVENTS else logging.DEBUG
+        level = logging.INFO if event in EVENTS else logging.DEBUG
         self._logger.log(level, event, **fields)
 
 
@@ -224,10 +130,11 @@ class RepeatFilter:
 
     def __call__(self, _logger: object, _level: str, fields: EventDict) -> EventDict:
         event = str(fields["event"])
-        if event in _RESOLVES:
-            self._forget(_RESOLVES[event])
+        kind = kind_of(event)
+        if kind.resolves:
+            self._forget(kind.resolves)
         reason = _reason_of(fields)
-        if not reason or event in _NEVER_REPEATS:
+        if not reason or kind.is_always_news:
             return fields
 
         key = (event, _NUMBER.sub("#", reason))
@@ -267,11 +174,11 @@ class TrainerLogRenderer:
 
     def __init__(self) -> None:
         # At the start it is no news that the host answers.
-        self._last_messages = {"service": _TRAINER_MESSAGES["service-connected"]}
+        self._last_messages = {"service": EVENTS["service-connected"].trainer}
 
     def __call__(self, _logger: object, _level: str, fields: Mapping[str, Any]) -> str:
         event = str(fields["event"])
-        message = _TRAINER_MESSAGES.get(event, "").format(reason=_reason_of(fields))
+        message = kind_of(event).trainer.format(reason=_reason_of(fields))
         topic = "service" if event in ("service-away", "service-connected") else event
         is_repeat = self._last_messages.get(topic) == message and event != "rolled-back"
         is_only_trying = event == "training" and "trial" in self._last_messages

@@ -145,14 +145,11 @@ class RunReport(TypedDict):
     traffic: str  # see `describe_traffic`
 
 
-def build_status(
-    run: RunStatus, *, view_of: str | None = None, run_dir: Path | None = None
-) -> RunReport:
+def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
     """Reports on a run.
 
     Args:
         run: The run as its averaging service sees it, or a peer.
-        view_of: The name of that peer.
         run_dir: The organiser's folder, for the commands that the report names.
     """
     state = run.state
@@ -219,9 +216,9 @@ def build_status(
         clipping=describe_clipping(peers, state),
         coverage_warnings=[with_folder(warning, run_dir) for warning in warnings],
         term=[state.term.generation, state.term.start],
-        is_host_away=view_of is not None,
-        view_of=view_of or "",
-        traffic="" if swarm.is_over or view_of else describe_traffic(live, swarm.host),
+        is_host_away=run.view_of is not None,
+        view_of=run.view_of or "",
+        traffic="" if swarm.is_over or run.view_of else describe_traffic(live, swarm.host),
     )
     status["headline"] = headline(status)
     return status

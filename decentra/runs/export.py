@@ -32,9 +32,9 @@ from decentra.runs.fetch_weights import (
     fetch_weights,
     reset_experts,
 )
-from decentra.runs.folder_reader import open_source
 from decentra.runs.reader import RunReader
 from decentra.runs.size_check import check_size
+from decentra.runs.sources import open_source
 from decentra.runs.trained_model import TrainedModel, write_merged, write_result
 from decentra.runs.training_record import training_record
 from decentra.runs.weight_average import to_state_dict

@@ -23,12 +23,11 @@ from decentra.models.hf.files import INDEX_FILE
 from decentra.monitoring.doctor.forecast import FLOAT_BYTES
 from decentra.monitoring.doctor.machine import check_resources
 from decentra.monitoring.logs import LogEvents
-from decentra.monitoring.reader import read_only_client
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.coordination.ending import describe_over
 from decentra.runs.access import retry
 from decentra.runs.cache import MODEL_MANIFEST, cached_manifest, missing_files, model_folder
-from decentra.runs.reader import RunReader, open_reader
+from decentra.runs.reader import RunReader, open_reader, read_only_client
 from decentra.runtime.event_loop import run_while
 from decentra.runtime.system import create_private_dir
 from decentra.storage.files import Folder, explain_full_disk

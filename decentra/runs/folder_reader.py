@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 from decentra.deltas.fragments.layout import Layout, unpack_layout
 from decentra.deltas.fragments.vectors import as_bytes
-from decentra.errors import ConfigError, DecentraError, IntegrityError, Unreachable
+from decentra.errors import ConfigError, IntegrityError, Unreachable
 from decentra.ids import Digest, FragmentId
 from decentra.models.hf import sanitiser
 from decentra.models.hf.auxiliary_files import small_files_to_fetch
@@ -22,17 +22,14 @@ from decentra.monitoring.evaluation_log import read_evaluations
 from decentra.monitoring.logs import LogEvents
 from decentra.protocol import log
 from decentra.protocol.auth.credentials import TrustChain
-from decentra.protocol.auth.invite import Invite
-from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.auth.signed_log import MAX_MISSED_ENTRIES, SignedLog
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import PeerView, Role, Share, SwarmView
 from decentra.protocol.requests import GetBlob
 from decentra.runs import peer_state
-from decentra.runs.admissions import find_admissions, remember_as_observer
 from decentra.runs.cache import model_folder
-from decentra.runs.reader import RunReader, open_reader
+from decentra.runs.reader import RunReader
 from decentra.runs.run_dir import LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
 from decentra.storage.files import BlobStore, Folder, blob_path
 from decentra.storage.fragment_store import FragmentFiles, FragmentStore
@@ -137,72 +134,6 @@ class PeerFolderReader(FolderReader):
                 f"{USE_THE_HOST}"
             )
         return cache
-
-
-@asynccontextmanager
-async def open_source(
-    source: Invite | Path, *, own_folder: Path | None = None
-) -> AsyncIterator[RunReader]:
-    """Opens a run for reading.
-
-    Args:
-        source: An invite, a peer's state directory, or the run's folder. That folder is only read
-            if its host does not answer, since the host may have moved to another machine.
-        own_folder: The state directory of a peer that has just left the invite's run. It tells
-            where the host is now, and spares the download. No other peers are asked.
-
-    Raises:
-        ConfigError: The folder has no run, or no weights.
-        Unreachable: The host of an invite does not answer, and no peer answers this user.
-        IntegrityError: The folder's log was edited.
-    """
-    async with AsyncExitStack() as stack:
-        reader: RunReader
-        if isinstance(source, Invite) and own_folder is not None:
-            reader = await _open_host_with_folder(stack, source, own_folder)
-        elif isinstance(source, Invite):
-            reader = await _open_host_or_peers(stack, source)
-        elif (source / peer_state.RUN_KEY_FILE).is_file():
-            reader = stack.enter_context(open_peer_folder(source))
-        else:
-            reader = await _open_host_or_folder(stack, RunDir(source))
-        yield reader
-
-
-async def _open_host_with_folder(stack: AsyncExitStack, invite: Invite, root: Path) -> RunReader:
-    local = None
-    with suppress(DecentraError, OSError):  # the host has everything that a damaged folder lacks
-        local = stack.enter_context(open_peer_folder(root))
-    return await stack.enter_async_context(open_reader(invite, local=local))
-
-
-async def _open_host_or_peers(stack: AsyncExitStack, invite: Invite) -> RunReader:
-    key = Keypair.generate()
-    try:
-        reader = await stack.enter_async_context(open_reader(invite, key))
-    except Unreachable as host_error:
-        admissions = find_admissions(invite)
-        if not admissions:
-            raise
-        try:
-            from decentra.runs.peer_reader import open_peer_reader  # it needs hivemind
-
-            return await stack.enter_async_context(open_peer_reader(invite, admissions))
-        except (Unreachable, ImportError) as error:
-            raise Unreachable(f"{host_error}; {error}") from None
-    with suppress(DecentraError):  # what peers report must not break `pull`
-        status = await reader.client.status(reader.manifest)
-        await remember_as_observer(invite, reader.manifest, reader.client, key, status.swarm.peers)
-    return reader
-
-
-async def _open_host_or_folder(stack: AsyncExitStack, run: RunDir) -> RunReader:
-    try:
-        return await stack.enter_async_context(open_reader(run.invite()))
-    except DecentraError:
-        if not (run.host / LOG_FILE).is_file():
-            raise
-    return stack.enter_context(open_run_folder(run))
 
 
 @contextmanager

@@ -106,11 +106,6 @@ async def open_peer_reader(
     trust = TrustChain(invite.run_id, invite.run_public)
     async with open_survey(invite, admissions) as survey:
         result = await survey.ask()
-        reason = (
-            f"the invite's host is away, so the model comes from peers: {result.name} has the log "
-            f"up to entry {result.status.state.number}"
-        )
-        events.emit("reading-peers", reason=reason)
         downloader = Downloader(survey.exchange.request)
         manifest = survey.admission.manifest
         yield PeerReader(manifest, events, trust, survey, downloader, _Newest(result))

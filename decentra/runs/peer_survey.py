@@ -27,7 +27,7 @@ from decentra.protocol.auth.credentials import TrustChain, lend_credentials
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.signed_log import SignedLog
 from decentra.protocol.coordination.views import RunStatus
-from decentra.protocol.messages import SwarmView
+from decentra.protocol.messages import Diagnostics, SwarmView
 from decentra.protocol.requests import GetLog, GetSwarm, SwarmReport
 from decentra.runs.access import gossip_network
 from decentra.runs.admissions import LocalAdmission
@@ -45,13 +45,11 @@ class SurveyResult:
     """The run as the peer with the newest log knows it.
 
     Attributes:
-        name: The name of that peer.
         status: The verified state. Peers that have answered are present, with their own counters.
         entries: The signed entries from its newest snapshot on.
         sources: The peers that have answered, those with the newest weights first.
     """
 
-    name: str
     status: RunStatus
     entries: tuple[bytes, ...]
     sources: tuple[PeerId, ...]
@@ -188,8 +186,9 @@ def _combine(answers: dict[PeerId, _Answer]) -> SurveyResult:
         name = names.clean(answer.report.me.name) if member is None else member.name
         peers[peer] = replace(answer.report.me, peer=peer, name=name, is_live=True)
     swarm = SwarmView(peers=tuple(peers.values()), host=newest.state.host)
-    status = RunStatus(newest.state, swarm)
-    return SurveyResult(peers[sources[0]].name, status, newest.tail, sources)
+    diagnostics = Diagnostics("rounds wait for the host")
+    status = RunStatus(newest.state, swarm, diagnostics, view_of=peers[sources[0]].name)
+    return SurveyResult(status, newest.tail, sources)
 
 
 def _contacts_of(admissions: Iterable[LocalAdmission]) -> list[Contact]:

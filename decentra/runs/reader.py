@@ -1,6 +1,7 @@
 """Reads a run without training in it. Every file is verified against its digest.
 
-`HostReader` asks the host. `folder_reader` has the readers that need no network.
+`status`, `history` and `pull` all use a `RunReader`. `HostReader` asks the host, and `sources`
+chooses another one while the host is away.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -27,20 +29,39 @@ from decentra.models.hf.auxiliary_files import (
     small_files_to_fetch,
 )
 from decentra.monitoring.logs import LogEvents
-from decentra.protocol import timing
+from decentra.protocol import log, timing
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.auth.signed_log import SignedLog
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.log import FragmentState
-from decentra.protocol.messages import Role, Share
+from decentra.protocol.messages import PeerView, Role, Share
 from decentra.protocol.requests import GetBlob
+from decentra.protocol.run_state import RunState
 from decentra.runs.access import HOST, host_downloader, retry
+from decentra.runs.admissions import remember_as_observer
 
 RETRY_S = 2 * timing.HOST_START_S  # for one request to the host
+ENTRIES_PER_REQUEST = 2000
 
 T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class History:
+    """A run's past.
+
+    Attributes:
+        manifest: The run.
+        entries: Its log, verified.
+        evaluations: The losses that its peers reported.
+    """
+
+    manifest: Manifest
+    entries: list[log.NumberedEntry]
+    evaluations: list[PeerEvaluation]
 
 
 @dataclass(frozen=True)
@@ -75,6 +96,10 @@ class RunReader(ABC):
     @abstractmethod
     async def evaluations(self) -> Sequence[PeerEvaluation]:
         """Returns the evaluations of the peers that are not revoked, each peer's oldest first."""
+
+    async def live_status(self) -> RunStatus:
+        """Like `status`, but with what peers report about themselves, if the source has that."""
+        return await self.status()
 
     async def retry(self, request: Callable[[], Awaitable[T]]) -> T:
         """Makes a request, and repeats it for as long as that may help."""
@@ -137,15 +162,41 @@ class HostReader(RunReader):
     Attributes:
         client: Calls the averaging service.
         downloader: Fetches blobs with it.
+        remember: Keeps an admission and the addresses of these peers.
         local: A source on this machine. What it has is not downloaded.
     """
 
     client: AveragingClient
     downloader: Downloader
+    remember: Callable[[Sequence[PeerView]], Awaitable[None]]
     local: RunReader | None = None
 
     async def status(self) -> RunStatus:
         return await self.client.status(self.manifest, with_counters=False)
+
+    async def live_status(self) -> RunStatus:
+        """Also keeps what this user needs to ask the peers while the host is away."""
+        status = await self.client.status(self.manifest)
+        await self.remember(status.swarm.peers)
+        return status
+
+    async def history(self) -> History:
+        """Returns the whole log, which only a host has; after a take-over, from a snapshot on."""
+        entries = []
+        signed_log = SignedLog(self.manifest, self.trust)
+        number = 0
+        while batch := await self.signed_entries(number, ENTRIES_PER_REQUEST):
+            for signed in batch:
+                # One at a time, because a snapshot may follow a gap.
+                for verified in signed_log.extend([signed]).entries:
+                    position = verified.position
+                    entries.append(
+                        log.NumberedEntry(position.number, verified.entry, position.digest)
+                    )
+            if signed_log.position.number <= number:
+                raise IntegrityError(f"the host's log is broken after entry {number}")
+            number = signed_log.position.number
+        return History(self.manifest, entries, await self.client.evaluations())
 
     async def evaluations(self) -> Sequence[PeerEvaluation]:
         try:
@@ -170,15 +221,38 @@ class HostReader(RunReader):
 
 
 @asynccontextmanager
+async def read_only_client(
+    invite: Invite, key: Keypair | None = None
+) -> AsyncIterator[AveragingClient]:
+    """Opens a client that has only the invite's token, so it can read but is no peer.
+
+    With a `key` it can also join as an observer.
+    """
+    trust = TrustChain(invite.run_id, invite.run_public)
+    client = AveragingClient(
+        invite.services, trust, key=key, token=invite.token, pipes=ServicePipes()
+    )
+    try:
+        yield client
+    finally:
+        await client.close()
+
+
+@asynccontextmanager
 async def open_reader(
-    invite: Invite, key: Keypair | None = None, local: RunReader | None = None
+    invite: Invite,
+    *,
+    needs_weights: bool = True,
+    local: RunReader | None = None,
+    known: RunState | None = None,
 ) -> AsyncIterator[HostReader]:
-    """Joins a run as an observer.
+    """Connects to a run's host.
 
     Args:
         invite: Leads to the run.
-        key: The observer's identity; default: a temporary one.
-        local: See `HostReader`. Its log tells where the host is now, and which hosts were replaced.
+        needs_weights: Join as an observer. Status and log need only the invite's token.
+        local: See `HostReader`.
+        known: A log that tells where the host is now, and which hosts were replaced.
 
     Raises:
         Unreachable: The averaging service does not answer.
@@ -186,16 +260,18 @@ async def open_reader(
     """
     events = LogEvents(run=invite.run_id[:8])
     trust = TrustChain(invite.run_id, invite.run_public)
-    key = key or Keypair.generate()
-    client = AveragingClient(
-        invite.services, trust, key=key, token=invite.token, pipes=ServicePipes()
-    )
-    try:
-        if local is not None:
-            known = await local.status()
-            await client.follow(known.state.term, known.state.addresses)
+    key = Keypair.generate()
+    async with read_only_client(invite, key) as client:
+        if known is not None:
+            await client.follow(known.term, known.addresses)
         manifest, _ = await client.describe()
-        await client.join(Role.OBSERVER, os.urandom(8).hex(), "pull")
-        yield HostReader(manifest, events, trust, client, host_downloader(client), local)
-    finally:
-        await client.close()
+        if needs_weights:
+            await client.join(Role.OBSERVER, os.urandom(8).hex(), "pull")
+        remember = partial(remember_as_observer, invite, manifest, client, key)
+        yield HostReader(manifest, events, trust, client, host_downloader(client), remember, local)
+
+
+async def fetch_history(invite: Invite) -> History:
+    """Downloads and verifies a run's history. Raises as `open_reader` and `RunReader` do."""
+    async with open_reader(invite, needs_weights=False) as reader:
+        return await reader.history()

@@ -21,9 +21,9 @@ from decentra.data.domains import embedded_domain_names, write_domain
 from decentra.errors import DecentraError, Unreachable
 from decentra.models.evaluate import evaluate, window_length
 from decentra.models.hf.tokenizer import load_tokenizer
-from decentra.monitoring import reader
-from decentra.monitoring.status import RunReport
+from decentra.monitoring.status import RunReport, build_status
 from decentra.protocol.auth.invite import Invite, parse_invite
+from decentra.runs import reader
 from decentra.runs.create import create_run
 from decentra.runs.export import pull
 from decentra.runs.loading import load_for_inference
@@ -262,11 +262,11 @@ class Demo:
         crash: _CrashScenario,
     ) -> RunReport:
         """Follows the run, ends it when it has enough rounds, and returns its final status."""
-        manifest = None
+        manifest = run.manifest()
         last_error = ""
         while self._elapsed_s() < DEADLINE_S:
             try:
-                manifest, status = await reader.fetch_status(client, manifest)
+                status = build_status(await client.status(manifest))
             except DecentraError as error:
                 if str(error) != last_error:
                     last_error = str(error)

@@ -26,8 +26,10 @@ from decentra.averaging import frames, rpc
 from decentra.averaging.client import GrpcSession
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.errors import DecentraError, Refused
-from decentra.monitoring import page, reader
+from decentra.monitoring import page
+from decentra.monitoring.history_report import describe_history, summarise_history
 from decentra.monitoring.prometheus import format_metrics
+from decentra.monitoring.status import build_status
 from decentra.monitoring.terminal import render_status
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import serialization
@@ -46,6 +48,7 @@ from decentra.protocol.messages import (
     UpdateReport,
 )
 from decentra.protocol.validation import MAX_DELTA_TOKENS, MAX_UPDATE_BYTES
+from decentra.runs import reader
 from decentra.runtime.transport.protobuf import dump
 from decentra.storage.files import Folder
 from tests.adversarial.extremes import (
@@ -290,13 +293,11 @@ async def check_readers(host: Hosted) -> None:
     host.running.evaluations.sample()
     invite = host.invite()
     observer = await host.admit(invite, "pull", Role.OBSERVER)
-    _, status = await reader.fetch_status(observer.client)
+    status = build_status(await observer.client.status(host.state.manifest))
     check_status(status)
 
     history = await reader.fetch_history(invite)
-    reader.describe_history(
-        history, reader.summarise_history(history, host.run.root / "losses.csv")
-    )
+    describe_history(history, summarise_history(history, host.run.root / "losses.csv"))
 
     status = await observer.client.status(history.manifest, with_counters=False)
     assert status.diagnostics.evaluations == ()
@@ -359,10 +360,10 @@ def test_headline_losses_are_medians_of_trainers_that_are_not_revoked(tmp_path: 
             await until(lambda: sum(bool(peer.counters.loss) for peer in peers.values()) == 4)
 
             client = host.client(token=host.invite().token)
-            _, status = await reader.fetch_status(client)
+            status = build_status(await client.status(host.state.manifest))
             assert (status["loss"], status["held_out_loss"]) == (3.0, 3.0)
             await host.order("revoke", "mallory")
-            _, status = await reader.fetch_status(client)
+            status = build_status(await client.status(host.state.manifest))
             assert (status["loss"], status["held_out_loss"]) == (2.5, 2.5)
 
     run_scenario(scenario())

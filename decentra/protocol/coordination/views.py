@@ -67,11 +67,13 @@ class RunStatus:
         state: The verified state of its log.
         swarm: Its peers, as the source has last heard of them.
         diagnostics: Only a running service has any.
+        view_of: While the host is away, the name of the peer that was asked instead.
     """
 
     state: RunState
     swarm: SwarmView
     diagnostics: Diagnostics = field(default_factory=Diagnostics)
+    view_of: str | None = None
 
 
 def view_of(state: RunState) -> SwarmView:

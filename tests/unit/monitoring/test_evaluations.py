@@ -12,14 +12,15 @@ from decentra.config import AdmissionSpec, Manifest, ModelSpec, RunKind
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.monitoring.evaluation_log import EVALUATIONS_FILE, MAX_POINTS_PER_PEER, EvaluationLog
 from decentra.monitoring.evaluations import loss_unit, summarise_evaluations
+from decentra.monitoring.history_report import describe_history, summarise_history
 from decentra.monitoring.metrics import MAX_SHOWN_METRICS, run_curves, to_csv
 from decentra.monitoring.page import public_status
 from decentra.monitoring.prometheus import format_metrics
-from decentra.monitoring.reader import History, describe_history, summarise_history
 from decentra.monitoring.status import RunReport, build_status
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
 from decentra.protocol.messages import Counters, Diagnostics, Heartbeat
+from decentra.runs.reader import History
 from decentra.storage.files import Folder
 from tests.recorder import Recorder
 from tests.unit.monitoring.test_status import rendered

@@ -1,17 +1,12 @@
-"""Reads a run's status, log and losses from its averaging service, and summarises them."""
+"""Summarises a run's log and metrics, for `decentra history`."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from decentra.averaging.client import AveragingClient
-from decentra.config import Manifest
-from decentra.errors import IntegrityError
-from decentra.gossip.service_pipe import ServicePipes
 from decentra.ids import PeerId, short
 from decentra.monitoring.evaluations import (
     EvaluationSummary,
@@ -30,87 +25,11 @@ from decentra.monitoring.history import (
 )
 from decentra.monitoring.metrics import peer_labels, run_curves, to_csv
 from decentra.monitoring.plot import plot_curves
-from decentra.monitoring.status import RunReport, build_status
 from decentra.monitoring.terminal import format_count
-from decentra.protocol import log
-from decentra.protocol.auth.credentials import TrustChain
-from decentra.protocol.auth.invite import Invite
-from decentra.protocol.auth.keys import Keypair
-from decentra.protocol.auth.signed_log import SignedLog
-from decentra.protocol.evaluation import PeerEvaluation
+from decentra.runs.reader import History
 
-ENTRIES_PER_REQUEST = 2000
 MAX_LISTED_PEERS = 8
 MAX_LISTED_ROLLBACKS = 5
-
-
-@dataclass(frozen=True)
-class History:
-    """A run's past.
-
-    Attributes:
-        manifest: The run.
-        entries: Its log, verified.
-        evaluations: The losses that its peers reported.
-    """
-
-    manifest: Manifest
-    entries: list[log.NumberedEntry]
-    evaluations: list[PeerEvaluation]
-
-
-@asynccontextmanager
-async def read_only_client(
-    invite: Invite, key: Keypair | None = None
-) -> AsyncIterator[AveragingClient]:
-    """Opens a client that has only the invite's token, so it can read but is no peer.
-
-    With a `key` it can also join as an observer.
-    """
-    trust = TrustChain(invite.run_id, invite.run_public)
-    client = AveragingClient(
-        invite.services, trust, key=key, token=invite.token, pipes=ServicePipes()
-    )
-    try:
-        yield client
-    finally:
-        await client.close()
-
-
-async def fetch_status(
-    client: AveragingClient,
-    manifest: Manifest | None = None,
-) -> tuple[Manifest, RunReport]:
-    """Returns a run's manifest and status. Pass the manifest back in to fetch it only once."""
-    if manifest is None:
-        manifest, _ = await client.describe()
-    return manifest, build_status(await client.status(manifest))
-
-
-async def fetch_history(invite: Invite) -> History:
-    """Downloads and verifies a run's history. After a take-over it begins with a later snapshot.
-
-    Raises:
-        IntegrityError: An entry is not signed by the run's service.
-    """
-    entries = []
-    async with read_only_client(invite) as client:
-        manifest, _ = await client.describe()
-        signed_log = SignedLog(manifest, TrustChain(invite.run_id, invite.run_public))
-        number = 0
-        while batch := await client.log(number, ENTRIES_PER_REQUEST):
-            for signed in batch:
-                # One at a time, because a snapshot may follow a gap.
-                for verified in signed_log.extend([signed]).entries:
-                    position = verified.position
-                    entries.append(
-                        log.NumberedEntry(position.number, verified.entry, position.digest)
-                    )
-            if signed_log.position.number <= number:
-                raise IntegrityError(f"the host's log is broken after entry {number}")
-            number = signed_log.position.number
-        evaluations = await client.evaluations()
-    return History(manifest, entries, evaluations)
 
 
 def summarise_history(history: History, csv_file: Path | None) -> dict[str, Any]:
