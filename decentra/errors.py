@@ -11,6 +11,7 @@ import traceback
 from collections.abc import Iterator
 from enum import IntEnum
 
+_INVITE_OF_ANY_FORMAT = re.compile(r"decentra[0-9]{1,4}_[A-Za-z0-9_-]{40,}")
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")  # all except tab and line feed
 
@@ -187,6 +188,11 @@ class ManifestMismatch(DecentraError):
         if keys:
             message += f"; these keys differ: {', '.join(keys)}"
         super().__init__(message)
+
+
+def without_invites(text: str) -> str:
+    """Returns the text with three stars in place of each invite, for logs and error messages."""
+    return _INVITE_OF_ANY_FORMAT.sub("***", text)
 
 
 def without_escapes(text: str) -> str:

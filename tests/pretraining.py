@@ -20,8 +20,8 @@ from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import build_model, make_config
 from decentra.models.size import measure_model_size
-from decentra.runs.initial_checkpoint import add_layout, read_fragment
-from decentra.runs.initial_weights import full_weights
+from decentra.runs.creating.initial_checkpoint import add_layout, read_fragment
+from decentra.runs.creating.initial_weights import full_weights
 from decentra.simulation.swarm import CommonModel, Learner, SimulatedSwarm
 from decentra.train.schedule import Schedule
 from tests.training import ARGUMENTS, WindowSampler, backward, optimizer_step

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from decentra.config import Manifest, parse_settings
-from decentra.runs.create import create_run
+from decentra.runs.creating.recipe import create_run
 from decentra.runs.run_dir import RunDir
 
 ENDLESS = "stop.rounds=1000000"  # tiny models use up the default budget within minutes

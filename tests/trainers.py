@@ -8,7 +8,7 @@ from typing import Any
 from datasets import Dataset
 from trl import SFTConfig
 
-from decentra.models.experts import unfreeze_experts
+from decentra.models.moe.experts import unfreeze_experts
 from decentra.train import Run
 from decentra.train.trainer import PretrainingTrainer, SwarmTrainer
 from tests.runs import scratch_run

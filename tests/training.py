@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from decentra.config.sft import PRETRAINING_DEFAULTS
-from decentra.models.experts import unfreeze_experts
+from decentra.models.moe.experts import unfreeze_experts
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import training_loss
 

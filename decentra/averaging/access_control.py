@@ -10,7 +10,7 @@ from decentra.averaging import rpc
 from decentra.errors import Refused, Unreachable, VersionMismatch
 from decentra.protocol.auth.credentials import Admission, Ownership, TrustChain
 from decentra.protocol.messages import Role
-from decentra.runtime.transport import limits
+from decentra.protocol.version import PROTOCOL_VERSION
 from decentra.runtime.transport.listener import Connection, Listener
 
 MAX_UNADMITTED_CALLS = 16  # on one connection, finished or not
@@ -145,7 +145,7 @@ def _owner_of(admission: Admission, prefix: str) -> str:
 def _metadata_of(context: Any) -> CallMetadata:
     """Returns the call's metadata, after checking the protocol version in it."""
     metadata = dict(context.invocation_metadata() or ())
-    ours = str(limits.PROTOCOL_VERSION)
+    ours = str(PROTOCOL_VERSION)
     # A client's first call names no version. It learns the service's from the reply.
     theirs = metadata.get(rpc.PROTOCOL_KEY, ours)
     if theirs != ours:

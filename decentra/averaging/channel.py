@@ -35,6 +35,7 @@ from decentra.protocol.auth.credentials import Certificate, TrustChain, sign_sta
 from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.bounds import MAX_TIME_S
 from decentra.protocol.messages import Term
+from decentra.protocol.version import PROTOCOL_VERSION, describe_version_mismatch
 from decentra.runtime.transport import limits
 from decentra.runtime.transport.hostnames import split_address
 from decentra.runtime.transport.protobuf import dump, parse
@@ -196,8 +197,8 @@ async def _pin(
     received_at_s = wall()
     reply = parse(pb.DescribeReply, data)
 
-    if reply.protocol_version != limits.PROTOCOL_VERSION:
-        mismatch = limits.describe_version_mismatch(reply.protocol_version, "the organiser")
+    if reply.protocol_version != PROTOCOL_VERSION:
+        mismatch = describe_version_mismatch(reply.protocol_version, "the organiser")
         raise VersionMismatch(f"the host at {address} has {mismatch}")
     if reply.run != trust.run_id:
         raise ManifestMismatch(trust.run_id, reply.run[:64], what=f"the run served at {address}")

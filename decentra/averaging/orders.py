@@ -8,10 +8,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from decentra.errors import ConfigError, Refused, Unreachable
+from decentra.errors import ConfigError, Refused, Unreachable, without_invites
 from decentra.ids import Digest, FragmentId, PeerId, is_peer_id
 from decentra.protocol import log, roster
-from decentra.protocol.auth.invite import without_invites
 from decentra.protocol.coordination.coordinator import Order, RosterOrder
 from decentra.protocol.messages import ResumePoint
 from decentra.protocol.names import Subject, SubjectKind, is_invite_id, skeleton

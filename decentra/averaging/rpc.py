@@ -13,6 +13,7 @@ import grpc
 from decentra.averaging.tls import TLS_NAME
 from decentra.pb import averaging_pb2
 from decentra.protocol import timing
+from decentra.protocol.version import PROTOCOL_VERSION
 from decentra.runtime.transport import limits
 from decentra.runtime.transport.protobuf import dump, parse
 
@@ -136,7 +137,7 @@ def metadata_of(credentials: bytes = b"", token: bytes = b"", ownership: bytes =
         token: The token of the caller's invite.
         ownership: The caller's signed `Ownership` statement.
     """
-    metadata: list[tuple[str, str | bytes]] = [(PROTOCOL_KEY, str(limits.PROTOCOL_VERSION))]
+    metadata: list[tuple[str, str | bytes]] = [(PROTOCOL_KEY, str(PROTOCOL_VERSION))]
     if credentials:
         metadata.append((CREDENTIALS_KEY, credentials))
     if token:

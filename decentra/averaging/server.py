@@ -40,6 +40,7 @@ from decentra.protocol.coordination.views import split_view
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import Hello, Rejected, Role
 from decentra.protocol.requests import GetBlob, PutLog, ReadPacket
+from decentra.protocol.version import PROTOCOL_VERSION
 from decentra.runtime.transport import limits
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address, split_address
 from decentra.runtime.transport.listener import Listener, bind
@@ -229,7 +230,7 @@ class AveragingServer:
 
     async def _describe(self, _request: bytes, metadata: CallMetadata, _context: Any) -> Message:
         reply = pb.DescribeReply(
-            protocol_version=limits.PROTOCOL_VERSION,
+            protocol_version=PROTOCOL_VERSION,
             run=self._trust.run_id,
             certificate=rpc.with_signer(self.identity.signed_certificate, b""),
             server_time_s=self.service.wall_clock(),

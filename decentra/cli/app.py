@@ -98,14 +98,14 @@ def _global_options(
 
 def configure_logging(verbose: bool = False, log_json: bool = False) -> None:
     """Sets up logging as `--verbose` and `--log-json` ask."""
-    from decentra.monitoring.logs import set_up_logging
+    from decentra.runtime.logs import set_up_logging
 
     set_up_logging(is_verbose=verbose, is_json=log_json)
 
 
 def configure_plain_logging(verbose: bool = False, log_json: bool = False) -> None:
     """Sets up sentences for people, unless `--verbose` or `--log-json` asks for the log."""
-    from decentra.monitoring.logs import set_up_plain_logging
+    from decentra.runtime.logs import set_up_plain_logging
 
     if verbose or log_json:
         configure_logging(verbose, log_json)

@@ -1,30 +1,22 @@
 """The app with all its commands. Importing a command's module registers it."""
 
+# ruff: noqa: F401
 from __future__ import annotations
 
-from decentra.cli import (  # noqa: F401
+from decentra.cli import demo, doctor, history, simulate, status
+from decentra.cli.app import app
+from decentra.cli.joining import join, show, store
+from decentra.cli.models import evaluate, generate, model, pull
+from decentra.cli.organising import (
     bootstrap,
-    demo,
-    doctor,
-    evaluate,
-    generate,
-    history,
     host,
     init,
     invite,
-    join,
-    model,
-    pull,
     resume,
     revoke,
     rollback,
     roster,
-    show,
-    simulate,
-    status,
     stop,
-    store,
 )
-from decentra.cli.app import app
 
 __all__ = ["app"]

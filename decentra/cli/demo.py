@@ -14,7 +14,7 @@ from decentra.errors import ExitCode
 from decentra.runtime import activity
 
 if TYPE_CHECKING:
-    from decentra.tools.demo import DemoResult
+    from decentra.demo.swarm import DemoResult
 
 
 @app.command()
@@ -48,9 +48,9 @@ def demo(
     with activity.announce(activity.LOADING_LIBRARIES):
         configure_logging()
         disable_progress_bars()
+        from decentra.demo.display import open_display
+        from decentra.demo.swarm import Demo
         from decentra.runtime.event_loop import run_main
-        from decentra.tools.demo import Demo
-        from decentra.tools.demo_display import open_display
 
     with open_display() as display:
         swarm = Demo(root.resolve(), num_peers=num_peers, num_rounds=num_rounds, display=display)
@@ -94,7 +94,7 @@ def _peer_rows(result: DemoResult) -> list[tuple[str, ...]]:
 
 
 def _summary(result: DemoResult) -> dict[str, str]:
-    from decentra.monitoring.terminal import format_bytes
+    from decentra.runtime.units import format_bytes
 
     first_round_s = result.seconds_to_first_round
     return {

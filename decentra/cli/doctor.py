@@ -11,14 +11,14 @@ import typer
 
 from decentra.cli.app import JsonOpt, app, parse_invite_argument
 from decentra.cli.output import print_json
+from decentra.doctor.finding import Finding, Level, exit_code, to_json
 from decentra.errors import ConfigError, ExitCode
-from decentra.monitoring.doctor.finding import Finding, Level, exit_code, to_json
 from decentra.protocol.auth.invite import Invite
 from decentra.runtime import activity
 from decentra.runtime.system import shell_command
 
 if TYPE_CHECKING:
-    from decentra.monitoring.doctor.own_host import OwnHost
+    from decentra.doctor.own_host import OwnHost
 
 _COLOURS = {
     Level.OK: "green",
@@ -64,7 +64,7 @@ def doctor(
 
     The exit code is 0 if all is well, 3 if another machine does not answer, and 1 otherwise.
     """
-    from decentra.monitoring.doctor.examine import examine
+    from decentra.doctor.examine import examine
     from decentra.runtime.event_loop import run_once
 
     if trains and invite_source is not None:
@@ -92,7 +92,7 @@ def doctor(
 
 def _own_host(invite_source: str) -> OwnHost | None:
     """Returns the run's host if the user named the run's folder, and not an invite."""
-    from decentra.monitoring.doctor.own_host import OwnHost
+    from decentra.doctor.own_host import OwnHost
     from decentra.runs.run_dir import RunDir
 
     folder = os.path.expanduser(invite_source.strip())
@@ -110,8 +110,8 @@ def _own_host(invite_source: str) -> OwnHost | None:
 
 def _train(device: str) -> list[Finding]:
     with activity.step(activity.LOADING_LIBRARIES):
+        from decentra.demo.training_check import check_training
         from decentra.runtime.event_loop import run_once
-        from decentra.tools.training_check import check_training
 
     with activity.announce("training a tiny swarm"):
         return run_once(lambda: check_training(device))

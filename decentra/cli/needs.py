@@ -5,17 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from decentra.config import Manifest, RunKind, bytes_per_s
-from decentra.errors import ConfigError
-from decentra.monitoring.doctor.finding import format_gib
-from decentra.monitoring.doctor.forecast import (
+from decentra.devices.forecast import (
     default_workload,
     describe_memory,
     expected_peers,
     forecast_resources,
     peer_memory,
 )
-from decentra.monitoring.terminal import format_bytes, format_count
+from decentra.errors import ConfigError
 from decentra.protocol.coordination.clock import DEFAULT_PEERS
+from decentra.runtime.units import format_bytes, format_count, format_gib
 
 
 def base_model_name(manifest: Manifest) -> str:
@@ -149,8 +148,8 @@ def _describe_memory(manifest: Manifest) -> str:
 def describe_fit(manifest: Manifest) -> str:
     """Returns whether `join` could train on this machine, with rows of full length."""
     # These load libraries that `host` has no use for.
-    from decentra.monitoring.doctor.plan import PlanRequest
-    from decentra.monitoring.doctor.survey import plan_here
+    from decentra.devices.plan import PlanRequest
+    from decentra.devices.survey import plan_here
 
     try:
         plan = plan_here(manifest, PlanRequest())

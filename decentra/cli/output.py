@@ -7,8 +7,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from decentra.errors import DecentraError, ExitCode, without_escapes
-from decentra.protocol.auth.invite import without_invites
+from decentra.errors import DecentraError, ExitCode, without_escapes, without_invites
 
 
 def print_json(value: Mapping[str, Any]) -> None:

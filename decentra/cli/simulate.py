@@ -21,7 +21,7 @@ from decentra.cli.app import (
     parse_columns,
     parse_sft_arguments,
 )
-from decentra.cli.join import BitsOpt
+from decentra.cli.joining.join import BitsOpt
 from decentra.cli.output import print_json
 from decentra.data.files import check_locations
 from decentra.errors import ConfigError, DataError

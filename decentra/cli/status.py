@@ -64,7 +64,7 @@ def status(
 async def _follow(invite: Invite, run_dir: Path | None) -> AsyncGenerator[RunReport]:
     """Yields the newest status whenever it is asked. Raises Unreachable if nobody answers."""
     from decentra.monitoring.status import build_status
-    from decentra.runs.sources import open_source
+    from decentra.runs.reading.sources import open_source
 
     while True:
         async with open_source(invite, needs_weights=False) as reader:

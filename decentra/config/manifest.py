@@ -50,7 +50,7 @@ class RunKind(StrEnum):
     """How the peers of a run train.
 
     Attributes:
-        RECIPE: With `decentra join`, on the run's model. `runs.create` lists its properties.
+        RECIPE: With `decentra join`, on the run's model. `creating.recipe` lists its properties.
         CUSTOM: With their own model and scripts, around `decentra.Swarm`.
     """
 

@@ -9,8 +9,8 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from decentra.gossip.daemon import Stream, StreamHandler
-from decentra.gossip.node import GossipNode
+from decentra.gossip.p2p.daemon import Stream, StreamHandler
+from decentra.gossip.p2p.node import GossipNode
 from decentra.gossip.ports import PeerStream
 from decentra.ids import PeerId, RunId
 from decentra.protocol import timing

@@ -21,8 +21,8 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from decentra.errors import RejectedPayload, Unreachable
-from decentra.gossip.guard import MAX_TTL_S, publisher_of
-from decentra.gossip.node import GossipNode
+from decentra.gossip.p2p.guard import MAX_TTL_S, publisher_of
+from decentra.gossip.p2p.node import GossipNode
 from decentra.protocol import serialization, timing
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import peer_id_of

@@ -29,8 +29,8 @@ from decentra.runtime.transport.reach import Scope, scope_of
 from decentra.runtime.transport.streams import splice
 
 if TYPE_CHECKING:
-    from decentra.gossip.daemon import Stream
-    from decentra.gossip.node import GossipNode
+    from decentra.gossip.p2p.daemon import Stream
+    from decentra.gossip.p2p.node import GossipNode
 
 PROTOCOL = "/decentra/service"
 CONNECT_S = timing.CALL_S
@@ -137,7 +137,7 @@ class ServicePipes:
 
 async def _start_temporary_node(stack: AsyncExitStack) -> GossipNode:
     try:
-        from decentra.gossip.node import GossipNode
+        from decentra.gossip.p2p.node import GossipNode
     except ImportError as error:
         raise ConfigError(
             f"this run's host is reached through a relay, which needs hivemind ({error}); "

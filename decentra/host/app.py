@@ -18,7 +18,6 @@ from decentra.host.endpoint import AddressChoice, Endpoint, open_endpoint
 from decentra.host.invites import Guests, describe_roster, host_tokens, roster_warnings
 from decentra.host.presence import PresenceReporter
 from decentra.host.service import IDENTITY_KEY_FILE, RunningService, averaging_service
-from decentra.monitoring.coverage import with_folder
 from decentra.protocol import log, timing
 from decentra.protocol.addresses import is_relayed, relayed_address
 from decentra.protocol.auth.credentials import (
@@ -33,6 +32,7 @@ from decentra.protocol.coordination.coordinator import RosterOrder
 from decentra.protocol.messages import PeerView, Role
 from decentra.protocol.names import HOST_NAME
 from decentra.protocol.run_state import RunState
+from decentra.runs.coverage import with_folder
 from decentra.runs.peer_state import BLOBS_DIR
 from decentra.runs.run_dir import INVITE_FILE, RunDir, ServicePort, check_initial_checkpoint
 from decentra.runtime import interrupts
@@ -49,7 +49,7 @@ from decentra.storage.files import BlobStore, Folder
 from decentra.storage.replica_state import STATE_FILE
 
 if TYPE_CHECKING:
-    from decentra.gossip.address import Address
+    from decentra.gossip.p2p.address import Address
     from decentra.peer.agent import Agent
     from decentra.runs.access import RunAccess
 
@@ -193,7 +193,7 @@ async def _import_slow_modules(stop: StopRequest) -> None:
     """Imports in a thread, so that the averaging service keeps answering."""
     # Such a thread cannot be cancelled, so Ctrl-C ends the process. No peer runs here yet.
     stop.on_stop(lambda _reason: interrupts.end())
-    for module in ("decentra.gossip.node", "decentra.monitoring.page"):
+    for module in ("decentra.gossip.p2p.node", "decentra.monitoring.page"):
         await asyncio.to_thread(import_module, module)
     stop.on_stop(lambda _reason: None)
 
@@ -264,8 +264,8 @@ async def open_storage_peer(
 
     Its p2p node is also a bootstrap node. With a `relay`, it also leads to the averaging service.
     """
+    from decentra.devices.forecast import max_kept_rounds
     from decentra.gossip.service_pipe import serve_pipes
-    from decentra.monitoring.doctor.forecast import max_kept_rounds
     from decentra.peer.app import open_peer
     from decentra.storage.kept_rounds import KeptRounds
 
@@ -348,7 +348,7 @@ async def _wait_for_resume(running: RunningService, stop: StopRequest) -> bool:
 
 def _node_address(listen_addresses: Sequence[str], public_host: str) -> Address:
     """Returns an address of the bootstrap node, in the family of `public_host` if it has one."""
-    from decentra.gossip.address import parse_multiaddr
+    from decentra.gossip.p2p.address import parse_multiaddr
 
     addresses = [parse_multiaddr(text) for text in listen_addresses if not is_relayed(text)]
     is_ipv6 = ":" in public_host

@@ -36,7 +36,7 @@ async def run_bootstrap_node(
     Raises:
         ConfigError: A port or `state_dir` is in use.
     """
-    from decentra.gossip.node import GossipNode
+    from decentra.gossip.p2p.node import GossipNode
 
     with locked_dir(state_dir):
         node = await GossipNode.start(

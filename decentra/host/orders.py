@@ -76,7 +76,7 @@ class Organiser:
             ConfigError: The log has no later round, or no delta of this peer.
         """
         from decentra.monitoring import history
-        from decentra.runs import reader
+        from decentra.runs.reading import reader
 
         invite = self._run.invite()
         before = await reader.fetch_history(invite)

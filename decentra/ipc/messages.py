@@ -105,7 +105,7 @@ class TrainerHello:
 
     Attributes:
         shapes: The shape of each shared tensor, by name.
-        frozen: Samples of some frozen matrices, from `models.shared.frozen_samples`.
+        frozen: Samples of some frozen matrices, from `models.sharing.shared.frozen_samples`.
         report: What the trainer has trained beside earlier sidecars.
         packed_bits: The bits of each matrix that the sidecar is to pack while it is frozen.
     """

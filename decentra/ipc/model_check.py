@@ -28,7 +28,7 @@ def check_parameters(
 
     Args:
         shapes: The trainer's shared tensors.
-        frozen: Samples of its frozen matrices, from `models.shared.frozen_samples`.
+        frozen: Samples of its frozen matrices, from `models.sharing.shared.frozen_samples`.
         layout: The run's layout.
 
     Raises:

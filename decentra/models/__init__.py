@@ -1,1 +1,1 @@
-"""Models of transformers whose experts are trained or frozen one by one. No network."""
+"""Models of transformers whose experts are trained or frozen one by one, and their adapters."""

@@ -27,24 +27,24 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from decentra.errors import ConfigError
+from decentra.hub.files import save_tensors
+from decentra.hub.sanitiser import ADAPTER_WEIGHTS, MAX_RANK
 from decentra.models.building import META, build_empty
 from decentra.models.checkpoints import ReadTensor
-from decentra.models.experts import (
-    ProjectionStack,
-    fused_modules,
-    projection_names,
-    projection_stacks,
-)
 from decentra.models.hf.adapter_loading import check_tensors_fit
 from decentra.models.hf.architecture import adapter_targets
-from decentra.models.hf.files import save_tensors
 from decentra.models.hf.pretrained import (
     add_lora,
     build_meta_model,
     check_adapter_size,
     peft_loader_settings,
 )
-from decentra.models.hf.sanitiser import ADAPTER_WEIGHTS, MAX_RANK
+from decentra.models.moe.experts import (
+    ProjectionStack,
+    fused_modules,
+    projection_names,
+    projection_stacks,
+)
 from decentra.models.new_adapter import draw_lora_a
 from decentra.models.size import why_experts_stay_fused
 

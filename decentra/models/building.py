@@ -17,15 +17,15 @@ import torch
 from torch import Tensor, nn
 
 from decentra.models.checkpoints import ReadTensor, write_model
-from decentra.models.experts import (
+from decentra.models.hf.pretrained import build_meta_model
+from decentra.models.moe.experts import (
     Projection,
     fused_modules,
     fused_tensors,
     named_projections,
     separate_experts,
 )
-from decentra.models.frozen import FrozenStorage
-from decentra.models.hf.pretrained import build_meta_model
+from decentra.models.moe.frozen import FrozenStorage
 
 EXACT = FrozenStorage(bits=32)  # frozen experts without rounding
 CPU = torch.device("cpu")

@@ -30,9 +30,8 @@ from transformers.core_model_loading import (
 )
 
 from decentra.errors import IntegrityError
-from decentra.models.experts import FusedTensor, fused_tensors
+from decentra.hub.files import TensorFiles, write_weights
 from decentra.models.hf.dequantized import DequantizedFiles
-from decentra.models.hf.files import TensorFiles, write_weights
 from decentra.models.hf.pretrained import (
     build_meta_model,
     check_fits_weights,
@@ -40,6 +39,7 @@ from decentra.models.hf.pretrained import (
     load_model_config,
 )
 from decentra.models.hf.quantization import is_dequantized, saved_quantization
+from decentra.models.moe.experts import FusedTensor, fused_tensors
 
 ReadTensor = Callable[[str], Tensor]
 StateDict = dict[str, Tensor]

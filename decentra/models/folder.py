@@ -12,15 +12,15 @@ from typing import Any
 from torch import Tensor
 
 from decentra.errors import ConfigError
+from decentra.hub import sanitiser
+from decentra.hub.files import CONFIG_FILE
 from decentra.models.checkpoints import (
     CheckpointReader,
     ReadTensor,
     tensor_shapes,
     write_model,
 )
-from decentra.models.hf import sanitiser
 from decentra.models.hf.export import with_older_rope_keys
-from decentra.models.hf.files import CONFIG_FILE
 from decentra.models.hf.pretrained import build_meta_model, check_is_causal_lm
 from decentra.models.hf.quantization import saved_quantization
 
@@ -78,7 +78,7 @@ def save_checkpoint(
             raise ConfigError(f"{name}: expected shape {shapes[name]}, got {tuple(tensor.shape)}")
         return tensor
 
-    config_file = sanitiser.sanitize(CONFIG_FILE, _serialize_config(config))
+    config_file = sanitiser.sanitise(CONFIG_FILE, _serialize_config(config))
     with atomic_folder(folder) as draft:
         write_model(draft, config, read_checked, named_like=named_like)
         sanitiser.write(draft, {**files, CONFIG_FILE: config_file})

@@ -15,10 +15,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decentra.hub import sanitiser
+from decentra.hub.files import CONFIG_FILE, TensorFiles, write_weights
 from decentra.models.checkpoints import to_saved_names
-from decentra.models.hf import sanitiser
 from decentra.models.hf.adapter_loading import load_single_adapter
-from decentra.models.hf.files import CONFIG_FILE, TensorFiles, write_weights
 from decentra.models.hf.pretrained import load_model, load_model_config
 from decentra.models.hf.quantization import saved_quantization
 

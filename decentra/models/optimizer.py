@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from decentra.deltas.outer.orthogonal import is_hidden_matrix, orthogonalise
-from decentra.models.sharding import local_part
+from decentra.models.sharing.sharding import local_part
 
 # These three were chosen in trials: tests/bench/LOG.md, 22 December 2026.
 PERIOD_STEPS = 4

@@ -20,8 +20,8 @@ from decentra.deltas.outer.orthogonal import is_hidden_matrix, is_router
 from decentra.errors import ConfigError
 from decentra.models.building import CPU, EXACT, build_empty, write_tensor
 from decentra.models.checkpoints import tensor_shapes
-from decentra.models.frozen import FrozenStorage
 from decentra.models.hf.pretrained import build_meta_model, check_is_causal_lm, config_from_bytes
+from decentra.models.moe.frozen import FrozenStorage
 from decentra.models.seeding import make_generator
 
 # A Qwen3-MoE of 1.45 M parameters that reads bytes.

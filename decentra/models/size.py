@@ -9,9 +9,9 @@ from torch import nn
 
 from decentra.config import ModelSize
 from decentra.ids import DENSE, ModuleId, expert_module
-from decentra.models.experts import count_experts, fused_modules, projection_names
 from decentra.models.hf.pretrained import count_parameters
 from decentra.models.hf.quantization import is_dequantized, possible_bits, saved_quantization
+from decentra.models.moe.experts import count_experts, fused_modules, projection_names
 
 # The names that configurations have for the number of experts of a token.
 _TOP_K_KEYS = ("num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k", "moe_top_k")

@@ -9,40 +9,25 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from statistics import median
 from typing import TYPE_CHECKING
 
-from decentra.errors import RejectedPayload
 from decentra.ids import Digest, PeerId
-from decentra.protocol import serialization
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.membership import PeerRecord
 from decentra.protocol.evaluation import BestRound, PeerEvaluation, TrainingStats
 from decentra.runtime.system import EventSink
+from decentra.storage.evaluations import EVALUATIONS_FILE, encode_evaluations, read_evaluations
 from decentra.storage.files import Folder
 
 if TYPE_CHECKING:  # it imports torch, for which the service does not wait
     from decentra.storage.kept_rounds import KeptRounds
 
-EVALUATIONS_FILE = "evaluations.log"
 SAMPLE_INTERVAL_S = 0.5  # trainers evaluate at most once a second
 MAX_PEERS = 64  # the first trainers are recorded, and later ones in the place of those that left
 MAX_POINTS_PER_PEER = 256
 TRAINING_GAP = 0.02  # between evaluations, records are this fraction of the rounds so far apart
-
-_RECORDS_BY_TAG = serialization.classes_by_tag(PeerEvaluation)
-
-
-def read_evaluations(folder: Folder) -> list[PeerEvaluation]:
-    """Returns the evaluations that a host's folder has, skipping damaged lines."""
-    content = folder.read(EVALUATIONS_FILE) or b""
-    evaluations = []
-    for line in content.split(b"\n"):
-        with suppress(RejectedPayload):
-            evaluations.append(serialization.unpack(line, _RECORDS_BY_TAG))
-    return evaluations
 
 
 class EvaluationLog:
@@ -222,9 +207,9 @@ class EvaluationLog:
     def _save(self, added: Sequence[PeerEvaluation]) -> None:
         try:
             if self._must_rewrite:
-                self._folder.replace(EVALUATIONS_FILE, _encode(self.read()))
+                self._folder.replace(EVALUATIONS_FILE, encode_evaluations(self.read()))
             else:
-                self._folder.append(EVALUATIONS_FILE, _encode(added))
+                self._folder.append(EVALUATIONS_FILE, encode_evaluations(added))
         except OSError as error:
             if not self._last_write_failed:
                 reason = f"{EVALUATIONS_FILE}: {error.strerror}; the run continues, free some space"
@@ -261,8 +246,3 @@ def _thin(curve: Sequence[PeerEvaluation]) -> list[PeerEvaluation]:
         if evaluation.training_round >= kept[-1].training_round + min_gap:
             kept.append(evaluation)
     return [*kept[: MAX_POINTS_PER_PEER // 2], newest]
-
-
-def _encode(evaluations: Sequence[PeerEvaluation]) -> bytes:
-    # The line break comes first, so that a torn write does not damage the next line.
-    return b"".join(b"\n" + serialization.pack(evaluation) for evaluation in evaluations)

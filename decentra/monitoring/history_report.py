@@ -25,8 +25,8 @@ from decentra.monitoring.history import (
 )
 from decentra.monitoring.metrics import peer_labels, run_curves, to_csv
 from decentra.monitoring.plot import plot_curves
-from decentra.monitoring.terminal import format_count
-from decentra.runs.reader import History
+from decentra.runs.reading.reader import History
+from decentra.runtime.units import format_count
 
 MAX_LISTED_PEERS = 8
 MAX_LISTED_ROLLBACKS = 5

@@ -25,7 +25,6 @@ from decentra.ids import (
     module_of_fragment,
     short,
 )
-from decentra.monitoring.coverage import bound_notices, report_coverage, with_folder
 from decentra.monitoring.evaluations import loss_unit, summarise_evaluations
 from decentra.protocol import log
 from decentra.protocol.coordination.views import RunStatus
@@ -33,6 +32,7 @@ from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import NO_PEER, PeerView, Role, Route, Share, SwarmView
 from decentra.protocol.run_state import RunState
+from decentra.runs.coverage import bound_notices, report_coverage, with_folder
 
 SCHEMA_VERSION = 8
 NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it

@@ -10,7 +10,6 @@ from rich.table import Table
 from rich.text import Text
 
 from decentra.ids import DENSE, ROUTER, experts_of, format_experts, short
-from decentra.monitoring.coverage import describe_coverage
 from decentra.monitoring.metrics import format_metric, metric_names
 from decentra.monitoring.progress_bar import format_bar
 from decentra.monitoring.status import (
@@ -19,6 +18,8 @@ from decentra.monitoring.status import (
     RunReport,
     describe_shares,
 )
+from decentra.runs.coverage import describe_coverage
+from decentra.runtime.units import format_bytes, format_count
 
 METRICS_CHARS = 68  # of a line, beside the peer's name
 VALUE_CHARS = 7
@@ -33,25 +34,6 @@ def render_status(status: RunReport, *, with_modules: bool = False) -> Renderabl
     if with_modules:
         sections += [Text(), _modules_table(status)]
     return Group(*sections)
-
-
-def format_count(number: int) -> str:
-    """Formats a count with three digits from 10,000 on: 1234567 becomes "1.23M"."""
-    if number >= 1e9:
-        return f"{number / 1e9:.3g}G"
-    if number >= 1e6:
-        return f"{number / 1e6:.3g}M"
-    if number >= 1e4:
-        return f"{number / 1e3:.3g}k"
-    return str(number)
-
-
-def format_bytes(num_bytes: float) -> str:
-    """Formats a size in decimal units: 1500 becomes "1.5 kB"."""
-    for unit, unit_bytes in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if num_bytes >= unit_bytes:
-            return f"{num_bytes / unit_bytes:.3g} {unit}"
-    return f"{num_bytes:.0f} B"
 
 
 def _header(status: RunReport) -> Text:

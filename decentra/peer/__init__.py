@@ -9,7 +9,7 @@
 | weights that follow the log | `replica`, `backlog`, `fetcher`, `weight_table`, `apply`, ... |
 | the log from other peers | `log_gossip`, `neighbours`, `directory` |
 | this peer's deltas | `delta_sender`, `delta_schedule`, `delta_tracker`, `delta_pusher` |
-| reducing, and the host's check | `aggregator`, `reducer`, `merge`, `update_checker` |
+| reducing, and the host's check | `reducer`, `inboxes`, `merge`, `update_checker` |
 
 The thread of the event loop owns all state. Blocking work runs in a worker thread, as a job that
 gets values and returns values, which the event loop then applies. Besides the disk and the memory

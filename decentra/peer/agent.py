@@ -21,7 +21,6 @@ from decentra.gossip.exchange import CheckCaller, Exchange, serve
 from decentra.gossip.ports import PeerStream
 from decentra.ids import PeerId
 from decentra.ipc.trainer_proxy import TrainerProxy
-from decentra.monitoring.coverage import bound_notices
 from decentra.peer.disk_watch import DiskWatch
 from decentra.peer.network.heartbeat import HeartbeatSender
 from decentra.peer.network.links import Links, Traffic
@@ -30,7 +29,7 @@ from decentra.peer.network.neighbours import Neighbours
 from decentra.peer.network.routes import RouteWatch
 from decentra.peer.network.session import ServiceSession
 from decentra.peer.ports import Ports
-from decentra.peer.reducing.aggregator import Aggregator
+from decentra.peer.reducing.inboxes import Inboxes
 from decentra.peer.reducing.reducer import Reducer
 from decentra.peer.reducing.update_checker import UpdateChecker
 from decentra.peer.request_handler import RequestHandler
@@ -50,6 +49,7 @@ from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.signed_log import Continuation, SignedLog
 from decentra.protocol.messages import ClockView, Goodbye, Hello, Rejected, SwarmView
 from decentra.protocol.shards import ShardGrant
+from decentra.runs.coverage import bound_notices
 
 BackgroundTask = Coroutine[Any, Any, None]
 
@@ -126,12 +126,12 @@ class Agent:
             self.trainer_sync = TrainerSync(trainer, manifest, weights, ports)
         self.replica = Replica(self.session, weights, self.links, ports, self.trainer_sync)
 
-        self.reducer = Reducer(self.view)
+        self.inboxes = Inboxes(self.view)
         self._checker = UpdateChecker(self.session, self.replica, ports)
-        self._aggregator = Aggregator(
+        self._reducer = Reducer(
             view=self.view,
             replica=self.replica,
-            reducer=self.reducer,
+            inboxes=self.inboxes,
             checker=self._checker,
             links=self.links,
             ports=ports,
@@ -143,14 +143,14 @@ class Agent:
             traffic=self.links.traffic,
             trainer=trainer,
             sender=self.sender,
-            reducer=self.reducer,
+            inboxes=self.inboxes,
             disk_watch=self._disk_watch,
             routes=routes,
         )
         self.handler = RequestHandler(
             view=self.view,
             replica=self.replica,
-            reducer=self.reducer,
+            inboxes=self.inboxes,
             checker=self._checker,
             neighbours=self.neighbours,
             traffic=self.links.traffic,
@@ -167,7 +167,7 @@ class Agent:
             session=self.session,
             replica=self.replica,
             trainer_sync=self.trainer_sync,
-            pusher=DeltaPusher(self.session, self.trainer_sync, self.links, self.reducer, events),
+            pusher=DeltaPusher(self.session, self.trainer_sync, self.links, self.inboxes, events),
             ports=self.ports,
         )
 
@@ -210,7 +210,7 @@ class Agent:
         self._is_leaving.clear()
         self.view.swarm = replace(self.view.swarm, is_stopping=False, is_over=False)
         for peer in self.view.peers:
-            self.reducer.forget_peer(peer)  # a delta that came too late may still wait for a round
+            self.inboxes.forget_peer(peer)  # a delta that came too late may still wait for a round
         return await self._take_part()
 
     async def _take_part(self) -> str:
@@ -250,10 +250,10 @@ class Agent:
         """Returns the peer's tasks. Those that start transfers start them in `group`."""
         events = self.ports.events
         follow = self._disk_watch.watching(partial(self._follow_log, group))
-        reduce = self._disk_watch.watching(self._aggregator.step)
+        reduce = self._disk_watch.watching(self._reducer.step)
         tasks = [
             run_steps("follow", follow, self.replica.changed, events),
-            run_steps("reduce", reduce, self._aggregator.wakeup, events),
+            run_steps("reduce", reduce, self._reducer.wakeup, events),
             self.session.run(self._make_hello, self._dispatch),
             self._gossip.run(self._follow_neighbour),
             self.heartbeats.send_regularly(self.manifest.rounds.heartbeat_s),
@@ -353,7 +353,7 @@ class Agent:
         num_commits = state.num_commits
         self.replica.follow(continuation)
         self._trust.revoked |= state.revoked
-        self.reducer.follow(loop_time())
+        self.inboxes.follow(loop_time())
 
         entries = [verified.entry for verified in continuation.entries]
         first = entries[0] if continuation.is_jump else None
@@ -398,7 +398,7 @@ class Agent:
             self.leave("the run has ended and was resumed; join again to train on")
         self._announce_wait(message.clock)
         for peer in message.gone:
-            self.reducer.forget_peer(peer)
+            self.inboxes.forget_peer(peer)
 
     def _announce_wait(self, clock: ClockView) -> None:
         """Names those that hold up the run, once for each round and whenever they change."""

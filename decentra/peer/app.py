@@ -14,8 +14,6 @@ from decentra.config import PeerConfig, bytes_per_s
 from decentra.errors import ConfigError, ExitCode, TrainingError, Unreachable
 from decentra.ids import PeerId, peer_seed
 from decentra.ipc.trainer_proxy import TrainerProxy
-from decentra.monitoring.coverage import report_coverage
-from decentra.monitoring.logs import LogEvents
 from decentra.peer import state_dir
 from decentra.peer.agent import Agent
 from decentra.peer.metrics import collect_metrics
@@ -36,12 +34,14 @@ from decentra.runs.access import (
     gossip_network,
     open_access,
 )
-from decentra.runs.admissions import register_state_dir
+from decentra.runs.coverage import report_coverage
 from decentra.runs.identity import name_on
 from decentra.runs.peer_state import BLOBS_DIR, FILES_DIR, claim_state_dir, save_share_size
+from decentra.runs.reading.admissions import register_state_dir
 from decentra.runtime import job
 from decentra.runtime.event_loop import StopRequest, locked_dir, run_optional_task, run_while
 from decentra.runtime.libraries import naming_differences
+from decentra.runtime.logs import LogEvents
 from decentra.runtime.system import EventSink, Worker
 from decentra.storage.files import BlobStore, Folder
 

@@ -7,11 +7,11 @@ from typing import Any
 
 from decentra.config import Manifest
 from decentra.errors import IntegrityError, Refused, Unreachable
-from decentra.monitoring.logs import LogEvents
 from decentra.peer import state_dir
 from decentra.protocol.auth.invite import Invite
-from decentra.runs import export
+from decentra.runs.exporting import export
 from decentra.runtime.event_loop import locked_dir
+from decentra.runtime.logs import LogEvents
 
 
 async def save_final_model(invite: Invite, manifest: Manifest, root: Path) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from decentra.errors import Refused, RejectedPayload, Unreachable
 from decentra.ids import STATISTICS, Digest, FragmentId, PeerId, short
 from decentra.peer.network.links import Traffic
 from decentra.peer.network.neighbours import Neighbours
-from decentra.peer.reducing.reducer import Reducer
+from decentra.peer.reducing.inboxes import Inboxes
 from decentra.peer.reducing.update_checker import UpdateChecker
 from decentra.peer.tasks import loop_time
 from decentra.peer.view import RunView
@@ -43,7 +43,7 @@ class RequestHandler:
     Attributes:
         view: Has the log, and says who may send what.
         replica: Has the blobs.
-        reducer: Gets the deltas.
+        inboxes: Get the deltas.
         checker: Gets the updates, if this peer is the host.
         neighbours: Learns of callers that have a later log.
         traffic: Counts and limits the transfers.
@@ -52,7 +52,7 @@ class RequestHandler:
 
     view: RunView
     replica: Replica
-    reducer: Reducer
+    inboxes: Inboxes
     checker: UpdateChecker
     neighbours: Neighbours
     traffic: Traffic
@@ -134,7 +134,7 @@ class RequestHandler:
                 refusal = "only trainers that are present in the run send deltas"
             elif not validation.may_train(state, sender, header.fragment):
                 refusal = f"only the trainers of {header.fragment} send deltas of it"
-            elif not self.reducer.receive(sender, header, packet, loop_time()):
+            elif not self.inboxes.receive(sender, header, packet, loop_time()):
                 refusal = f"by this peer's log, the delta of {header.fragment} does not count"
         if refusal:
             raise Refused(refusal)

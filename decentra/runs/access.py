@@ -19,6 +19,8 @@ from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest, PeerConfig, manifest_from_bytes
 from decentra.config.peer import MAX_NAME_CHARS
 from decentra.deltas.fragments.layout import Layout, unpack_layout
+from decentra.devices.forecast import FLOAT_BYTES
+from decentra.devices.memory import check_resources
 from decentra.errors import (
     ConfigError,
     DecentraError,
@@ -30,8 +32,6 @@ from decentra.errors import (
 from decentra.gossip.download import Downloader
 from decentra.gossip.service_pipe import ServicePipes
 from decentra.ids import PeerId, RunId, digest_of
-from decentra.monitoring.doctor.forecast import FLOAT_BYTES
-from decentra.monitoring.doctor.machine import check_resources
 from decentra.protocol import timing
 from decentra.protocol.addresses import is_hidden
 from decentra.protocol.auth.credentials import TrustChain
@@ -245,7 +245,7 @@ async def gossip_network(
         ImportError: hivemind is not installed.
     """
     from decentra.gossip.network import GossipNetwork
-    from decentra.gossip.node import GossipNode
+    from decentra.gossip.p2p.node import GossipNode
 
     folder = Folder(root)
     node = await GossipNode.start(

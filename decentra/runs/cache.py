@@ -1,6 +1,6 @@
 """The folder in which this machine caches the files of a run's model. No network.
 
-`decentra.runs.fetch` fills it, and the trainer reads it.
+`decentra.runs.reading.fetch` fills it, and the trainer reads it.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import platformdirs
 
 from decentra.config import Manifest, manifest_from_bytes
 from decentra.errors import ConfigError
+from decentra.hub.auxiliary_files import files_to_fetch, small_files_to_fetch
 from decentra.ids import RunId
-from decentra.models.hf.auxiliary_files import files_to_fetch, small_files_to_fetch
 
 MODEL_MANIFEST = "model.manifest"  # written beside the folder once all small files are in it
 

@@ -19,15 +19,18 @@ from safetensors import safe_open
 
 from decentra.config import Manifest
 from decentra.deltas.fragments.layout import LARGE_MODEL_ELEMENTS
+from decentra.devices.forecast import Workload, forecast_resources, peer_memory
+from decentra.devices.inference_plan import plan_inference
+from decentra.devices.plan import DevicePlan, PlanRequest, Precision
+from decentra.devices.survey import plan_here, plan_job, read_machine
 from decentra.errors import ConfigError, IntegrityError, OutOfMemory
+from decentra.hub.files import TensorFiles
+from decentra.hub.sanitiser import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from decentra.models.adapters import add_adapters, load_adapter
 from decentra.models.building import CPU, build_empty, load_tensors, replace_experts
 from decentra.models.checkpoints import CheckpointReader
-from decentra.models.experts import named_projections
-from decentra.models.frozen import FrozenStorage
 from decentra.models.hf.adapter_loading import load_single_adapter
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
-from decentra.models.hf.files import TensorFiles
 from decentra.models.hf.pretrained import (
     adapter_view,
     add_lora,
@@ -41,17 +44,13 @@ from decentra.models.hf.pretrained import (
     load_model_config,
     precision_arguments,
 )
-from decentra.models.hf.sanitiser import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from decentra.models.moe.experts import named_projections
+from decentra.models.moe.frozen import FrozenStorage
 from decentra.models.scratch import draw_weights
 from decentra.models.size import measure_model_size, why_experts_stay_fused
-from decentra.monitoring.doctor.finding import format_gib
-from decentra.monitoring.doctor.forecast import Workload, forecast_resources, peer_memory
-from decentra.monitoring.doctor.inference_plan import plan_inference
-from decentra.monitoring.doctor.plan import DevicePlan, PlanRequest, Precision
-from decentra.monitoring.doctor.survey import plan_here, plan_job, read_machine
-from decentra.monitoring.terminal import format_bytes
 from decentra.runs.size_check import max_adapter_parameters
 from decentra.runtime import activity, devices, job
+from decentra.runtime.units import format_bytes, format_gib
 
 NOTABLE_GROWTH = 1.1  # users are not warned if their memory grows by a smaller factor
 DTYPES: dict[Precision, torch.dtype] = {

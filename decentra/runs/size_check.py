@@ -10,9 +10,9 @@ from typing import Any
 
 from decentra.config import Manifest
 from decentra.errors import IntegrityError
-from decentra.models.experts import count_experts
 from decentra.models.hf.export import MAX_EXPORT_FACTOR
 from decentra.models.hf.pretrained import build_meta_model, check_is_causal_lm, max_checkpoint_bytes
+from decentra.models.moe.experts import count_experts
 from decentra.models.size import measure_model_size
 from decentra.runtime.libraries import naming_differences
 

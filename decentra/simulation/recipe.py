@@ -22,7 +22,7 @@ from trl import SFTConfig
 from decentra import __version__
 from decentra.config import ColumnMap, RunKind
 from decentra.errors import ConfigError, DataError
-from decentra.models.hf.auxiliary_files import files_to_fetch
+from decentra.hub.auxiliary_files import files_to_fetch
 from decentra.runs.cache import run_state_dir
 from decentra.runs.loading import mapping_out_of_memory
 from decentra.runs.run_dir import RunDir

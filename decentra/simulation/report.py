@@ -11,8 +11,8 @@ from typing import Any
 from pydantic import BaseModel, ConfigDict
 
 from decentra.config import bytes_per_s
-from decentra.monitoring.coverage import describe_coverage
-from decentra.monitoring.terminal import format_bytes
+from decentra.runs.coverage import describe_coverage
+from decentra.runtime.units import format_bytes
 from decentra.simulation.swarm import Costs
 
 ARMS = ("together", "pooled", "alone")  # in the order in which they are trained

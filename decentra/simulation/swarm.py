@@ -25,7 +25,7 @@ from decentra.deltas.outer.round import Round, RoundResult, SliceRound, reduce_r
 from decentra.errors import ConfigError
 from decentra.ids import FragmentId, PeerId, is_trained
 from decentra.ipc.trainer_proxy import TrainerProgress
-from decentra.models.shared import SharedModel, shared_tensors
+from decentra.models.sharing.shared import SharedModel, shared_tensors
 from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.protocol import limits, log, placement, roster
 from decentra.protocol.messages import NO_DIGEST, DataSize, DeltaId

@@ -17,7 +17,7 @@ from decentra.ids import FragmentId
 from decentra.ipc import messages
 from decentra.ipc.messages import Pace
 from decentra.ipc.sidecar_channel import SidecarChannel
-from decentra.models.shared import SharedModel, frozen_samples
+from decentra.models.sharing.shared import SharedModel, frozen_samples
 from decentra.protocol.shards import ShardCursor, ShardGrant
 from decentra.runtime import activity
 from decentra.runtime.system import trim_memory

@@ -5,7 +5,7 @@ from __future__ import annotations
 import resource
 import sys
 
-from decentra.monitoring.doctor.machine import free_memory_bytes
+from decentra.devices.memory import free_memory_bytes
 
 
 def spare_memory_bytes() -> int:

@@ -26,8 +26,8 @@ from decentra.ipc.messages import StepReport, StopCalled
 from decentra.ipc.sidecar import DEFAULT_NAME, EXIT_TIMEOUT_S, launch_sidecar
 from decentra.ipc.sidecar_channel import SidecarChannel
 from decentra.models.hf.quantization import keep_differentiable
-from decentra.models.sharding import is_sharded
-from decentra.models.shared import SharedModel, shared_tensors
+from decentra.models.sharing.sharding import is_sharded
+from decentra.models.sharing.shared import SharedModel, shared_tensors
 from decentra.monitoring.progress_bar import format_bar
 from decentra.protocol.bounds import clamp_count, clamp_rate, loss_or_none
 from decentra.protocol.evaluation import TrainingStats
@@ -185,7 +185,7 @@ class Swarm:
             ConfigError: The model cannot be shared, or a setting is wrong.
         """
         from decentra.models.hf.export import collect_model_files
-        from decentra.runs.custom import create_custom_run
+        from decentra.runs.creating.custom import create_custom_run
 
         if any(map(is_sharded, model.parameters())):
             raise ConfigError("the model is sharded: create the run before you call fully_shard")

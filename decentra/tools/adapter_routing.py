@@ -34,15 +34,15 @@ from decentra.data.questions import GENERAL_QUESTIONS
 from decentra.data.report import RowReport
 from decentra.data.rows import read_rows
 from decentra.errors import ConfigError, IntegrityError
+from decentra.hub import sanitiser
+from decentra.hub.download import download_adapter, resolve_model
+from decentra.hub.files import README_FILE, hash_file, read_json, save_tensors
+from decentra.hub.sanitiser import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from decentra.models.folder import atomic_folder, check_target
-from decentra.models.hf import sanitiser
 from decentra.models.hf.adapter_loading import add_isolated_adapter
 from decentra.models.hf.card import read_licence
-from decentra.models.hf.files import README_FILE, hash_file, read_json, save_tensors
 from decentra.models.hf.format_file import read_prompt_format, write_prompt_format
-from decentra.models.hf.hub import download_adapter, resolve_model
 from decentra.models.hf.pretrained import load_model
-from decentra.models.hf.sanitiser import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.runtime import activity
 from decentra.tools.question_matching import QuestionEncoder, QuestionScorer

@@ -19,11 +19,11 @@ from torch import Tensor, nn
 from decentra.errors import ConfigError
 from decentra.models.building import EXACT
 from decentra.models.evaluate import check_tokens
-from decentra.models.experts import count_experts, expert_layers
 from decentra.models.folder import open_checkpoint
 from decentra.models.hf.architecture import count_positions
 from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.hf.tokenizer import load_tokenizer
+from decentra.models.moe.experts import count_experts, expert_layers
 from decentra.runs.loading import load_base
 from decentra.tools.sources import Report
 from decentra.tools.texts import tokenize

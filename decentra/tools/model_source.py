@@ -11,10 +11,10 @@ from typing import Any
 
 from decentra.data.files import is_hub_name
 from decentra.errors import ConfigError
+from decentra.hub.download import download_model_or_adapter, resolve_model
+from decentra.hub.sanitiser import ADAPTER_CONFIG, TOKENIZER_CONFIG, TOKENIZER_FILE
 from decentra.models.hf.card import read_base_model
-from decentra.models.hf.hub import download_model_or_adapter, resolve_model
 from decentra.models.hf.pretrained import load_model_config
-from decentra.models.hf.sanitiser import ADAPTER_CONFIG, TOKENIZER_CONFIG, TOKENIZER_FILE
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.protocol.auth.invite import Invite, is_invite
 from decentra.runs.loading import base_of_adapter
@@ -53,7 +53,7 @@ def open_model(source: str) -> Iterator[Path]:
 
 
 def _pull(source: Invite | Path) -> Iterator[Path]:
-    from decentra.runs import export
+    from decentra.runs.exporting import export
     from decentra.runtime.event_loop import run_once
 
     with TemporaryDirectory(prefix="decentra-") as temporary:

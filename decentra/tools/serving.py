@@ -9,9 +9,9 @@ from pathlib import Path
 
 from decentra.config.prompt_format import PromptFormat
 from decentra.errors import ConfigError
-from decentra.models.hf.files import CONFIG_FILE, read_json
+from decentra.hub.files import CONFIG_FILE, read_json
+from decentra.hub.sanitiser import TOKENIZER_CONFIG
 from decentra.models.hf.format_file import read_prompt_format
-from decentra.models.hf.sanitiser import TOKENIZER_CONFIG
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.runtime.system import shell_command
 from decentra.tools.inference import choose_format

@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import Any
 
 from decentra.errors import ConfigError
+from decentra.hub import sanitiser
+from decentra.hub.files import README_FILE
 from decentra.models.checkpoints import CheckpointReader, ReadTensor
-from decentra.models.experts import count_experts
 from decentra.models.folder import open_checkpoint, save_checkpoint
-from decentra.models.hf import sanitiser
 from decentra.models.hf.card import UNKNOWN_LICENCE, escape, front_matter, read_licence
-from decentra.models.hf.files import README_FILE
 from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.hf.tokenizer import load_tokenizer
+from decentra.models.moe.experts import count_experts
 
 Report = dict[str, Any]  # the result of a tool, as its command prints it with --json
 

@@ -4,7 +4,7 @@ A script gets the model, tokenizer, rows and arguments from `fetch_run`, trains 
 the run with a `decentra.SwarmCallback`. `recipe.py` is a complete example.
 """
 
-from decentra.runs.create import Lora, Sharing, create_run
+from decentra.runs.creating.recipe import Lora, Sharing, create_run
 from decentra.train.preparation import PreparedRows
 from decentra.train.run import Run, fetch_run
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from transformers import TrainerCallback
 
-from decentra.models.experts import tokens_per_expert
+from decentra.models.moe.experts import tokens_per_expert
 
 
 class ExpertTokensCallback(TrainerCallback):

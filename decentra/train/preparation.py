@@ -28,9 +28,9 @@ from decentra.data.report import RowReport
 from decentra.data.rows import read_rows
 from decentra.data.splits import MIN_TRAINING_ROWS, count_held_out_rows
 from decentra.errors import DataError, IntegrityError
+from decentra.hub.limits import run_with_limits
 from decentra.ids import digest_of
 from decentra.models.hf import tokenizer as tokenizer_limits
-from decentra.models.hf.limits import run_with_limits
 from decentra.runtime import activity
 from decentra.train.encoding import EncodedRow, RowEncoder, TokenSequence
 from decentra.train.packing import make_batches, pack

@@ -9,7 +9,7 @@ from typing import TypeVar
 from decentra.config.prompt_format import PromptFormat
 from decentra.data.normalize import DataRow, UnusableRow
 from decentra.errors import ConfigError
-from decentra.models.hf.limits import run_with_limits
+from decentra.hub.limits import run_with_limits
 from decentra.models.hf.tokenizer import TEMPLATE_CPU_S, TEMPLATE_MEMORY_BYTES, Chat
 from decentra.train.encoding import EncodedRow, RowEncoder
 from decentra.train.rendering import ChatRenderer, has_reasoning

@@ -15,23 +15,17 @@ from typing import Any
 
 from decentra.config import ColumnMap, Manifest, RunKind
 from decentra.config.sft import SFT_BATCH_SIZE, SFT_MAX_LENGTH
+from decentra.devices.plan import DevicePlan, PlanRequest, Precision, Strategy, precision_of
+from decentra.devices.survey import read_machine
 from decentra.errors import ConfigError
+from decentra.hub.download import download_weights, resolve_model
 from decentra.models.hf.architecture import limit_length
-from decentra.models.hf.hub import download_weights, resolve_model
 from decentra.models.hf.pretrained import build_meta_model, load_model_config
 from decentra.models.hf.tokenizer import (
     PLAIN_TEMPLATE,
     find_tokenizer_differences,
     load_tokenizer,
 )
-from decentra.monitoring.doctor.plan import (
-    DevicePlan,
-    PlanRequest,
-    Precision,
-    Strategy,
-    precision_of,
-)
-from decentra.monitoring.doctor.survey import read_machine
 from decentra.protocol.auth.invite import is_invite
 from decentra.runs.cache import cached_manifest, missing_files, model_folder
 from decentra.runs.loading import (

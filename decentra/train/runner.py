@@ -24,10 +24,10 @@ from decentra.data.splits import MIN_TRAINING_ROWS
 from decentra.errors import ConfigError, DecentraError, is_raised_by_decentra
 from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, SidecarProcess
 from decentra.models.evaluate import evenly_spaced_indices
-from decentra.monitoring.terminal import format_bytes
 from decentra.runs.loading import mapping_out_of_memory
 from decentra.runtime import activity, interrupts
 from decentra.runtime.ranks import Ranks, is_failed_collective, lost_rank_error
+from decentra.runtime.units import format_bytes
 from decentra.swarm.callback import SwarmCallback
 from decentra.swarm.swarm import Swarm
 from decentra.train.recipe import make_trainer

@@ -19,12 +19,12 @@ from torch import Tensor
 from trl import SFTConfig, SFTTrainer
 
 from decentra.config.prompt_format import PromptFormat
+from decentra.devices.plan import DevicePlan
 from decentra.errors import ConfigError
-from decentra.models.experts import unfreeze_experts
 from decentra.models.hf.format_file import write_prompt_format
+from decentra.models.moe.experts import unfreeze_experts
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import training_loss
-from decentra.monitoring.doctor.plan import DevicePlan
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.callback import SwarmCallback

@@ -15,8 +15,8 @@ from huggingface_hub.errors import StrictDataclassError
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 from decentra.errors import ConfigError, IntegrityError
-from decentra.models.hf import sanitiser
-from decentra.models.hf.config_keys import filter_config
+from decentra.hub import sanitiser
+from decentra.hub.config_keys import filter_config
 from decentra.models.hf.pretrained import config_from_bytes, load_model, load_model_config
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.models.scratch import make_config
@@ -40,7 +40,7 @@ HOSTILE = {
 
 
 def admit(name: str, values: dict[str, Any]) -> Any:
-    return json.loads(sanitiser.sanitize(name, json.dumps(values).encode()))
+    return json.loads(sanitiser.sanitise(name, json.dumps(values).encode()))
 
 
 def without_paths(values: Any) -> Any:

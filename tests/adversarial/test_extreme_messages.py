@@ -48,7 +48,7 @@ from decentra.protocol.messages import (
     UpdateReport,
 )
 from decentra.protocol.validation import MAX_DELTA_TOKENS, MAX_UPDATE_BYTES
-from decentra.runs import reader
+from decentra.runs.reading import reader
 from decentra.runtime.transport.protobuf import dump
 from decentra.storage.files import Folder
 from tests.adversarial.extremes import (

@@ -20,11 +20,11 @@ from decentra.averaging.error_mapping import client_errors
 from decentra.deltas.compression.packet import encode_packet
 from decentra.errors import DecentraError, Refused
 from decentra.gossip import messages as stream_messages
-from decentra.gossip.daemon import Stream
 from decentra.gossip.exchange import Exchange
 from decentra.gossip.framing import LENGTH_BYTES
 from decentra.gossip.messages import Introduction
 from decentra.gossip.network import GossipNetwork
+from decentra.gossip.p2p.daemon import Stream
 from decentra.gossip.service_pipe import ServicePipes
 from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.monitoring.status import build_status
@@ -56,8 +56,8 @@ from decentra.protocol.requests import (
 from decentra.protocol.run_state import RunState
 from decentra.protocol.shards import ShardGrant
 from decentra.protocol.validation import MAX_DELTA_TOKENS
-from decentra.runs import peer_survey
-from decentra.runs.export import pull
+from decentra.runs.exporting.export import pull
+from decentra.runs.reading import peer_survey
 from decentra.runtime.transport.protobuf import dump
 from tests.adversarial.extremes import (
     ADDRESSES,
@@ -391,7 +391,7 @@ def test_peers_and_readers_survive_extreme_messages_of_the_host(
         survey = peer_survey._combine(
             {mallory: peer_survey._Answer(signed_log, drawn[SwarmReport])}
         )
-        check_status(build_status(survey.status, view_of=survey.name))
+        check_status(build_status(survey.status))
 
     send_all_kinds()
     assert taken == set(ENTRIES)

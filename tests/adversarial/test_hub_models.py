@@ -20,14 +20,14 @@ import pytest
 from huggingface_hub import constants
 
 from decentra.errors import ConfigError, IntegrityError
-from decentra.models.hf import sanitiser
+from decentra.hub import sanitiser
 from decentra.models.hf.pretrained import load_model
 from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
 from decentra.protocol.auth.invite import Invite
 from decentra.runs.cache import MODEL_MANIFEST, model_folder
-from decentra.runs.export import export_merged
-from decentra.runs.fetch import fetch_model
-from decentra.runs.trained_model import TrainedModel
+from decentra.runs.exporting.export import export_merged
+from decentra.runs.exporting.trained_model import TrainedModel
+from decentra.runs.reading.fetch import fetch_model
 from decentra.train import Run, create_run
 from decentra.train.runner import ask_about_tokenizer
 from tests.unit.pretrained import TEMPLATE, pretrained

@@ -15,12 +15,12 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
-from decentra.cli.dataset import agree_on_dataset
+from decentra.cli.joining.dataset import agree_on_dataset
 from decentra.config import DatasetSpec, Manifest, PeerConfig, parse_config
 from decentra.data.public import DatasetReader, locate
 from decentra.data.remote_file import RemoteFile
 from decentra.errors import ConfigError, DataError
-from decentra.runs.dataset_listing import list_dataset
+from decentra.runs.creating.dataset_listing import list_dataset
 from tests.public_data import COMMIT, FileServer, numbered_text, serve_files, write_parquet
 
 FILE = {"name": "a.parquet", "num_bytes": 100, "num_rows": 100}

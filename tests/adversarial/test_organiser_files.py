@@ -16,9 +16,9 @@ from huggingface_hub import constants
 from decentra.config import ADAPTER, Manifest, manifest_from_bytes
 from decentra.deltas.fragments.layout import pack_layout, unpack_layout
 from decentra.errors import ConfigError, IntegrityError
+from decentra.hub import sanitiser
+from decentra.hub.auxiliary_files import PART_BYTES, check_part
 from decentra.ids import DENSE, Digest, ModuleId, digest_of, experts_of
-from decentra.models.hf import sanitiser
-from decentra.models.hf.auxiliary_files import PART_BYTES, check_part
 from decentra.models.hf.export import write_listed_tensors, write_small_files
 from decentra.models.hf.pretrained import (
     check_adapter_limits,
@@ -29,11 +29,11 @@ from decentra.models.hf.pretrained import (
 )
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.protocol.auth.invite import parse_invite
-from decentra.runs.export import pull
-from decentra.runs.fetch import fetch_model
+from decentra.runs.exporting.export import pull
+from decentra.runs.exporting.trained_model import TrainedModel, write_result
 from decentra.runs.loading import load_for_inference
+from decentra.runs.reading.fetch import fetch_model
 from decentra.runs.run_dir import RunDir
-from decentra.runs.trained_model import TrainedModel, write_result
 from decentra.train import Run, create_run
 from tests.e2e.in_process import decentra
 from tests.e2e.processes import LocalCluster
@@ -130,7 +130,7 @@ def test_a_peer_builds_only_a_plain_lora_adapter(
 
 def test_a_run_cannot_name_a_local_base_model() -> None:
     adapter = {"peft_type": "LORA", "base_model_name_or_path": "/models/private"}
-    assert b"private" not in sanitiser.sanitize(ADAPTER, json.dumps(adapter).encode())
+    assert b"private" not in sanitiser.sanitise(ADAPTER, json.dumps(adapter).encode())
 
 
 def test_a_run_cannot_choose_the_code_or_the_cost_of_generation() -> None:
@@ -141,7 +141,7 @@ def test_a_run_cannot_choose_the_code_or_the_cost_of_generation() -> None:
         "custom_generate": "someone/code",
         "num_return_sequences": 10**6,
     }
-    allowed = sanitiser.sanitize("generation_config.json", json.dumps(settings).encode())
+    allowed = sanitiser.sanitise("generation_config.json", json.dumps(settings).encode())
     assert json.loads(allowed) == {"top_p": 0.9}
 
 
@@ -285,7 +285,7 @@ def test_the_name_of_a_fragment_does_not_fill_memory() -> None:
 def test_settings_do_not_grow_without_bounds_in_the_sanitiser() -> None:
     nested = b'{"top_k":' + b"[" * 200 + b"0," * 50_000 + b"0" + b"]" * 200 + b"}"
     with pytest.raises(IntegrityError, match="at most"):
-        sanitiser.sanitize("generation_config.json", nested)
+        sanitiser.sanitise("generation_config.json", nested)
 
 
 @pytest.mark.filterwarnings("ignore:.*corda_config")

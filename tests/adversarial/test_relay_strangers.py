@@ -8,18 +8,18 @@ from dataclasses import replace
 from pathlib import Path
 
 from decentra.averaging.rpc import MAX_STRANGERS
+from decentra.doctor.finding import Level
+from decentra.doctor.network import check_service
 from decentra.errors import Unreachable
 from decentra.gossip import service_pipe
-from decentra.gossip.daemon import Stream
-from decentra.gossip.dialer import _addresses_within
-from decentra.gossip.node import GossipNode
+from decentra.gossip.p2p.daemon import Stream
+from decentra.gossip.p2p.dialer import _addresses_within
+from decentra.gossip.p2p.node import GossipNode
 from decentra.host.orders import Organiser
 from decentra.ids import PeerId
-from decentra.monitoring.doctor.finding import Level
-from decentra.monitoring.doctor.network import check_service
 from decentra.protocol.addresses import relayed_address
 from decentra.protocol.messages import Route
-from decentra.runs.reader import open_reader
+from decentra.runs.reading.reader import open_reader
 from decentra.runtime.transport.reach import Scope
 from decentra.runtime.transport.relay_limits import RelayLimits
 from tests.adversarial.hosting import hosted

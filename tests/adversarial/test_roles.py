@@ -41,7 +41,7 @@ def test_only_live_trainers_send_deltas_and_only_trusted_peers_updates(tmp_path:
             for guest in non_trainers:
                 with pytest.raises(Refused, match=r"only (the )?trainers"):
                     await put_delta(host, guest)
-            assert not host.storage_peer.reducer.inbox(DENSE).deltas
+            assert not host.storage_peer.inboxes.of(DENSE).deltas
 
             report = UpdateReport(DENSE, 1, host.state.host, digest_of(JUNK), len(JUNK), (), (1,))
             for guest in (trainer, *non_trainers):

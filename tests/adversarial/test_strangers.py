@@ -24,9 +24,10 @@ from decentra.averaging import rpc
 from decentra.averaging.access_control import MAX_UNADMITTED_CALLS
 from decentra.averaging.client import GrpcSession
 from decentra.errors import Refused, Unreachable
-from decentra.gossip import daemon, dht, guard, node, records
-from decentra.gossip.daemon import Stream
-from decentra.gossip.node import GossipNode
+from decentra.gossip import records
+from decentra.gossip.p2p import daemon, dht, guard, node
+from decentra.gossip.p2p.daemon import Stream
+from decentra.gossip.p2p.node import GossipNode
 from decentra.ids import PeerId
 from decentra.monitoring import page
 from decentra.monitoring.page import serve_page

@@ -14,13 +14,13 @@ import safetensors.torch
 from tokenizers import Tokenizer, decoders
 
 from decentra.averaging.error_mapping import ERROR_KEY, REASON_KEY, error_of
-from decentra.cli.expert_colours import colour_by_expert
+from decentra.cli.models.expert_colours import colour_by_expert
 from decentra.cli.output import print_table
 from decentra.ids import PeerId
 from decentra.models.hf.pretrained import load_model
 from decentra.monitoring.history import to_csv
-from decentra.monitoring.logs import TrainerLogRenderer, redacted
 from decentra.protocol.evaluation import PeerEvaluation
+from decentra.runtime.logs import TrainerLogRenderer, redacted
 from tests.e2e.in_process import decentra
 from tests.unit.pretrained import pretrained
 

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from decentra.models.grouped import Loop
+from decentra.models.moe.grouped import Loop
 from decentra.train.encoding import IGNORED_LABEL
 from decentra.train.trainer import SwarmTrainer
 

@@ -40,11 +40,11 @@ import torch
 from transformers import AutoModelForCausalLM
 from transformers.utils import logging
 
+from decentra.hub.download import download_weights
 from decentra.models.adapters import add_adapters, make_lora_config
-from decentra.models.frozen import FrozenStorage
-from decentra.models.hf.hub import download_weights
 from decentra.models.hf.pretrained import build_meta_model
-from decentra.runs.defaults import LORA_RANK
+from decentra.models.moe.frozen import FrozenStorage
+from decentra.runs.creating.defaults import LORA_RANK
 from decentra.runs.loading import load_base
 from tests.bench import experts_counts, experts_needs, experts_task
 from tests.bench.banking import score

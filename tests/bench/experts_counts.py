@@ -14,15 +14,15 @@ import torch
 import transformers
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from decentra.devices.forecast import offloaded_bytes
+from decentra.devices.plan import Machine, PlanRequest, plan_device
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import CPU, META, build_empty
-from decentra.models.experts import expert_layers, named_projections
-from decentra.models.frozen import FrozenStorage
-from decentra.models.grouped import Tiles
 from decentra.models.hf.pretrained import build_meta_model
-from decentra.monitoring.doctor.forecast import offloaded_bytes
-from decentra.monitoring.doctor.plan import Machine, PlanRequest, plan_device
-from decentra.runs.defaults import LORA_RANK, NUM_SHARES
+from decentra.models.moe.experts import expert_layers, named_projections
+from decentra.models.moe.frozen import FrozenStorage
+from decentra.models.moe.grouped import Tiles
+from decentra.runs.creating.defaults import LORA_RANK, NUM_SHARES
 from decentra.runtime.devices import Accelerator
 from tests.bench.experts_needs import adapter_run
 

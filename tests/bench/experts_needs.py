@@ -11,13 +11,13 @@ from typing import Any
 from transformers import AutoConfig
 
 from decentra.config import ADAPTER, Manifest
+from decentra.devices.forecast import Workload, forecast_resources, peer_memory
 from decentra.models.adapters import build_adapted_meta_model, make_lora_config
 from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.size import measure_model_size
-from decentra.monitoring.doctor.forecast import Workload, forecast_resources, peer_memory
-from decentra.runs import defaults
-from decentra.runs.initial_checkpoint import add_layout
-from decentra.runs.initial_weights import adapter_weights
+from decentra.runs.creating import defaults
+from decentra.runs.creating.initial_checkpoint import add_layout
+from decentra.runs.creating.initial_weights import adapter_weights
 
 # The shapes in the config.json of each model on the Hugging Face Hub.
 MODELS: dict[str, dict[str, Any]] = {

@@ -21,8 +21,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from decentra.models.experts import count_experts
 from decentra.models.hf.pretrained import build_meta_model, load_model_config
+from decentra.models.moe.experts import count_experts
 from tests.bench.banking import DESKS, Row, Task, accuracy, banking, compare, loss, score
 from tests.bench.commands import hosted_run, join_together, run_decentra
 from tests.bench.measure import report_progress

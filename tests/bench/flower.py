@@ -30,8 +30,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from decentra.models.hf.hub import resolve_model
-from decentra.runs.defaults import EPOCHS
+from decentra.hub.download import resolve_model
+from decentra.runs.creating.defaults import EPOCHS
 from decentra.runs.run_dir import RunDir
 from tests.bench.banking import Task, accuracy, banking, compare, loss, score
 from tests.bench.commands import run_decentra, run_process, scratch_folder

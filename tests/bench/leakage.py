@@ -36,9 +36,9 @@ from decentra.deltas.fragments.flatten import flatten, rows_of_slot, slot_views
 from decentra.deltas.fragments.layout import Layout
 from decentra.deltas.outer.encoding import codec_of_deltas
 from decentra.models.hf.pretrained import add_lora
-from decentra.models.shared import shared_tensors
-from decentra.runs.custom import create_custom_run
-from decentra.runs.defaults import ALL_WEIGHTS_LR, LORA_RANK
+from decentra.models.sharing.shared import shared_tensors
+from decentra.runs.creating.custom import create_custom_run
+from decentra.runs.creating.defaults import ALL_WEIGHTS_LR, LORA_RANK
 from decentra.runs.run_dir import RunDir
 from peers.differential_privacy import EPSILON, make_private, private_step
 from tests.bench.measure import describe_machine, make_parser, print_result

@@ -12,7 +12,7 @@ import torch
 
 import decentra
 from decentra.config import manifest_from_bytes
-from decentra.models.experts import unfreeze_experts
+from decentra.models.moe.experts import unfreeze_experts
 from decentra.models.scratch import build_model, make_config
 
 

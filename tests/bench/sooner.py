@@ -40,9 +40,9 @@ import torch
 from torch import Tensor
 
 from decentra.config import Manifest, bytes_per_s
+from decentra.devices.forecast import up_bytes_per_round, with_round_defaults
 from decentra.models.evaluate import window_losses
-from decentra.monitoring.doctor.forecast import up_bytes_per_round, with_round_defaults
-from decentra.runs.weight_average import num_averaged_rounds
+from decentra.runs.exporting.weight_average import num_averaged_rounds
 from decentra.simulation.swarm import CommonModel, Weights
 from tests.bench.measure import (
     describe_machine,

@@ -27,9 +27,9 @@ from transformers import LlamaConfig
 from decentra.config import Manifest
 from decentra.models.adapters import build_adapted_meta_model, make_lora_config
 from decentra.models.hf.pretrained import build_meta_model
-from decentra.runs import defaults
-from decentra.runs.create import default_rank
-from decentra.runs.initial_weights import adapter_weights
+from decentra.runs.creating import defaults
+from decentra.runs.creating.initial_weights import adapter_weights
+from decentra.runs.creating.recipe import default_rank
 from tests.bench import bf16_products
 from tests.bench.banking import accuracy, desks_by_topic, loss, read_rows, score
 from tests.bench.commands import (

@@ -22,7 +22,7 @@ from torch.distributed.tensor import Shard
 from decentra.deltas.fragments.layout import Fragment, Transfer, build_layout
 from decentra.errors import ConfigError
 from decentra.ids import DENSE, EXPERTS, ModuleId
-from decentra.models.shared import SharedModel, frozen_samples, shared_tensors
+from decentra.models.sharing.shared import SharedModel, frozen_samples, shared_tensors
 from decentra.runtime.ranks import Ranks
 
 NUM_RANKS = 4

@@ -17,8 +17,8 @@ from decentra.peer.final_model import save_final_model
 from decentra.protocol import serialization
 from decentra.protocol.auth.invite import parse_invite
 from decentra.protocol.requests import GetBlob
+from decentra.runs.reading.sources import open_source
 from decentra.runs.run_dir import RunDir
-from decentra.runs.sources import open_source
 from decentra.storage.files import Folder
 from decentra.storage.replica_state import STATE_FILE, ReplicaState, read_replica_state
 from tests.e2e.in_process import decentra

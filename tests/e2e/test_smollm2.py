@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from transformers import AutoConfig, AutoTokenizer
 
-from decentra.models.hf.files import hash_file
+from decentra.hub.files import hash_file
 from decentra.tools.merge import merge
 from decentra.tools.merge_methods import MergeConfig
 from tests.smollm2 import ModelUnavailable, smollm2

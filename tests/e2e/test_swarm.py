@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from decentra.protocol import log
+from decentra.runs.exporting.weight_average import ROUNDS_PER_AVERAGED_ROUND, num_averaged_rounds
 from decentra.runs.run_dir import RunDir
-from decentra.runs.weight_average import ROUNDS_PER_AVERAGED_ROUND, num_averaged_rounds
 from tests.e2e.chats import write_held_out
 from tests.e2e.processes import LocalCluster, final_weights, read_log
 

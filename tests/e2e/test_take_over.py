@@ -10,8 +10,8 @@ import pytest
 
 from decentra.errors import Unreachable
 from decentra.protocol.auth.invite import parse_invite
+from decentra.runs.reading.sources import open_source
 from decentra.runs.run_dir import RunDir
-from decentra.runs.sources import open_source
 from decentra.storage.contacts import Contact, read_contacts
 from decentra.storage.files import Folder
 from tests.e2e.lost_host import SIDECAR_RESTART, LostHost

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from decentra.monitoring.doctor.plan import precision_of
-from decentra.monitoring.doctor.survey import read_machine
+from decentra.devices.plan import precision_of
+from decentra.devices.survey import read_machine
 from decentra.runs.loading import DTYPES
 
 

@@ -16,8 +16,8 @@ import torch
 import transformers
 
 import decentra
-from decentra.monitoring.doctor.plan import precision_of
-from decentra.monitoring.doctor.survey import read_machine
+from decentra.devices.plan import precision_of
+from decentra.devices.survey import read_machine
 from decentra.runs.loading import DTYPES
 from tests.gpu.measured_command import peak_device_bytes
 

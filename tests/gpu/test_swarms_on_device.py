@@ -18,13 +18,13 @@ import transformers
 
 import decentra
 from decentra.config import parse_settings
+from decentra.devices.survey import read_machine
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import build_meta_model
-from decentra.models.frozen import FrozenStorage
-from decentra.monitoring.doctor.finding import GIB
-from decentra.monitoring.doctor.survey import read_machine
+from decentra.models.moe.frozen import FrozenStorage
 from decentra.runs.loading import load_base
 from decentra.runs.run_dir import RunDir
+from decentra.runtime.units import GIB
 from tests.e2e.chats import chat, write_jsonl
 from tests.e2e.in_process import decentra as run_command
 from tests.e2e.processes import Command, LocalCluster

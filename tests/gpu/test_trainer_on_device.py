@@ -15,13 +15,13 @@ from decentra.ipc.messages import Transfer
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import CPU, build_meta_model
 from decentra.models.evaluate import evaluate
-from decentra.models.experts import named_projections
-from decentra.models.frozen import FrozenStorage
 from decentra.models.generate import generate
-from decentra.models.grouped import Stack, best_grouping
-from decentra.models.packing import pack_fragment
+from decentra.models.moe.experts import named_projections
+from decentra.models.moe.frozen import FrozenStorage
+from decentra.models.moe.grouped import Stack, best_grouping
+from decentra.models.moe.packing import pack_fragment
 from decentra.models.scratch import build_model, make_config
-from decentra.models.shared import SharedModel, shared_tensors
+from decentra.models.sharing.shared import SharedModel, shared_tensors
 from decentra.runs.loading import load_base, load_for_inference
 from decentra.runtime.ranks import Ranks
 from tests.trainers import tiny_scratch_run, trainer_alone

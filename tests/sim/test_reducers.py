@@ -146,7 +146,7 @@ def test_another_peer_merges_the_deltas_that_a_dead_reducer_had() -> None:
 
         reducer = world.reducer_of(DENSE)
         assert reducer != HOST
-        inbox = world.agent(reducer).reducer.inbox(DENSE)
+        inbox = world.agent(reducer).inboxes.of(DENSE)
         await world.until(lambda: len(inbox.deltas) > 1)
         world.crash(reducer)
         orphaned = set()

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from decentra.averaging import service
-from decentra.peer.reducing import aggregator
+from decentra.peer.reducing import reducer
 from decentra.protocol.messages import Counters, Heartbeat
 from tests.sim.clock import run
 from tests.sim.invariants import check_equal_weights
@@ -24,7 +24,7 @@ async def count_rounds(world: World, duration_s: float) -> int:
 
 def test_all_fragments_of_a_large_model_move(monkeypatch: pytest.MonkeyPatch) -> None:
     """An expert with one trainer is due sooner than the dense module, but must not starve it."""
-    monkeypatch.setattr(aggregator, "MAX_BATCH_ELEMENTS", 0)
+    monkeypatch.setattr(reducer, "MAX_BATCH_ELEMENTS", 0)
     num_experts = 24
     world = World(
         shapes=[("norm.weight", (4,)), *expert_shapes(num_experts)],
@@ -59,7 +59,7 @@ def test_a_slow_trainer_does_not_set_the_pace() -> None:
 
 
 def test_one_pause_of_a_trainer_costs_no_reducer_its_task(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(aggregator, "MAX_BATCH_ELEMENTS", 0)
+    monkeypatch.setattr(reducer, "MAX_BATCH_ELEMENTS", 0)
 
     async def scenario() -> None:
         world = await start_run(ANNA, BEN, CLEO, placement={"experts_per_peer": 2})

@@ -274,7 +274,7 @@ class World:
         for machine in self.machines.values():
             agent = machine.agent
             if agent is not None and offer.header.fragment in agent.replica.weights:
-                agent.reducer.receive(offer.sender, offer.header, offer.packet, now())
+                agent.inboxes.receive(offer.sender, offer.header, offer.packet, now())
 
     # ------------------------------------------------------------ the service
 
@@ -487,7 +487,7 @@ class World:
             was_admitted=machine.was_admitted,
         )
         agent.replica.weights.saves_memory = self._rng.random() < 0.5
-        agent.reducer.receive = partial(self._record_offer, agent.reducer.receive)
+        agent.inboxes.receive = partial(self._record_offer, agent.inboxes.receive)
         return agent
 
     def _record_offer(

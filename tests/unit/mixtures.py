@@ -8,8 +8,8 @@ from typing import Any
 import safetensors.torch
 import torch
 
-from decentra.models.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
-from decentra.models.offloading import Prefetcher
+from decentra.models.moe.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
+from decentra.models.moe.offloading import Prefetcher
 from tests.unit.pretrained import pretrained
 
 NUM_EXPERTS = 4

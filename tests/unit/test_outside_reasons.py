@@ -15,8 +15,8 @@ from huggingface_hub import constants
 from packaging.requirements import Requirement
 
 from decentra.errors import ConfigError, VersionMismatch
-from decentra.models.hf.hub import resolve_model
-from decentra.models.hf.hub_errors import map_hub_errors
+from decentra.hub.download import resolve_model
+from decentra.hub.error_mapping import map_hub_errors
 from decentra.runtime.libraries import REQUIREMENTS, check_supported
 from decentra.storage.files import explain_full_disk
 

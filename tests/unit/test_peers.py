@@ -9,7 +9,7 @@ import torch
 
 from decentra.config import Manifest, PeerConfig, StopSpec, load_toml
 from decentra.config.sft import PRETRAINING_DEFAULTS
-from decentra.gossip.address import parse_multiaddr
+from decentra.gossip.p2p.address import parse_multiaddr
 from tests.runs import scratch_run
 from tests.unit.cli_lines import commands_in_comments, find_problem
 

@@ -51,7 +51,7 @@ Transfer = Literal["snapshot", "shift", "load", "load-packed", "swap"]
 
 "snapshot" copies the weights into the vector. "shift" adds the vector to the weights. "load"
 replaces the weights with the vector. "load-packed" does so for frozen experts, which the vector has
-in their few bits (`models.packing`). "swap" exchanges the weights and the vector.
+in their few bits (`models.moe.packing`). "swap" exchanges the weights and the vector.
 """
 
 
@@ -142,7 +142,7 @@ class Layout:
     Attributes:
         fragments: In a fixed order.
         frozen: The names and samples of some matrices that are not trained, by which the sidecar
-            recognises the base model. See `models.shared.frozen_samples`.
+            recognises the base model. See `models.sharing.shared.frozen_samples`.
     """
 
     fragments: tuple[Fragment, ...]

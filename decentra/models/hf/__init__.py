@@ -1,1 +1,1 @@
-"""Hugging Face models, adapters and tokenizers: downloads them, checks their files, loads them."""
+"""Loads and writes Hugging Face models, adapters and tokenizers. Their files come through `hub`."""

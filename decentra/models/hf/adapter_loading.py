@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 
 from decentra.errors import ConfigError
-from decentra.models.hf.files import TensorFiles
+from decentra.hub.files import TensorFiles
+from decentra.hub.sanitiser import ADAPTER_WEIGHTS
 from decentra.models.hf.pretrained import adapter_view, load_adapter_config
-from decentra.models.hf.sanitiser import ADAPTER_WEIGHTS
 
 # With other values of `init_lora_weights`, such as "pissa", PEFT rewrites the base weights.
 HARMLESS_INITS = (True, False, "gaussian", "eva", "orthogonal")

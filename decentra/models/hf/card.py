@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from decentra.models.hf.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json
-from decentra.models.hf.sanitiser import ADAPTER_CONFIG, TOKENIZER_CONFIG
+from decentra.hub.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json
+from decentra.hub.sanitiser import ADAPTER_CONFIG, TOKENIZER_CONFIG
 
 UNKNOWN_LICENCE = "unknown"  # the Hub's identifier
 MAX_FRONT_MATTER_CHARS = 1 << 16

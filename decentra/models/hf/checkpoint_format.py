@@ -10,8 +10,8 @@ from pathlib import Path
 
 import torch
 
-from decentra.models.hf.files import TensorFiles
-from decentra.models.hf.sanitiser import CHECKPOINT_FORMAT_FILE
+from decentra.hub.files import TensorFiles
+from decentra.hub.sanitiser import CHECKPOINT_FORMAT_FILE
 
 _DTYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 

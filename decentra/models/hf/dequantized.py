@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from decentra.errors import IntegrityError
-from decentra.models.hf.files import TensorFiles
+from decentra.hub.files import TensorFiles
 
 DTYPE = torch.bfloat16
 FP8_SCALES = "_scale_inv"

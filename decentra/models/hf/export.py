@@ -23,19 +23,13 @@ from torch import Tensor, nn
 from decentra.config import ADAPTER
 from decentra.data.files import is_hub_name
 from decentra.errors import ConfigError, IntegrityError
-from decentra.models.hf import sanitiser
-from decentra.models.hf.files import (
-    CONFIG_FILE,
-    INDEX_FILE,
-    TensorFiles,
-    save_tensors,
-    write_weights,
-)
+from decentra.hub import sanitiser
+from decentra.hub.files import CONFIG_FILE, INDEX_FILE, TensorFiles, save_tensors, write_weights
+from decentra.hub.sanitiser import ADAPTER_CONFIG, ADAPTER_WEIGHTS, EXPORTED_TENSORS_FILE
 from decentra.models.hf.pretrained import (
     peft_loader_settings,
     serialize_adapter_config,
 )
-from decentra.models.hf.sanitiser import ADAPTER_CONFIG, ADAPTER_WEIGHTS, EXPORTED_TENSORS_FILE
 
 FROZEN_WEIGHTS_FILE = (
     "frozen.safetensors"  # the tensors of the exported model that peers do not train

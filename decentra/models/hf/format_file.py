@@ -7,8 +7,8 @@ from dataclasses import asdict
 from pathlib import Path
 
 from decentra.config.prompt_format import PromptFormat
-from decentra.models.hf import sanitiser
-from decentra.models.hf.sanitiser import PROMPT_FORMAT_FILE
+from decentra.hub import sanitiser
+from decentra.hub.sanitiser import PROMPT_FORMAT_FILE
 
 
 def write_prompt_format(folder: Path, prompt_format: PromptFormat | None) -> None:

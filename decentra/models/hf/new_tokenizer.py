@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from decentra.errors import ConfigError
-from decentra.models.hf import sanitiser
-from decentra.models.hf.files import read_json
-from decentra.models.hf.hub import resolve_model
+from decentra.hub import sanitiser
+from decentra.hub.download import resolve_model
+from decentra.hub.files import read_json
 from decentra.models.hf.tokenizer import load_tokenizer
 
 EOS_TOKEN = "<|endoftext|>"

@@ -20,11 +20,11 @@ import torch
 from torch import Tensor
 
 from decentra.errors import ConfigError, IntegrityError
-from decentra.models.hf import sanitiser
-from decentra.models.hf.files import CONFIG_FILE, INDEX_FILE, WEIGHTS_FILE, TensorFiles, read_json
-from decentra.models.hf.hub import NO_WEIGHTS, download_config, download_weights
-from decentra.models.hf.hub_errors import map_hub_errors
-from decentra.models.hf.limits import run_with_limits
+from decentra.hub import sanitiser
+from decentra.hub.download import NO_WEIGHTS, download_config, download_weights
+from decentra.hub.error_mapping import map_hub_errors
+from decentra.hub.files import CONFIG_FILE, INDEX_FILE, WEIGHTS_FILE, TensorFiles, read_json
+from decentra.hub.limits import run_with_limits
 from decentra.models.hf.quantization import keep_differentiable, prepare_loading
 
 MAX_LAYERS = 2048
@@ -249,7 +249,7 @@ def config_from_bytes(data: bytes) -> Any:
         ConfigError: transformers refuses it.
         IntegrityError: It does not pass the sanitiser, or building its model exceeds the limits.
     """
-    allowed = sanitiser.sanitize(CONFIG_FILE, data)
+    allowed = sanitiser.sanitise(CONFIG_FILE, data)
     _check_build_limits(allowed)
     return _parse_config(allowed)
 

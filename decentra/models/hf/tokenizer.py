@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from decentra.errors import ConfigError, IntegrityError
-from decentra.models.hf import sanitiser
-from decentra.models.hf.files import CONFIG_FILE
-from decentra.models.hf.limits import run_with_limits
+from decentra.hub import sanitiser
+from decentra.hub.files import CONFIG_FILE
+from decentra.hub.limits import run_with_limits
 from decentra.models.hf.pretrained import config_from_bytes
 from decentra.runtime.devices import is_out_of_memory
 

@@ -11,8 +11,8 @@ from contextlib import suppress
 
 from decentra.errors import Unreachable
 from decentra.gossip import records
-from decentra.gossip.guard import MAX_TTL_S
-from decentra.gossip.node import GossipNode
+from decentra.gossip.p2p.guard import MAX_TTL_S
+from decentra.gossip.p2p.node import GossipNode
 from decentra.peer.agent import Agent
 from decentra.peer.tasks import loop_time
 from decentra.protocol import timing

@@ -10,7 +10,7 @@ from decentra.peer.disk_watch import DiskWatch
 from decentra.peer.network.links import Traffic
 from decentra.peer.network.routes import RouteWatch
 from decentra.peer.network.session import ServiceSession
-from decentra.peer.reducing.reducer import Reducer
+from decentra.peer.reducing.inboxes import Inboxes
 from decentra.peer.sending.delta_sender import DeltaSender
 from decentra.peer.sending.slice_sender import SliceSender
 from decentra.peer.weights.replica import Replica
@@ -32,7 +32,7 @@ class HeartbeatSender:
         traffic: Traffic,
         trainer: TrainerProxy | None,
         sender: DeltaSender | SliceSender | None,
-        reducer: Reducer,
+        inboxes: Inboxes,
         disk_watch: DiskWatch,
         routes: RouteWatch | None = None,
     ) -> None:
@@ -41,7 +41,7 @@ class HeartbeatSender:
         self._traffic = traffic
         self._trainer = trainer
         self._sender = sender
-        self._reducer = reducer
+        self._inboxes = inboxes
         self._disk_watch = disk_watch
         self._routes = routes
 
@@ -57,7 +57,7 @@ class HeartbeatSender:
             failed_peers=tuple(sorted(filter(view.state.is_trusted, failed_peers))),
             stuck_weights=self._replica.stuck_weights() if view.is_host else (),
             data_size=self._sender.data_size if isinstance(self._sender, SliceSender) else None,
-            delivered=self._reducer.delivered(),
+            delivered=self._inboxes.delivered(),
         )
         self._session.send(heartbeat)
 

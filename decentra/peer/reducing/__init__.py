@@ -1,1 +1,1 @@
-"""Merges deltas into updates, which the host checks. Begin with `aggregator`."""
+"""Merges deltas into updates, which the host checks. Begin with `reducer`."""

@@ -15,7 +15,7 @@ from decentra.errors import Refused
 from decentra.ids import FragmentId, PeerId
 from decentra.peer.network.links import Links
 from decentra.peer.network.session import ServiceSession
-from decentra.peer.reducing.reducer import Reducer
+from decentra.peer.reducing.inboxes import Inboxes
 from decentra.peer.sending.delta_tracker import Delta
 from decentra.peer.tasks import TRANSIENT_ERRORS, Signal, describe_error, loop_time, report_failure
 from decentra.peer.weights.trainer_sync import TrainerSync
@@ -58,7 +58,7 @@ class DeltaPusher:
         session: ServiceSession,
         trainer_sync: TrainerSync,
         links: Links,
-        own_reducer: Reducer,
+        own_inboxes: Inboxes,
         events: EventSink,
     ) -> None:
         self.changed = Signal()
@@ -67,7 +67,7 @@ class DeltaPusher:
         self._view = session.view
         self._trainer_sync = trainer_sync
         self._links = links
-        self._own_reducer = own_reducer
+        self._own_inboxes = own_inboxes
         self._events = events
         self._busy_reducers: set[PeerId] = set()
         self._receipts: dict[FragmentId, _Receipt] = {}
@@ -169,5 +169,5 @@ class DeltaPusher:
             await self._links.upload(reducer, request, [packet for _, packet in deltas])
             return
         for header, packet in deltas:
-            if not self._own_reducer.receive(reducer, header, packet, loop_time()):
+            if not self._own_inboxes.receive(reducer, header, packet, loop_time()):
                 raise Refused(f"the delta of {header.fragment} does not count")

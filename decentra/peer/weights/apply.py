@@ -16,7 +16,7 @@ from decentra.errors import IntegrityError, RejectedPayload
 from decentra.ids import FragmentId
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_proxy import TrainerProgress
-from decentra.models.packing import pack_fragment
+from decentra.models.moe.packing import pack_fragment
 from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.protocol import log
 from decentra.storage.fragment_store import AppliedUpdate, FragmentStore, decode_weights

@@ -35,7 +35,6 @@ _CHECKSUM_BYTES = 6
 _NOT_BASE64 = re.compile(r"[^A-Za-z0-9_-]+")  # line breaks and quoting that mail programs add
 _WRAPPED_PREFIX = re.compile(r"\s*".join(PREFIX))
 _PREFIX_OF_ANY_FORMAT = re.compile(r"decentra([0-9]{1,4})_")
-_INVITE_OF_ANY_FORMAT = re.compile(r"decentra[0-9]{1,4}_[A-Za-z0-9_-]{40,}")
 
 
 @dataclass(frozen=True)
@@ -116,11 +115,6 @@ def is_invite(text: str) -> bool:
     if _PREFIX_OF_ANY_FORMAT.search(text) is None:
         return False
     return not os.path.exists(os.path.expanduser(text.strip()))
-
-
-def without_invites(text: str) -> str:
-    """Returns the text with three stars in place of each invite, for logs and error messages."""
-    return _INVITE_OF_ANY_FORMAT.sub("***", text)
 
 
 def _prefer_public(addresses: tuple[str, ...], keep: tuple[str, ...]) -> tuple[str, ...]:

@@ -1,8 +1,6 @@
-"""The protocol version of this code, and the size limits of messages on the wire."""
+"""The size limits of messages on the wire."""
 
 from __future__ import annotations
-
-PROTOCOL_VERSION = 39
 
 MAX_MESSAGE_BYTES = 4 << 20
 MAX_SERVICE_MESSAGE_BYTES = 16 << 20  # from the service; it may hold a snapshot
@@ -17,18 +15,3 @@ MAX_ENTRIES_PER_CALL = 100_000
 # for a slow link, and limits how long a copy can be replayed.
 FRESH_S = 120.0
 MAX_FRESH_S = 900.0
-
-
-def describe_version_mismatch(theirs: int, owner: str) -> str:
-    """Describes a protocol mismatch to the user, with the command that resolves it.
-
-    Args:
-        theirs: The protocol version of the other side.
-        owner: The operator of the other side, such as "the organiser".
-    """
-    versions = f"protocol {theirs}, this one speaks {PROTOCOL_VERSION}"
-    if theirs > PROTOCOL_VERSION:
-        remedy = "run 'pip install' with the organiser's decentra-*.whl"
-        return f"a newer decentra ({versions}): {remedy}"
-    remedy = f"{owner} has to run 'pip install' with a newer decentra-*.whl"
-    return f"an older decentra ({versions}): {remedy}"

@@ -17,12 +17,12 @@ import torch
 from decentra.averaging.tls import TLS_NAME, create_tls
 from decentra.cli.doctor import state_dir_to_check
 from decentra.config import Manifest, PeerConfig
+from decentra.doctor import network
+from decentra.doctor.examine import examine
+from decentra.doctor.finding import Finding, Level, exit_code
 from decentra.errors import ExitCode
-from decentra.gossip.node import MAX_CLOCK_SKEW_S, GossipNode
+from decentra.gossip.p2p.node import MAX_CLOCK_SKEW_S, GossipNode
 from decentra.host.service import averaging_service
-from decentra.monitoring.doctor import network
-from decentra.monitoring.doctor.examine import examine
-from decentra.monitoring.doctor.finding import Finding, Level, exit_code
 from decentra.protocol.auth.credentials import Token
 from decentra.protocol.auth.invite import Invite, parse_invite
 from decentra.protocol.auth.keys import Keypair, save_key

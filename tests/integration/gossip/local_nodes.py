@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from decentra.gossip import records
-from decentra.gossip.node import GossipNode, Timing
+from decentra.gossip.p2p.node import GossipNode, Timing
 from decentra.ids import PeerId, RunId
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import load_or_create_key

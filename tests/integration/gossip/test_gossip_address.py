@@ -8,7 +8,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from decentra.errors import ConfigError
-from decentra.gossip.address import MAX_ADDRESSES, dialable, parse_multiaddr
+from decentra.gossip.p2p.address import MAX_ADDRESSES, dialable, parse_multiaddr
 from decentra.protocol.auth.keys import Keypair
 
 PEER = Keypair.from_seed(b"\x01" * 32).peer_id

@@ -17,7 +17,7 @@ from hivemind.utils.serializer import MSGPackSerializer
 
 from decentra.errors import RejectedPayload
 from decentra.gossip import records
-from decentra.gossip.guard import MAX_EXT_DEPTH, MAX_STORED_BYTES, MAX_SUBKEYS, install_guard
+from decentra.gossip.p2p.guard import MAX_EXT_DEPTH, MAX_STORED_BYTES, MAX_SUBKEYS, install_guard
 from tests.integration.gossip.local_nodes import (
     INVITE,
     eventually,
@@ -39,7 +39,7 @@ UNPACK_SCRIPT = """
 import sys
 from hivemind.utils.serializer import MSGPackSerializer
 if sys.argv[1] == "guarded":
-    from decentra.gossip.guard import install_guard
+    from decentra.gossip.p2p.guard import install_guard
     install_guard()
 try:
     MSGPackSerializer.loads(bytes.fromhex(sys.argv[2]))

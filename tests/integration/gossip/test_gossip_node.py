@@ -17,9 +17,9 @@ import pytest
 import uvloop
 
 from decentra.errors import ConfigError, PortTaken, Unreachable
-from decentra.gossip.address import claim_ports, parse_multiaddr
-from decentra.gossip.daemon import Stream
-from decentra.gossip.node import GossipNode
+from decentra.gossip.p2p.address import claim_ports, parse_multiaddr
+from decentra.gossip.p2p.daemon import Stream
+from decentra.gossip.p2p.node import GossipNode
 from tests.integration.gossip.local_nodes import (
     ANY_LOOPBACK_PORT,
     EventWaiter,
@@ -247,7 +247,7 @@ def test_announced_addresses_replace_the_listen_addresses(tmp_path: Path) -> Non
 PARENT_SCRIPT = """
 import asyncio, sys
 from pathlib import Path
-from decentra.gossip.node import GossipNode
+from decentra.gossip.p2p.node import GossipNode
 class NoEvents:
     def emit(self, event, **fields): pass
 async def main():

@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 
-from decentra.gossip.address import claim_ports, parse_multiaddr
+from decentra.gossip.p2p.address import claim_ports, parse_multiaddr
 from decentra.runtime.transport.hostnames import LOOPBACK
 from tests.integration.gossip.local_nodes import (
     ANY_LOOPBACK_PORT,

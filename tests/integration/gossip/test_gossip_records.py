@@ -12,7 +12,7 @@ from hivemind.dht.validation import DHTRecord
 from hivemind.utils.serializer import MSGPackSerializer
 
 from decentra.gossip import records
-from decentra.gossip.guard import MAX_RECORD_BYTES, MAX_TTL_S, RecordValidator
+from decentra.gossip.p2p.guard import MAX_RECORD_BYTES, MAX_TTL_S, RecordValidator
 from decentra.ids import RunId
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import Keypair

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from decentra.errors import Unreachable
-from decentra.gossip.address import parse_multiaddr
-from decentra.gossip.daemon import Stream
-from decentra.gossip.dialer import CALL_BACK_PROTOCOL
-from decentra.gossip.node import GossipNode
+from decentra.gossip.p2p.address import parse_multiaddr
+from decentra.gossip.p2p.daemon import Stream
+from decentra.gossip.p2p.dialer import CALL_BACK_PROTOCOL
+from decentra.gossip.p2p.node import GossipNode
 from decentra.ids import PeerId
 from decentra.protocol.addresses import is_hidden
 from decentra.protocol.messages import Route

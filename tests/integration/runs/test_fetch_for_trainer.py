@@ -10,7 +10,7 @@ import pytest
 from decentra.errors import DecentraError
 from decentra.ids import RunId
 from decentra.protocol.auth.invite import Invite
-from decentra.runs.fetch import fetch_for_trainer
+from decentra.runs.reading.fetch import fetch_for_trainer
 
 
 def test_the_fetch_ends_with_the_trainer_although_the_host_does_not_answer() -> None:

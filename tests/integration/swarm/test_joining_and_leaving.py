@@ -14,7 +14,7 @@ from torch import nn
 from decentra.errors import ConfigError, DecentraError, ManifestMismatch
 from decentra.ipc import messages
 from decentra.ipc.messages import Pace
-from decentra.models.shared import shared_tensors
+from decentra.models.sharing.shared import shared_tensors
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.swarm import Swarm
 from tests.integration.swarm.harness import (

@@ -16,10 +16,10 @@ from decentra.deltas.fragments.layout import build_layout
 from decentra.ids import FragmentId, is_trained
 from decentra.models.building import build_empty
 from decentra.models.checkpoints import tensor_shapes
-from decentra.models.experts import Projection, named_projections
-from decentra.models.frozen import FrozenStorage
 from decentra.models.hf.pretrained import build_meta_model
-from decentra.models.packing import pack_fragment
+from decentra.models.moe.experts import Projection, named_projections
+from decentra.models.moe.frozen import FrozenStorage
+from decentra.models.moe.packing import pack_fragment
 from decentra.models.scratch import make_config
 from decentra.models.size import assign_modules
 from tests.integration.swarm.harness import Pair, in_event_loop, in_thread, paired

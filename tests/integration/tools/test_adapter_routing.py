@@ -11,7 +11,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from decentra.models.hf.sanitiser import ADAPTER_WEIGHTS
+from decentra.hub.sanitiser import ADAPTER_WEIGHTS
 from decentra.tools.adapter_routing import ADAPTERS_FOLDER, INDEX_FILE, STATES_FILE
 from tests.e2e.chats import write_held_out
 from tests.e2e.in_process import decentra

@@ -18,8 +18,8 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from decentra.errors import ConfigError
-from decentra.models.hf.files import CONFIG_FILE, README_FILE, read_json
-from decentra.models.hf.hub import resolve_model
+from decentra.hub.download import resolve_model
+from decentra.hub.files import CONFIG_FILE, README_FILE, read_json
 from decentra.tools.serving import write_modelfile
 from tests import smollm2
 from tests.integration.gossip.local_nodes import eventually

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from decentra.cli.commands import app
 from decentra.config import Manifest, StopSpec, load_toml
-from decentra.runs import defaults
+from decentra.runs.creating import defaults
 from decentra.runs.run_dir import RunDir
 
 

@@ -12,10 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decentra.doctor import machine
+from decentra.doctor.finding import Finding, Level, exit_code, to_json
+from decentra.doctor.network import MAX_CLOCK_SKEW_S, check_clock
 from decentra.errors import ExitCode
-from decentra.monitoring.doctor import machine
-from decentra.monitoring.doctor.finding import Finding, Level, exit_code, to_json
-from decentra.monitoring.doctor.network import MAX_CLOCK_SKEW_S, check_clock
 from decentra.protocol.auth.keys import Keypair, save_key
 
 ROOT = Path(__file__).parents[3]
@@ -23,7 +23,7 @@ MIB = 1 << 20
 LIST_HEAVY_IMPORTS = """
 import sys
 import decentra.cli.doctor
-import decentra.monitoring.doctor.examine
+import decentra.doctor.examine
 print(sorted({"torch", "hivemind", "grpc"} & set(sys.modules)))
 """
 

@@ -13,12 +13,12 @@ from torch import Tensor
 from transformers import AutoModelForCausalLM
 
 from decentra.errors import ConfigError
+from decentra.hub.files import save_tensors
+from decentra.hub.sanitiser import ADAPTER_WEIGHTS
 from decentra.models.adapters import add_adapters, load_adapter
 from decentra.models.building import replace_experts
-from decentra.models.frozen import FrozenStorage
-from decentra.models.hf.files import save_tensors
 from decentra.models.hf.pretrained import load_adapter_config, load_model
-from decentra.models.hf.sanitiser import ADAPTER_WEIGHTS
+from decentra.models.moe.frozen import FrozenStorage
 from decentra.runs.loading import load_for_inference
 from decentra.tools.adapter_routing import BASE_MODEL, RoutedAdapterModel, combine_adapters
 from tests.unit.mixtures import save_mixture

@@ -19,15 +19,15 @@ from decentra.errors import IntegrityError
 from decentra.models import adapters
 from decentra.models.building import build_empty, load_tensors, replace_experts
 from decentra.models.checkpoints import CheckpointReader, write_model
-from decentra.models.experts import (
+from decentra.models.hf.pretrained import build_meta_model
+from decentra.models.moe.experts import (
     expert_layers,
     fused_tensors,
     named_projections,
     unfreeze_experts,
 )
-from decentra.models.frozen import FrozenStorage
-from decentra.models.grouped import Grouped, Grouping, Loop, Tiles
-from decentra.models.hf.pretrained import build_meta_model
+from decentra.models.moe.frozen import FrozenStorage
+from decentra.models.moe.grouped import Grouped, Grouping, Loop, Tiles
 from tests.unit.mixtures import FAMILIES, frozen_matrix, save_mixture
 
 TOKENS_BT = torch.randint(1, 300, (2, 12), generator=torch.Generator().manual_seed(0))

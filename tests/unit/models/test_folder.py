@@ -12,12 +12,12 @@ import torch
 import transformers
 
 from decentra.errors import ConfigError, IntegrityError
+from decentra.hub import files
 from decentra.models.building import read_tensor
 from decentra.models.folder import (
     open_checkpoint,
     save_checkpoint,
 )
-from decentra.models.hf import files
 from decentra.models.scratch import make_config
 from decentra.tools.merge import merge
 from decentra.tools.merge_methods import MergeConfig

@@ -8,12 +8,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
+from decentra.devices.plan import PlanRequest, plan_device
 from decentra.models.building import CPU, META
-from decentra.models.experts import expert_layers
-from decentra.models.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
-from decentra.models.grouped import Grouped, Grouping, Loop, Stack, Tiles
-from decentra.models.offloading import Prefetcher
-from decentra.monitoring.doctor.plan import PlanRequest, plan_device
+from decentra.models.moe.experts import expert_layers
+from decentra.models.moe.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
+from decentra.models.moe.grouped import Grouped, Grouping, Loop, Stack, Tiles
+from decentra.models.moe.offloading import Prefetcher
 from tests.bench.experts_counts import GAMING_PC, count_layer, count_step, narrow_mixture
 from tests.bench.experts_needs import adapter_run
 

@@ -13,10 +13,10 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from decentra.errors import ConfigError
+from decentra.hub.files import CONFIG_FILE, WEIGHTS_FILE, read_json, save_tensors
 from decentra.models.checkpoints import StateDict
 from decentra.models.evaluate import evaluate
 from decentra.models.folder import open_checkpoint
-from decentra.models.hf.files import CONFIG_FILE, WEIGHTS_FILE, read_json, save_tensors
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.tools.merge import merge
 from decentra.tools.merge_methods import MergeConfig

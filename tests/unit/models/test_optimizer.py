@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from decentra.models.experts import named_projections
+from decentra.models.moe.experts import named_projections
 from decentra.models.optimizer import PERIOD_STEPS, make_optimizer
 from decentra.models.scratch import training_loss
 from tests.training import ARGUMENTS, as_batch

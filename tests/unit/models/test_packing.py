@@ -8,11 +8,11 @@ from torch import nn
 
 from decentra.deltas.fragments.layout import build_layout
 from decentra.models.building import CPU
-from decentra.models.experts import Projection
-from decentra.models.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
-from decentra.models.offloading import Prefetcher
-from decentra.models.packing import pack_fragment
-from decentra.models.shared import SharedModel, shared_tensors
+from decentra.models.moe.experts import Projection
+from decentra.models.moe.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
+from decentra.models.moe.offloading import Prefetcher
+from decentra.models.moe.packing import pack_fragment
+from decentra.models.sharing.shared import SharedModel, shared_tensors
 from decentra.runtime.ranks import Ranks
 
 

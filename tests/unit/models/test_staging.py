@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch.overrides import TorchFunctionMode
 
-from decentra.models.staging import StagingBuffers
+from decentra.models.sharing.staging import StagingBuffers
 
 
 class LateDevice(TorchFunctionMode):

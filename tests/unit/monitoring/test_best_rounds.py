@@ -12,7 +12,7 @@ from decentra.storage.files import BlobStore
 from decentra.storage.fragment_store import AppliedUpdate, FragmentStore, digest_of_weights
 from decentra.storage.kept_rounds import KeptRounds, RoundIndex
 from tests.unit.monitoring.test_evaluations import EvaluatingRun
-from tests.unit.peer.test_fragment_store import FRAGMENT
+from tests.unit.storage.test_fragment_store import FRAGMENT
 
 
 class KeepingRun(EvaluatingRun):

@@ -10,7 +10,7 @@ import pytest
 
 from decentra.config import AdmissionSpec, Manifest, ModelSpec, RunKind
 from decentra.ids import Digest, FragmentId, PeerId
-from decentra.monitoring.evaluation_log import EVALUATIONS_FILE, MAX_POINTS_PER_PEER, EvaluationLog
+from decentra.monitoring.evaluation_log import MAX_POINTS_PER_PEER, EvaluationLog
 from decentra.monitoring.evaluations import loss_unit, summarise_evaluations
 from decentra.monitoring.history_report import describe_history, summarise_history
 from decentra.monitoring.metrics import MAX_SHOWN_METRICS, run_curves, to_csv
@@ -20,7 +20,8 @@ from decentra.monitoring.status import RunReport, build_status
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
 from decentra.protocol.messages import Counters, Diagnostics, Heartbeat
-from decentra.runs.reader import History
+from decentra.runs.reading.reader import History
+from decentra.storage.evaluations import EVALUATIONS_FILE
 from decentra.storage.files import Folder
 from tests.recorder import Recorder
 from tests.unit.monitoring.test_status import rendered

@@ -15,7 +15,7 @@ from decentra.ids import Digest, FragmentId, PeerId
 from decentra.monitoring.page import public_status
 from decentra.monitoring.plot import plot_curves
 from decentra.monitoring.status import RunReport, build_status, headline
-from decentra.monitoring.terminal import format_bytes, format_count, render_status
+from decentra.monitoring.terminal import render_status
 from decentra.protocol.coordination.admission import Applicant
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.views import RunStatus
@@ -29,6 +29,7 @@ from decentra.protocol.messages import (
     SwarmView,
 )
 from decentra.protocol.run_state import RunState
+from decentra.runtime.units import format_bytes, format_count
 from tests.unit.protocol.coordinating import greet, report, started, submit, with_shares
 
 TRAINER = PeerId("12D3KooWTrainer1")

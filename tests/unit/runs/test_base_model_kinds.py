@@ -16,8 +16,8 @@ import trl
 from datasets import Dataset
 
 from decentra.cli.needs import describe_needs
+from decentra.devices.forecast import default_workload
 from decentra.errors import ConfigError, IntegrityError
-from decentra.monitoring.doctor.forecast import default_workload
 from decentra.runs.run_dir import RunDir
 from decentra.train import Run
 from tests.unit.pretrained import SHAPE, pretrained

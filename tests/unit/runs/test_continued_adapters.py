@@ -14,8 +14,8 @@ from torch import Tensor
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from decentra.errors import ConfigError
-from decentra.models.shared import shared_tensors
-from decentra.runs.create import Lora, Sharing
+from decentra.models.sharing.shared import shared_tensors
+from decentra.runs.creating.recipe import Lora, Sharing
 from tests.trainers import TOKENS, trainer_alone
 from tests.unit.mixtures import save_mixture
 from tests.unit.pretrained import TEMPLATE, pretrained

@@ -13,8 +13,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig
 
 from decentra.config import Manifest
 from decentra.errors import ConfigError
-from decentra.models.shared import shared_tensors
-from decentra.runs.create import default_rank
+from decentra.models.sharing.shared import shared_tensors
+from decentra.runs.creating.recipe import default_rank
 from decentra.runs.run_dir import RunDir
 from decentra.tools.convert import upcycle_model
 from decentra.train import Lora, Sharing, create_run

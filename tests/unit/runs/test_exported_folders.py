@@ -18,12 +18,12 @@ import yaml
 from torch import Tensor
 
 from decentra.errors import ConfigError
+from decentra.hub.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json, save_tensors
 from decentra.models.hf.card import ModelCard, PeerResult, TrainingRecord, write_card
 from decentra.models.hf.export import with_older_rope_keys
-from decentra.models.hf.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json, save_tensors
 from decentra.models.hf.pretrained import count_parameters, load_model
 from decentra.models.hf.quantization import keep_differentiable
-from decentra.models.shared import shared_tensors
+from decentra.models.sharing.shared import shared_tensors
 from decentra.runs.run_dir import RunDir
 from tests.unit.mixtures import save_mixture
 from tests.unit.pretrained import multimodal, pretrained

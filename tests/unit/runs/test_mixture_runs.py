@@ -17,23 +17,13 @@ from torch import Tensor
 
 from decentra.cli.needs import describe_needs
 from decentra.config import Manifest, PeerConfig
+from decentra.devices.forecast import Workload, default_workload, forecast_resources, peer_memory
+from decentra.devices.plan import USABLE_DEVICE_FRACTION, Machine, PlanRequest, plan_device
 from decentra.errors import ConfigError
 from decentra.models.hf.pretrained import load_model
-from decentra.monitoring.doctor.forecast import (
-    Workload,
-    default_workload,
-    forecast_resources,
-    peer_memory,
-)
-from decentra.monitoring.doctor.plan import (
-    USABLE_DEVICE_FRACTION,
-    Machine,
-    PlanRequest,
-    plan_device,
-)
-from decentra.monitoring.terminal import format_bytes
 from decentra.runs.peer_state import expected_share_size, save_share_size
 from decentra.runtime.devices import Accelerator
+from decentra.runtime.units import format_bytes
 from decentra.train import Sharing, create_run
 from tests.runs import scratch_run
 from tests.unit.mixtures import save_mixture

@@ -21,7 +21,7 @@ from decentra.errors import ConfigError, ManifestMismatch
 from decentra.ipc.model_check import check_parameters
 from decentra.models.building import load_tensors
 from decentra.models.hf.pretrained import load_model, precision_arguments
-from decentra.models.shared import frozen_samples, shared_tensors
+from decentra.models.sharing.shared import frozen_samples, shared_tensors
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.callback import _without_adapter
 from decentra.train import Run, Sharing, create_run

@@ -18,8 +18,8 @@ from transformers import PreTrainedTokenizerFast
 from decentra.config.prompt_format import PromptFormat, usual_format
 from decentra.data.normalize import normalize_row
 from decentra.errors import IntegrityError
+from decentra.hub.sanitiser import PROMPT_FORMAT_FILE
 from decentra.models.hf.format_file import read_prompt_format, write_prompt_format
-from decentra.models.hf.sanitiser import PROMPT_FORMAT_FILE
 from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
 from decentra.train.encoding import RowEncoder
 from decentra.train.prompts import encode_prompt, format_of

@@ -19,7 +19,7 @@ from decentra.data.remote_file import RemoteFile
 from decentra.data.report import RowReport
 from decentra.data.rows import read_rows
 from decentra.errors import ConfigError, DataError
-from decentra.runs.dataset_listing import list_dataset
+from decentra.runs.creating.dataset_listing import list_dataset
 from decentra.runs.run_dir import RunDir
 from decentra.train import Run
 from decentra.train.public_rows import PublicRows

@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
+from decentra.runs.exporting.trained_model import TrainedModel, write_merged, write_result
+from decentra.runs.exporting.weight_average import to_state_dict
 from decentra.runs.run_dir import RunDir
-from decentra.runs.trained_model import TrainedModel, write_merged, write_result
-from decentra.runs.weight_average import to_state_dict
 from decentra.storage.fragment_store import decode_weights
 from decentra.train import Run, create_run
 

@@ -1,0 +1,1 @@
+"""The commands that look at a run and take part in it."""

@@ -1,0 +1,277 @@
+"""The command `join`: its options and its last lines. `trainer_process` does the work.
+
+`decentra.Swarm` starts only the sidecar, with `--attach`.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from decentra.cli.app import (
+    ColumnsOpt,
+    InviteArg,
+    JsonOpt,
+    LogJsonOpt,
+    SftOpt,
+    VerboseOpt,
+    app,
+    parse_columns,
+    parse_integers,
+    parse_sft_arguments,
+)
+from decentra.cli.joining.peer_process import (
+    FIRST_CONTACT_S,
+    AnnounceOpt,
+    ConfigOpt,
+    DirOpt,
+    ListenOpt,
+    NameOpt,
+    PeerOptions,
+    WaitOpt,
+    peer_config,
+    run_attached_sidecar,
+)
+from decentra.cli.joining.trainer_process import (
+    JoinResult,
+    train_as_first_rank,
+    train_beside_first_rank,
+)
+from decentra.cli.output import print_json
+from decentra.runtime import activity, job
+
+ExpertsOpt = Annotated[
+    str | None, typer.Option(help="experts to train, such as 0,3; default: placed where needed")
+]
+NumExpertsOpt = Annotated[
+    int | None, typer.Option(min=0, help="how many experts to train; default: the run's")
+]
+DataOpt = Annotated[
+    list[Path] | None,
+    typer.Option(
+        help="text, CSV, JSONL or Parquet, file or folder; repeatable; default: the run's. "
+        "The organiser and other peers can learn it: see 'decentra show'"
+    ),
+]
+DatasetOpt = Annotated[
+    str | None,
+    typer.Option(
+        help="where to read the run's public data set: its URL, which you thereby allow, "
+        "a mirror, or a folder with a copy"
+    ),
+]
+DeviceOpt = Annotated[str | None, typer.Option(help="auto, cpu, mps, cuda, or one GPU: cuda:N")]
+RanksOpt = Annotated[
+    int | None,
+    typer.Option(help="processes that train as one peer; default: one for each GPU"),
+]
+StrategyOpt = Annotated[
+    str | None,
+    typer.Option(help="how several ranks hold the model: ddp or fsdp; default: ddp where it fits"),
+]
+MaxRestartsOpt = Annotated[
+    int | None, typer.Option(help="how often the ranks start again if one dies; default: 3")
+]
+OutboundOnlyOpt = Annotated[
+    bool,
+    typer.Option("--outbound-only", help="open no port; this peer then passes no updates on"),
+]
+ThroughHostOpt = Annotated[
+    bool,
+    typer.Option(
+        "--through-host",
+        help="use no p2p, only the host's service port; the host then relays your traffic",
+    ),
+]
+MaxStepsOpt = Annotated[
+    int | None,
+    typer.Option(
+        min=1,
+        help="leave after this many steps; with epochs at the end of that slice, "
+        "and before round 1 as a trial that sends nothing",
+    ),
+]
+UpOpt = Annotated[str | None, typer.Option(help="limit on the upload rate, such as 5mbit")]
+BitsOpt = Annotated[
+    int | None,
+    typer.Option(
+        help="precision of frozen weights: 32, 16, 8 (experts only) or 4; default: as many as fit"
+    ),
+]
+TrustTokenizerOpt = Annotated[
+    bool,
+    typer.Option(
+        "--trust-tokenizer",
+        help="use the run's tokenizer and chat template where they are not the Hub's",
+    ),
+]
+MinPeersOpt = Annotated[
+    int | None, typer.Option(min=1, help="wait for this number of peers before training")
+]
+PersonaliseOpt = Annotated[
+    bool,
+    typer.Option(
+        "--personalise",
+        help="after the run's end, train on alone, and keep that model if it fits --data better",
+    ),
+]
+AttachOpt = Annotated[
+    str | None,
+    typer.Option(
+        hidden=True,
+        help="run only the sidecar, on these inherited descriptors of a socket and of memory",
+    ),
+]
+
+
+@app.command()
+def join(
+    invite: InviteArg,
+    config: ConfigOpt = None,
+    name: NameOpt = None,
+    state: DirOpt = None,
+    experts: ExpertsOpt = None,
+    num_experts: NumExpertsOpt = None,
+    data: DataOpt = None,
+    columns: ColumnsOpt = None,
+    dataset: DatasetOpt = None,
+    device: DeviceOpt = None,
+    ranks: RanksOpt = None,
+    strategy: StrategyOpt = None,
+    max_restarts: MaxRestartsOpt = None,
+    listen: ListenOpt = None,
+    announce: AnnounceOpt = None,
+    outbound_only: OutboundOnlyOpt = False,
+    through_host: ThroughHostOpt = False,
+    max_steps: MaxStepsOpt = None,
+    up: UpOpt = None,
+    retry_for_s: WaitOpt = FIRST_CONTACT_S,
+    sft: SftOpt = None,
+    bits: BitsOpt = None,
+    trust_tokenizer: TrustTokenizerOpt = False,
+    min_peers: MinPeersOpt = None,
+    personalise: PersonaliseOpt = False,
+    attach: AttachOpt = None,
+    as_json: JsonOpt = False,
+    verbose: VerboseOpt = False,
+    log_json: LogJsonOpt = False,
+) -> None:
+    """Join a run and train.
+
+    Ctrl-C leaves cleanly, and a second Ctrl-C at once. If you join again, the peer goes on where it
+    stopped. When the run ends, its model is saved in the state directory.
+    """
+    overrides = {
+        "name": name,
+        "dir": state,
+        "experts": None if experts is None else parse_integers(experts, "--experts"),
+        "num_experts": num_experts,
+        "data": [str(path) for path in data or ()],
+        "columns": parse_columns(columns),
+        "dataset": dataset,
+        "device": device,
+        "ranks": ranks,
+        "strategy": strategy,
+        "max_restarts": max_restarts,
+        "listen": listen,
+        "announce": announce,
+        "through_host": through_host or None,
+        "max_steps": max_steps,
+        "up": up,
+        "sft": parse_sft_arguments(sft),
+        "bits": bits,
+        "trust_tokenizer": trust_tokenizer or None,
+        "min_peers": min_peers,
+        "personalise": personalise or None,
+    }
+    options = PeerOptions(
+        config=peer_config(config, overrides),
+        retry_for_s=retry_for_s,
+        verbose=verbose,
+        log_json=log_json,
+        outbound_only=outbound_only,
+    )
+    if attach is not None:
+        run_attached_sidecar(invite, options, parse_integers(attach, "--attach"))
+        return
+
+    if job.FOLDER_VARIABLE in os.environ:
+        _leave_with_launcher()
+    if job.rank() > 0:
+        with job.silenced():
+            train_beside_first_rank(invite, options)
+        return
+
+    began_at = time.monotonic()
+    result = train_as_first_rank(invite, options)
+    _print_result(result, seconds=round(time.monotonic() - began_at, 1), as_json=as_json)
+
+
+def _leave_with_launcher() -> None:
+    """A rank has a session of its own, so it would outlive a launcher that is killed."""
+    from decentra.runtime.event_loop import die_with_parent
+
+    die_with_parent()
+
+
+def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
+    outcome = result.outcome
+    swarm = outcome.swarm
+    reason = outcome.signal_name or swarm.reason or "all its steps are done"
+    if as_json:
+        summary = {
+            "ok": True,
+            "reason": reason,
+            "num_steps": outcome.num_steps,
+            "losses": outcome.losses,
+            "seconds": seconds,
+            "model": result.model,
+            "personalised": result.personalised,
+            "own_rows_loss": outcome.own_rows_loss,
+            "held_out_loss": swarm.held_out_loss,
+            "initial_held_out_loss": swarm.initial_held_out_loss,
+        }
+        print_json(swarm.result | summary | swarm.metrics())
+        return
+    if swarm.result.get("is_trial"):
+        activity.print_line(
+            f"the trial made {outcome.num_steps} steps in {seconds:.0f} s, and sent no delta. "
+            "To take part, join again without --max-steps"
+        )
+        return
+    if swarm.held_out_loss is not None and swarm.initial_held_out_loss is not None:
+        activity.print_line(
+            "the shared model's loss on text that you did not train on: "
+            f"{swarm.held_out_loss:.3f}, {swarm.initial_held_out_loss:.3f} at first"
+        )
+    if outcome.own_rows_loss is not None:
+        activity.print_line(
+            f"the shared model's loss on your rows: {outcome.own_rows_loss:.3f}. It was trained on "
+            "them, so expect more on new rows; 'decentra eval' also counts right answers"
+        )
+    if swarm.result.get("coverage"):
+        _print_coverage(swarm.result)
+        if outcome.signal_name and not swarm.result["is_over"]:
+            reason += f"; {swarm.result['reason']}"
+    where = "'decentra pull INVITE my-model' gets the model"
+    if result.model is not None:
+        where = f"The model is in {result.model}"
+    if result.personalised not in (None, result.model):
+        where += f", and your personalised one in {result.personalised}"
+    activity.print_line(
+        f"left after {outcome.num_steps} steps in {seconds:.0f} s: {reason}. {where}"
+    )
+
+
+def _print_coverage(result: Mapping[str, Any]) -> None:
+    from decentra.cli.models.pull import coverage_lines
+
+    if not result["is_over"]:  # no model was saved
+        result = {**result, "unfinished": ""}
+    for line in coverage_lines(result):
+        activity.print_line(line)

@@ -1,0 +1,146 @@
+"""The process that talks to a run, and its options: a trainer's sidecar, or a storage peer."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from decentra.cli.app import configure_logging
+
+if TYPE_CHECKING:
+    from decentra.config import PeerConfig
+    from decentra.config.peer import SidecarOptions
+    from decentra.protocol.auth.invite import Invite
+    from decentra.runtime.event_loop import StopRequest
+
+FIRST_CONTACT_S = 300.0
+
+ConfigOpt = Annotated[
+    Path | None, typer.Option("--config", help="a TOML file with this peer's settings; see peers/")
+]
+NameOpt = Annotated[
+    str | None,
+    typer.Option(
+        help="chooses among several invites; if the invite has no name, it names this peer and "
+        "its state directory"
+    ),
+]
+DirOpt = Annotated[
+    Path | None,
+    typer.Option(
+        "--dir", help="state directory; default: the user state directory, by run and name"
+    ),
+]
+ListenOpt = Annotated[
+    list[str] | None, typer.Option(help="multiaddress to listen on; default: any port")
+]
+AnnounceOpt = Annotated[
+    list[str] | None,
+    typer.Option(help="multiaddress at which others reach this peer, behind a forwarded port"),
+]
+WaitOpt = Annotated[
+    float, typer.Option("--wait", help="seconds to try for the first contact", min=0.0)
+]
+
+
+@dataclass(frozen=True)
+class PeerOptions:
+    """The options of the process that talks to the run: a sidecar or a storage peer."""
+
+    config: PeerConfig
+    retry_for_s: float
+    verbose: bool
+    log_json: bool
+    outbound_only: bool = False
+
+    def for_sidecar(self) -> SidecarOptions:
+        """Returns the options with which a `Swarm` starts the same sidecar again."""
+        from decentra.config.peer import SidecarOptions
+
+        common = self.config.model_dump(include=set(SidecarOptions.model_fields))
+        if self.outbound_only:
+            common["listen"] = ()
+        return SidecarOptions(
+            **common, wait_s=self.retry_for_s, verbose=self.verbose, log_json=self.log_json
+        )
+
+
+def peer_config(path: Path | None, overrides: dict[str, Any]) -> PeerConfig:
+    """Options that were given override the TOML file, which overrides the defaults."""
+    from decentra.config import PeerConfig, load_toml, parse_config
+
+    from_file = PeerConfig() if path is None else load_toml(PeerConfig, path)
+    settings = from_file.model_dump(exclude_defaults=True)
+    for key, value in overrides.items():
+        if value not in (None, [], {}):
+            settings[key] = value
+    return parse_config(PeerConfig, settings, "options")
+
+
+def identify_peer(invite: str, options: PeerOptions) -> tuple[Invite, PeerOptions]:
+    """Returns the peer's invite, and its options with the name on it. See `identify`."""
+    from decentra.runs.identity import identify
+
+    parsed_invite, config = identify(invite, options.config)
+    return parsed_invite, replace(options, config=config)
+
+
+def run_forked_sidecar(invite: Invite, options: PeerOptions, descriptors: Sequence[int]) -> None:
+    """Runs the sidecar of `decentra join`, which first fetches the run's files."""
+    from decentra.ipc.sidecar import forward_errors
+
+    with forward_errors(descriptors[0]):
+        _set_up_sidecar_logging(invite, options)
+        run_peer_process(invite, options, descriptors, is_forked=True)
+
+
+def run_attached_sidecar(invite: str, options: PeerOptions, descriptors: Sequence[int]) -> None:
+    """Runs the sidecar that a `decentra.Swarm` has started."""
+    from decentra.ipc.sidecar import forward_errors
+
+    with forward_errors(descriptors[0]):
+        # The invite may be a pipe, which can be read only once.
+        parsed_invite, options = identify_peer(invite, options)
+        _set_up_sidecar_logging(parsed_invite, options)
+        run_peer_process(parsed_invite, options, descriptors)
+
+
+def _set_up_sidecar_logging(invite: Invite, options: PeerOptions) -> None:
+    """By default the terminal gets only a few lines, and a file gets all."""
+    from decentra.runs.peer_state import claim_state_dir
+    from decentra.runtime.logs import LOG_FILE, set_up_trainer_logging
+
+    configure_logging(options.verbose, options.log_json)
+    if not options.verbose and not options.log_json:
+        set_up_trainer_logging(claim_state_dir(invite.run_id, options.config) / LOG_FILE)
+
+
+def run_peer_process(
+    invite: Invite,
+    options: PeerOptions,
+    descriptors: Sequence[int] = (),
+    *,
+    is_forked: bool = False,
+) -> dict[str, Any]:
+    """Runs a sidecar, or without `descriptors` a storage peer, and returns its result."""
+    from decentra.peer.app import run_peer
+    from decentra.runtime.event_loop import run_main
+
+    config = options.config
+    if options.outbound_only:
+        config = config.model_copy(update={"listen": ()})
+
+    async def main(stop: StopRequest) -> dict[str, Any]:
+        if is_forked:
+            from decentra.runs.reading.fetch import fetch_for_trainer
+
+            await fetch_for_trainer(invite, descriptors[0], options.retry_for_s)
+        return await run_peer(
+            invite, config, stop, descriptors, options.retry_for_s, saves_model=is_forked
+        )
+
+    return run_main(main, is_sidecar=bool(descriptors))

@@ -1,0 +1,177 @@
+"""`decentra show`: describes a run to someone who considers joining it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from decentra.cli.app import (
+    ColumnsOpt,
+    InviteArg,
+    JsonOpt,
+    SftOpt,
+    app,
+    configure_logging,
+    organiser_folder,
+    parse_columns,
+    parse_invite_argument,
+    parse_sft_arguments,
+)
+from decentra.cli.joining import privacy
+from decentra.cli.joining.join import TrustTokenizerOpt
+from decentra.cli.joining.show_rows import show_rows
+from decentra.cli.output import how_to_join, print_json, print_table
+from decentra.errors import ConfigError
+
+if TYPE_CHECKING:
+    from decentra.config import Manifest
+    from decentra.protocol.auth.invite import Invite
+
+RowsOpt = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--data", help="show these rows as a fine-tuning run would train on them; repeatable"
+    ),
+]
+
+
+@app.command()
+def show(
+    invite_source: InviteArg,
+    data: RowsOpt = None,
+    columns: ColumnsOpt = None,
+    sft: SftOpt = None,
+    trust_tokenizer: TrustTokenizerOpt = False,
+    as_json: JsonOpt = False,
+) -> None:
+    """Describe a run before you join it.
+
+    This shows its model, data, licence, sizes and organiser, and what others can learn about your
+    data. With --data it shows one of your rows as the model sees it, and counts the rows that would
+    be left out or cut. Your rows stay on this machine.
+    """
+    configure_logging()
+    if data:
+        arguments = parse_sft_arguments(sft)
+        show_rows(
+            invite_source,
+            data,
+            parse_columns(columns),
+            arguments,
+            trust_tokenizer=trust_tokenizer,
+            as_json=as_json,
+        )
+        return
+    if columns or sft or trust_tokenizer:
+        raise ConfigError(
+            "--columns, --sft and --trust-tokenizer change how rows are shown; add --data FILE"
+        )
+
+    invite, manifest, clock_offset_s = _read_run(invite_source)
+    if as_json:
+        print_json(_to_json(invite, manifest, clock_offset_s))
+    else:
+        _print_description(invite, manifest)
+
+
+def _read_run(source: str) -> tuple[Invite, Manifest, float]:
+    """Asks the host, unless `source` is the folder of a run that has never had one."""
+    from decentra.protocol.auth.invite import Invite
+    from decentra.runs.run_dir import LOG_FILE, RunDir
+    from decentra.runtime.event_loop import run_once
+
+    root = organiser_folder(source)
+    if root is not None and not (RunDir(root).host / LOG_FILE).exists():
+        run = RunDir(root)
+        manifest = run.manifest()
+        return Invite(manifest.run_id(), run.run_key().public), manifest, 0.0
+    invite = parse_invite_argument(source)
+    manifest, clock_offset_s = run_once(lambda: _fetch_manifest(invite))
+    return invite, manifest, clock_offset_s
+
+
+async def _fetch_manifest(invite: Invite) -> tuple[Manifest, float]:
+    """Returns the run's manifest, and the seconds by which the service's clock is ahead."""
+    from decentra.runs.reading.reader import read_only_client
+
+    async with read_only_client(invite) as client:
+        manifest, channel = await client.describe()
+        return manifest, channel.clock_offset_s
+
+
+def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[str, Any]:
+    from decentra.cli.needs import base_model_name, describe_model, describe_needs
+    from decentra.devices.forecast import forecast_resources
+
+    size = manifest.model.size
+    expert_fraction = manifest.experts_per_peer / manifest.model.num_experts
+    return {
+        "ok": True,
+        "run": manifest.run_id(),
+        "name": manifest.name,
+        "description": manifest.description,
+        "licence": manifest.licence,
+        "organiser": _describe_organiser(invite, manifest),
+        "services": list(invite.services),
+        "bootstrap": list(invite.bootstrap),
+        "kind": manifest.kind.value,
+        "model": manifest.model.model_dump(),
+        "summary": describe_model(manifest),
+        "num_parameters": size.trainable_dense + size.trainable_experts,
+        "num_parameters_trained": size.trainable_dense
+        + round(expert_fraction * size.trainable_experts),
+        "sft": manifest.sft,
+        "dataset": None if manifest.dataset is None else manifest.dataset.model_dump(mode="json"),
+        "inner_steps": None if manifest.has_slices else manifest.rounds.inner_steps,
+        "codec": manifest.codec_name,
+        **forecast_resources(manifest),
+        "needs": describe_needs(manifest),
+        "admission": manifest.admission.mode,
+        "fine_tunes": base_model_name(manifest) if manifest.model.is_pretrained else None,
+        "stop": manifest.stop.model_dump(),
+        "clock_offset_s": round(clock_offset_s, 2),
+        "leaves_your_machine": privacy.LEAVES_YOUR_MACHINE,
+        "who_learns_what": privacy.who_learns_what(has_custom_loops=_has_custom_loops(manifest)),
+    }
+
+
+def _print_description(invite: Invite, manifest: Manifest) -> None:
+    from decentra.cli.needs import describe_model, describe_needs
+
+    print_table(
+        {
+            "run": f"{manifest.name}  {manifest.run_id()[:12]}",
+            "about": manifest.description or "-",
+            "run by": _describe_organiser(invite, manifest),
+            "licence": manifest.licence,
+            "model": describe_model(manifest),
+            "data": _describe_data(manifest),
+            **describe_needs(manifest),
+            "leaves your machine": privacy.LEAVES_YOUR_MACHINE,
+            **privacy.who_learns_what(has_custom_loops=_has_custom_loops(manifest)),
+        }
+    )
+    if not invite.services:
+        print("\n'decentra host' starts the run, and prints its invites")
+        return
+    # This is not in the table, which would wrap the invite at the edge of the terminal.
+    encoded = invite.for_others().encode()
+    command = how_to_join(encoded, has_custom_loops=_has_custom_loops(manifest))
+    print(f"\njoin with:\n\n{command}")
+
+
+def _has_custom_loops(manifest: Manifest) -> bool:
+    from decentra.config import RunKind
+
+    return manifest.kind is RunKind.CUSTOM
+
+
+def _describe_organiser(invite: Invite, manifest: Manifest) -> str:
+    return manifest.organiser or f"the holder of run key {invite.run_public.hex()[:16]}"
+
+
+def _describe_data(manifest: Manifest) -> str:
+    if manifest.dataset is not None:
+        return manifest.dataset.describe()
+    return "each peer's own"

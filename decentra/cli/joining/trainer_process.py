@@ -1,0 +1,257 @@
+"""The processes of `decentra join` that train.
+
+A trainer has no gRPC or p2p. It forks a sidecar for those before the training begins. With several
+devices each has a process, a rank, that trains. Rank 0 has the sidecar, prints, and owns the state
+directory. `join` starts the ranks itself, unless torchrun has started it as one.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, NoReturn
+
+from decentra.cli.app import configure_plain_logging
+from decentra.cli.joining.dataset import agree_on_dataset
+from decentra.cli.joining.launcher import launch_ranks, restart_join
+from decentra.cli.joining.peer_process import PeerOptions, identify_peer, run_forked_sidecar
+from decentra.cli.joining.privacy import JOIN_NOTICE
+from decentra.data.files import check_locations
+from decentra.errors import ConfigError, DecentraError, OutOfMemory, TrainingError
+from decentra.runtime import activity, job
+
+if TYPE_CHECKING:
+    from decentra.config import Manifest, PeerConfig
+    from decentra.ipc.sidecar import SidecarProcess
+    from decentra.protocol.auth.invite import Invite
+    from decentra.train.runner import TrainingOutcome
+
+
+@dataclass(frozen=True)
+class JoinResult:
+    """The results of a peer that has left the run.
+
+    Attributes:
+        outcome: The outcome of its training in the run.
+        model: The folder of the run's model, if the run is over.
+        personalised: With `--personalise`, the folder of the model that fits its rows better.
+    """
+
+    outcome: TrainingOutcome
+    model: str | None = None
+    personalised: str | None = None
+
+
+def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
+    """Takes part in a run, and saves its model. It may replace this process with a launcher.
+
+    Args:
+        invite: The command's argument.
+        options: The command's options.
+
+    Raises:
+        DecentraError: The peer cannot take part.
+    """
+    with activity.announce(activity.LOADING_LIBRARIES):
+        parsed_invite, options = identify_peer(invite, options)
+        config = options.config
+        check_locations(config.data)
+
+        from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, fork_sidecar
+        from decentra.runs.cache import cached_manifest
+
+    # No `announce` may be open here, because it has a thread.
+    sidecar = fork_sidecar(
+        invite,
+        config.name or DEFAULT_NAME,
+        main=lambda descriptors: run_forked_sidecar(parsed_invite, options, descriptors),
+    )
+    try:
+        with activity.announce("asking the host for the run's files"):
+            sidecar.wait_for_files()
+            manifest = cached_manifest(parsed_invite.run_id)
+            assert manifest is not None
+            _check_options(manifest, config)
+        config = agree_on_dataset(manifest, config)
+        words = _options_of_this_command(invite, config)
+        if not job.is_rank():
+            with activity.announce("looking at this machine's devices"):
+                _restart_on_chosen_devices(parsed_invite, words, config, sidecar)
+        _warn_of_ignored_launch_options(config)
+        if config.data:
+            activity.print_line(JOIN_NOTICE)
+
+        # Only now, so that the sidecar does not carry the libraries of the training.
+        with activity.announce(activity.LOADING_LIBRARIES):
+            job.connect(config.device)
+            from decentra.train.runner import run_recipe
+
+        try:
+            outcome = run_recipe(
+                invite, config, sidecar=sidecar, restart_options=options.for_sidecar()
+            )
+        except OutOfMemory as error:
+            sidecar.close(ABORT_TIMEOUT_S)
+            _restart_with_fallback(error, parsed_invite, words)
+        sidecar.close(ABORT_TIMEOUT_S)
+        return _save_results(parsed_invite, outcome, options)
+    finally:
+        sidecar.close(ABORT_TIMEOUT_S)
+        job.disconnect()
+
+
+def train_beside_first_rank(invite: str, options: PeerOptions) -> None:
+    """Trains as one of the other ranks. It takes and raises what `train_as_first_rank` does."""
+    from decentra.train.runner import run_recipe
+
+    parsed_invite, options = identify_peer(invite, options)
+    job.connect(options.config.device)  # rank 0 comes when it has the run's files
+    try:
+        outcome = run_recipe(
+            invite, options.config, sidecar=None, restart_options=options.for_sidecar()
+        )
+        _save_results(parsed_invite, outcome, options)
+    except OutOfMemory as error:
+        _restart_with_fallback(error, parsed_invite, [])
+    finally:
+        job.disconnect()
+
+
+# Before the training.
+
+
+def _check_options(manifest: Manifest, config: PeerConfig) -> None:
+    """Raises ConfigError for options that this run cannot use."""
+    from decentra.config import RunKind
+    from decentra.protocol.placement import check_experts
+
+    if manifest.kind is RunKind.CUSTOM:
+        raise ConfigError(
+            f"peers of run '{manifest.name}' bring their own training loops: "
+            "put decentra.Swarm(INVITE, model, optimizer) around yours"
+        )
+    asks_for_experts = config.experts is not None or config.num_experts is not None
+    if asks_for_experts and not manifest.has_experts:
+        raise ConfigError(
+            "--experts and --num-experts are for runs that share out the experts of a mixture; "
+            "in this one all peers train the same weights"
+        )
+    if config.num_experts is not None and config.num_experts > manifest.model.num_experts:
+        raise ConfigError(
+            f"--num-experts {config.num_experts}: this run has {manifest.model.num_experts}"
+        )
+    if config.experts is not None:
+        check_experts(config.experts, manifest.expert_groups(), manifest.placement.frozen_experts)
+    if not config.data and manifest.dataset is None:
+        raise ConfigError("this run trains on its peers' own data: give yours with --data")
+
+
+def _options_of_this_command(invite: str, config: PeerConfig) -> list[str]:
+    """Returns the options with which another process of `join` is the same peer."""
+    words = sys.argv[1:]
+    if "join" not in words:
+        return []
+    options = [word for word in words[words.index("join") + 1 :] if word != invite]
+    if config.dataset is not None:  # the user may have agreed to it just now
+        options += ["--dataset", config.dataset]
+    return options
+
+
+def _restart_on_chosen_devices(
+    invite: Invite, words: list[str], config: PeerConfig, sidecar: SidecarProcess
+) -> None:
+    """A `Trainer` takes all devices that it sees. Returns only if this process can train alone."""
+    from decentra.devices.survey import choose_ranks
+    from decentra.ipc.sidecar import ABORT_TIMEOUT_S
+
+    num_ranks, variables = choose_ranks(config.device, config.ranks)
+    if num_ranks == 1 and not variables:
+        return
+    sidecar.close(ABORT_TIMEOUT_S)
+    if num_ranks == 1:
+        restart_join(invite.encode(), [*words, "--device", "auto"], variables)
+    activity.print_line(
+        f"starting {num_ranks} ranks, which train as one peer; --ranks 1 starts only one"
+    )
+    launch_ranks(
+        invite.encode(),
+        words,
+        num_ranks=num_ranks,
+        max_restarts=config.max_restarts,
+        variables={"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"), **variables},
+    )
+
+
+def _warn_of_ignored_launch_options(config: PeerConfig) -> None:
+    if job.FOLDER_VARIABLE in os.environ:
+        return
+    if job.is_rank() and config.ranks is not None:
+        activity.print_line("--ranks is ignored: under torchrun, its --nproc-per-node counts")
+    if "max_restarts" in config.model_fields_set:
+        reason = "give it to torchrun instead" if job.is_rank() else "one rank trains"
+        activity.print_line(f"--max-restarts is ignored: {reason}")
+
+
+# After the training.
+
+
+def _restart_with_fallback(error: OutOfMemory, invite: Invite, words: list[str]) -> NoReturn:
+    """A lone process replaces itself. A rank ends, and its launcher starts all ranks again."""
+    if error.fallback is None:
+        raise TrainingError(
+            f"{error}, and no plan needs less. Close other programs that use it, or join without "
+            "--bits, with fewer experts (--num-experts) or with shorter rows (--sft max_length=N)"
+        ) from error
+    fallback = str(error.fallback)
+    notice = f"{error}; the peer starts again with a plan that needs less"
+    if not job.is_rank():
+        activity.print_line(notice)
+        restart_join(invite.encode(), words, {job.FALLBACK_VARIABLE: fallback})
+    if not job.leave_note(job.FALLBACK_NOTE, fallback):
+        notice = f"{error}. Start the job again with {job.FALLBACK_VARIABLE}={fallback}"
+    raise TrainingError(notice) from error
+
+
+def _save_results(invite: Invite, outcome: TrainingOutcome, options: PeerOptions) -> JoinResult:
+    """Saves the model of a run that is over, and then personalises it. All ranks call it."""
+    from decentra.train.personalise import personalise
+
+    result = outcome.swarm.result
+    if not result.get("is_over") or outcome.signal_name:
+        return JoinResult(outcome)
+    root = Path(result["state_dir"]).absolute()
+    model = _save_model(invite, root, options) if job.rank() == 0 else None
+    if not options.config.personalise:
+        return JoinResult(outcome, model)
+    folder = root / f"personalised-{invite.run_id[:8]}"
+    has_improved = personalise(outcome.trainer, folder)
+    return JoinResult(outcome, model, personalised=str(folder) if has_improved else model)
+
+
+@activity.announce("saving the model")
+def _save_model(invite: Invite, root: Path, options: PeerOptions) -> str | None:
+    """Writes the finished run's model. Returns its folder, or None after printing why not."""
+    from decentra.cli.models.pull import describe_model
+    from decentra.peer.final_model import save_final_model
+    from decentra.runs.cache import cached_manifest
+    from decentra.runtime import interrupts
+    from decentra.runtime.event_loop import run_once
+    from decentra.runtime.system import shell_command
+
+    interrupts.listen()
+    configure_plain_logging(options.verbose, options.log_json)
+    manifest = cached_manifest(invite.run_id)
+    assert manifest is not None
+    activity.print_line("the run is over; saving its model")
+    try:
+        summary = run_once(lambda: save_final_model(invite, manifest, root))
+    except (DecentraError, OSError) as error:
+        pull_command = shell_command("decentra", "pull", root, "my-model")
+        activity.print_line(
+            f"the model is not saved: {error}. This peer keeps its weights for {pull_command}"
+        )
+        return None
+    activity.print_line(f"the model is saved: {describe_model(summary)}")
+    return str(summary["dir"])

@@ -1,0 +1,1 @@
+"""The commands that get, evaluate, ask and combine models."""

@@ -1,0 +1,1 @@
+"""The commands that create, serve and steer a run."""

@@ -1,0 +1,107 @@
+"""`decentra bootstrap`: runs the public node through which hosts and peers at home meet."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from decentra.cli.app import LogJsonOpt, VerboseOpt, app, configure_logging
+from decentra.cli.organising.host import BOOTSTRAP_PORT
+from decentra.cli.output import print_note
+from decentra.errors import PortTaken
+from decentra.runtime.transport.relay_limits import UNLIMITED, RelayLimits
+
+_DEFAULTS = RelayLimits()
+MAX_LIMIT = 100_000  # in minutes or gigabytes; p2pd's integers can hold this value
+
+
+@app.command()
+def bootstrap(
+    state_dir: Annotated[
+        Path | None,
+        typer.Option("--dir", help="where its key is kept; default: the user state directory"),
+    ] = None,
+    listen: Annotated[list[str] | None, typer.Option(help="multiaddress to listen on")] = None,
+    announce: Annotated[
+        list[str] | None,
+        typer.Option(help="multiaddress to give to others, behind a forwarded port"),
+    ] = None,
+    peers: Annotated[
+        list[str] | None,
+        typer.Option("--peer", help="another bootstrap node of the same network"),
+    ] = None,
+    reset_minutes: Annotated[
+        float,
+        typer.Option(min=0.1, max=MAX_LIMIT, help="reset a relayed connection after this time"),
+    ] = _DEFAULTS.connection_s / 60,
+    reset_gb: Annotated[
+        float,
+        typer.Option(min=0.001, max=MAX_LIMIT, help="or after this much data in one direction"),
+    ] = _DEFAULTS.connection_bytes / 1e9,
+    reservations: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=UNLIMITED - 1,
+            help="how many machines get a reservation within 30 minutes; default: no limit",
+        ),
+    ] = None,
+    verbose: VerboseOpt = False,
+    log_json: LogJsonOpt = False,
+) -> None:
+    """Run a public node that relays for hosts and peers without an open port.
+
+    It serves many runs, and can read none of them. Anyone who knows its address can use it.
+    """
+    configure_logging(verbose, log_json)
+    import platformdirs
+
+    from decentra.host.bootstrap import run_bootstrap_node
+    from decentra.host.interfaces import local_address, wildcard_address
+    from decentra.runtime.event_loop import run_main
+    from decentra.runtime.logs import LogEvents
+    from decentra.runtime.transport.hostnames import listen_multiaddresses
+
+    root = state_dir or platformdirs.user_state_path("decentra") / "bootstrap"
+    addresses = listen or listen_multiaddresses(wildcard_address(local_address()), BOOTSTRAP_PORT)
+    limits = RelayLimits(
+        connection_s=round(60 * reset_minutes),
+        connection_bytes=round(1e9 * reset_gb),
+        num_reservations=reservations or UNLIMITED,
+    )
+    try:
+        run_main(
+            lambda stop: run_bootstrap_node(
+                root,
+                listen=tuple(addresses),
+                announce=tuple(announce or ()),
+                peers=tuple(peers or ()),
+                limits=limits,
+                stop=stop,
+                events=LogEvents(peer="bootstrap"),
+                on_ready=_print_addresses,
+            )
+        )
+    except PortTaken:
+        # Any free port would not do, because all invites name this one.
+        raise PortTaken(
+            f"the node's port is in use ({addresses[0]}), perhaps by 'decentra host'; "
+            "give that host another --bootstrap-port, or this node --listen /ip4/0.0.0.0/tcp/PORT"
+        ) from None
+
+
+def _print_addresses(texts: Sequence[str]) -> None:
+    from decentra.gossip.p2p.address import parse_multiaddr
+
+    addresses = [parse_multiaddr(text) for text in texts]
+    best = min(addresses, key=lambda address: (not address.is_public, ":" in address.host))
+    lines = [*texts, "", "Host a run through this node:", f"  decentra host my-run --via {best}"]
+    print("\n".join(lines), flush=True)
+    if not best.is_public:
+        print_note(
+            f"{best.host} is no public address. If this machine has one, start the node with "
+            f"--announce /dns/YOUR_PUBLIC_NAME/tcp/{best.port}"
+        )

@@ -1,0 +1,249 @@
+"""`decentra host`: serves a run, and prints the invites."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+from urllib.parse import urlsplit
+
+import typer
+
+from decentra.cli.app import JsonOpt, LogJsonOpt, RunDirArg, VerboseOpt, app, configure_logging
+from decentra.cli.organising.invite import TrustedOpt, UsesOpt
+from decentra.cli.output import how_to_join, print_json, print_note
+from decentra.runtime import activity
+from decentra.runtime.system import shell_command
+
+if TYPE_CHECKING:
+    from decentra.config import Manifest
+    from decentra.host.app import HostAddresses
+
+BOOTSTRAP_PORT = 7410
+SERVICE_PORT = 7411
+MAX_PORT = 65535
+
+
+@app.command()
+def host(
+    run_dir: RunDirArg,
+    address: Annotated[
+        str | None,
+        typer.Option(
+            help="public name or address of this machine, with :PORT if a tunnel changes the "
+            "service's port; default: the router's address, or else the local one"
+        ),
+    ] = None,
+    via: Annotated[
+        str | None,
+        typer.Option(
+            metavar="ADDRESS",
+            help="need no open port: let this node relay; 'decentra bootstrap' prints its address",
+        ),
+    ] = None,
+    no_upnp: Annotated[
+        bool,
+        typer.Option(
+            "--no-upnp",
+            envvar="DECENTRA_NO_UPNP",
+            help="do not ask the router to open ports",
+        ),
+    ] = False,
+    bootstrap_port: Annotated[
+        int,
+        typer.Option(min=0, max=MAX_PORT, help="port of the bootstrap node; 0: any"),
+    ] = BOOTSTRAP_PORT,
+    service_port: Annotated[
+        int,
+        typer.Option(min=0, max=MAX_PORT, help="port of the averaging service; 0: any"),
+    ] = SERVICE_PORT,
+    page_port: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            max=MAX_PORT,
+            help="port of the web page; 0: any; default: 7412, or any if that is in use",
+        ),
+    ] = None,
+    listen: Annotated[
+        str | None,
+        typer.Option(help="IP address of this machine to listen on; default: all"),
+    ] = None,
+    invite: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAMES",
+            help="print an invite for each of these peers: anna,ben; with epochs, await them",
+        ),
+    ] = None,
+    uses: UsesOpt = 1,
+    trusted: TrustedOpt = False,
+    take_over: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FOLDER",
+            help="replace the run's host, and continue from this state directory of a peer; "
+            "RUN_DIR needs only run.key",
+        ),
+    ] = None,
+    as_json: JsonOpt = False,
+    verbose: VerboseOpt = False,
+    log_json: LogJsonOpt = False,
+) -> None:
+    """Serve a run, and print invites for the other peers.
+
+    One process runs the bootstrap node, the averaging service, a storage peer and a web page.
+    """
+    from decentra.config import RunKind
+    from decentra.gossip.p2p.address import parse_node_address
+    from decentra.host.app import HostOptions, run_host
+    from decentra.host.endpoint import choose_address
+    from decentra.host.interfaces import wildcard_address
+    from decentra.host.invites import Guests, parse_names
+    from decentra.host.screen import HostScreen
+    from decentra.runs.run_dir import RunDir
+    from decentra.runtime.event_loop import run_main
+    from decentra.runtime.logs import LogEvents
+    from decentra.runtime.transport.hostnames import normalise_host
+
+    screen = HostScreen(shell_command("decentra", "pull", run_dir, "my-model"), run_dir)
+    if verbose or log_json:
+        configure_logging(verbose, log_json)
+    else:
+        screen.install()
+
+    run = RunDir(run_dir)
+    choice = choose_address(address, listen, allows_upnp=not no_upnp)
+    options = HostOptions(
+        address=choice,
+        listen_host=normalise_host(listen or wildcard_address(choice.host)),
+        bootstrap_port=bootstrap_port,
+        service_port=service_port,
+        guests=Guests(parse_names(invite), uses, trusted),
+        page_port=page_port,
+        relay=None if via is None else str(parse_node_address(via)),
+    )
+    if take_over is not None:
+        with activity.announce("copying the peer's state"):
+            from decentra.host.take_over import take_over as prepare_take_over
+
+            prepare_take_over(run, take_over)
+    manifest = run.manifest()
+    has_custom_loops = manifest.kind is RunKind.CUSTOM
+
+    starting = ExitStack()
+
+    def announce(addresses: HostAddresses) -> None:
+        starting.close()
+        if as_json:
+            _print_as_json(addresses, manifest)
+        else:
+            _print_network(addresses, manifest, options.listen_host)
+            _print_as_text(addresses, run_dir, uses, has_custom_loops=has_custom_loops)
+            screen.keep_visible(_reminder(addresses, has_custom_loops=has_custom_loops))
+
+    events = LogEvents(peer="host")
+    with starting:
+        if not log_json:
+            starting.enter_context(activity.announce("starting the host"))
+        reason = run_main(
+            lambda stop: run_host(run, options, stop=stop, events=events, on_ready=announce)
+        )
+    print_note(f"host ended: {reason}")
+
+
+def _print_as_json(addresses: HostAddresses, manifest: Manifest) -> None:
+    from decentra.devices.forecast import forecast_resources
+
+    endpoint = addresses.endpoint
+    invites = {name: invite.encode() for name, invite in addresses.invites.items()}
+    print_json(
+        {
+            "ok": True,
+            "invite": next(iter(invites.values()), None),
+            "invites": {name: invite for name, invite in invites.items() if name},
+            "bootstrap": list(addresses.bootstrap),
+            "services": list(endpoint.services),
+            "forwarded_ports": list(endpoint.forwarded_ports),
+            "router": endpoint.notice,
+            "warning": endpoint.warning,
+            "waits_for": addresses.waits_for,
+            "roster_warnings": list(addresses.roster_warnings),
+            "host_up_bytes_per_round": forecast_resources(manifest)["host_up_bytes_per_round"],
+            "page": addresses.page_url,
+            "organiser_page": addresses.organiser_page_url,
+        }
+    )
+
+
+def _print_network(addresses: HostAddresses, manifest: Manifest, listen_host: str) -> None:
+    from decentra.cli.needs import describe_host_uplink
+
+    endpoint = addresses.endpoint
+    lines = [
+        f"bootstrap {', '.join(addresses.bootstrap)}",
+        f"averaging service {', '.join(endpoint.services)}",
+        f"the host's uplink: {describe_host_uplink(manifest)}",
+    ]
+    if addresses.organiser_page_url:
+        lines.append(f"a page with the invite, for you alone: {addresses.organiser_page_url}")
+    if addresses.page_url:
+        lines += _explain_page_port(addresses.page_url, listen_host)
+    print("\n" + "\n".join(lines), flush=True)
+
+
+def _explain_page_port(page_url: str, listen_host: str) -> list[str]:
+    """Returns a line for a page whose address may be that of a router or a tunnel, or none."""
+    from decentra.host.interfaces import is_own_address
+    from decentra.runtime.transport.hostnames import LOOPBACK, join_address
+
+    url = urlsplit(page_url)
+    if url.port is None or is_own_address(str(url.hostname)):
+        return []
+    local_host = LOOPBACK if listen_host in ("0.0.0.0", "::") else listen_host
+    local_url = url._replace(netloc=join_address(local_host, url.port)).geturl()
+    return [f"if port {url.port} is not forwarded, this machine has the page at {local_url}"]
+
+
+def _reminder(addresses: HostAddresses, *, has_custom_loops: bool) -> str:
+    """Returns what stays on the screen: the invites and the address of the page."""
+    paragraphs = []
+    for name, invite in addresses.invites.items():
+        command = how_to_join(invite.encode(), has_custom_loops=has_custom_loops)
+        paragraphs.append(f"for {name}:\n{command}" if name else command)
+    if addresses.page_url:
+        paragraphs.append(f"see the run in a browser: {addresses.page_url}")
+    return "\n\n".join(paragraphs)
+
+
+def _print_as_text(
+    addresses: HostAddresses,
+    run_dir: Path,
+    uses: int,
+    *,
+    has_custom_loops: bool,
+) -> None:
+    endpoint = addresses.endpoint
+    paragraphs = []
+    if endpoint.notice or endpoint.warning:
+        paragraphs.append(f"{endpoint.notice} {endpoint.warning}".strip())
+    if addresses.end_reason is not None:
+        resume_command = shell_command("decentra", "resume", run_dir)
+        paragraphs.append(
+            f"The run is over ({addresses.end_reason}), and the host only serves its model.\n"
+            f"To continue it, run {resume_command}; peers then join with the same invite."
+        )
+    elif not addresses.invites:
+        paragraphs.append("run.key is not here: make invites where it is, with 'decentra invite'")
+    else:
+        invite_command = shell_command("decentra", "invite", run_dir, "NAME")
+        advice = "An invite admits one peer."
+        if uses > 1:
+            advice = f"Anyone who has this invite can take all its {uses} places."
+        paragraphs.append(f"{advice} To invite another peer: {invite_command}")
+    if addresses.waits_for:
+        paragraphs.append(addresses.waits_for)
+    paragraphs += [f"Warning: {warning}" for warning in addresses.roster_warnings]
+    paragraphs.append(_reminder(addresses, has_custom_loops=has_custom_loops))
+    # One write, so that no log line comes in between.
+    print("\n" + "\n\n".join(paragraphs) + "\n", flush=True)

@@ -1,0 +1,259 @@
+"""`decentra init`: creates a run, and prints the resources that it will need."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import typer
+
+from decentra.cli.app import (
+    ColumnsOpt,
+    JsonOpt,
+    SftOpt,
+    app,
+    disable_progress_bars,
+    parse_columns,
+    parse_sft_arguments,
+)
+from decentra.cli.output import print_json, print_note
+from decentra.errors import ConfigError
+from decentra.runtime import activity
+from decentra.runtime.system import shell_command
+
+if TYPE_CHECKING:
+    from decentra.config import Manifest
+
+
+@app.command()
+@activity.announce("creating the run")
+def init(
+    run_dir: Annotated[Path, typer.Argument(metavar="RUN_DIR", help="a new folder for the run")],
+    model: Annotated[
+        str | None,
+        typer.Option(
+            help="a pretrained model to fine-tune, or a LoRA adapter to go on from: a folder, "
+            "or a name on the Hugging Face Hub. Without one, the run trains from scratch"
+        ),
+    ] = None,
+    epochs: Annotated[
+        float | None,
+        typer.Option(
+            help="the budget: passes of each peer over its own rows. Default: 3 with --model, "
+            "else 1000 rounds; --set stop.rounds=N or stop.tokens=N gives other budgets"
+        ),
+    ] = None,
+    rounds: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            help="with epochs, the slices that they are cut into; default: 80 for an "
+            "adapter, and else 20",
+        ),
+    ] = None,
+    patience: Annotated[
+        float | None,
+        typer.Option(
+            help="with epochs: go on without a peer that is disconnected for this many seconds, "
+            "if most are present; default: wait until you excuse it"
+        ),
+    ] = None,
+    peers: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            help="how many peers you expect. The run waits for them at its start "
+            "(with epochs: the invited names, or 2), and "
+            "a mixture's experts are split between them (default: 4); "
+            "from scratch, this chooses the batch size",
+        ),
+    ] = None,
+    num_experts: Annotated[
+        int | None,
+        typer.Option(min=1, help="experts per peer, to make their shares overlap"),
+    ] = None,
+    full: Annotated[
+        bool,
+        typer.Option("--full", help="fine-tune full weights instead of LoRA adapters"),
+    ] = False,
+    lora_rank: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            help="the rank of the adapters; default: 8, or 4 if --upload is slow for a dense "
+            "model; without epochs 16",
+        ),
+    ] = None,
+    lora_targets: Annotated[
+        str | None,
+        typer.Option(
+            help="the layers that get adapters, such as q_proj,v_proj; "
+            "default: all linear layers, or the experts of a mixture"
+        ),
+    ] = None,
+    placement: Annotated[
+        Literal["owned", "movable"] | None,
+        typer.Option(
+            help="whether a peer keeps its experts for good, or others take them over when it "
+            "leaves, which implies --shared; default: owned with --model, else movable"
+        ),
+    ] = None,
+    shared: Annotated[
+        bool | None,
+        typer.Option(
+            "--shared/--no-shared",
+            help="besides their experts, all peers train an adapter on attention; "
+            "with --full, the routers and all dense parameters. Default: on for a new adapter "
+            "with epochs. 'pull --without' needs --no-shared",
+        ),
+    ] = None,
+    sft: SftOpt = None,
+    chat_template: Annotated[
+        Path | None,
+        typer.Option(help="a Jinja file, to replace the model's chat template"),
+    ] = None,
+    config: Annotated[
+        Path | None,
+        typer.Option(
+            help="from scratch: a config.json of transformers; default: a tiny Qwen3-MoE",
+        ),
+    ] = None,
+    tokenizer: Annotated[
+        str | None,
+        typer.Option(
+            help="from scratch: a tokenizer.json, or a model to take the tokenizer from; "
+            "default: bytes are the tokens"
+        ),
+    ] = None,
+    dataset: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="a public data set in Parquet, of which peers read disjoint shards: a name on "
+            "the Hugging Face Hub, or the http(s) URL of a folder or a file; repeatable for files"
+        ),
+    ] = None,
+    dataset_config: Annotated[
+        str | None, typer.Option(help="its configuration; default: its own")
+    ] = None,
+    dataset_split: Annotated[
+        str | None, typer.Option(help="its split; default: train, or all files at a URL")
+    ] = None,
+    columns: ColumnsOpt = None,
+    source: Annotated[
+        Path | None,
+        typer.Option(
+            "--from",
+            help="a run.toml to start from; default: RUN_DIR/run.toml, else the defaults",
+        ),
+    ] = None,
+    settings: Annotated[
+        list[str] | None,
+        typer.Option("--set", help="section.key=value, overrides the file; repeatable"),
+    ] = None,
+    upload: Annotated[
+        str | None,
+        typer.Option(
+            help="the peers' usual uplink; default: 10mbit. "
+            "It decides the rank, or without epochs the codec and the time between rounds"
+        ),
+    ] = None,
+    as_json: JsonOpt = False,
+) -> None:
+    """Create a run: run.toml, run.key (back it up), manifest.json and the initial weights."""
+    with activity.step(activity.LOADING_LIBRARIES):
+        from decentra.config import merge_settings, parse_settings
+        from decentra.runs.creating.recipe import Lora, Sharing, create_run
+    disable_progress_bars()
+
+    overrides = parse_settings(settings or ())
+    options = _dataset_settings(dataset, dataset_config, dataset_split, columns, model is not None)
+    if upload is not None:
+        options["rounds"] = {"up": upload}
+    stop = {"epochs": epochs, "patience_s": patience}
+    options["stop"] = {key: value for key, value in stop.items() if value is not None}
+    lora = None
+    if lora_rank is not None or lora_targets is not None:
+        targets = [] if lora_targets is None else lora_targets.split(",")
+        lora = Lora(lora_rank, tuple(target.strip() for target in targets))
+    manifest = create_run(
+        run_dir,
+        model,
+        is_full=full,
+        lora=lora,
+        sharing=Sharing(peers, num_experts, shared, placement),
+        rounds=rounds,
+        config_file=config,
+        tokenizer=tokenizer,
+        chat_template=None if chat_template is None else _read_chat_template(chat_template),
+        rules=source,
+        arguments=parse_sft_arguments(sft),
+        settings=merge_settings(options, overrides),
+    )
+    if as_json:
+        print_json(_to_json(run_dir, manifest))
+    else:
+        _print_summary(run_dir, manifest, model)
+
+
+def _dataset_settings(
+    names: list[str] | None,
+    config: str | None,
+    split: str | None,
+    columns: str | None,
+    is_finetuning: bool,
+) -> dict[str, Any]:
+    from decentra.runs.creating.dataset_listing import list_dataset
+
+    if not names:
+        if config or split:
+            raise ConfigError("init: --dataset-config and --dataset-split need --dataset")
+        if columns:
+            raise ConfigError(
+                "init: --columns needs --dataset; for your own data, give it to 'join'"
+            )
+        return {}
+    dataset = list_dataset(
+        names, config, split, parse_columns(columns), needs_text=not is_finetuning
+    )
+    return {"dataset": dataset.model_dump(mode="json")}
+
+
+def _read_chat_template(path: Path) -> str:
+    try:
+        return path.read_text("utf-8-sig")
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"--chat-template {path}: {error}") from None
+
+
+def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
+    from decentra.devices.forecast import forecast_resources
+
+    size = manifest.model.size
+    return {
+        "ok": True,
+        "run": manifest.run_id(),
+        "dir": str(run_dir),
+        "num_parameters": size.trainable_dense + size.trainable_experts,
+        "num_experts": manifest.model.num_experts,
+        "experts_per_peer": manifest.experts_per_peer,
+        **forecast_resources(manifest),
+    }
+
+
+def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None:
+    from decentra.cli.needs import describe_budget, describe_fit, describe_model
+    from decentra.devices.forecast import lr_warning
+    from decentra.runs.run_dir import RunDir
+
+    print(f"run {manifest.run_id()[:12]} '{manifest.name}' in {run_dir}")
+    print(describe_model(manifest, model))
+    if manifest.dataset is not None:
+        print(f"data set {manifest.dataset.describe()}")
+    print(f"budget: {describe_budget(manifest)}")
+    print(f"this machine {describe_fit(manifest)}")
+    warning = lr_warning(manifest)
+    if warning:
+        print_note(warning)
+    print(f"back up {RunDir(run_dir).run_key_file} and keep it secret")
+    print(f"memory, disk and traffic: {shell_command('decentra', 'show', run_dir)}")
+    print(f"next: {shell_command('decentra', 'host', run_dir)}")

@@ -1,0 +1,1 @@
+"""Real swarms on one machine: `decentra demo`, and those of `decentra doctor --train`."""

@@ -1,0 +1,217 @@
+"""Fine-tunes two tiny models in real swarms on this machine, for `decentra doctor --train`.
+
+The peers are `decentra join`, with TRL's loss, checkpointing and an adapter on 4-bit weights. A
+dense model and a mixture hold those weights in different code, so both are tried.
+
+One peer trains on the user's device and one on the CPU, which is the reference. Both end with the
+run's weights, so they must measure the same loss on the same text.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import platform
+import shutil
+import tempfile
+import time
+from collections.abc import Mapping
+from functools import partial
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from decentra.config import Manifest, parse_settings
+from decentra.data.domains import write_domain
+from decentra.demo.child_command import HOST_OPTIONS, PEER_OPTIONS, ChildCommand
+from decentra.demo.mixture_speed import time_mixture
+from decentra.devices.plan import DevicePlan, PlanRequest
+from decentra.devices.survey import plan_here
+from decentra.doctor.accelerators import check_accelerators
+from decentra.doctor.finding import Finding, Level
+from decentra.hub import sanitiser
+from decentra.models.building import read_tensor
+from decentra.models.checkpoints import write_model
+from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
+from decentra.models.scratch import build_model
+from decentra.runs.cache import run_state_dir
+from decentra.runs.creating.initial_model import new_model
+from decentra.runs.creating.recipe import Sharing, create_run
+from decentra.runs.loading import DTYPES, own_device
+from decentra.runtime import activity
+from decentra.storage.files import Folder
+
+_SHAPE = {
+    "num_hidden_layers": 2,
+    "hidden_size": 64,
+    "intermediate_size": 128,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+}
+_EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 64}
+MODELS = {
+    "dense": {"model_type": "llama", **_SHAPE},
+    "mixture": {"model_type": "qwen3_moe", **_SHAPE, **_EXPERTS},
+}
+BITS = 4
+SETTINGS = (
+    'name="doctor"',
+    "sft.max_length=64",
+    "sft.warmup_steps=1",
+    "sft.learning_rate=0.003",
+    "rounds.up=1gbit",
+    "stop.epochs=1",  # so that both peers make the same steps, however slowly the device starts
+)
+TEXT_BYTES = 20_000
+LIBRARIES = ("decentra", "torch", "transformers")
+START_TIMEOUT_S = 120.0
+TRAINING_TIMEOUT_S = 600.0
+POLL_S = 0.2
+MAX_LOSS_DIFFERENCE = 0.02  # relative; an accelerator computes in 16 bits
+NUM_LOG_LINES = 25
+_FIX = "please report this; until it is fixed, 'join --device cpu' may work"
+
+
+async def check_training(device: str) -> list[Finding]:
+    """Returns the findings of a short training. They name no user, address or invite.
+
+    Args:
+        device: As for `decentra join --device`.
+
+    Raises:
+        ConfigError: The machine lacks the device, or the memory for even this model.
+    """
+    findings = [_describe_software(), check_accelerators()]
+    for name, values in MODELS.items():
+        with tempfile.TemporaryDirectory(prefix="decentra-doctor-") as folder:
+            root = Path(folder)
+            with activity.step("creating the run"):
+                manifest = await asyncio.to_thread(_create_run, root, values)
+            plan = plan_here(manifest, PlanRequest(device=device, bits=BITS, is_checkpointed=True))
+            findings.append(Finding(name, Level.OK, "; ".join(plan.reasons)))
+            try:
+                findings += await _run_swarm(root, device)
+            finally:  # the peers have cached the base model there
+                shutil.rmtree(run_state_dir(manifest.run_id()), ignore_errors=True)
+    if all(finding.level is not Level.FAIL for finding in findings):
+        with activity.step("timing a mixture"):
+            findings.append(_time_mixture(plan))
+    return findings
+
+
+def _create_run(root: Path, values: Mapping[str, Any]) -> Manifest:
+    """Saves a model with random weights, and creates a run that trains an adapter on it."""
+    initial = new_model(values, tokenizer_source=None, chat_template=PLAIN_TEMPLATE)
+    base = root / "base"
+    files = {name: data for name, data in initial.files.items() if isinstance(data, bytes)}
+    sanitiser.write(base, files)
+    model = build_model(initial.config, seed=0)
+    write_model(base, initial.config, partial(read_tensor, model))
+    settings = parse_settings(SETTINGS)
+    return create_run(root / "run", str(base), sharing=Sharing(num_peers=2), settings=settings)
+
+
+def _time_mixture(plan: DevicePlan) -> Finding:
+    try:
+        return time_mixture(own_device(plan), DTYPES[plan.precision])
+    except RuntimeError as error:
+        return Finding("experts", Level.WARN, f"a mixture could not be timed: {error!s:.300}", _FIX)
+
+
+def _describe_software() -> Finding:
+    parts = [f"{name} {version(name)}" for name in LIBRARIES]
+    if torch.version.cuda:
+        parts.append(f"CUDA {torch.version.cuda}")
+    if torch.version.hip:
+        parts.append(f"ROCm {torch.version.hip}")
+    parts += [f"Python {platform.python_version()}", platform.platform()]
+    return Finding("software", Level.OK, ", ".join(parts))
+
+
+async def _run_swarm(root: Path, device: str) -> list[Finding]:
+    start_s = time.monotonic()
+    host_arguments = ["host", root / "run", "--uses", "2", *HOST_OPTIONS.split()]
+    host = ChildCommand("host", host_arguments, root)
+    tested = _make_peer(root, "tested", device)
+    reference = _make_peer(root, "reference", "cpu")
+    try:
+        with activity.step("starting the host"):
+            await host.start(prints_secrets=True)
+            invite = (await host.read_json(START_TIMEOUT_S)).get("invite")
+        if not invite:
+            return [_describe_failure(host)]
+        Folder(root).replace("invite", invite.encode())
+        with activity.step("training two peers"):
+            await tested.start()
+            await reference.start()
+            failed = await _wait_for_end(host, [tested, reference])
+    finally:
+        shutdowns = [process.shut_down() for process in (host, tested, reference)]
+        await asyncio.gather(*shutdowns, return_exceptions=True)
+    if failed is not None:
+        return [_describe_failure(failed)]
+    return compare_peers(tested.last_json(), reference.last_json(), time.monotonic() - start_s)
+
+
+def _make_peer(root: Path, name: str, device: str) -> ChildCommand:
+    arguments = ["join", root / "invite", *PEER_OPTIONS.split(), "--min-peers", "2"]
+    arguments += ["--name", name, "--dir", root / name, "--device", device]
+    arguments += ["--bits", str(BITS), "--sft", "activation_checkpointing=true"]
+    arguments += ["--data", write_domain("prose", root, slice(TEXT_BYTES))]
+    return ChildCommand(name, arguments, root)
+
+
+async def _wait_for_end(host: ChildCommand, peers: list[ChildCommand]) -> ChildCommand | None:
+    """Returns the process that failed or took too long, if any."""
+    deadline_s = time.monotonic() + TRAINING_TIMEOUT_S
+    while True:
+        failed = [process for process in (*peers, host) if process.exit_code]
+        if failed:
+            return failed[0]
+        running = [peer for peer in peers if peer.exit_code is None]
+        if not running:
+            return None
+        if time.monotonic() > deadline_s:
+            return running[0]
+        await asyncio.sleep(POLL_S)
+
+
+def _describe_failure(process: ChildCommand) -> Finding:
+    log = process.log_tail(NUM_LOG_LINES).replace(str(Path.home()), "~")
+    detail = f"process '{process.name}' failed or took too long. The end of its log:\n{log}"
+    return Finding("training", Level.FAIL, detail, _FIX)
+
+
+def compare_peers(
+    tested: dict[str, Any], reference: dict[str, Any], duration_s: float
+) -> list[Finding]:
+    """Judges the output of `join --json` on a device by that of a peer on the CPU."""
+    initial_loss = tested["initial_held_out_loss"]
+    loss = tested["held_out_loss"]
+    reference_loss = reference["held_out_loss"]
+    has_equal_weights = tested["weights"] == reference["weights"]
+    return [
+        _judge(
+            "training",
+            tested["num_steps"] > 0 and loss < initial_loss,
+            f"{tested['num_steps']} steps, {duration_s:.0f} s in all; "
+            f"the held-out loss went from {initial_loss:.3f} to {loss:.3f}",
+        ),
+        _judge(
+            "weights",
+            has_equal_weights,
+            f"{'equal to' if has_equal_weights else 'NOT equal to'} those of a peer on the CPU",
+        ),
+        _judge(
+            "arithmetic",
+            abs(loss - reference_loss) <= MAX_LOSS_DIFFERENCE * reference_loss,
+            f"the final loss is {loss:.4f} on the device and {reference_loss:.4f} on the CPU",
+        ),
+    ]
+
+
+def _judge(check: str, is_right: bool, detail: str) -> Finding:
+    if is_right:
+        return Finding(check, Level.OK, detail)
+    return Finding(check, Level.FAIL, detail, _FIX)

@@ -1,0 +1,111 @@
+"""Finds how much memory this process may use. It does not import torch."""
+
+from __future__ import annotations
+
+import resource
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from decentra.config import Manifest
+from decentra.errors import ConfigError
+from decentra.runtime.units import format_gib
+from decentra.storage.files import check_free_disk
+
+CGROUP_ROOT = Path("/sys/fs/cgroup")
+OWN_CGROUPS_FILE = Path("/proc/self/cgroup")
+
+
+def check_resources(manifest: Manifest, folder: Path, disk_bytes: int, memory_bytes: int) -> None:
+    """Compares the least that a run needs with what this machine has, before the run is fetched.
+
+    Args:
+        manifest: The run.
+        folder: Where its files go.
+        disk_bytes: What will be written there.
+        memory_bytes: What will be in memory at one time.
+
+    Raises:
+        ConfigError: The disk or the memory is too small.
+    """
+    run = f"run '{manifest.name}'"
+    check_free_disk(folder, disk_bytes, run)
+    free_bytes = free_memory_bytes()
+    if memory_bytes > free_bytes:
+        raise ConfigError(
+            f"{run} needs {format_gib(memory_bytes)} of memory or more, "
+            f"and {format_gib(free_bytes)} are free. "
+            "Close other programs, or take a machine with more memory"
+        )
+
+
+def free_memory_bytes(groups: Path = OWN_CGROUPS_FILE, cgroups: Path = CGROUP_ROOT) -> int:
+    """Returns how much memory this process may use in total, including what it uses now.
+
+    That is the lowest of what the machine, the control groups and the resource limits allow.
+
+    Args:
+        groups: The file that lists this process's control groups.
+        cgroups: Where control groups are mounted.
+    """
+    usage = psutil.Process().memory_info()
+    limits = [usage.rss + psutil.virtual_memory().available]
+    limits += [usage.rss + free_bytes for free_bytes in _free_bytes_in_cgroups(groups, cgroups)]
+
+    data_limit, _ = resource.getrlimit(resource.RLIMIT_DATA)
+    if data_limit != resource.RLIM_INFINITY:
+        limits.append(data_limit * 3 // 4)  # a trainer reserves a quarter and never touches it
+    address_space_limit, _ = resource.getrlimit(resource.RLIMIT_AS)
+    if address_space_limit != resource.RLIM_INFINITY:
+        only_reserved_bytes = usage.vms - usage.rss
+        limits.append(address_space_limit - only_reserved_bytes)
+    return max(0, int(min(limits)))
+
+
+def _free_bytes_in_cgroups(groups: Path, cgroups: Path) -> list[int]:
+    """Returns the free memory of every limited control group that contains this process."""
+    try:
+        lines = groups.read_text().splitlines()
+    except OSError:
+        return []
+
+    free_bytes = []
+    for line in lines:
+        fields = line.split(":", 2)
+        if len(fields) != 3:
+            continue
+        _, controllers, group = fields
+        if controllers == "":  # version 2
+            free_bytes += _free_bytes_up_to(cgroups, group, "memory.max", "memory.current")
+        elif "memory" in controllers.split(","):  # version 1
+            free_bytes += _free_bytes_up_to(
+                cgroups / "memory", group, "memory.limit_in_bytes", "memory.usage_in_bytes"
+            )
+    return free_bytes
+
+
+def _free_bytes_up_to(root: Path, group: str, limit_file: str, usage_file: str) -> list[int]:
+    """Returns the free memory of a control group and of its ancestors, where they have a limit."""
+    free_bytes = []
+    group_dir = root / group.strip("/")
+    for folder in (group_dir, *group_dir.parents):
+        with suppress(OSError, ValueError):  # the limit is "max", or this level is not visible
+            limit_bytes = int((folder / limit_file).read_text())
+            used_bytes = int((folder / usage_file).read_text())
+            free_bytes.append(limit_bytes - used_bytes + _reclaimable_bytes(folder))
+        if folder == root:
+            break
+    return free_bytes
+
+
+def _reclaimable_bytes(group_dir: Path) -> int:
+    """Returns the page cache that a control group counts as used but frees on demand."""
+    with suppress(OSError, ValueError):
+        lines = (group_dir / "memory.stat").read_text().splitlines()
+        sizes = {name: int(value) for name, value in map(str.split, lines)}
+        # In version 1, only the totals include the groups below this one.
+        prefix = "total_" if "total_inactive_file" in sizes else ""
+        # Unlike "file", these leave out shared memory, which cannot be dropped.
+        return sizes.get(f"{prefix}active_file", 0) + sizes.get(f"{prefix}inactive_file", 0)
+    return 0

@@ -1,0 +1,129 @@
+"""Reads the facts of this machine from which `plan` decides."""
+
+from __future__ import annotations
+
+import warnings
+from dataclasses import replace
+
+from decentra.config import Manifest
+from decentra.devices.forecast import default_batch
+from decentra.devices.memory import free_memory_bytes
+from decentra.devices.plan import (
+    DevicePlan,
+    Machine,
+    PlanRequest,
+    choose_accelerators,
+    is_named,
+    plan_device,
+)
+from decentra.errors import ConfigError
+from decentra.runtime import devices, job
+from decentra.runtime.ranks import Ranks
+
+
+def read_machine(device: str = "auto") -> Machine:
+    """Returns this machine's facts. Call it after the sidecar is forked.
+
+    Args:
+        device: The value of `--device`. Reading an accelerator takes memory on it, so only those
+            that it names are read. If it names none, all are, so that the error can list them.
+    """
+    if device == "cpu":
+        return Machine(free_memory_bytes())
+    visible = devices.visible_devices()
+    named = [each for each in visible if is_named(each, device)]
+    accelerators = []
+    for each in named or visible:
+        try:
+            accelerators.append(devices.read_accelerator(each))
+        except RuntimeError as error:
+            warnings.warn(f"{each} cannot be used: {str(error)[:300]}", stacklevel=2)
+    return Machine(free_memory_bytes(), tuple(accelerators), devices.describe_visibility())
+
+
+def plan_here(manifest: Manifest, request: PlanRequest) -> DevicePlan:
+    """Returns the plan for a run on this machine, as it is now.
+
+    Raises:
+        ConfigError: The machine lacks the requested device, or the run does not fit.
+    """
+    return plan_device(read_machine(request.device), manifest, request)
+
+
+def choose_ranks(device: str, num_ranks: int | None) -> tuple[int, dict[str, str]]:
+    """Returns how many ranks to start on this machine, and the variables that hide other devices.
+
+    Args:
+        device: The value of `--device`.
+        num_ranks: The user's choice; default: one for each accelerator that is worth using.
+
+    Raises:
+        ConfigError: The machine lacks the requested device, or has too few.
+    """
+    request = PlanRequest(device=device, num_ranks=num_ranks)
+    chosen = [each.device for each in choose_accelerators(read_machine(device), request)]
+    if not chosen:
+        return num_ranks or 1, {}
+    _check_device_for_each(num_ranks or len(chosen), chosen)
+    if chosen == devices.visible_devices():
+        return len(chosen), {}
+    return len(chosen), devices.narrowed_visibility(chosen)
+
+
+def plan_job(manifest: Manifest, request: PlanRequest) -> DevicePlan:
+    """Returns the plan for a rank of torchrun, with its own device only. All ranks call it.
+
+    Each reads its own device, and all plan for the weakest one. So they get the same plan.
+
+    Raises:
+        ConfigError: A node has fewer devices than ranks, or the run does not fit.
+    """
+    ranks = job.connect(request.device)
+    machine = read_machine(_device_of_rank(request.device))
+    own = machine.accelerators[0] if machine.accelerators else None
+    facts = [machine.free_bytes, own.free_bytes if own else 0, bool(own and own.has_bf16)]
+    host_bytes, device_bytes, has_bf16 = ranks.minimum(facts)
+    machine = replace(machine, free_bytes=host_bytes)
+    if own is not None:
+        weakest = replace(own, free_bytes=device_bytes, has_bf16=bool(has_bf16))
+        machine = replace(machine, accelerators=(weakest,))
+    return plan_device(machine, manifest, _hardest_request(manifest, request, ranks))
+
+
+def _hardest_request(manifest: Manifest, own: PlanRequest, ranks: Ranks) -> PlanRequest:
+    """Returns one request for all ranks.
+
+    Only rank 0 has the state folder, which knows the share, and a variable may be set on one node.
+    Ranks with different numbers of micro-batches would wait for each other forever.
+    """
+    _, length = default_batch(manifest)
+    num_experts = manifest.experts_per_peer if own.num_experts is None else own.num_experts
+    demands = [num_experts, own.length or length, job.num_local_ranks(), own.fallback or 0]
+    num_experts, length, num_local_ranks, fallback = ranks.maximum(demands)
+    return replace(
+        own,
+        num_experts=num_experts,
+        length=length,
+        num_ranks=ranks.num_ranks,
+        num_local_ranks=num_local_ranks,
+        fallback=fallback or None,
+    )
+
+
+def _device_of_rank(name: str) -> str:
+    """Returns this rank's accelerator among those that `--device` names, or else that name."""
+    if name == "cpu":
+        return name
+    named = [device for device in devices.visible_devices() if is_named(device, name)]
+    if not named:
+        return name
+    _check_device_for_each(job.num_local_ranks(), named)
+    return named[job.local_rank() % len(named)]
+
+
+def _check_device_for_each(num_ranks: int, usable: list[str]) -> None:
+    if len(usable) < num_ranks:
+        raise ConfigError(
+            f"{num_ranks} ranks on this machine need a device each, "
+            f"but they can use only {', '.join(usable)}: start fewer, or take --device cpu"
+        )

@@ -1,0 +1,38 @@
+"""Checks this machine's accelerators."""
+
+from __future__ import annotations
+
+import shutil
+
+import torch
+
+from decentra.devices.plan import (
+    describe_accelerator,
+    precision_of,
+)
+from decentra.devices.survey import read_machine
+from decentra.doctor.finding import Finding, Level
+from decentra.runtime import triton
+
+_DRIVER_TOOLS = ("nvidia-smi", "rocm-smi")  # a machine that has one probably has a GPU
+
+
+def check_accelerators() -> Finding:
+    """Lists the accelerators, and warns of a GPU driver of which torch can make no use."""
+    machine = read_machine()
+    granted = f", with {machine.visibility}" if machine.visibility else ""
+    if machine.accelerators:
+        names = ", ".join(map(describe_accelerator, machine.accelerators))
+        precision = precision_of(machine.accelerators)
+        detail = f"{names} in {precision}{granted}"
+        if not triton.is_triton_hidden():
+            return Finding("device", Level.OK, detail)
+        detail += f"; Triton is off, since it needs {' and '.join(triton.missing_build_tools())}"
+        fix = "training may be faster with Triton; on Ubuntu: sudo apt install gcc python3-dev"
+        return Finding("device", Level.WARN, detail, fix)
+
+    detail = f"torch {torch.__version__} sees no accelerator{granted}, so the CPU trains"
+    if machine.visibility or not any(shutil.which(tool) for tool in _DRIVER_TOOLS):
+        return Finding("device", Level.OK, detail)
+    fix = "this machine has a GPU driver: install the build of torch for it, from pytorch.org"
+    return Finding("device", Level.WARN, detail, fix)

@@ -1,0 +1,93 @@
+"""Decides which checks apply, and runs them in order."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from decentra.config import Manifest, RunKind
+from decentra.doctor import machine, network
+from decentra.doctor.finding import Finding, Level
+from decentra.doctor.own_host import OwnHost, check_reach, explain_silence
+from decentra.errors import ConfigError
+from decentra.protocol.auth.invite import Invite
+
+HOST_PORTS = (7410, 7411)  # the default ports of the bootstrap node and the averaging service
+
+
+async def examine(
+    state_dir: Path, invite: Invite | None, own_host: OwnHost | None = None
+) -> list[Finding]:
+    """Runs all checks. This takes a few seconds, and about two minutes at most.
+
+    Args:
+        state_dir: Where the peer keeps its state. It need not exist.
+        invite: The run that this machine wants to join. With None it is checked as a host.
+        own_host: The run's host, if it belongs on this machine.
+    """
+    findings = await asyncio.to_thread(machine.check_disk, state_dir)
+    findings += machine.check_keys(state_dir)
+    findings.append(machine.check_memory())
+    findings.append(await asyncio.to_thread(_check_accelerators))
+    if invite is None:
+        findings += await asyncio.to_thread(machine.check_ports, HOST_PORTS)
+
+    async with network.probe_node() as (node, node_finding):
+        findings.append(node_finding)
+        if invite is None:
+            return findings
+        node_findings = await network.check_nodes(invite, node)
+
+    service_findings, manifest = await network.check_service(invite)
+    if manifest is not None:
+        findings += network.beside_working_service(node_findings) + service_findings
+        if own_host is not None:
+            findings.append(await check_reach(own_host, invite))
+        return findings + await asyncio.to_thread(_check_run, manifest)
+
+    token, service = service_findings
+    if service.level is not Level.UNREACHABLE:
+        return [*findings, *node_findings, token, service]
+    if own_host is not None:
+        return [*findings, token, explain_silence(own_host)]
+    service = network.explain_silent_service(service, node_findings)
+    return [*findings, *node_findings, token, service]
+
+
+def _check_run(manifest: Manifest) -> list[Finding]:
+    from decentra.devices.forecast import lr_warning
+
+    findings = []
+    if manifest.kind is not RunKind.CUSTOM:
+        findings.append(_check_memory_for_run(manifest))
+    warning = lr_warning(manifest)
+    if warning:
+        fix = "ask the organiser for a run with a lower learning_rate"
+        findings.append(Finding("learning rate", Level.WARN, warning, fix))
+    return findings
+
+
+def _check_memory_for_run(manifest: Manifest) -> Finding:
+    from decentra.devices.plan import PlanRequest
+    from decentra.devices.survey import plan_here
+
+    check = "memory for this run"
+    try:
+        plan = plan_here(manifest, PlanRequest())
+    except ConfigError as error:
+        # Rows may be shorter than the run allows, and a peer may take fewer experts.
+        fix = "'decentra join' plans again, for your rows and options"
+        try:
+            plan_here(manifest, PlanRequest(num_experts=1, length=1))
+        except ConfigError:
+            return Finding(check, Level.FAIL, str(error), "take a machine with more memory")
+        return Finding(check, Level.WARN, str(error), fix)
+    return Finding(check, Level.OK, "; ".join(plan.reasons))
+
+
+def _check_accelerators() -> Finding:
+    try:
+        from decentra.doctor.accelerators import check_accelerators
+    except (ImportError, OSError) as error:
+        return Finding("device", Level.FAIL, f"torch does not load: {error}", "install it again")
+    return check_accelerators()

@@ -1,0 +1,292 @@
+"""Checks the p2p daemon, the bootstrap nodes and the averaging service, without joining the run.
+
+Every check reports problems as findings instead of raising, and every wait has a deadline.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from decentra.doctor.finding import Finding, Level, failure
+from decentra.errors import ConfigError, DecentraError, Refused, Unreachable
+from decentra.protocol.addresses import is_relayed
+from decentra.protocol.auth.invite import Invite
+from decentra.runtime.system import DiscardedEvents
+from decentra.runtime.transport.reach import Scope, describe_limit, widest_scope
+
+if TYPE_CHECKING:
+    from decentra.config import Manifest
+    from decentra.gossip.p2p.node import GossipNode
+    from decentra.protocol.auth.credentials import TrustChain
+
+MAX_CLOCK_SKEW_S = 3.0  # beyond this, DHT nodes refuse this peer's records
+CONNECT_TIMEOUT_S = 5.0
+HANDSHAKE_TIMEOUT_S = 10.0
+NODE_START_TIMEOUT_S = 60.0
+DAY_S = 86_400
+
+_HIVEMIND = "'hivemind>=1.1.12,<1.2'"
+_ASK_FOR_INVITE = "ask the organiser for a new invite"
+_ASK_ABOUT_HOST = (
+    "ask the organiser whether 'decentra host' runs and its port is open; try another network"
+)
+_ASK_ABOUT_PORT = "ask the organiser whether that port leads to the bootstrap node"
+_ASK_ABOUT_RELAY = "ask whoever runs the relay whether 'decentra bootstrap' runs there"
+_ASK_ABOUT_RELAYED_HOST = "the relay answers, so the host is down or offline; ask the organiser"
+_DO_NOT_JOIN = (
+    "do not join; this may be another service or another version, "
+    "so ask the organiser over another channel"
+)
+
+
+# ---------------------------------------------------------------- p2p
+
+
+@asynccontextmanager
+async def probe_node() -> AsyncIterator[tuple[GossipNode | None, Finding]]:
+    """Runs a p2p node on loopback, with a temporary identity.
+
+    Yields:
+        The node, or None if it does not start, and a finding that says which.
+    """
+    with tempfile.TemporaryDirectory(prefix="decentra-doctor-") as folder:
+        node = None
+        try:
+            node, duration_s = await _start_node(Path(folder) / "probe.key")
+        except (DecentraError, OSError, ImportError) as error:
+            finding = _explain_start_failure(error)
+        else:
+            detail = f"started in {duration_s:.1f} s, process {node.daemon.pid}"
+            finding = Finding("p2p node", Level.OK, detail)
+        try:
+            yield node, finding
+        finally:
+            if node is not None:
+                await node.close()
+
+
+async def _start_node(key_file: Path) -> tuple[GossipNode, float]:
+    """Returns a node, and the seconds that it took to start."""
+    from decentra.gossip.p2p.node import GossipNode
+    from decentra.protocol.auth.keys import load_or_create_key
+
+    load_or_create_key(key_file)
+    start_s = time.perf_counter()
+    async with asyncio.timeout(NODE_START_TIMEOUT_S):
+        node = await GossipNode.start(
+            key_file, listen=("/ip4/127.0.0.1/tcp/0",), events=DiscardedEvents()
+        )
+    return node, time.perf_counter() - start_s
+
+
+def _explain_start_failure(error: DecentraError | OSError | ImportError) -> Finding:
+    if isinstance(error, TimeoutError):
+        detail = f"did not start within {NODE_START_TIMEOUT_S:g} s"
+        return Finding("p2p node", Level.FAIL, detail, "close other programs and try again")
+    if isinstance(error, ModuleNotFoundError):
+        detail = (
+            "hivemind is not installed: this machine can join and pull through the host, "
+            "but it cannot host a run"
+        )
+        fix = f"pip install {_HIVEMIND}, on Linux or a Mac with Apple silicon; on Windows use WSL2"
+        return Finding("p2p node", Level.WARN, detail, fix)
+    fix = (
+        f"pip install --force-reinstall --no-deps {_HIVEMIND}; "
+        "look for a full /tmp or a security module"
+    )
+    # Even an `Unreachable` is this machine's fault here.
+    return replace(failure("p2p node", error, fix), level=Level.FAIL)
+
+
+async def check_bootstrap(addresses: Sequence[str], node: GossipNode | None) -> list[Finding]:
+    """Checks that the bootstrap nodes accept connections and have the expected peer ids.
+
+    One working node is enough to join. If there is one, unreachable nodes are only warnings.
+
+    Args:
+        addresses: Their multiaddresses.
+        node: A local node. Without one, the peer ids are not checked.
+    """
+    if not addresses:
+        detail = "the invite names no bootstrap node"
+        return [Finding("bootstrap", Level.FAIL, detail, _ASK_FOR_INVITE)]
+    findings = [await _check_bootstrap_node(address, node) for address in addresses]
+    if not any(finding.level is Level.OK for finding in findings):
+        return findings
+    return [_unreachable_as_warning(finding) for finding in findings]
+
+
+def _unreachable_as_warning(finding: Finding) -> Finding:
+    if finding.level is Level.UNREACHABLE:
+        return replace(finding, level=Level.WARN)
+    return finding
+
+
+async def check_nodes(invite: Invite, node: GossipNode | None) -> list[Finding]:
+    """Like `check_bootstrap`, for the nodes of an invite. Its relays are named as such."""
+    findings = []
+    for relay in invite.relays:
+        finding = await _check_bootstrap_node(relay, node)
+        fix = _ASK_ABOUT_RELAY if finding.level is Level.UNREACHABLE else finding.fix
+        findings.append(replace(finding, check="relay", fix=fix))
+    others = [address for address in invite.bootstrap if address not in invite.relays]
+    if others or not invite.relays:
+        findings += await check_bootstrap(others, node)
+    return findings
+
+
+def explain_silent_service(service: Finding, nodes: Sequence[Finding]) -> Finding:
+    """Returns the finding for an unreachable service, with what the relays reveal of the cause."""
+    relays = [finding for finding in nodes if finding.check == "relay"]
+    if any(relay.level is Level.OK for relay in relays):
+        return replace(service, fix=_ASK_ABOUT_RELAYED_HOST)
+    return service
+
+
+def beside_working_service(findings: Sequence[Finding]) -> list[Finding]:
+    """Returns the findings of `check_nodes` for a run whose averaging service answers.
+
+    That one port is enough, and one node may have several addresses. So a silent bootstrap node is
+    no problem. A silent relay gets a warning.
+    """
+    others = [finding for finding in findings if finding.fix != _ASK_ABOUT_HOST]
+    others = [_unreachable_as_warning(finding) for finding in others]
+    has_working_node = any(finding.level is Level.OK for finding in others)
+    if has_working_node or len(others) == len(findings):
+        return others
+    detail = "no p2p port answers, and none is needed: all traffic goes through the host's one port"
+    return [*others, Finding("bootstrap", Level.OK, detail)]
+
+
+async def _check_bootstrap_node(multiaddress: str, node: GossipNode | None) -> Finding:
+    from decentra.gossip.p2p.address import parse_multiaddr
+
+    try:
+        address = parse_multiaddr(multiaddress)
+    except ConfigError as error:
+        return failure("bootstrap", error, _ASK_FOR_INVITE)
+
+    start_s = time.perf_counter()
+    try:
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            _, writer = await asyncio.open_connection(address.host, address.port)
+        writer.transport.abort()
+    except TimeoutError:
+        return _unreachable_node(f"{multiaddress} does not answer within {CONNECT_TIMEOUT_S:g} s")
+    except OSError as error:
+        return _unreachable_node(f"{multiaddress}: {error.strerror or error}")
+    latency = f"{1000 * (time.perf_counter() - start_s):.0f} ms"
+    if node is None or address.peer is None:
+        return Finding("bootstrap", Level.OK, f"{address.dial} accepts connections ({latency})")
+
+    try:
+        await node.connect(address.peer, (multiaddress,), HANDSHAKE_TIMEOUT_S)
+    except DecentraError as error:
+        detail = f"{address.dial} is open, but the node of the invite is not behind it: {error}"
+        return Finding("bootstrap", Level.UNREACHABLE, detail, _ASK_ABOUT_PORT)
+    return Finding("bootstrap", Level.OK, f"{address.dial} is {address.peer} ({latency})")
+
+
+def _unreachable_node(detail: str) -> Finding:
+    return Finding("bootstrap", Level.UNREACHABLE, detail, _ASK_ABOUT_HOST)
+
+
+# ---------------------------------------------------------------- averaging service
+
+
+async def check_service(
+    invite: Invite,
+    *,
+    wall_s: float | None = None,
+) -> tuple[list[Finding], Manifest | None]:
+    """Checks the invite's token, the averaging service's certificate, and this machine's clock.
+
+    Args:
+        invite: The run.
+        wall_s: The Unix time to use instead of this machine's clock.
+
+    Returns:
+        The findings, and the run's manifest if the service could be read.
+    """
+    from decentra.averaging.client import AveragingClient
+    from decentra.gossip.service_pipe import ServicePipes
+    from decentra.protocol.auth.credentials import TrustChain
+
+    trust = TrustChain(invite.run_id, invite.run_public)
+    now_s = time.time() if wall_s is None else wall_s
+    findings = [_check_token(invite, trust, now_s)]
+    # The clock has to run on: reaching a host through its relay takes seconds.
+    shift_s = now_s - time.time()
+    client = AveragingClient(
+        invite.services,
+        trust,
+        token=invite.token,
+        pipes=ServicePipes(),
+        wall=lambda: time.time() + shift_s,
+    )
+    try:
+        manifest, channel = await client.describe()
+    except DecentraError as error:
+        fix = _fix_for_service_error(error, invite.services)
+        findings.append(failure("averaging service", error, fix))
+        return findings, None
+    finally:
+        await client.close()
+
+    fingerprint = channel.certificate.tls_fingerprint.hex()[:12]
+    detail = (
+        f"run '{manifest.name}' at {channel.address}; "
+        f"the run key signed its TLS certificate {fingerprint}"
+    )
+    findings.append(Finding("averaging service", Level.OK, detail))
+    findings.append(check_clock(channel.clock_offset_s))
+    return findings, manifest
+
+
+def _fix_for_service_error(error: DecentraError, services: Sequence[str]) -> str:
+    if isinstance(error, Refused):
+        return _ASK_FOR_INVITE
+    if not isinstance(error, Unreachable):
+        return _DO_NOT_JOIN
+    if any(map(is_relayed, services)):
+        return "ask the organiser whether 'decentra host' and its relay both run"
+    if widest_scope(services) in (Scope.LOCAL_NETWORK, Scope.SHARED_NETWORK):
+        return (
+            f"this invite {describe_limit(services)}. If you are there, ask the organiser whether "
+            "'decentra host' runs; if not, ask for an invite with a public address"
+        )
+    return _ASK_ABOUT_HOST
+
+
+def _check_token(invite: Invite, trust: TrustChain, now_s: float) -> Finding:
+    run = f"run {invite.run_id[:12]}"
+    if not invite.token:
+        return Finding("invite", Level.OK, f"{run}, no token: it works only if admission is open")
+    try:
+        token = trust.check_token(invite.token, now_s)
+    except Refused as error:
+        return failure("invite", error, _ASK_FOR_INVITE)
+
+    detail = f"{run}, {token.uses} uses"
+    if token.expires_at_s:
+        detail += f", {(token.expires_at_s - now_s) / DAY_S:.1f} days left"
+    if token.role is not None:
+        detail += f", as {token.role} only"
+    return Finding("invite", Level.OK, detail)
+
+
+def check_clock(offset_s: float) -> Finding:
+    """Checks this machine's clock. `offset_s` is the service's time minus the local time."""
+    direction = "behind" if offset_s > 0 else "ahead of"
+    detail = f"{abs(offset_s):.1f} s {direction} the averaging service"
+    if abs(offset_s) > MAX_CLOCK_SKEW_S:
+        detail += f", at most {MAX_CLOCK_SKEW_S:g} s are tolerated"
+        return Finding("clock", Level.FAIL, detail, "sudo timedatectl set-ntp true")
+    return Finding("clock", Level.OK, detail)

@@ -1,0 +1,1 @@
+"""hivemind's libp2p daemon and DHT, with relays and limits. Begin with `node`."""

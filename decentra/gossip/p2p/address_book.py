@@ -1,0 +1,92 @@
+"""The peers through which a node attaches to the network. No I/O."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from decentra.errors import ConfigError
+from decentra.gossip.p2p.address import dialable, parse_multiaddr, parse_node_address
+from decentra.ids import PeerId
+
+MAX_KNOWN_PEERS = 256
+MAX_ADDRESSES_PER_KNOWN_PEER = 4
+NUM_SAMPLED_PEERS = 8
+NUM_SAMPLED_WHILE_ATTACHED = 2
+
+AddressesByPeer = dict[PeerId, tuple[str, ...]]
+
+
+class AddressBook:
+    """The bootstrap nodes, and the other peers that answered most recently.
+
+    Args:
+        me: This peer, which is never listed.
+        initial_peers: The bootstrap nodes, each with a port and `/p2p/PEER`.
+        known_peers: An earlier result of `known_addresses`. Malformed ones are skipped.
+
+    Raises:
+        ConfigError: A bootstrap address is malformed or incomplete.
+    """
+
+    def __init__(
+        self, me: PeerId, initial_peers: Sequence[str], known_peers: Sequence[str]
+    ) -> None:
+        self._me = me
+        self._bootstraps: AddressesByPeer = {}
+        self._known: AddressesByPeer = {}  # oldest first
+        for text in initial_peers:
+            self._add_bootstrap(text)
+        for text in known_peers:
+            with suppress(ConfigError):
+                peer = parse_multiaddr(text).peer
+                if peer is not None:
+                    self.remember(peer, (text,))
+
+    def _add_bootstrap(self, text: str) -> None:
+        address = parse_node_address(text)
+        assert address.peer is not None
+        if address.peer != self._me:
+            earlier = self._bootstraps.get(address.peer, ())
+            self._bootstraps[address.peer] = (*earlier, address.dial)
+
+    def remember(self, peer: PeerId, addresses: Sequence[str]) -> None:
+        """Records that `peer` has answered. The oldest peer is dropped if the book is full."""
+        new_addresses = dialable(peer, addresses)
+        if peer == self._me or not new_addresses:
+            return
+        old_addresses = self._known.pop(peer, ())
+        distinct = dict.fromkeys(new_addresses + old_addresses)
+        self._known[peer] = tuple(distinct)[:MAX_ADDRESSES_PER_KNOWN_PEER]
+        if len(self._known) > MAX_KNOWN_PEERS:
+            del self._known[next(iter(self._known))]
+
+    def forget(self, peer: PeerId) -> None:
+        """Drops a peer that no longer answers. It remains a bootstrap node if it is one."""
+        self._known.pop(peer, None)
+
+    def addresses_of(self, peer: PeerId) -> tuple[str, ...]:
+        """Returns where `peer` is a bootstrap node, and where it has answered."""
+        return self._bootstraps.get(peer, ()) + self._known.get(peer, ())
+
+    def sample(self, num_others: int = NUM_SAMPLED_PEERS) -> AddressesByPeer:
+        """Returns all bootstrap nodes, and a few of the other peers at random."""
+        others = [peer for peer in self._known if peer not in self._bootstraps]
+        sampled = random.sample(others, min(num_others, len(others)))
+        return self._bootstraps | {peer: self._known[peer] for peer in sampled}
+
+    def bootstrap_addresses(self) -> tuple[str, ...]:
+        """Returns the addresses of the bootstrap nodes, with their peer ids."""
+        return _with_peer_ids(self._bootstraps)
+
+    def known_addresses(self) -> tuple[str, ...]:
+        """Returns the addresses of the peers that have answered, with their peer ids."""
+        return _with_peer_ids(self._known)
+
+
+def _with_peer_ids(addresses_by_peer: Mapping[PeerId, Sequence[str]]) -> tuple[str, ...]:
+    texts: list[str] = []
+    for peer, addresses in addresses_by_peer.items():
+        texts.extend(f"{address}/p2p/{peer}" for address in addresses)
+    return tuple(texts)

@@ -1,0 +1,439 @@
+"""Controls one p2pd process, libp2p's daemon. `node` restarts it and runs the DHT on it.
+
+p2pd has no limit on connections, so a flood of its port degrades gossip. Only the streams that it
+hands to this process have a budget.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shutil
+import tempfile
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import psutil
+from google.protobuf.message import DecodeError
+from hivemind.p2p import P2P, PeerID
+from hivemind.p2p.p2p_daemon_bindings.control import P2PDaemonError
+from hivemind.p2p.p2p_daemon_bindings.utils import read_pbmsg_safe, write_pbmsg
+from hivemind.proto import p2pd_pb2
+from hivemind.utils.multiaddr import Multiaddr
+from hivemind.utils.multiaddr.exceptions import Error as MultiaddrError
+
+from decentra.errors import ConfigError, IntegrityError, Unreachable
+from decentra.gossip.p2p import hivemind_internals
+from decentra.gossip.p2p.address import Address, claim_ports, dialable, parse_multiaddr
+from decentra.gossip.p2p.guard import install_guard
+from decentra.ids import PeerId
+from decentra.protocol import timing
+from decentra.protocol.auth.keys import load_key
+from decentra.protocol.messages import Route
+from decentra.runtime.system import raise_file_limit
+from decentra.runtime.transport.budget import Budget, holder_of_address
+from decentra.runtime.transport.listener import UNADMITTED_S
+from decentra.runtime.transport.relay_limits import RelayLimits
+
+STARTUP_S = timing.HOST_START_S
+CONTROL_S = timing.CALL_S  # for a request that p2pd answers without the network
+READ_BUFFER_BYTES = 128 << 10
+MAX_DHT_MESSAGE_BYTES = 256 << 10
+MAX_REASON_CHARS = 600  # p2pd names each address that it has tried
+MAX_UNADMITTED_STREAMS = 128
+MAX_UNADMITTED_STREAMS_PER_PEER = 16
+
+RELAY_PROTOCOL = "/libp2p/circuit/relay/0.2.0/hop"
+# p2pd obeys a relay's flags only if its start is not interrupted; see `relay.start_relay`. One
+# thread, few garbage collections and coarse timers (50 ms, on Linux) make that likely.
+_RELAY_SCRIPT = """
+echo 50000000 2>/dev/null >/proc/self/timerslack_ns
+export GOMAXPROCS=1 GOGC=400
+exec "$@"
+"""
+
+# A socket's path is part of a multiaddress, and has at most 104 bytes.
+_SOCKET_PARENT = re.compile(r"[\w/.-]{1,32}", re.ASCII)
+_NO_ANSWER = "p2pd does not answer"
+_ADDRESS_ERRORS = (MultiaddrError, ValueError, LookupError)
+# The binary forms of "/p2p" and "/p2p-circuit". p2pd refuses hivemind's encoding of a peer id.
+_P2P_CODE = b"\xa5\x03"
+_CIRCUIT_CODE = b"\xa2\x02"
+
+
+@dataclass(slots=True, eq=False)
+class Stream:
+    """A bidirectional byte stream to another peer.
+
+    Attributes:
+        remote_host: Where an inbound stream comes from: the caller's address, or its relay's.
+    """
+
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+    remote_host: str = ""
+
+    @property
+    def is_open(self) -> bool:
+        return not self.writer.is_closing() and not self.reader.at_eof()
+
+    def abort(self) -> None:
+        """Closes the stream at once and drops the bytes that were not sent yet."""
+        self.writer.transport.abort()
+
+
+StreamHandler = Callable[[PeerId, Stream], Awaitable[None]]
+
+
+class Daemon:
+    """A running p2pd. Create it with `start`.
+
+    Every call has a deadline, and raises `Unreachable` if p2pd or the other peer does not answer.
+
+    Attributes:
+        p2p: hivemind's handle of the process.
+        listen: The listen addresses, with the ports that were chosen for port 0.
+        peer_id: This peer.
+    """
+
+    def __init__(self, p2p: P2P, listen: tuple[str, ...], socket_folder: Path) -> None:
+        self.p2p = p2p
+        self.listen = listen
+        self.peer_id = PeerId(p2p.peer_id.to_base58())
+        self._socket_folder = socket_folder
+        self._control_path: str = p2p.daemon_listen_maddr["unix"]
+        self._unadmitted_streams = Budget[Stream](
+            Stream.abort,
+            max_items=MAX_UNADMITTED_STREAMS,
+            max_per_holder=MAX_UNADMITTED_STREAMS_PER_PEER,
+            deadline_s=UNADMITTED_S,
+        )
+
+    @classmethod
+    async def start(
+        cls,
+        key_file: Path,
+        *,
+        listen: Sequence[str] = (),
+        announce: Sequence[str] = (),
+        may_route: bool = True,
+        relay_limits: RelayLimits | None = None,
+    ) -> Daemon:
+        """Starts p2pd. It connects to no bootstrap node yet, because that may be down.
+
+        Args:
+            key_file: This peer's identity.
+            listen: Multiaddresses to listen on. Without any, p2pd only dials out.
+            announce: Multiaddresses that p2pd advertises instead of those it listens on.
+            may_route: Whether others may ask it for addresses. False if they may not reach it.
+            relay_limits: Makes it a relay for anyone. Use `relay.start_relay` for that.
+
+        Raises:
+            ConfigError: The key or an address cannot be used.
+            PortTaken: Another process listens on one of the ports.
+            Unreachable: p2pd did not start.
+        """
+        install_guard()
+        raise_file_limit()  # p2pd inherits the limit
+        load_key(key_file)  # if the file were missing, p2pd would silently make an RSA identity
+        announced = [parse_multiaddr(text) for text in announce]
+        if any(address.port == 0 for address in announced):
+            raise ConfigError(f"announced addresses need their port, got {', '.join(announce)}")
+
+        listen = claim_ports(listen)
+        socket_folder = _make_socket_folder()
+        is_router = bool(listen) and may_route
+        p2p = await _start_p2pd(
+            key_file, listen, announced, socket_folder, relay_limits, is_router=is_router
+        )
+        return cls(p2p, listen, socket_folder)
+
+    async def stop_relaying(self) -> None:
+        """Removes the small relay that every p2pd runs for anyone, whatever its flags say."""
+
+        async def refuse(_info: Any, _reader: Any, writer: asyncio.StreamWriter) -> None:
+            writer.close()
+
+        async with _p2pd_call(_NO_ANSWER, CONTROL_S):
+            await self.p2p.add_binary_stream_handler(RELAY_PROTOCOL, refuse)
+            await self.p2p.remove_binary_stream_handler(RELAY_PROTOCOL)
+
+    async def close(self) -> None:
+        """Ends p2pd and removes its sockets. The process is gone when this returns."""
+        try:
+            await hivemind_internals.stop_p2pd(self.p2p)
+        finally:
+            shutil.rmtree(self._socket_folder, ignore_errors=True)
+
+    # ---------------------------------------------------------------- the process
+
+    @property
+    def pid(self) -> int:
+        return hivemind_internals.process_of(self.p2p).pid
+
+    async def wait_for_exit(self) -> str:
+        """Waits until the process ends, and returns a sentence that says how."""
+        code = await hivemind_internals.process_of(self.p2p).wait()
+        if code < 0:
+            return f"p2pd was ended by signal {-code}"
+        return f"p2pd ended with status {code}"
+
+    def memory_bytes(self) -> int:
+        """Returns the resident memory of the process, or 0 if it has ended."""
+        try:
+            return int(psutil.Process(self.pid).memory_info().rss)
+        except psutil.Error:
+            return 0
+
+    async def addresses(self, timeout_s: float = CONTROL_S) -> tuple[str, ...]:
+        """Returns the addresses at which others can reach this peer. It doubles as a health check.
+
+        Each ends in `/p2p/PEER`, and loopback comes last. A peer that only dials out has none.
+        """
+        request = p2pd_pb2.Request(type=p2pd_pb2.Request.IDENTIFY)
+        response = await self._request(request, timeout_s, _NO_ANSWER)
+        if not self.listen:
+            return ()
+        addresses = []
+        for encoded in response.identify.addrs:
+            with suppress(ConfigError, *_ADDRESS_ERRORS):
+                address = parse_multiaddr(str(Multiaddr(encoded)))
+                addresses.append(replace(address, peer=self.peer_id))
+        ordered = sorted(dict.fromkeys(addresses), key=lambda address: address.is_loopback)
+        return tuple(str(address) for address in ordered)
+
+    # ---------------------------------------------------------------- other peers
+
+    async def connect(self, peer: PeerId, addresses: Sequence[str], timeout_s: float) -> None:
+        """Connects to `peer`, or returns at once if it is connected.
+
+        Without `addresses`, p2pd asks its other peers for them.
+        """
+        addresses = dialable(peer, addresses)
+        connect = p2pd_pb2.ConnectRequest(
+            peer=peer_id_bytes(peer),
+            addrs=_encode_addresses(addresses),
+            timeout=max(1, int(timeout_s)),
+        )
+        request = p2pd_pb2.Request(type=p2pd_pb2.Request.CONNECT, connect=connect)
+        failure = f"peer {peer} does not answer"
+        if addresses:
+            failure += f" at {', '.join(addresses)}"
+        await self._request(request, timeout_s, failure)
+
+    async def connect_through(self, relay: PeerId, peer: PeerId, timeout_s: float) -> None:
+        """Connects to `peer` through a relay that is connected already."""
+        relay_id = peer_id_bytes(relay)
+        circuit = _P2P_CODE + bytes([len(relay_id)]) + relay_id + _CIRCUIT_CODE
+        connect = p2pd_pb2.ConnectRequest(
+            peer=peer_id_bytes(peer), addrs=[circuit], timeout=max(1, int(timeout_s))
+        )
+        request = p2pd_pb2.Request(type=p2pd_pb2.Request.CONNECT, connect=connect)
+        await self._request(request, timeout_s, "the peer does not answer")
+
+    async def disconnect(self, peer: PeerId) -> None:
+        """Ends all connections to `peer`, with their streams."""
+        disconnect = p2pd_pb2.DisconnectRequest(peer=peer_id_bytes(peer))
+        request = p2pd_pb2.Request(type=p2pd_pb2.Request.DISCONNECT, disconnect=disconnect)
+        await self._request(request, CONTROL_S, _NO_ANSWER)
+
+    async def connections(self) -> dict[PeerId, Route]:
+        """Returns the kind of connection that a new stream takes to each connected peer."""
+        routes: dict[PeerId, Route] = {}
+        for info in await self._list_peers():
+            peer = PeerId(PeerID(info.id).to_base58())
+            if any(map(_is_circuit, info.addrs)):
+                routes.setdefault(peer, Route.RELAYED)
+            else:
+                routes[peer] = Route.DIRECT
+        return routes
+
+    async def peers(self) -> frozenset[PeerId]:
+        """Returns the peers that are connected now."""
+        infos = await self._list_peers()
+        return frozenset(PeerId(PeerID(info.id).to_base58()) for info in infos)
+
+    async def address_of(self, peer: PeerId) -> str:
+        """Returns the address of a connected peer as budgets count it.
+
+        Raises:
+            Unreachable: The peer is not connected.
+        """
+        infos = await self._list_peers()
+        wanted_id = peer_id_bytes(peer)
+        for info in infos:
+            if info.id == wanted_id and info.addrs:
+                return holder_of_address(_host_of(Multiaddr(info.addrs[0])))
+        raise Unreachable(f"peer {peer} is not connected")
+
+    async def _list_peers(self) -> Any:
+        request = p2pd_pb2.Request(type=p2pd_pb2.Request.LIST_PEERS)
+        response = await self._request(request, CONTROL_S, _NO_ANSWER)
+        return response.peers
+
+    # ---------------------------------------------------------------- streams
+
+    async def open_stream(self, peer: PeerId, protocol: str, timeout_s: float) -> Stream:
+        """Opens a stream to the handler that `peer` has for `protocol`. The caller closes it."""
+        stream_open = p2pd_pb2.StreamOpenRequest(
+            peer=peer_id_bytes(peer), proto=[protocol], timeout=max(1, int(timeout_s))
+        )
+        request = p2pd_pb2.Request(type=p2pd_pb2.Request.STREAM_OPEN, streamOpen=stream_open)
+        failure = f"peer {peer} opened no stream for {protocol}"
+        _, stream = await self._request_with_stream(request, timeout_s, failure)
+        return stream
+
+    async def serve(self, protocol: str, handler: StreamHandler) -> None:
+        """Passes each inbound stream of `protocol` to `handler`, until the daemon ends.
+
+        libp2p authenticates the peer id that `handler` gets. The stream counts as a stranger's
+        until `admit` is called for that peer.
+        """
+
+        async def handle(
+            info: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        ) -> None:
+            peer = PeerId(info.peer_id.to_base58())
+            stream = Stream(reader, writer, _host_of(info.addr))
+            self._unadmitted_streams.add(stream, peer)
+            try:
+                await handler(peer, stream)
+            finally:
+                self._unadmitted_streams.discard(stream)
+
+        async with _p2pd_call(f"p2pd did not register the handler {protocol}", CONTROL_S):
+            await self.p2p.add_binary_stream_handler(protocol, handle)
+
+    def admit(self, peer: PeerId) -> None:
+        """Exempts the inbound streams of `peer` from strangers' limits.
+
+        Call it whenever the peer has shown valid credentials.
+        """
+        for stream in self._unadmitted_streams.held_by(peer):
+            self._unadmitted_streams.discard(stream)
+
+    def exempt(self, stream: Stream) -> None:
+        """Frees one inbound stream from strangers' limits, because its handler has its own."""
+        self._unadmitted_streams.discard(stream)
+
+    # ---------------------------------------------------------------- the control socket
+
+    async def _request(self, request: Any, timeout_s: float, failure: str) -> Any:
+        response, stream = await self._request_with_stream(request, timeout_s, failure)
+        stream.abort()
+        return response
+
+    async def _request_with_stream(
+        self, request: Any, timeout_s: float, failure: str
+    ) -> tuple[Any, Stream]:
+        """Returns p2pd's response, and the open control connection on which it arrived."""
+        async with _p2pd_call(failure, timeout_s):
+            reader, writer = await asyncio.open_unix_connection(
+                self._control_path, limit=READ_BUFFER_BYTES
+            )
+            response = p2pd_pb2.Response()
+            try:
+                await write_pbmsg(writer, request)
+                await read_pbmsg_safe(reader, response)
+                if response.type == p2pd_pb2.Response.ERROR:
+                    raise P2PDaemonError(response.error.msg)
+            except BaseException:
+                # This includes cancellation: an abandoned control connection would stay open.
+                writer.transport.abort()
+                raise
+            return response, Stream(reader, writer)
+
+
+def _make_socket_folder() -> Path:
+    """Uses the folder for temporary files, unless p2pd could not name a socket there."""
+    parent = tempfile.gettempdir()
+    if not _SOCKET_PARENT.fullmatch(parent):
+        parent = "/tmp"
+    return Path(tempfile.mkdtemp(prefix="decentra-p2p-", dir=parent))
+
+
+async def _start_p2pd(
+    key_file: Path,
+    listen: Sequence[str],
+    announce: Sequence[Address],
+    socket_folder: Path,
+    relay_limits: RelayLimits | None,
+    *,
+    is_router: bool,
+) -> P2P:
+    is_relay = relay_limits is not None
+    try:
+        return await hivemind_internals.start_p2pd(
+            socket_folder,
+            flags={} if relay_limits is None else relay_limits.p2pd_flags(),
+            launcher=("/bin/sh", "-c", _RELAY_SCRIPT, "sh") if is_relay else (),
+            identity_path=str(key_file),
+            host_maddrs=listen,
+            announce_maddrs=[address.dial for address in announce],
+            no_listen=not listen,
+            dht_mode="server" if is_router else "client",
+            nat_port_map=False,
+            auto_nat=False,
+            use_relay=True,
+            force_reachability="public" if is_relay else None,
+            startup_timeout=STARTUP_S,
+            persistent_conn_max_msg_size=MAX_DHT_MESSAGE_BYTES,
+        )
+    except BaseException as error:
+        shutil.rmtree(socket_folder, ignore_errors=True)
+        if isinstance(error, P2PDaemonError | OSError):
+            raise Unreachable(
+                f"p2pd did not start: {error}; "
+                "check for a firewall or a full disk, or reinstall hivemind"
+            ) from None
+        raise
+
+
+@asynccontextmanager
+async def _p2pd_call(failure: str, timeout_s: float) -> AsyncIterator[None]:
+    """Sets a deadline, and turns errors into an `Unreachable` that starts with `failure`."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            yield
+    except TimeoutError:
+        raise Unreachable(f"{failure} (no answer within {timeout_s:g} s)") from None
+    except (P2PDaemonError, OSError, EOFError, ValueError, DecodeError, RuntimeError) as error:
+        reason = str(error)[:MAX_REASON_CHARS] or type(error).__name__
+        raise Unreachable(f"{failure} ({reason})") from None
+
+
+def _encode_addresses(texts: Sequence[str]) -> list[bytes]:
+    """Returns untrusted addresses in libp2p's binary form, except for those that it refuses."""
+    encoded = []
+    for text in texts:
+        with suppress(*_ADDRESS_ERRORS):
+            encoded.append(Multiaddr(text).to_bytes())
+    return encoded
+
+
+def _host_of(remote: Multiaddr) -> str:
+    """Returns the IP address with which a connection's address begins, or "" if it has none."""
+    try:
+        first = str(remote.split(maxsplit=1)[0])
+    except _ADDRESS_ERRORS:
+        return ""
+    kind, _, host = first.removeprefix("/").partition("/")
+    return host if kind in ("ip4", "ip6") else ""
+
+
+def _is_circuit(encoded: bytes) -> bool:
+    try:
+        return any(protocol.name == "p2p-circuit" for protocol in Multiaddr(encoded).protocols())
+    except _ADDRESS_ERRORS:  # p2pd knows more transports than hivemind does
+        return False
+
+
+def peer_id_bytes(peer: PeerId) -> bytes:
+    """Returns a peer id as libp2p's messages have it."""
+    try:
+        return bytes(PeerID.from_base58(peer).to_bytes())
+    except ValueError:
+        raise IntegrityError(f"expected a base58 peer id, got {peer[:60]!r}") from None

@@ -1,0 +1,288 @@
+"""Connects to peers: directly if either side has an open port, and else through a relay.
+
+    1. Dial the peer's own addresses.
+    2. If none answers, dial it through a relay.
+    3. Ask it to call back. If it reaches this machine, it replaces the relayed connection by a
+       direct one. That happens before the connection is used, because its streams end with it.
+
+p2pd backs off from an address that has failed, for up to 5 minutes. So it is only asked to dial
+what has just answered a probe.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import socket
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from weakref import WeakValueDictionary
+
+from decentra.errors import ConfigError, Unreachable
+from decentra.gossip.p2p import relay as relay_requests
+from decentra.gossip.p2p.address import Address, dialable, parse_multiaddr, parse_node_address
+from decentra.gossip.p2p.daemon import Daemon, Stream
+from decentra.ids import PeerId, short
+from decentra.protocol import timing
+from decentra.protocol.addresses import relays_in
+from decentra.protocol.messages import Route
+from decentra.runtime.transport.reach import Scope, scope_of, widest_scope
+from decentra.runtime.transport.streams import accepts_connections
+
+CALL_BACK_PROTOCOL = "/decentra/call-back"
+PROBE_S = timing.DIAL_S / 2  # enough to send a lost first packet again
+LOCAL_PROBE_S = PROBE_S / 5  # a private address answers quickly or not at all
+POLL_S = PROBE_S / 50
+MAX_RELAYS_PER_PEER = 4
+MAX_CALL_BACK_ADDRESSES = 4
+MAX_REQUEST_BYTES = 2048
+
+_YES = b"y"
+_NO = b"n"
+
+# A lookup cannot be cancelled. In the loop's own threads, a stranger's slow names would hold up
+# this node's lookups and its work on disk.
+_STRANGERS_LOOKUPS = ThreadPoolExecutor(max_workers=2, thread_name_prefix="call-back")
+
+
+class BackingOff(Unreachable):
+    """A port is open, but p2pd does not dial it yet because it has failed before."""
+
+
+class Dialer:
+    """Makes the connections of one node.
+
+    Args:
+        daemon: Returns the node's current p2pd.
+        relays: This peer's relays. The other peers of its run probably use them too.
+        own_addresses: Returns this peer's addresses.
+    """
+
+    def __init__(
+        self,
+        daemon: Callable[[], Daemon],
+        relays: Sequence[Address],
+        own_addresses: Callable[[], Sequence[str]],
+    ) -> None:
+        self._current_daemon = daemon
+        self._relays = tuple(relays)
+        self._own_addresses = own_addresses
+        self._locks = WeakValueDictionary[PeerId, asyncio.Lock]()
+
+    @property
+    def _daemon(self) -> Daemon:
+        return self._current_daemon()
+
+    async def connect(self, peer: PeerId, addresses: Sequence[str], timeout_s: float) -> None:
+        """Connects to `peer`, or returns at once if it is connected.
+
+        Args:
+            peer: The peer.
+            addresses: Its direct and relayed addresses, untrusted.
+            timeout_s: The deadline of each step.
+
+        Raises:
+            Unreachable: The peer answers neither directly nor through a relay.
+        """
+        relays = self._relays_to(peer, addresses)
+        if not relays:
+            await self._daemon.connect(peer, addresses, timeout_s)
+            return
+        async with self._lock_of(peer):
+            if peer not in await self._daemon.connections():
+                await self._dial(peer, addresses, relays, timeout_s)
+
+    async def connect_to_relay(self, relay: Address, timeout_s: float) -> None:
+        """Connects to a relay, or returns at once if it is connected.
+
+        Raises:
+            Unreachable: It does not answer.
+        """
+        assert relay.peer is not None
+        if relay.peer not in await self._daemon.connections():
+            await self._dial_directly(relay.peer, [relay.dial], timeout_s)
+
+    async def may_answer(self, peer: PeerId, addresses: Sequence[str]) -> bool:
+        """Returns whether a peer is connected or has an open port.
+
+        After a failed dial, p2pd asks all its peers for other addresses. This check does not.
+        """
+        if peer in await self._daemon.connections():
+            return True
+        return await _any_is_open([parse_multiaddr(text) for text in dialable(peer, addresses)])
+
+    def _relays_to(self, peer: PeerId, addresses: Sequence[str]) -> list[Address]:
+        relays = []
+        for text in relays_in(addresses)[:MAX_RELAYS_PER_PEER]:
+            with suppress(ConfigError):
+                relays.append(parse_node_address(text))
+        distinct = dict.fromkeys([*relays, *self._relays])
+        return [relay for relay in distinct if relay.peer != peer]
+
+    def _lock_of(self, peer: PeerId) -> asyncio.Lock:
+        return self._locks.setdefault(peer, asyncio.Lock())
+
+    async def _dial(
+        self, peer: PeerId, addresses: Sequence[str], relays: Sequence[Address], timeout_s: float
+    ) -> None:
+        try:
+            await self._dial_directly(peer, addresses, timeout_s)
+            return
+        except Unreachable as error:
+            was_backing_off = isinstance(error, BackingOff)
+
+        await self._dial_through_any(peer, relays, timeout_s)
+        if was_backing_off:  # any connection to the peer ends the backoff
+            await self._switch_to_direct(peer, addresses, timeout_s)
+        elif await self.is_reached_by(peer, timeout_s):
+            await self._wait_for_call_back(peer, timeout_s)
+        if peer not in await self._daemon.connections():
+            await self._dial_through_any(peer, relays, timeout_s)
+
+    async def _dial_directly(
+        self, peer: PeerId, addresses: Sequence[str], timeout_s: float
+    ) -> None:
+        candidates = [parse_multiaddr(text) for text in dialable(peer, addresses)]
+        if not await _any_is_open(candidates):
+            raise Unreachable("it accepts no connections")
+        try:
+            await self._daemon.connect(peer, addresses, timeout_s)
+        except Unreachable as error:
+            if "dial backoff" in str(error):
+                raise BackingOff(str(error)) from None
+            raise
+
+    async def _dial_through_any(
+        self, peer: PeerId, relays: Sequence[Address], timeout_s: float
+    ) -> None:
+        reasons = []
+        for relay in relays:
+            assert relay.peer is not None
+            try:
+                await self.connect_to_relay(relay, timeout_s)
+                await relay_requests.check_path(self._daemon, relay.peer, peer, timeout_s)
+                await self._daemon.connect_through(relay.peer, peer, timeout_s)
+                return
+            except Unreachable as error:
+                reasons.append(f"the relay {relay.dial} does not lead to {short(peer)} ({error})")
+        raise Unreachable("; ".join(reasons))
+
+    async def _switch_to_direct(
+        self, peer: PeerId, addresses: Sequence[str], timeout_s: float
+    ) -> None:
+        """Replaces a relayed connection. p2pd makes no second one beside it, so that ends first."""
+        routes = await self._daemon.connections()
+        if routes.get(peer) is Route.DIRECT:
+            return
+        await self._daemon.disconnect(peer)
+        with suppress(Unreachable):  # the side that wanted the connection uses the relay again
+            await self._daemon.connect(peer, addresses, timeout_s)
+
+    # ---------------------------------------------------------------- calling back
+
+    async def is_reached_by(self, peer: PeerId, timeout_s: float) -> bool:
+        """Returns whether a connected peer or relay finds a port of this peer open.
+
+        If the connection is relayed, the other side then calls back.
+        """
+        addresses = dialable(self._daemon.peer_id, self._own_addresses())
+        if not addresses:
+            return False
+        try:
+            stream = await self._daemon.open_stream(peer, CALL_BACK_PROTOCOL, timeout_s)
+        except Unreachable:
+            return False
+        try:
+            stream.writer.write(" ".join(addresses).encode() + b"\n")
+            async with asyncio.timeout(PROBE_S + timeout_s):
+                return await stream.reader.read(1) == _YES
+        except OSError:
+            return False
+        finally:
+            stream.abort()
+
+    async def _wait_for_call_back(self, peer: PeerId, timeout_s: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while True:
+                    routes = await self._daemon.connections()
+                    if routes.get(peer) is Route.DIRECT:
+                        return
+                    await asyncio.sleep(POLL_S)
+
+    async def answer_call_back(self, peer: PeerId, stream: Stream, timeout_s: float) -> None:
+        """Answers `is_reached_by`. Anyone may ask, so the stream keeps a stranger's deadline."""
+        try:
+            request = await stream.reader.readuntil(b"\n")
+        except asyncio.LimitOverrunError:
+            return
+        texts = request[:MAX_REQUEST_BYTES].decode(errors="replace").split()
+        scopes = self._scopes_to_probe(stream.remote_host)
+        addresses = await _addresses_within(scopes, dialable(peer, texts))
+        is_open = await _any_is_open(addresses)
+        stream.writer.write(_YES if is_open else _NO)
+        if not is_open:
+            return
+        await stream.reader.read(1)  # the caller closes the stream once it has the answer
+        async with self._lock_of(peer):
+            await self._switch_to_direct(peer, [address.dial for address in addresses], timeout_s)
+
+    def _scopes_to_probe(self, caller_host: str) -> set[Scope]:
+        """Returns where a caller may have ports probed, without scanning a private network."""
+        endpoints = [*self._own_addresses(), *map(str, self._relays)]
+        if widest_scope(endpoints) is Scope.INTERNET:
+            # Behind a tunnel or a container's proxy, strangers seem to come from a private address.
+            return {Scope.INTERNET}
+        return {Scope.INTERNET, _scope_of_caller(caller_host)}
+
+
+async def _is_open(address: Address) -> bool:
+    is_private_ip = address.kind.startswith("ip") and scope_of(address.host) is Scope.LOCAL_NETWORK
+    timeout_s = LOCAL_PROBE_S if is_private_ip else PROBE_S
+    return await accepts_connections(address.host, address.port, timeout_s)
+
+
+async def _any_is_open(addresses: Sequence[Address]) -> bool:
+    probes = [asyncio.create_task(_is_open(address)) for address in addresses]
+    try:
+        for probe in asyncio.as_completed(probes):
+            if await probe:
+                return True
+        return False
+    finally:
+        for task in probes:
+            task.cancel()
+
+
+async def _addresses_within(scopes: set[Scope], texts: Sequence[str]) -> list[Address]:
+    """Resolves a caller's addresses, and returns the first few that lie in one of the scopes."""
+    addresses = []
+    for text in texts:
+        address = await _resolve(parse_multiaddr(text))
+        if address is not None and scope_of(address.host) in scopes:
+            addresses.append(address)
+    return addresses[:MAX_CALL_BACK_ADDRESSES]
+
+
+def _scope_of_caller(host: str) -> Scope:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return Scope.INTERNET  # p2pd knows a relay by its name only
+    return scope_of(host)
+
+
+async def _resolve(address: Address) -> Address | None:
+    if address.kind.startswith("ip"):
+        return address
+    loop = asyncio.get_running_loop()
+    look_up = partial(socket.getaddrinfo, address.host, None, family=socket.AF_INET)
+    try:
+        async with asyncio.timeout(PROBE_S):
+            infos = await loop.run_in_executor(_STRANGERS_LOOKUPS, look_up)
+    except (OSError, UnicodeError):
+        return None
+    socket_address = infos[0][-1]
+    return Address("ip4", str(socket_address[0]), address.port)

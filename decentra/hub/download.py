@@ -1,0 +1,265 @@
+"""Downloads a model's files from the Hugging Face Hub into its cache.
+
+Only files with names that the sanitiser allows are fetched, each after its size was checked. Their
+contents pass the sanitiser when they are loaded.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from pathlib import Path
+
+from decentra.config import is_pinned_hub_name
+from decentra.errors import ConfigError, IntegrityError
+from decentra.hub import sanitiser
+from decentra.hub.error_mapping import map_hub_errors
+from decentra.hub.files import CONFIG_FILE, INDEX_FILE, README_FILE, WEIGHTS_FILE
+from decentra.runtime import activity
+from decentra.storage.files import check_free_disk
+
+MAX_AUXILIARY_FILES = 64
+LISTING_TIMEOUT_S = 60.0
+NO_MODEL = "no such folder, and the Hugging Face Hub gives no model"
+NO_WEIGHTS = "the Hugging Face Hub gives no weights in safetensors; other formats can hold code"
+
+
+def resolve_model(model: str, *, with_weights: bool) -> tuple[Path, str | None]:
+    """Returns a model's folder with its small files, and `owner/name@commit` if it is on the Hub.
+
+    Args:
+        model: A folder, or a name on the Hub with an optional `@revision`.
+        with_weights: Also download the weights.
+
+    Raises:
+        ConfigError: There is no such model, or the disk has no room for it.
+        IntegrityError: A file is larger than files of its kind are.
+    """
+    local = _local_folder(model)
+    if local is not None:
+        return local, None
+    with map_hub_errors(model, NO_MODEL):
+        name, _, revision = model.partition("@")
+        folder = _download(name, revision or None, [CONFIG_FILE])
+        full_name, file_names = _list_files(name, folder)
+        if full_name != name:  # older models also have a name without an owner
+            folder = _download(full_name, folder.name, [CONFIG_FILE])
+        auxiliary_files = sorted(filter(sanitiser.is_auxiliary_file, file_names))[
+            :MAX_AUXILIARY_FILES
+        ]
+        index = [INDEX_FILE] if INDEX_FILE in file_names else []
+        _download(full_name, folder.name, [CONFIG_FILE, *auxiliary_files, *index])
+    pinned = f"{full_name}@{folder.name}"
+    if with_weights:
+        folder = download_weights(pinned)
+    return folder, pinned
+
+
+def download_config(source: Path | str) -> Path:
+    """Returns the folder with a model's config.json, and downloads only that file.
+
+    Args:
+        source: A folder, or a name on the Hub with an optional `@revision`.
+
+    Raises:
+        ConfigError: There is no such model.
+        IntegrityError: The file is too large.
+    """
+    local = _local_folder(source)
+    if local is not None:
+        return local
+    name, _, revision = str(source).partition("@")
+    with map_hub_errors(source, NO_MODEL):
+        return _download(name, revision or None, [CONFIG_FILE])
+
+
+def download_weights(source: Path | str, max_bytes: int | None = None) -> Path:
+    """Returns the folder with a model's weights, and downloads those that the cache lacks.
+
+    Args:
+        source: A folder, or `owner/name@commit` on the Hub.
+        max_bytes: The most that may be downloaded; default: what the disk has room for.
+
+    Raises:
+        ConfigError: The Hub does not give them, or the disk has no room for them.
+        IntegrityError: They are larger than `max_bytes`, or not in safetensors.
+    """
+    local = _local_folder(source)
+    if local is not None:
+        return local
+    name = str(source).partition("@")[0]
+    folder = download_config(source)
+    with map_hub_errors(source, NO_WEIGHTS):
+        if not (folder / WEIGHTS_FILE).is_file():
+            _download_if_listed(name, folder, [INDEX_FILE, sanitiser.GENERATION_CONFIG])
+        shards = {WEIGHTS_FILE}
+        if (folder / INDEX_FILE).is_file():
+            shards = set(json.loads(sanitiser.read(folder, INDEX_FILE))["weight_map"].values())
+        return _download(name, folder.name, sorted(shards), max_bytes)
+
+
+def download_adapter(source: str) -> Path:
+    """Returns the folder with an adapter and its model card, and downloads them if necessary.
+
+    Args:
+        source: A folder, or a name on the Hub with an optional `@revision`.
+
+    Raises:
+        ConfigError: There is no such adapter, or the disk has no room for it.
+        IntegrityError: Its configuration does not pass the sanitiser.
+    """
+    local = _local_folder(source)
+    if local is not None:
+        return local
+    name, _, revision = source.partition("@")
+    with map_hub_errors(source, "no such folder, and no adapter on the Hugging Face Hub"):
+        folder = _download(name, revision or None, [sanitiser.ADAPTER_CONFIG])
+        sanitiser.read(
+            folder, sanitiser.ADAPTER_CONFIG
+        )  # refuses an adapter before its weights are fetched
+        _download_if_listed(name, folder, [README_FILE, sanitiser.PROMPT_FORMAT_FILE])
+        return _download(name, folder.name, [sanitiser.ADAPTER_WEIGHTS])
+
+
+def download_model_or_adapter(source: str) -> Path:
+    """Returns the folder of a repository, with its weights, its tokenizer and its card.
+
+    Args:
+        source: A name on the Hub with an optional `@revision`.
+
+    Raises:
+        ConfigError: There is no such model or adapter, or the disk has no room for it.
+        IntegrityError: A file is larger than files of its kind are.
+    """
+    folder = find_adapter(source)
+    if folder is None:
+        folder, _ = resolve_model(source, with_weights=True)
+        download_card(folder, source)
+    return folder
+
+
+def find_adapter(source: str) -> Path | None:
+    """Returns the folder of an adapter with its tokenizer, or None if `source` is no adapter.
+
+    Args:
+        source: A folder, or a name on the Hub with an optional `@revision`.
+
+    Raises:
+        ConfigError: The Hub has this adapter, and does not give its weights in safetensors.
+        IntegrityError: Its configuration does not pass the sanitiser.
+    """
+    local = _local_folder(source)
+    if local is not None:
+        return local if (local / sanitiser.ADAPTER_CONFIG).is_file() else None
+    name, _, revision = source.partition("@")
+    try:
+        with map_hub_errors(source, NO_MODEL):
+            _download(name, revision or None, [sanitiser.ADAPTER_CONFIG])
+    except ConfigError:
+        return None  # if the Hub has failed, asking it for a model reports that
+    folder = download_adapter(source)
+    with map_hub_errors(source, NO_MODEL):
+        _, listed = _list_files(name, folder)
+        auxiliary_files = sorted(filter(sanitiser.is_auxiliary_file, listed))[:MAX_AUXILIARY_FILES]
+        _download_if_listed(name, folder, auxiliary_files)
+    return folder
+
+
+def download_card(folder: Path, hub: str) -> None:
+    """Adds the model card, if there is one, to a folder that `resolve_model` returned.
+
+    Raises:
+        ConfigError: The Hub lists a card and does not give it.
+    """
+    with map_hub_errors(hub, "the Hugging Face Hub gives no model card"):
+        _download_if_listed(hub.partition("@")[0], folder, [README_FILE])
+
+
+def _local_folder(source: Path | str) -> Path | None:
+    """A run names its model as `owner/name@commit`, and that is never taken for a path."""
+    if isinstance(source, Path):
+        return source
+    folder = Path(source).expanduser()
+    if is_pinned_hub_name(source) or not folder.is_dir():
+        return None
+    return folder
+
+
+def _list_files(name: str, folder: Path) -> tuple[str, list[str]]:
+    """Returns a repository's name with its owner, and the files of the commit in `folder`.
+
+    Without the Hub it lists no files, and those from an earlier download have to do.
+    """
+    from huggingface_hub import HfApi, constants
+
+    if constants.is_offline_mode():
+        return name, []
+    try:
+        info = HfApi().model_info(name, revision=folder.name, timeout=LISTING_TIMEOUT_S)
+    except Exception:  # the Hub's client raises errors of a dozen classes
+        if not (folder / sanitiser.TOKENIZER_CONFIG).is_file():
+            raise
+        return name, []
+    file_names = [file.rfilename for file in info.siblings or ()]
+    full_name = name if "/" in name else info.id
+    return full_name, file_names
+
+
+def _download_if_listed(name: str, folder: Path, file_names: Collection[str]) -> None:
+    _, listed = _list_files(name, folder)
+    for file_name in set(file_names) & set(listed):
+        _download(name, folder.name, [file_name])
+
+
+@activity.step("downloading from the Hugging Face Hub")
+def _download(
+    name: str,
+    revision: str | None,
+    file_names: Collection[str],
+    max_bytes: int | None = None,
+) -> Path:
+    """Downloads some files if all of them fit. Returns the commit's folder in the cache."""
+    from huggingface_hub import constants, hf_hub_download
+
+    sizes = {file: _bytes_to_download(name, revision, file) for file in file_names}
+    _check_sizes(name, sizes, max_bytes)
+    check_free_disk(Path(constants.HF_HUB_CACHE), sum(sizes.values()), name)
+    paths = {file: Path(hf_hub_download(name, file, revision=revision)) for file in file_names}
+    file, path = next(iter(paths.items()))
+    return path.parents[file.count("/")]
+
+
+def _check_sizes(name: str, sizes: Mapping[str, int], max_bytes: int | None) -> None:
+    small_sizes = {file: size for file, size in sizes.items() if not file.endswith(".safetensors")}
+    for file, num_bytes in small_sizes.items():
+        if num_bytes > sanitiser.MAX_FILE_BYTES:
+            raise IntegrityError(
+                f"{file} of {name} has {num_bytes} bytes; "
+                f"expected {sanitiser.MAX_FILE_BYTES} at most"
+            )
+    small_bytes = sum(small_sizes.values())
+    if small_bytes > sanitiser.MAX_SMALL_FILES_BYTES:
+        raise IntegrityError(
+            f"{name} has {small_bytes} bytes of files beside its weights; "
+            f"expected {sanitiser.MAX_SMALL_FILES_BYTES} at most"
+        )
+    total_bytes = sum(sizes.values())
+    if max_bytes is not None and total_bytes > max_bytes:
+        raise IntegrityError(
+            f"the weights of {name} have {total_bytes} bytes, and a model of the announced size "
+            f"has {max_bytes} at most; ask whoever gave you this model"
+        )
+
+
+def _bytes_to_download(name: str, revision: str | None, file_name: str) -> int:
+    from huggingface_hub import (
+        constants,
+        get_hf_file_metadata,
+        hf_hub_url,
+        try_to_load_from_cache,
+    )
+
+    is_cached = try_to_load_from_cache(name, file_name, revision=revision) is not None
+    if is_cached or constants.is_offline_mode():
+        return 0
+    return get_hf_file_metadata(hf_hub_url(name, file_name, revision=revision)).size or 0

@@ -1,0 +1,578 @@
+"""Checks a model's files against allowlists, whether they come from a run, the Hub or a folder.
+
+The lists cover file names, and the keys and values in each JSON file. What they lack is dropped
+with a warning. A file is refused if dropping would change what the model computes.
+
+Files pass `sanitise` before decentra writes them. transformers and PEFT never see a folder itself,
+only its `view`, so they cannot find a file or a key that did not pass.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import re
+import tempfile
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, get_args
+
+from decentra.config import ADAPTER
+from decentra.config.prompt_format import PromptFormat, PromptKind
+from decentra.errors import IntegrityError
+from decentra.hub.config_keys import Json, all_text_matches, filter_config, filter_plain_entries
+from decentra.hub.files import CONFIG_FILE, INDEX_FILE, is_weights_name, parse_json
+
+ADAPTER_CONFIG = "adapter_config.json"
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
+GENERATION_CONFIG = "generation_config.json"
+TOKENIZER_FILE = "tokenizer.json"
+TOKENIZER_CONFIG = "tokenizer_config.json"
+TEMPLATE_FILE = "chat_template.jinja"
+PROMPT_FORMAT_FILE = "prompt_format.json"
+TEMPLATES_FOLDER = "additional_chat_templates"
+EXPORTED_TENSORS_FILE = (
+    "names.json"  # a `result.ExportedTensor` for each tensor of the exported model
+)
+CHECKPOINT_FORMAT_FILE = (
+    "checkpoint_format.json"  # the base's tensor names, dtype and name on the Hub
+)
+
+MAX_FILE_BYTES = 64 << 20  # applies to every file but weights
+MAX_SETTINGS_BYTES = 16 << 20  # applies to JSON files other than vocabularies
+MAX_SMALL_FILES_BYTES = 256 << 20  # all together; they are in memory at one time
+MAX_RANK = 1024
+MAX_BEAMS = 16
+MAX_NAMED_IN_WARNING = 12  # dropped keys or files in a warning
+
+# Tokenizers read these as data. The names are those of `vocab_files_names` in transformers.
+_VOCABULARY_FILES = frozenset(
+    {
+        "bpe.codes",
+        "byte_maps.json",
+        "dict.txt",
+        "emoji.json",
+        "entity_vocab.json",
+        "merges.txt",
+        "prophetnet.tokenizer",
+        "sentencepiece.bpe.model",
+        "sentencepiece.model",
+        "source.spm",
+        "spiece.model",
+        "spm.model",
+        "spm_char.model",
+        "target.spm",
+        "tekken.json",
+        "tiktoken.model",
+        "tokenizer.model",
+        "vocab-src.json",
+        "vocab-tgt.json",
+        "vocab.json",
+        "vocab.txt",
+    }
+)
+_TOKENIZER_SETTINGS = (TOKENIZER_CONFIG, "special_tokens_map.json", "added_tokens.json")
+_TEMPLATE = re.compile(rf"chat_template\.jinja|{TEMPLATES_FOLDER}/[\w-]{{1,64}}\.jinja", re.ASCII)
+_LICENCE = re.compile(r"(LICEN[CS]E|NOTICE|USE_POLICY)([_-][A-Z]{1,20})?(\.txt|\.md)?", re.I | re.A)
+_WORD = re.compile(r"[\w-]{0,64}", re.ASCII)
+_HUB_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
+_ANY_TEXT = re.compile(r".*", re.DOTALL)
+# Libraries write these into every file, so dropping them is not worth a warning.
+_DROPPED_SILENTLY = {
+    "_commit_hash",
+    "_from_model_config",
+    "_load_in_4bit",
+    "_load_in_8bit",
+    "_name_or_path",
+    "auto_mapping",
+    "is_llama_config",
+    "is_local",
+    "js_config",  # the end of "transformers.js_config"
+    "local_files_only",
+    "megatron_core",
+    "name_or_path",
+    "prompt_tuning_init",
+    "rope_interleaved",
+}
+
+
+# ---------------------------------------------------------------- file names
+
+
+def is_template_file(name: str) -> bool:
+    """Returns whether a file of this name holds a chat template."""
+    return _TEMPLATE.fullmatch(name) is not None
+
+
+def is_tokenizer_file(name: str) -> bool:
+    """Returns whether a tokenizer or its chat templates are read from a file of this name."""
+    is_listed = name in (TOKENIZER_FILE, *_TOKENIZER_SETTINGS) or name in _VOCABULARY_FILES
+    return is_listed or is_template_file(name)
+
+
+def is_auxiliary_file(name: str) -> bool:
+    """Returns whether a file of this name may accompany a model's weights."""
+    is_settings = name in _FILTERS and name not in (INDEX_FILE, ADAPTER_CONFIG, *_ONLY_IN_RUNS)
+    return is_settings or is_tokenizer_file(name) or _LICENCE.fullmatch(name) is not None
+
+
+def is_run_file(name: str) -> bool:
+    """Returns whether a peer fetches a file of this name from a run."""
+    return is_auxiliary_file(name) or is_weights_name(name) or name in (INDEX_FILE, *_ONLY_IN_RUNS)
+
+
+def warn_of_dropped(message: str, names: Iterable[str]) -> None:
+    """Warns of files or keys that did not pass, if there are any.
+
+    Args:
+        message: The start of the warning, which the names follow.
+        names: File names, or the dotted paths of keys.
+    """
+    names = [name for name in names if name.rpartition(".")[2] not in _DROPPED_SILENTLY]
+    if not names:
+        return
+    listed = ", ".join(f"{name!r:.80}" for name in names[:MAX_NAMED_IN_WARNING])
+    if len(names) > MAX_NAMED_IN_WARNING:
+        listed += f" and {len(names) - MAX_NAMED_IN_WARNING} more"
+    warnings.warn(f"{message}: {listed}", stacklevel=1)
+
+
+# ---------------------------------------------------------------- contents
+
+
+def sanitise(name: str, data: bytes) -> bytes:
+    """Returns a small file as it may be written or loaded. Settings are parsed and written anew.
+
+    Args:
+        name: The file's name in the model's folder or in the run.
+        data: Its contents.
+
+    Raises:
+        IntegrityError: The file is too large or malformed, or cannot pass without changing what
+            the model computes.
+    """
+    _check_size(name, len(data))
+    origin = f"the model's {name}"
+    if name == TOKENIZER_FILE:
+        _check_tokenizer(parse_json(data, origin))
+    if name not in _FILTERS:
+        return data
+    dropped: list[str] = []
+    values = parse_json(data, origin)
+    try:
+        allowed = _FILTERS[name](values, dropped)
+    except RecursionError:
+        raise IntegrityError(f"{origin} is nested too deeply") from None
+    remark = _remark_on_version(values)
+    warn_of_dropped(f"{name}{remark}: ignoring keys that are not known", dropped)
+    return _encode(name, allowed)
+
+
+def _encode(name: str, values: Json) -> bytes:
+    """Checks the size on the way: indenting makes deeply nested lists hundreds of times as long."""
+    data = bytearray()
+    limit = _max_bytes(name)
+    for piece in json.JSONEncoder(indent=2).iterencode(values):
+        data += piece.encode()
+        if len(data) > limit:
+            raise IntegrityError(f"the model's {name} is too long; expected {limit} bytes at most")
+    return bytes(data)
+
+
+def read(folder: Path, name: str) -> bytes:
+    """Returns a file of a folder after `sanitise`.
+
+    Raises:
+        IntegrityError: The file does not pass.
+        OSError: The file cannot be read.
+    """
+    _check_size(name, (folder / name).stat().st_size)
+    return sanitise(name, (folder / name).read_bytes())
+
+
+def read_auxiliary_files(
+    folder: Path,
+    is_wanted: Callable[[str], bool] = is_auxiliary_file,
+) -> dict[str, bytes]:
+    """Returns the files that accompany the weights in a folder, by name, after `sanitise`.
+
+    Args:
+        folder: A model's folder.
+        is_wanted: Selects some of these files by name.
+
+    Raises:
+        IntegrityError: One of them does not pass.
+    """
+    paths = sorted([*folder.glob("*"), *folder.glob(f"{TEMPLATES_FOLDER}/*")])
+    names = [path.relative_to(folder).as_posix() for path in paths if path.is_file()]
+    return {
+        name: read(folder, name) for name in names if is_auxiliary_file(name) and is_wanted(name)
+    }
+
+
+def write(folder: Path, files: Mapping[str, bytes]) -> None:
+    """Writes files that have passed `sanitise` into a folder, which it creates if necessary."""
+    for name, data in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(data)
+
+
+@contextmanager
+def view(files: Mapping[str, bytes], weights: Iterable[Path] = ()) -> Iterator[Path]:
+    """Yields a temporary folder with files that have passed, and links to safetensors files."""
+    with tempfile.TemporaryDirectory(prefix="decentra-") as temporary:
+        write(Path(temporary), files)
+        for path in weights:
+            (Path(temporary) / path.name).symlink_to(path.absolute())
+        yield Path(temporary)
+
+
+def _max_bytes(name: str) -> int:
+    is_settings = name in _FILTERS and name not in (
+        INDEX_FILE,
+        EXPORTED_TENSORS_FILE,
+        CHECKPOINT_FORMAT_FILE,
+    )
+    return MAX_SETTINGS_BYTES if is_settings else MAX_FILE_BYTES
+
+
+def _check_size(name: str, num_bytes: int) -> None:
+    limit = _max_bytes(name)
+    if num_bytes > limit:
+        raise IntegrityError(f"the model's {name} has {num_bytes} bytes; expected {limit} at most")
+
+
+def _remark_on_version(values: Json) -> str:
+    """Returns a remark if a newer transformers wrote a file, since that may use the lost keys."""
+    import transformers
+
+    def major_minor(version: Any) -> list[int]:
+        return [int(number) for number in re.findall(r"\d{1,4}", str(version), re.ASCII)[:2]]
+
+    file_version = major_minor(values.get("transformers_version"))
+    if file_version <= major_minor(transformers.__version__):
+        return ""
+    return (
+        f" is from transformers {'.'.join(map(str, file_version))}; update yours, "
+        f"{transformers.__version__}, or the model may compute differently here"
+    )
+
+
+def _select(values: Json, passes: Callable[[str, Any], bool], dropped: list[str]) -> Json:
+    allowed = {key: value for key, value in values.items() if passes(key, value)}
+    dropped += [key for key in values if key not in allowed]
+    return allowed
+
+
+# ---------------------------------------------------------------- tokenizers
+
+_TOKENIZER_CLASS = re.compile(r"\w+(Tokenizer|TokenizerFast|Backend)", re.ASCII)
+_TOKEN_FIELDS = {"content", "lstrip", "rstrip", "normalized", "single_word", "special", "__type"}
+_TOKEN_LISTS = ("additional_special_tokens", "extra_special_tokens")
+_TOKEN_TABLES = ("added_tokens_decoder", "extra_special_tokens", "model_specific_special_tokens")
+_TOKENIZER_NUMBERS = ("model_max_length", "max_len", "extra_ids", "offset", "vocab_size")
+_TOKENIZER_WORDS = (
+    "backend",
+    "errors",
+    "language",
+    "model_input_names",
+    "padding_side",
+    "prepend_scheme",
+    "processor_class",
+    "src_lang",
+    "task",
+    "tgt_lang",
+    "truncation_side",
+)
+_TOKENIZER_FLAGS = (
+    "add_bos_token",
+    "add_eos_token",
+    "add_prefix_space",
+    "clean_up_tokenization_spaces",
+    "do_basic_tokenize",
+    "do_lower_case",
+    "fix_mistral_regex",
+    "keep_accents",
+    "legacy",
+    "remove_space",
+    "sanitise_control_tokens",
+    "spaces_between_special_tokens",
+    "split_by_punct",
+    "split_special_tokens",
+    "strip_accents",
+    "tokenize_chinese_chars",
+    "trim_offsets",
+    "use_default_system_prompt",
+)
+
+
+def _check_tokenizer(values: Json) -> None:
+    """transformers would take a string in place of the vocabulary for the path of a file."""
+    model = values.get("model")
+    has_tables = isinstance(model, dict) and all(
+        isinstance(model.get(key), dict | list | None) for key in ("vocab", "merges")
+    )
+    if not has_tables:
+        raise IntegrityError(f"the model's {TOKENIZER_FILE} holds no vocabulary; fetch it again")
+
+
+def _is_token(value: Any) -> bool:
+    if isinstance(value, dict):
+        return value.keys() <= _TOKEN_FIELDS and isinstance(value.get("content"), str)
+    return isinstance(value, str | None)
+
+
+def _is_template(value: Any) -> bool:
+    if isinstance(value, list):
+        return all(map(_is_named_template, value))
+    return isinstance(value, str | None)
+
+
+def _is_named_template(value: Any) -> bool:
+    """`save_pretrained` makes a file name from the template's name."""
+    if not isinstance(value, dict) or not isinstance(value.get("template"), str):
+        return False
+    return is_template_file(f"{TEMPLATES_FOLDER}/{value.get('name')}.jinja")
+
+
+def _is_tokenizer_setting(key: str, value: Any) -> bool:
+    if key in _TOKENIZER_FLAGS:
+        return isinstance(value, bool | None)
+    if key in _TOKENIZER_NUMBERS:
+        return isinstance(value, int | float | None)
+    if key in _TOKENIZER_WORDS:
+        return not isinstance(value, dict) and all_text_matches(value, _WORD)
+    if key in _TOKEN_LISTS and isinstance(value, list):
+        return all(map(_is_token, value))
+    if key in _TOKEN_TABLES and isinstance(value, dict):
+        has_token_names = all(name.isdecimal() or name.endswith("_token") for name in value)
+        return has_token_names and all(map(_is_token, value.values()))
+    if key == "tokenizer_class":
+        return isinstance(value, str) and all_text_matches(value, _TOKENIZER_CLASS)
+    if key == "chat_template":
+        return _is_template(value)
+    if key == "chat_control_tokens":
+        return all_text_matches(value, _ANY_TEXT)
+    return key.endswith("_token") and _is_token(value)
+
+
+def _filter_tokenizer_config(values: Json, dropped: list[str]) -> Json:
+    return _select(values, _is_tokenizer_setting, dropped)
+
+
+def _filter_added_tokens(values: Json, dropped: list[str]) -> Json:
+    return _select(values, lambda _token, token_id: isinstance(token_id, int), dropped)
+
+
+# ---------------------------------------------------------------- generation and processors
+
+# Other keys choose a cache, a compiler or a decoding method with code on the Hub.
+_GENERATION_KEYS = (
+    "alignment_heads",
+    "bad_words_ids",
+    "begin_suppress_tokens",
+    "do_sample",
+    "early_stopping",
+    "forced_decoder_ids",
+    "is_multilingual",
+    "lang_to_id",
+    "length_penalty",
+    "max_initial_timestamp_index",
+    "max_length",
+    "max_new_tokens",
+    "min_length",
+    "min_new_tokens",
+    "min_p",
+    "no_repeat_ngram_size",
+    "output_attentions",
+    "output_hidden_states",
+    "repetition_penalty",
+    "suppress_tokens",
+    "task_to_id",
+    "temperature",
+    "top_k",
+    "top_p",
+    "typical_p",
+    "use_cache",
+)
+
+
+def _is_generation_setting(key: str, value: Any) -> bool:
+    if key == "transformers_version":
+        return isinstance(value, str)
+    if key == "num_beams":
+        return isinstance(value, int) and value <= MAX_BEAMS
+    return (key in _GENERATION_KEYS or key.endswith("_token_id")) and all_text_matches(value, None)
+
+
+def _filter_generation_config(values: Json, dropped: list[str]) -> Json:
+    return _select(values, _is_generation_setting, dropped)
+
+
+def _filter_prompt_format(values: Json, dropped: list[str]) -> Json:
+    names = {field.name for field in dataclasses.fields(PromptFormat)}
+    known = _select(values, lambda key, _value: key in names, dropped)
+    has_flags = all(isinstance(known[key], bool | None) for key in known.keys() - {"kind"})
+    if known.get("kind") not in get_args(PromptKind) or not has_flags:
+        raise IntegrityError(
+            f"the model's {PROMPT_FORMAT_FILE}: expected a kind of prompt and flags, "
+            f"got {known!r:.200}; fetch the model again"
+        )
+    return known
+
+
+def _filter_processor_config(values: Json, dropped: list[str]) -> Json:
+    """decentra loads no processor, but the users of a multimodal model do."""
+    tokens = {}
+    others = {}
+    for key, value in values.items():
+        if key.endswith("_token") and isinstance(value, str):
+            tokens[key] = value
+        else:
+            others[key] = value
+    return filter_plain_entries(others, None, dropped) | tokens
+
+
+# ---------------------------------------------------------------- adapters
+
+# Other types read files or repositories that their configuration names.
+ADAPTER_TYPES = (
+    "LORA",
+    "ADALORA",
+    "IA3",
+    "LN_TUNING",
+    "LOHA",
+    "LOKR",
+    "OFT",
+    "VERA",
+    "PREFIX_TUNING",
+    "PROMPT_TUNING",
+)
+# The keys that may hold strings or objects, with the pattern for their strings. None allows none.
+_ADAPTER_TEXT_PATTERNS = {
+    "alpha_pattern": None,
+    "base_model_name_or_path": _ANY_TEXT,
+    "bias": _WORD,
+    "exclude_modules": _ANY_TEXT,
+    "feedforward_modules": _ANY_TEXT,
+    "init_lora_weights": _WORD,
+    "layers_pattern": _ANY_TEXT,
+    "modules_to_save": _ANY_TEXT,
+    "peft_type": _WORD,
+    "peft_version": _ANY_TEXT,
+    "rank_pattern": None,
+    "revision": _HUB_NAME,
+    "target_modules": _ANY_TEXT,
+    "target_parameters": _ANY_TEXT,
+    "task_type": _WORD,
+    "trainable_token_indices": None,
+}
+_ADAPTER_METADATA = ("auto_mapping", "eva_config", "runtime_config")  # not needed to compute
+
+
+def _filter_adapter_config(values: Json, dropped: list[str]) -> Json:
+    from peft import PEFT_TYPE_TO_CONFIG_MAPPING
+
+    peft_type = values.get("peft_type")
+    if peft_type not in ADAPTER_TYPES:
+        raise IntegrityError(
+            f"expected an adapter of type {', '.join(ADAPTER_TYPES)}, got {peft_type!r:.40}"
+        )
+    rank = values.get("r", 1)
+    if not isinstance(rank, int) or not 1 <= rank <= MAX_RANK:
+        raise IntegrityError(f"expected an adapter of rank 1 to {MAX_RANK}, got {rank!r:.40}")
+    fields = {field.name for field in dataclasses.fields(PEFT_TYPE_TO_CONFIG_MAPPING[peft_type])}
+
+    def passes(key: str, value: Any) -> bool:
+        if key not in fields or key in _ADAPTER_METADATA:
+            return False
+        if key not in _ADAPTER_TEXT_PATTERNS and isinstance(value, dict) and value:
+            raise IntegrityError(
+                f"the adapter has a {key}, which decentra does not load; take a plain adapter"
+            )
+        return all_text_matches(value, _ADAPTER_TEXT_PATTERNS.get(key))
+
+    # PEFT writes dozens of nulls, and dropping one is not worth a warning.
+    unknown_nulls = {key for key in values if values[key] is None and not passes(key, None)}
+    settings = {key: value for key, value in values.items() if key not in unknown_nulls}
+    return _select(settings, passes, dropped)
+
+
+def _filter_run_adapter_config(values: Json, dropped: list[str]) -> Json:
+    """A run may name a base model on the Hub, but no path on the peer's machine."""
+    if not _is_hub_name(values.get("base_model_name_or_path")):
+        values = values | {"base_model_name_or_path": None}
+    elif not _is_hub_name(values.get("revision")):
+        # Without a revision, a local folder of that name would be loaded.
+        values = values | {"revision": "main"}
+    return _filter_adapter_config(values, dropped)
+
+
+def _is_hub_name(value: Any) -> bool:
+    return isinstance(value, str) and _HUB_NAME.fullmatch(value) is not None
+
+
+# ---------------------------------------------------------------- lists of tensors
+
+_TENSOR_DTYPE = re.compile(r"(b?float|u?int|complex)\d+|bool")
+
+
+def _filter_index(values: Json, _dropped: list[str]) -> Json:
+    """transformers unpickles a shard whose name does not end in .safetensors."""
+    shards = values.get("weight_map")
+    if not isinstance(shards, dict) or not all(map(is_weights_name, shards.values())):
+        raise IntegrityError(
+            f"the model's {INDEX_FILE} has no weight_map of file names that end in .safetensors"
+        )
+    metadata = values.get("metadata")
+    numbers = filter_plain_entries(metadata, (), []) if isinstance(metadata, dict) else {}
+    return {"metadata": numbers, "weight_map": shards}
+
+
+def _filter_exported_tensors(values: Json, _dropped: list[str]) -> Json:
+    for key, entry in values.items():
+        if not _is_exported_tensor(entry):
+            raise IntegrityError(
+                f"the run's {EXPORTED_TENSORS_FILE} has no name, dtype and shape for {key!r:.80}"
+            )
+    return values
+
+
+def _is_exported_tensor(entry: Any) -> bool:
+    match entry:
+        case [str(), str(dtype), list(shape)]:
+            is_shape = all(isinstance(size, int) and size >= 0 for size in shape)
+            return is_shape and _TENSOR_DTYPE.fullmatch(dtype) is not None
+    return False
+
+
+def _filter_checkpoint_format(values: Json, _dropped: list[str]) -> Json:
+    match values:
+        case {"names": list(names), "dtype": str(dtype)}:
+            if all(isinstance(name, str) for name in names):
+                hub = values.get("hub")
+                return {"names": names, "dtype": dtype, "hub": hub if _is_hub_name(hub) else None}
+    raise IntegrityError(f"the run's {CHECKPOINT_FORMAT_FILE} has no tensor names and dtype")
+
+
+_ONLY_IN_RUNS = (ADAPTER, EXPORTED_TENSORS_FILE, CHECKPOINT_FORMAT_FILE)
+# Each filter returns the entries that pass, and appends the paths of the others to its list.
+_FILTERS: dict[str, Callable[[Json, list[str]], Json]] = {
+    CONFIG_FILE: filter_config,
+    GENERATION_CONFIG: _filter_generation_config,
+    PROMPT_FORMAT_FILE: _filter_prompt_format,
+    TOKENIZER_CONFIG: _filter_tokenizer_config,
+    "special_tokens_map.json": _filter_tokenizer_config,  # transformers takes any key there too
+    "chat_template.json": _filter_tokenizer_config,
+    "added_tokens.json": _filter_added_tokens,
+    "preprocessor_config.json": _filter_processor_config,
+    "processor_config.json": _filter_processor_config,
+    "video_preprocessor_config.json": _filter_processor_config,
+    ADAPTER_CONFIG: _filter_adapter_config,
+    ADAPTER: _filter_run_adapter_config,
+    INDEX_FILE: _filter_index,
+    EXPORTED_TENSORS_FILE: _filter_exported_tensors,
+    CHECKPOINT_FORMAT_FILE: _filter_checkpoint_format,
+}

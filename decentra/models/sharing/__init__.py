@@ -1,0 +1,1 @@
+"""Moves weights between a trainer's model and its sidecar. Begin with `shared`."""

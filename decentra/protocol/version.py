@@ -1,0 +1,20 @@
+"""The version of the protocol. A host and its peers have to speak the same one."""
+
+from __future__ import annotations
+
+PROTOCOL_VERSION = 40
+
+
+def describe_version_mismatch(theirs: int, owner: str) -> str:
+    """Describes a protocol mismatch to the user, with the command that resolves it.
+
+    Args:
+        theirs: The protocol version of the other side.
+        owner: The operator of the other side, such as "the organiser".
+    """
+    versions = f"protocol {theirs}, this one speaks {PROTOCOL_VERSION}"
+    if theirs > PROTOCOL_VERSION:
+        remedy = "run 'pip install' with the organiser's decentra-*.whl"
+        return f"a newer decentra ({versions}): {remedy}"
+    remedy = f"{owner} has to run 'pip install' with a newer decentra-*.whl"
+    return f"an older decentra ({versions}): {remedy}"

@@ -1,0 +1,316 @@
+"""Turns what the organiser gives `init --dataset` into the manifest's list of Parquet files.
+
+The datasets library finds the files of a configuration and a split on the Hub. Peers get only the
+list, so nothing that a repository says about itself is interpreted on their machines.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from http.client import HTTPException
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote
+
+from decentra.config import ColumnMap, DatasetSpec, parse_config
+from decentra.config.dataset import (
+    MAX_FILES,
+    is_folder_url,
+    is_parquet_name,
+)
+from decentra.data.columns import check_columns
+from decentra.data.normalize import KNOWN_COLUMNS, find_column, find_format
+from decentra.data.parquet_worker import CACHE_BYTES, MAX_GROUP_BYTES
+from decentra.data.public import hub_folder_url
+from decentra.data.remote_file import RemoteFile, open_url
+from decentra.data.splits import count_held_out_rows, find_evaluation_files
+from decentra.errors import ConfigError, DataError
+from decentra.hub.download import LISTING_TIMEOUT_S
+from decentra.hub.error_mapping import map_hub_errors
+from decentra.runtime import activity
+
+# Short shards keep the end of a pass short, and long ones save messages and downloads.
+USUAL_NUM_SHARDS = 512
+MIN_NUM_SHARDS = 64
+MIN_SHARD_ROWS = 16
+MAX_SHARD_ROWS = 8192
+MAX_INDEX_BYTES = 4 << 20
+NUM_DOWNLOADS = 8
+
+_HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(@[\w./-]+)?", re.ASCII)
+_LINK = re.compile(r'href="(?:\./)?([^"]+)"')
+_HOW_TO_NAME = (
+    "expected owner/name on the Hugging Face Hub, or the plain http(s) URL of a Parquet file or "
+    "of a folder with such files. Peers train on local files with 'decentra join --data'"
+)
+
+
+@dataclass(frozen=True)
+class _Listing:
+    """The manifest's `source`, `config` and `split`, with the URL and the names of the files."""
+
+    source: str
+    config: str | None
+    split: str | None
+    folder_url: str
+    names: list[str]
+
+
+@dataclass(frozen=True)
+class _Footer:
+    """The metadata of one file.
+
+    Attributes:
+        piece_rows: The most rows that can only be downloaded together.
+        decoded_bytes: The size of `columns` in memory.
+    """
+
+    name: str
+    num_bytes: int
+    num_rows: int
+    columns: tuple[str, ...]
+    column_map: ColumnMap | None
+    unused_columns: set[str]
+    piece_rows: int
+    decoded_bytes: int
+
+
+@activity.step("listing the files of the data set")
+def list_dataset(
+    names: Sequence[str],
+    config: str | None,
+    split: str | None,
+    columns: ColumnMap | None = None,
+    *,
+    needs_text: bool,
+) -> DatasetSpec:
+    """Pins a public data set, and counts its rows. It sends no token, as peers will not.
+
+    Args:
+        names: One `owner/name` on the Hub, with an optional `@revision`. Or http(s) URLs of
+            Parquet files, of folders with an index page, or with a `*` in their last part.
+        config: The configuration; default: the data set's own. Below a URL, it is a subfolder.
+        split: The split; default: "train". Below a URL, only files with this word in their names.
+        columns: What its columns mean, unless they have a known format.
+        needs_text: The run pretrains, so it cannot use chats.
+
+    Raises:
+        ConfigError: There is no such data set, or peers could not train on it.
+    """
+    if needs_text and columns is not None and columns.text is None:
+        raise ConfigError("--columns: a run from scratch reads documents; expected text=COLUMN")
+    has_hub_name = len(names) == 1 and _HUB_NAME.fullmatch(names[0])
+    if has_hub_name and not Path(names[0]).exists():
+        listing = _list_hub(names[0], config, split)
+    else:
+        listing = _list_urls(names, config, split)
+    if not 1 <= len(listing.names) <= MAX_FILES:
+        raise ConfigError(
+            f"--dataset {names[0]}: expected 1 to {MAX_FILES} Parquet files, "
+            f"got {len(listing.names)}; choose another --dataset-config or --dataset-split"
+        )
+    footers = _read_footers(listing, columns, needs_text=needs_text)
+    unused_columns = sorted({name for footer in footers for name in footer.unused_columns})
+    if unused_columns:
+        activity.print_line(f"--dataset: unused columns: {', '.join(unused_columns)!r:.500}")
+    if not _fits_memory(footers):
+        activity.print_line(
+            "--dataset: it is too large to shuffle row by row, so its shards are shuffled; "
+            "if it is sorted by label, publish a shuffled copy"
+        )
+    num_rows = sum(footer.num_rows for footer in footers)
+    num_held_out_rows = count_held_out_rows(num_rows)
+    fields = {
+        "source": listing.source,
+        "config": listing.config,
+        "split": listing.split,
+        "columns": footers[0].columns,
+        "column_map": footers[0].column_map,
+        "is_shuffled": _fits_memory(footers),
+        "num_held_out_rows": num_held_out_rows,
+        "num_held_out_places": _num_held_out_places(footers, num_held_out_rows),
+        "num_shards": _num_shards(footers, num_rows - num_held_out_rows),
+        "files": [
+            {"name": footer.name, "num_bytes": footer.num_bytes, "num_rows": footer.num_rows}
+            for footer in footers
+        ],
+    }
+    return parse_config(DatasetSpec, fields, "--dataset")
+
+
+def _list_hub(name_and_revision: str, config: str | None, split: str | None) -> _Listing:
+    from datasets import load_dataset_builder
+    from huggingface_hub import HfApi
+
+    name, _, revision = name_and_revision.partition("@")
+    with map_hub_errors(name_and_revision, "the Hugging Face Hub gives no such public data set"):
+        api = HfApi(token=False)
+        info = api.dataset_info(name, revision=revision or None, timeout=LISTING_TIMEOUT_S)
+        builder = load_dataset_builder(info.id, config, revision=info.sha, token=False)
+    source = f"{info.id}@{info.sha}"
+    split = split or "train"
+    files_by_split = {str(key): files for key, files in (builder.config.data_files or {}).items()}
+    if split not in files_by_split:
+        raise ConfigError(
+            f"--dataset-split: {name} has no split {split}; it has {', '.join(files_by_split)}"
+        )
+    names = [url.removeprefix(f"hf://datasets/{source}/") for url in files_by_split[split]]
+    for file_name in names:
+        if not is_parquet_name(file_name):
+            raise ConfigError(
+                f"--dataset {name}: expected Parquet files with plain names in that repository, "
+                f"got {file_name!r:.100}. 'push_to_hub' of the datasets library writes such a copy"
+            )
+    return _Listing(source, builder.config.name, split, hub_folder_url(source), names)
+
+
+def _list_urls(patterns: Sequence[str], config: str | None, split: str | None) -> _Listing:
+    urls: list[str] = []
+    for pattern in patterns:
+        matches = _expand_url(pattern, config)
+        if split is None and len(matches) > 1:
+            for url in sorted(find_evaluation_files(matches)):
+                activity.print_line(f"--dataset: not read, as a test or validation split: {url}")
+                matches.remove(url)
+        urls += matches
+    if split is not None:
+        word = re.compile(rf"(?<![A-Za-z]){re.escape(split)}(?![A-Za-z])")
+        urls = [url for url in urls if word.search(url.rpartition("/")[2])]
+    urls = list(dict.fromkeys(urls))
+    common_start = os.path.commonprefix(urls)  # noqa: RUF071  # it is cut at a slash
+    folder_url = common_start.rpartition("/")[0] + "/"
+    if urls and not is_folder_url(folder_url):
+        raise ConfigError("--dataset: all files of a data set have to be on one server")
+    names = [url.removeprefix(folder_url) for url in urls]
+    return _Listing(folder_url, config, split, folder_url, names)
+
+
+def _expand_url(pattern: str, config: str | None) -> list[str]:
+    is_file_pattern = pattern.endswith((".parquet", "*"))
+    if not is_file_pattern:
+        pattern = pattern.removesuffix("/") + ("/*" if config is None else f"/{config}/*")
+    elif config is not None:
+        raise ConfigError("--dataset-config names a subfolder, so give --dataset a folder's URL")
+    folder, _, name = pattern.rpartition("/")
+    folder_url = f"{folder}/"
+    if not is_folder_url(folder_url) or not ("*" in name or is_parquet_name(name)):
+        raise ConfigError(f"--dataset {pattern.removesuffix('/*')!r:.200}: {_HOW_TO_NAME}")
+    if "*" not in name:
+        return [pattern]
+    try:
+        with open_url(folder_url) as answer:
+            page = answer.read(MAX_INDEX_BYTES).decode(errors="replace")
+    except (OSError, HTTPException) as error:
+        raise DataError(
+            f"--dataset {folder_url}: no list of files ({error!s:.200}); "
+            "check the URL, or give --dataset once for each file"
+        ) from None
+    links = sorted(unquote(link) for link in _LINK.findall(page))
+    names = [link for link in links if is_parquet_name(link) and fnmatchcase(link, name)]
+    return [folder_url + link for link in names]
+
+
+def _read_footers(
+    listing: _Listing, chosen: ColumnMap | None, *, needs_text: bool
+) -> list[_Footer]:
+    """Returns the footers of the files that have rows."""
+    pool = ThreadPoolExecutor(NUM_DOWNLOADS)
+    try:
+        jobs = [
+            pool.submit(_read_footer, listing.folder_url, name, chosen, needs_text=needs_text)
+            for name in listing.names
+        ]
+        footers = [job.result() for job in jobs if job.result().num_rows]
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)
+    if not footers:
+        raise DataError(f"--dataset {listing.source}: its files have no rows")
+    for footer in footers:
+        if footer.columns != footers[0].columns:
+            raise DataError(
+                f"--dataset: {footers[0].name} has {', '.join(footers[0].columns)}, "
+                f"but {footer.name} has {', '.join(footer.columns)}; choose files of one kind"
+            )
+    return footers
+
+
+def _read_footer(
+    folder_url: str, name: str, chosen: ColumnMap | None, *, needs_text: bool
+) -> _Footer:
+    from pyarrow import ArrowException
+    from pyarrow.parquet import ParquetFile
+
+    url = folder_url + name
+    with RemoteFile(url, None) as remote:
+        try:
+            parquet = ParquetFile(remote)
+        except (ArrowException, OSError) as error:
+            raise DataError(f"{url}: cannot be read as Parquet: {error!r:.200}") from None
+        names = parquet.schema_arrow.names
+        column_map = chosen or _text_column(names, needs_text=needs_text)
+        columns = _choose_columns(url, names, column_map)
+        metadata = parquet.metadata
+    groups = [metadata.row_group(index) for index in range(metadata.num_row_groups)]
+    sizes = [_decoded_bytes(group, columns) for group in groups]
+    if max(sizes, default=0) > MAX_GROUP_BYTES:
+        raise DataError(
+            f"{url} has a row group of {max(sizes) >> 20} MiB, and peers decode at most "
+            f"{MAX_GROUP_BYTES >> 20} MiB at a time; write it with a smaller row_group_size"
+        )
+    group_rows = max((group.num_rows for group in groups), default=0)
+    piece_rows = group_rows if remote.has_ranges else metadata.num_rows
+    unused = set(names) - set(columns)
+    return _Footer(
+        name, remote.size, metadata.num_rows, columns, column_map, unused, piece_rows, sum(sizes)
+    )
+
+
+def _text_column(names: list[str], *, needs_text: bool) -> ColumnMap | None:
+    """A run from scratch learns no answers, so other columns leave no doubt."""
+    if not needs_text:
+        return None
+    is_code = "content" in names and "text" not in names
+    return ColumnMap(text="content" if is_code else "text")
+
+
+def _choose_columns(url: str, names: list[str], column_map: ColumnMap | None) -> tuple[str, ...]:
+    """Returns the columns that peers download."""
+    check_columns(url, names, column_map)
+    if column_map is not None:
+        wanted = {find_column(names, name) for name in column_map.names}
+    else:
+        wanted = {"text"} if find_format(names) == "text" else set(KNOWN_COLUMNS)
+    return tuple(sorted(name for name in names if name in wanted))
+
+
+def _decoded_bytes(group: Any, columns: tuple[str, ...]) -> int:
+    chunks = [group.column(index) for index in range(group.num_columns)]
+    prefixes = tuple(f"{column}." for column in columns)
+    wanted = [chunk for chunk in chunks if f"{chunk.path_in_schema}.".startswith(prefixes)]
+    return sum(chunk.total_uncompressed_size for chunk in wanted)
+
+
+def _fits_memory(footers: Sequence[_Footer]) -> bool:
+    return sum(footer.decoded_bytes for footer in footers) <= CACHE_BYTES
+
+
+def _num_held_out_places(footers: Sequence[_Footer], num_held_out_rows: int) -> int:
+    """Each place in a large data set costs every peer the download of a piece."""
+    if _fits_memory(footers):
+        return max(1, num_held_out_rows)
+    piece_bytes = max(each.decoded_bytes * each.piece_rows / each.num_rows for each in footers)
+    return max(1, min(num_held_out_rows, int(CACHE_BYTES / piece_bytes)))
+
+
+def _num_shards(footers: Sequence[_Footer], num_rows: int) -> int:
+    shard_rows = min(MAX_SHARD_ROWS, max(MIN_SHARD_ROWS, num_rows // USUAL_NUM_SHARDS))
+    if not _fits_memory(footers):
+        # Otherwise a peer would download a large piece for each small shard.
+        piece_rows = max(footer.piece_rows for footer in footers)
+        shard_rows = max(shard_rows, min(piece_rows, num_rows // MIN_NUM_SHARDS))
+    return max(1, num_rows // shard_rows)

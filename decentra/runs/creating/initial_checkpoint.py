@@ -1,0 +1,260 @@
+"""Writes the folder of a new run: its initial weights, files, key and manifest. No network."""
+
+from __future__ import annotations
+
+import secrets
+import tempfile
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from math import prod
+from pathlib import Path
+
+import safetensors.torch
+import torch
+from rich.console import Console
+from rich.progress import track
+from torch import Tensor
+
+from decentra.config import ADAPTER, Manifest, ModelSize, OuterSpec, parse_config
+from decentra.deltas.fragments.flatten import rows_of_slot, slot_views
+from decentra.deltas.fragments.layout import Fragment, Layout, pack_layout, unpack_layout
+from decentra.deltas.fragments.vectors import as_bytes
+from decentra.deltas.outer.optimizers import outer_optimizer_of
+from decentra.devices.forecast import with_log_sizes, with_round_defaults
+from decentra.errors import ConfigError
+from decentra.hub import sanitiser
+from decentra.hub.auxiliary_files import PART_BYTES, split_into_blobs
+from decentra.ids import EXPERTS, Buffer, Digest, ModuleId, digest_of, experts_of
+from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
+from decentra.protocol.auth.keys import Keypair, save_key
+from decentra.runs.creating import defaults
+from decentra.runs.creating.rules import to_toml
+from decentra.runs.run_dir import MANIFEST_FILE, RunDir
+from decentra.runtime import activity
+from decentra.runtime.libraries import installed_versions
+from decentra.storage.files import BlobStore, Folder
+
+NONCE_BITS = 53  # a JSON number holds this many exactly
+
+
+def new_run(root: Path) -> RunDir:
+    """Checks that a folder can take a new run. It writes nothing.
+
+    Raises:
+        ConfigError: The folder holds a run, or files that a run would replace.
+    """
+    if (root / MANIFEST_FILE).exists():
+        raise ConfigError(
+            f"{root} holds a run already; its manifest is frozen. Choose another directory"
+        )
+    run = RunDir(root)
+    if run.host.exists():  # a host replaces and deletes files there
+        raise ConfigError(
+            f"{run.host} exists, and a run needs that name for its host. Choose another directory"
+        )
+    return run
+
+
+# ---------------------------------------------------------------- the initial weights
+
+
+@dataclass(frozen=True)
+class InitialWeights:
+    """The tensors with which a run begins.
+
+    Attributes:
+        shapes: The shape of each tensor in the log, by name.
+        modules: The module of each of these tensors.
+        vector: Returns the values of a fragment, fp32 [N].
+        frozen_samples: A few values of the base model, by which peers check that they have it.
+        others: Tensors that are not trained, and that peers get from the host.
+    """
+
+    shapes: Mapping[str, tuple[int, ...]]
+    modules: Mapping[str, ModuleId]
+    vector: Callable[[Fragment], Tensor]
+    frozen_samples: Mapping[str, str] = field(default_factory=dict)
+    others: Mapping[str, Tensor] = field(default_factory=dict)
+
+    @property
+    def num_parameters(self) -> int:
+        """The number of values in the log."""
+        return sum(prod(shape) for shape in self.shapes.values())
+
+    @property
+    def num_experts(self) -> int:
+        """The number of experts that are placed on peers, or 1 if there are none.
+
+        Raises:
+            ConfigError: The experts are not numbered consecutively.
+        """
+        experts: set[int] = set()
+        for name, module in self.modules.items():
+            if module == EXPERTS:
+                experts.update(range(self.shapes[name][0]))
+            else:
+                experts.update(experts_of(module))
+        num_experts = max(experts, default=0) + 1
+        if experts and len(experts) < num_experts:
+            raise ConfigError(
+                f"the model has {len(experts)} experts with numbers up to {num_experts - 1}: "
+                "some are missing, or not trained"
+            )
+        return num_experts
+
+
+def read_fragment(read: Callable[[str], Tensor], fragment: Fragment) -> Tensor:
+    """Returns a fragment's values, fp32 [N]. `read` returns one complete tensor by name."""
+    flat_N = torch.empty(fragment.num_elements)
+    for slot, values in slot_views(flat_N, fragment):
+        values.copy_(rows_of_slot(read(slot.name), slot))
+    return flat_N
+
+
+def add_layout(
+    draft: Manifest,
+    weights: InitialWeights,
+    size: ModelSize,
+) -> tuple[Manifest, Layout, bytes]:
+    """Adds the layout and the sizes of a model to a draft. It writes nothing.
+
+    Returns:
+        The manifest, its layout, and the contents of the layout's file.
+
+    Raises:
+        ConfigError: The rules do not fit the model.
+    """
+    if not draft.is_from_scratch and draft.model.config:
+        raise ConfigError("init: model.config is for runs from scratch; this model has its shape")
+    tensors = [(name, shape, weights.modules[name]) for name, shape in weights.shapes.items()]
+    layout_file = pack_layout(tensors, weights.frozen_samples)
+
+    raw = draft.model_dump()
+    raw["model"]["layout"] = digest_of(layout_file)
+    raw["model"]["num_experts"] = weights.num_experts
+    # All values count as dense until `with_log_sizes` separates those of the experts.
+    raw["model"]["size"] = size.model_dump() | {"trainable_dense": weights.num_parameters}
+    manifest = parse_config(Manifest, raw, "init")
+    layout = unpack_layout(layout_file, manifest)
+    return with_log_sizes(manifest, layout), layout, layout_file
+
+
+# ---------------------------------------------------------------- the folder
+
+
+class _CheckpointWriter:
+    """Writes a run's initial checkpoint, and records the parts and the size of each named file."""
+
+    def __init__(self, run: RunDir) -> None:
+        self._run = run
+        self._blobs = BlobStore(run.initial_checkpoint)
+        self.file_parts: dict[str, tuple[Digest, ...]] = {}
+        self.file_sizes: dict[str, int] = {}
+
+    def add_blob(self, data: Buffer) -> Digest:
+        digest = digest_of(data)
+        self._blobs.put(digest, data)
+        self._blobs.sync(digest)
+        return digest
+
+    def add_small_files(self, files: Mapping[str, bytes]) -> None:
+        digests, parts = split_into_blobs(files)
+        for part in parts.values():
+            self.add_blob(part)
+        self.file_parts |= digests
+        self.file_sizes |= {name: len(data) for name, data in files.items()}
+
+    def add_large_file(self, name: str, path: Path) -> None:
+        """Reads one part at a time, since the file may be larger than memory."""
+        digests = []
+        with path.open("rb") as file:
+            while part := file.read(PART_BYTES):
+                digests.append(self.add_blob(part))
+        self.file_parts[name] = tuple(digests)
+        self.file_sizes[name] = path.stat().st_size
+
+    def add_frozen_tensors(self, tensors: Mapping[str, Tensor]) -> None:
+        copies = {name: tensor.cpu().contiguous().clone() for name, tensor in tensors.items()}
+        with tempfile.TemporaryDirectory(dir=self._run.root) as scratch:
+            path = Path(scratch) / FROZEN_WEIGHTS_FILE
+            safetensors.torch.save_file(copies, path)
+            self.add_large_file(FROZEN_WEIGHTS_FILE, path)
+
+
+@activity.step("writing the run's files")
+def write_run(
+    run: RunDir,
+    draft: Manifest,
+    weights: InitialWeights,
+    size: ModelSize,
+    files: Mapping[str, bytes | Path],
+) -> Manifest:
+    """Writes a run's rules, initial weights, files, key and manifest.
+
+    Args:
+        run: The run's folder, from `new_run`.
+        draft: Its rules, which still lack the digests and sizes.
+        weights: Its initial weights.
+        size: The size of its model.
+        files: The files that peers get with the model, by name: their contents or their path.
+
+    Returns:
+        The frozen manifest.
+
+    Raises:
+        ConfigError: The rules do not fit the model. Nothing is written then.
+    """
+    small_files = {}
+    large_files = {}
+    for name, file in files.items():
+        if isinstance(file, bytes):
+            small_files[name] = sanitiser.sanitise(name, file)
+        else:
+            large_files[name] = file
+    has_dense_model = draft.model.is_pretrained and weights.num_experts == 1
+    draft = _complete_outer(draft, is_dense_adapter=has_dense_model and ADAPTER in files)
+    manifest, layout, layout_file = add_layout(draft, weights, size)
+
+    run.root.mkdir(parents=True, exist_ok=True)
+    if not run.toml.exists():
+        run.toml.write_text(to_toml(manifest), encoding="utf-8")
+    writer = _CheckpointWriter(run)
+    initial_checkpoint = {}
+    for fragment in _with_progress_bar(layout):
+        initial_checkpoint[fragment.id] = writer.add_blob(as_bytes(weights.vector(fragment)))
+    writer.add_blob(layout_file)
+    writer.add_small_files(small_files)
+    for name, path in large_files.items():
+        writer.add_large_file(name, path)
+    if weights.others:
+        writer.add_frozen_tensors(weights.others)
+
+    raw = with_round_defaults(manifest, layout).model_dump()
+    raw["nonce"] = secrets.randbits(NONCE_BITS)
+    raw["initial_checkpoint"] = initial_checkpoint
+    raw["libraries"] = installed_versions()
+    raw["files"] = writer.file_parts
+    raw["file_sizes"] = writer.file_sizes
+    manifest = parse_config(Manifest, raw, "init")
+    if not run.run_key_file.exists():
+        save_key(run.run_key_file, Keypair.generate())
+    # The manifest comes last, because it is what marks a folder as a run.
+    Folder(run.root).replace(MANIFEST_FILE, manifest.to_bytes())
+    return manifest
+
+
+def _complete_outer(draft: Manifest, *, is_dense_adapter: bool) -> Manifest:
+    """Writes out the outer optimizer's defaults, so that a later version of it changes no run."""
+    usual = defaults.outer_optimizer(draft, is_dense_adapter=is_dense_adapter)
+    outer = {**usual, **draft.outer.model_dump(exclude_unset=True)}
+    draft = draft.model_copy(update={"outer": parse_config(OuterSpec, outer, "init")})
+    options = outer_optimizer_of(draft).model_dump()
+    outer["lr"] = options.pop("lr")
+    outer["options"] = options
+    return draft.model_copy(update={"outer": parse_config(OuterSpec, outer, "init")})
+
+
+def _with_progress_bar(layout: Layout) -> Iterable[Fragment]:
+    if not layout.is_large:
+        return layout.fragments
+    return track(layout.fragments, "writing the initial weights", console=Console(stderr=True))

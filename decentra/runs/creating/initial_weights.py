@@ -1,0 +1,80 @@
+"""Lists the tensors that a new recipe run trains, on the model as its peers will build it.
+
+That model is on the meta device. A checkpoint's values are read one fragment at a time.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from decentra.deltas.outer.orthogonal import is_router
+from decentra.ids import DENSE, ROUTER, ModuleId
+from decentra.models.building import META, build_empty
+from decentra.models.checkpoints import ReadTensor, tensor_shapes
+from decentra.models.hf.pretrained import build_meta_model, read_first_rows
+from decentra.models.new_adapter import new_adapter_vector
+from decentra.models.sharing.shared import (
+    NUM_SAMPLED_ROWS,
+    frozen_matrices,
+    sample_lora_scale,
+    sample_matrix,
+    shared_tensors,
+)
+from decentra.models.size import assign_modules
+from decentra.runs.creating.initial_checkpoint import InitialWeights, read_fragment
+
+
+def full_weights(config: Any, read: ReadTensor, *, trains_dense: bool = True) -> InitialWeights:
+    """Returns the initial weights of a run without an adapter.
+
+    Args:
+        config: The model's configuration.
+        read: Returns each tensor of `tensor_shapes`.
+        trains_dense: Peers also train the parameters outside the experts.
+    """
+    meta_model = build_meta_model(config)
+    shared = shared_tensors(build_empty(config, device=META), may_be_empty=True)
+    modules: dict[str, ModuleId] = {}
+    for name, module in assign_modules(meta_model, shared).items():
+        if module != DENSE:
+            modules[name] = module
+        elif trains_dense:
+            modules[name] = ROUTER if is_router(name) else shared[name].module
+    # The log names tied tensors after the first in the model, which may be the copy.
+    originals = {name: meta_model.all_tied_weights_keys.get(name, name) for name in modules}
+    untrained = tensor_shapes(meta_model).keys() - originals.values()
+    return InitialWeights(
+        shapes={name: shared[name].shape for name in modules},
+        modules=modules,
+        vector=partial(read_fragment, lambda name: read(originals[name])),
+        others={name: read(name) for name in sorted(untrained)},
+    )
+
+
+def adapter_weights(adapted: Any) -> InitialWeights:
+    """Returns the trained matrices of a new adapter, from `build_adapted_meta_model`. B is zero."""
+    shared = shared_tensors(adapted, may_be_empty=True)
+    return InitialWeights(
+        shapes={name: tensor.shape for name, tensor in shared.items()},
+        modules=assign_modules(build_meta_model(adapted.config), shared),
+        vector=new_adapter_vector,
+    )
+
+
+def sample_base_model(adapted: Any, folder: Path, hub: str | None) -> dict[str, str]:
+    """Reads the few values by which peers recognise an adapter's base model.
+
+    Args:
+        adapted: From `build_adapted_meta_model`.
+        folder: The base model's folder. It need not have the weights if `hub` is given.
+        hub: Its `name@commit` on the Hub, or None.
+    """
+    adapted_names = {}  # by the name in the checkpoint
+    for name in frozen_matrices(adapted, shared_tensors(adapted, may_be_empty=True)):
+        plain_name = name.removeprefix("base_model.model.").replace(".base_layer.", ".")
+        adapted_names[plain_name] = name
+    first_rows = read_first_rows(folder, hub, list(adapted_names), NUM_SAMPLED_ROWS)
+    samples = {adapted_names[name]: sample_matrix(rows) for name, rows in first_rows.items()}
+    return samples | sample_lora_scale(adapted)

@@ -1,0 +1,408 @@
+"""Creates a recipe run, which peers train with `decentra join`. Three choices describe it.
+
+| choice | values | in the manifest |
+|---|---|---|
+| initial weights | random, or a checkpoint | `model.is_pretrained` |
+| what is trained | a LoRA adapter, or the weights | `is_adapter` |
+| experts | none, owned for good, or movable | `has_experts`, `placement.has_fixed_shares` |
+
+Each of these overrides the one before: `defaults`, a run.toml, the arguments, `settings`.
+"""
+
+from __future__ import annotations
+
+import json
+import warnings
+from collections.abc import Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal
+
+from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settings, parse_config
+from decentra.config.sections import DEFAULT_SLICES
+from decentra.config.sft import SFT_MAX_LENGTH
+from decentra.errors import ConfigError
+from decentra.hub.files import CONFIG_FILE, read_json
+from decentra.hub.sanitiser import CHECKPOINT_FORMAT_FILE, EXPORTED_TENSORS_FILE
+from decentra.ids import DENSE
+from decentra.models.adapters import build_adapted_meta_model, make_lora_config
+from decentra.models.building import read_tensor
+from decentra.models.checkpoints import CheckpointReader
+from decentra.models.hf import pretrained
+from decentra.models.hf.architecture import limit_length
+from decentra.models.hf.card import UNKNOWN_LICENCE, read_licence
+from decentra.models.hf.checkpoint_format import describe_format
+from decentra.models.hf.export import list_saved_tensors
+from decentra.models.scratch import build_model
+from decentra.models.sharing.shared import shared_tensors
+from decentra.models.size import measure_model_size, why_experts_stay_fused
+from decentra.runs.creating import defaults
+from decentra.runs.creating.initial_adapter import InitialAdapter, open_adapter
+from decentra.runs.creating.initial_checkpoint import (
+    InitialWeights,
+    new_run,
+    read_fragment,
+    write_run,
+)
+from decentra.runs.creating.initial_model import (
+    InitialModel,
+    new_model,
+    open_pretrained,
+    read_model_config,
+)
+from decentra.runs.creating.initial_weights import adapter_weights, full_weights, sample_base_model
+from decentra.runs.creating.rules import parse_early_rules, read_rules, warn_of_unused_rules
+from decentra.runs.sft_arguments import check_arguments
+from decentra.runtime import libraries
+
+
+@dataclass(frozen=True)
+class Lora:
+    """The shape of a new LoRA adapter.
+
+    Attributes:
+        rank: Its rank; default: see `default_rank`.
+        targets: The ends of the names of the layers that get it, such as "q_proj". Default: all
+            linear layers in the blocks of a dense model, or the experts of a mixture.
+    """
+
+    rank: int | None = None
+    targets: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Sharing:
+    """How the work is divided among peers. All but `num_peers` is for a mixture of experts.
+
+    Attributes:
+        num_peers: The expected peers. Owned experts are split into this many shares.
+        num_experts: The number of experts of each peer.
+        trains_dense: All peers also train an adapter on attention, or without adapters the routers
+            and all other dense parameters. They always do from scratch, and with movable experts.
+            Default: only with epochs, for a new adapter with the default targets.
+        placement: Whether a peer keeps its experts for good, or others take them over when it
+            leaves. Default: owned for a pretrained model, else movable.
+    """
+
+    num_peers: int | None = None
+    num_experts: int | None = None
+    trains_dense: bool | None = None
+    placement: Literal["owned", "movable"] | None = None
+
+
+def create_run(
+    folder: Path,
+    model: str | None = None,
+    *,
+    is_full: bool = False,
+    lora: Lora | None = None,
+    sharing: Sharing | None = None,
+    rounds: int | None = None,
+    config_file: Path | None = None,
+    tokenizer: str | Path | None = None,
+    chat_template: str | None = None,
+    rules: Path | None = None,
+    arguments: Mapping[str, Any] = {},
+    settings: Settings | None = None,
+) -> Manifest:
+    """Creates a run: its manifest, its key, its initial weights and the files of its model.
+
+    Args:
+        folder: The run's folder. An existing run is never overwritten.
+        model: A pretrained model's folder, or its name on the Hugging Face Hub. Without one, the
+            run trains from scratch. Given a LoRA adapter, the run goes on training that.
+        is_full: Train the weights of a pretrained model instead of an adapter.
+        lora: The adapter's rank and targets.
+        sharing: The expected peers, and their shares of a mixture.
+        rounds: With epochs, the slices that they are cut into. Otherwise the budget.
+        config_file: From scratch: a config.json of transformers; default: a tiny Qwen3-MoE.
+        tokenizer: From scratch: a tokenizer.json, or a model to take it from; default: bytes.
+        chat_template: A Jinja template that replaces the tokenizer's.
+        rules: A run.toml; default: the one in `folder`, if there is one.
+        arguments: Arguments of `trl.SFTConfig` for all peers.
+        settings: Keys of the manifest, such as `{"codec": {"name": "int4"}}`.
+
+    Returns:
+        The run's manifest.
+
+    Raises:
+        ConfigError: The model cannot be trained with these arguments. Nothing is written then.
+        IntegrityError: The model's files are damaged.
+    """
+    libraries.check_supported()
+    if arguments:
+        check_arguments(arguments)
+    is_adapter = model is not None and not is_full
+    if lora is not None and not is_adapter:
+        raise ConfigError(
+            "--lora-rank and --lora-targets describe an adapter on a pretrained model: "
+            "give --model without --full, or leave them out"
+        )
+    sharing = sharing or Sharing()
+    settings = settings or {}
+    run = new_run(folder)
+    chosen = read_rules(run, rules, _sharing_settings(sharing), {"sft": arguments}, settings)
+    if model is not None or config_file is not None:  # it replaces the shape in a run.toml
+        changes = settings.get("model", {}).get("config", {})
+        chosen["model"] = {**chosen["model"], "config": changes}
+    early = parse_early_rules(chosen)
+    chosen = merge_settings({"stop": _default_budget(early, model is not None)}, chosen)
+    if rounds is not None:
+        chosen = merge_settings(chosen, {"stop": {"rounds": rounds}})
+    warn_of_unused_rules(chosen)
+
+    trained = None if model is None else open_adapter(model)
+    if trained is not None:
+        _check_keeps_shape(trained, sharing, is_reshaped=is_full or lora is not None)
+        model = trained.base
+        chat_template = chat_template or trained.chat_template()
+
+    if model is None:
+        values = early.model.config
+        if config_file is not None:
+            values = read_model_config(config_file, values)
+        initial = new_model(values, tokenizer, chat_template)
+        computed: Settings = {"model": {"config": values}}
+    elif config_file is not None or tokenizer is not None:
+        raise ConfigError(
+            f"{model} brings its own tokenizer and configuration: "
+            "leave out --tokenizer and --config"
+        )
+    else:
+        initial = open_pretrained(model, is_full=is_full, chat_template=chat_template)
+        computed = {
+            "model": {"is_pretrained": True, "has_new_adapter": is_adapter and trained is None},
+            "hub": initial.hub if is_adapter else None,
+        }
+    early = parse_early_rules(chosen)
+    lora = lora or Lora()
+    # Without a common adapter, the peer with the most rows crowds out the topics of the others.
+    prefers_dense = is_adapter and trained is None and not lora.targets and early.has_slices
+    sharing = _complete_sharing(sharing, initial, trained, prefers_dense=prefers_dense)
+    if sharing.placement == "owned" and sharing.num_peers is not None:
+        shares = {"placement": {"num_shares": sharing.num_peers}}
+        chosen = merge_settings(chosen, shares, settings)
+
+    rank = lora.rank if trained is None else trained.lora_config().r
+    if rank is None and is_adapter:
+        rank = default_rank(initial.config, lora.targets, early)
+
+    with ExitStack() as open_files:
+        if trained is not None:
+            initial, weights = _add_trained_adapter(initial, trained)
+        elif rank is not None:
+            initial, weights = _add_new_adapter(initial, rank, lora.targets, sharing)
+        elif model is not None:
+            initial, weights = _open_weights(initial, sharing, open_files)
+        else:
+            read = partial(read_tensor, build_model(initial.config, early.seed))
+            weights = full_weights(initial.config, read)
+        meta_model = pretrained.build_meta_model(initial.config)
+        size = measure_model_size(meta_model, with_experts=sharing.placement is not None)
+        usual = _defaults(initial, weights, size, sharing, early, rank)
+        if trained is not None:
+            usual["sft"]["learning_rate"] /= max(1.0, trained.relative_scale)
+        merged = merge_settings(usual, chosen, computed)
+        if early.has_slices:
+            merged["stop"] = {"rounds": DEFAULT_SLICES, **merged["stop"]}
+        merged["sft"] = limit_length(initial.config, merged["sft"], SFT_MAX_LENGTH)
+        draft = parse_config(Manifest, merged, "init")
+        _warn_of_few_experts(draft, weights.num_experts, sharing)
+        return write_run(run, draft, weights, size, initial.files)
+
+
+def _default_budget(rules: Manifest, is_pretrained: bool) -> Settings:
+    stop = rules.stop
+    has_own_rows = is_pretrained and rules.dataset is None
+    if rules.has_slices or (has_own_rows and not stop.has_budget):
+        return {"epochs": defaults.EPOCHS}
+    return {} if stop.has_budget else {"rounds": defaults.ROUNDS}
+
+
+# ---------------------------------------------------------------- experts
+
+
+def _sharing_settings(sharing: Sharing) -> Settings:
+    settings: dict[str, Any] = {"placement": {}}
+    if sharing.num_peers is not None:
+        settings["stop"] = {"peers": sharing.num_peers}
+    if sharing.num_experts is not None:
+        settings["placement"]["experts_per_peer"] = sharing.num_experts
+    if sharing.placement == "movable":
+        settings["placement"]["num_shares"] = None
+    return settings
+
+
+def _complete_sharing(
+    sharing: Sharing, initial: InitialModel, trained: InitialAdapter | None, *, prefers_dense: bool
+) -> Sharing:
+    """Fills in the defaults. The result lacks a placement only if there are no experts to place."""
+    reason = why_experts_stay_fused(pretrained.build_meta_model(initial.config))
+    if reason is None and trained is not None and not trained.adapts_experts:
+        reason = f"the adapter {trained.name} is on other layers"
+        if sharing.num_experts or sharing.placement:
+            raise trained.refusal("it is not on the experts, so they cannot be shared out")
+    if reason is None:
+        is_pretrained = initial.folder is not None
+        placement = sharing.placement or ("owned" if is_pretrained else "movable")
+        needs_dense = placement == "movable" or not is_pretrained
+        if needs_dense and sharing.trains_dense is False:
+            raise ConfigError(
+                "--no-shared is for owned experts of a pretrained model: leave it out"
+            )
+        is_wanted = prefers_dense if sharing.trains_dense is None else sharing.trains_dense
+        trains_dense = needs_dense or is_wanted
+        return replace(sharing, placement=placement, trains_dense=trains_dense)
+
+    if sharing.num_experts or sharing.trains_dense or sharing.placement:
+        raise ConfigError(
+            "--num-experts, --shared and --placement are for sharing out experts, and this model "
+            f"has none to share out: {reason or 'it is dense'}. Leave them out"
+        )
+    if reason:
+        warnings.warn(
+            f"the experts of this model are not shared out, since {reason}. "
+            "All peers train the same weights, and experts in fused tensors may stay as they are",
+            stacklevel=3,
+        )
+    return replace(sharing, trains_dense=True)
+
+
+def _warn_of_few_experts(draft: Manifest, num_experts: int, sharing: Sharing) -> None:
+    num_shares = draft.placement.num_shares or 1
+    if num_shares > num_experts:
+        warnings.warn(
+            f"the model has {num_experts} experts for {num_shares} peers: some will share "
+            "an expert, and 'pull --without' cannot take out one of those alone",
+            stacklevel=3,
+        )
+    if (sharing.num_experts or 1) > num_experts:
+        warnings.warn(
+            f"--num-experts {sharing.num_experts}: the model has {num_experts}, "
+            "so each peer trains all of them",
+            stacklevel=3,
+        )
+
+
+# ---------------------------------------------------------------- what is trained
+
+
+def default_rank(config: Any, targets: tuple[str, ...], rules: Manifest) -> int:
+    """Returns the rank of a new adapter. With epochs, that of a dense model follows the uplink.
+
+    Args:
+        config: The model's configuration.
+        targets: See `Lora`.
+        rules: What the organiser chose.
+    """
+    if not rules.has_slices:
+        return defaults.LORA_RANK
+    meta_model = pretrained.build_meta_model(config)
+    if why_experts_stay_fused(meta_model) is None:
+        return defaults.SLICED_RANK
+    adapter = make_lora_config(meta_model, defaults.SLICED_RANK, targets, with_dense=True)
+    weights = adapter_weights(build_adapted_meta_model(config, adapter))
+    is_slow = defaults.sliced_transfer_s(weights.num_parameters, rules) > defaults.TRANSFER_BUDGET_S
+    return defaults.SLOW_LINK_RANK if is_slow else defaults.SLICED_RANK
+
+
+def _check_keeps_shape(trained: InitialAdapter, sharing: Sharing, *, is_reshaped: bool) -> None:
+    if is_reshaped:
+        raise trained.refusal("--full, --lora-rank and --lora-targets ask for other weights")
+    needs_dense = sharing.trains_dense or sharing.placement == "movable"
+    if needs_dense and not trained.lora_config().target_modules:
+        raise trained.refusal("--shared and movable experts need it on attention too")
+
+
+def _add_trained_adapter(
+    initial: InitialModel, trained: InitialAdapter
+) -> tuple[InitialModel, InitialWeights]:
+    tensors = trained.read_weights(initial.config)
+    initial, weights = _add_adapter(initial, trained.lora_config())
+    return initial, replace(weights, vector=partial(read_fragment, tensors.__getitem__))
+
+
+def _add_new_adapter(
+    initial: InitialModel, rank: int, targets: tuple[str, ...], sharing: Sharing
+) -> tuple[InitialModel, InitialWeights]:
+    meta_model = pretrained.build_meta_model(initial.config)
+    adapter = make_lora_config(meta_model, rank, targets, with_dense=bool(sharing.trains_dense))
+    return _add_adapter(initial, adapter)
+
+
+def _add_adapter(initial: InitialModel, adapter: Any) -> tuple[InitialModel, InitialWeights]:
+    """Returns the model with the files of a `peft.LoraConfig`, and a new adapter's weights."""
+    assert initial.folder is not None
+    adapted = build_adapted_meta_model(initial.config, adapter)
+    files = {**initial.files, ADAPTER: pretrained.serialize_adapter_config(adapter)}
+    if not adapter.target_parameters:
+        shared = shared_tensors(adapted, may_be_empty=True)
+        names, _ = list_saved_tensors(adapted, {name: each.tensor for name, each in shared.items()})
+        files[EXPORTED_TENSORS_FILE] = json.dumps(names).encode()
+    samples = sample_base_model(adapted, initial.folder, initial.hub)
+    return replace(initial, files=files), replace(adapter_weights(adapted), frozen_samples=samples)
+
+
+def _open_weights(
+    initial: InitialModel, sharing: Sharing, open_files: ExitStack
+) -> tuple[InitialModel, InitialWeights]:
+    """Returns the model with the files that describe its checkpoint's format, and its weights."""
+    assert initial.folder is not None
+    if initial.hub is not None:
+        pretrained.download_weights_for(initial.hub, pretrained.build_meta_model(initial.config))
+    checkpoint = open_files.enter_context(CheckpointReader(initial.folder))
+    files = dict(initial.files)
+    files[CHECKPOINT_FORMAT_FILE] = describe_format(checkpoint.weights, initial.hub)
+    is_declared_tied = getattr(initial.config, "tie_word_embeddings", False)
+    if is_declared_tied and not checkpoint.config.tie_word_embeddings:
+        untied = read_json(initial.folder / CONFIG_FILE) | {"tie_word_embeddings": False}
+        files[CONFIG_FILE] = json.dumps(untied).encode()
+    weights = full_weights(checkpoint.config, checkpoint, trains_dense=bool(sharing.trains_dense))
+    return replace(initial, config=checkpoint.config, files=files), weights
+
+
+# ---------------------------------------------------------------- the defaults
+
+
+def _defaults(
+    initial: InitialModel,
+    weights: InitialWeights,
+    size: ModelSize,
+    sharing: Sharing,
+    rules: Manifest,
+    rank: int | None,
+) -> Settings:
+    num_shares = sharing.num_peers or defaults.NUM_SHARES
+    placement = {"num_shares": num_shares} if sharing.placement == "owned" else {}
+    if initial.folder is None:
+        return {
+            "placement": placement,
+            "inner": {"optimizer": "orthogonal_adamw"},
+            "sft": defaults.pretraining(sharing.num_peers),
+        }
+
+    is_adapter = rank is not None
+    trains_dense = DENSE in weights.modules.values()
+    if rank is None:
+        outer_loop = defaults.ALL_WEIGHTS
+        lr = defaults.ALL_WEIGHTS_LR
+    elif sharing.placement is None:
+        outer_loop = defaults.adapter(weights.num_parameters, rules)
+        lr = defaults.adapter_lr(size.hidden_size, has_slices=rules.has_slices)
+    else:
+        outer_loop = defaults.EXPERT_ADAPTERS
+        share = sharing.num_experts / weights.num_experts if sharing.num_experts else 1 / num_shares
+        # An adapter on attention sees every token.
+        seen_share = 1.0 if trains_dense else min(1.0, share)
+        is_like_dense = trains_dense and rules.has_slices
+        scale = defaults.SLICED_LR_SCALE if is_like_dense else defaults.ADAPTER_LR_SCALE
+        lr = defaults.expert_adapter_lr(size.hidden_size, seen_share, rank, scale)
+    if is_adapter and rules.has_slices:
+        outer_loop = defaults.SLICED_ADAPTER
+    sft = dict(defaults.finetuning(lr))
+    if sharing.placement is not None and (is_adapter or not trains_dense):
+        sft["router_aux_loss_coef"] = 0.0  # a frozen router has nothing to balance
+    licence = read_licence(initial.folder) or UNKNOWN_LICENCE  # it binds what is made of the model
+    return merge_settings({"placement": placement, "sft": sft, "licence": licence}, outer_loop)

@@ -1,0 +1,265 @@
+"""Exports a run's model as a folder, for `decentra pull`. It changes nothing in the run."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import warnings
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from decentra.config import Manifest
+from decentra.config.prompt_format import PromptFormat, usual_format
+from decentra.devices.forecast import FLOAT_BYTES
+from decentra.devices.memory import check_resources
+from decentra.errors import ConfigError
+from decentra.models.hf.export import FROZEN_WEIGHTS_FILE, copy_model
+from decentra.models.hf.format_file import write_prompt_format
+from decentra.models.hf.pretrained import load_model_config
+from decentra.models.hf.tokenizer import check_chat_template_files
+from decentra.protocol import log
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.run_state import RunState
+from decentra.runs.coverage import report_coverage, without_experts
+from decentra.runs.exporting.fetch_weights import (
+    FetchedWeights,
+    average_last_rounds,
+    fetch_weights,
+    reset_experts,
+)
+from decentra.runs.exporting.trained_model import TrainedModel, write_merged, write_result
+from decentra.runs.exporting.training_record import training_record
+from decentra.runs.exporting.weight_average import to_state_dict
+from decentra.runs.reading.fetch import cache_model
+from decentra.runs.reading.reader import RunReader
+from decentra.runs.reading.sources import open_source
+from decentra.runs.size_check import check_size
+from decentra.runtime import activity
+from decentra.storage.output_folder import OutputFolder
+
+BASE_FOLDER = "base"  # inside the export, for a base model that only the host has
+LAST_ROUNDS_TIMEOUT_S = 120.0
+LAST_ROUNDS_POLL_S = 1.0
+
+
+@dataclass(frozen=True)
+class _PullOptions:
+    """The arguments of `pull`, with `target` as an absolute path."""
+
+    target: Path
+    is_merged: bool
+    without: Sequence[str]
+    round_number: int | None
+
+
+async def pull(
+    source: Invite | Path,
+    target: Path,
+    *,
+    is_merged: bool = False,
+    without: Sequence[str] = (),
+    round_number: int | None = None,
+    own_folder: Path | None = None,
+    add_serving_files: Callable[[Path], None] = lambda _folder: None,
+) -> dict[str, Any]:
+    """Writes a run's model as a folder. Every download is verified against its digest.
+
+    Args:
+        source: An invite, the run's folder, or a peer's state directory.
+        target: A folder that is new or empty, or that an earlier pull wrote.
+        is_merged: Merge the adapter into its base model.
+        without: Peers whose experts are reset to those of the base model.
+        round_number: A round that the host has kept, instead of the run's result.
+        own_folder: See `open_source`.
+        add_serving_files: Gets the folder of a whole fine-tuned model before it is complete.
+
+    Returns:
+        A summary, which `decentra pull --json` prints.
+
+    Raises:
+        ConfigError: The options do not fit the run, or files of the user are in the way.
+        Unreachable: The host does not answer, and no peer answers this user.
+    """
+    output = OutputFolder(target, "pull")
+    options = _PullOptions(
+        target=await asyncio.to_thread(target.absolute),
+        is_merged=is_merged,
+        without=without,
+        round_number=round_number,
+    )
+    async with open_source(source, own_folder=own_folder) as reader:
+        manifest = reader.manifest
+        _check_options(manifest, options)
+
+        weights_bytes = manifest.model.size.trainable_bytes
+        disk_bytes = weights_bytes + manifest.file_bytes
+        check_resources(manifest, target, disk_bytes, weights_bytes)
+        is_adapter = manifest.is_adapter and not is_merged
+        is_servable = manifest.model.is_pretrained and not is_adapter
+        with output.replacing() as folder:
+            details = await _export(reader, options, folder)
+            if is_servable:
+                add_serving_files(folder)
+    return {
+        "ok": True,
+        "dir": str(target),
+        "run": manifest.run_id(),
+        "is_adapter": is_adapter,
+        "is_servable": is_servable,
+        **details,
+    }
+
+
+async def _export(
+    reader: RunReader,
+    options: _PullOptions,
+    folder: Path,
+) -> dict[str, Any]:
+    """Downloads the weights and writes them into `folder`. Returns entries for the summary."""
+    with activity.step("waiting for the run's last rounds"):
+        await _wait_for_last_rounds(reader)
+    before = await reader.status()  # later rounds may reach only some of the fragments
+    weights = await fetch_weights(reader, options.round_number)
+    details = _position_in_log(weights)
+    coverage = report_coverage(before.state, details["num_rounds"])
+
+    num_averaged = 1
+    if reader.manifest.is_from_scratch and options.round_number is None:
+        num_averaged = await average_last_rounds(reader, weights)
+    if options.without:
+        removal = await reset_experts(reader, weights, options.without)
+        details["without"] = asdict(removal)
+        coverage = without_experts(coverage, before.state, removal.experts)
+
+    trained = await _fetch_auxiliary_files(reader, weights, folder)
+    status = await reader.status()
+    evaluations = await reader.evaluations()
+    training = training_record(status.swarm.peers, evaluations, details["num_rounds"], coverage)
+    trained = replace(trained, training=training)
+    # The folder is written in this thread, because that is where Ctrl-C arrives.
+    if options.is_merged:
+        await export_merged(folder, trained, partial(cache_model, reader))
+        details["base"] = None
+    else:
+        base = await _provide_base_model(reader, options, folder)
+        details["base"] = write_result(folder, trained, base)
+    write_prompt_format(folder, _trained_format(status.state))
+
+    return {
+        "num_parameters": trained.count_parameters(is_merged=options.is_merged),
+        "num_averaged": num_averaged,
+        "num_bytes": FLOAT_BYTES * weights.layout.num_elements,
+        **coverage,
+        **details,
+    }
+
+
+def _trained_format(state: RunState) -> PromptFormat | None:
+    """Returns the format that most peers trained on, and warns if others had another kind."""
+    members = [member for member in state.members.values() if member.peer not in state.revoked]
+    formats = Counter(member.prompt_format for member in members if member.prompt_format)
+    usual = usual_format(formats)
+    kinds = sorted({prompt_format.kind for prompt_format in formats})
+    if usual is not None and len(kinds) > 1:
+        warnings.warn(
+            f"the peers trained on different formats: {', '.join(kinds)}. "
+            f"'decentra generate' uses {usual.kind}, unless you give it --format",
+            stacklevel=1,
+        )
+    return usual
+
+
+def _has_base_model(manifest: Manifest) -> bool:
+    """Returns whether peers train an adapter whose base model is on the Hub or at the host."""
+    return manifest.is_adapter and manifest.model.is_pretrained
+
+
+def _check_options(manifest: Manifest, options: _PullOptions) -> None:
+    if options.is_merged and not _has_base_model(manifest):
+        reason = "the run's model is whole"
+        if manifest.is_adapter:
+            reason = "the run does not have the base model"
+        raise ConfigError(
+            f"--merge joins an adapter with its base model, and {reason}; leave it out"
+        )
+    if options.without and not manifest.placement.has_fixed_shares:
+        raise ConfigError(
+            "--without resets a peer's own experts, and in this run no peer owns any. "
+            "'decentra rollback --before NAME' takes a run back to before a peer's first delta"
+        )
+
+
+async def _wait_for_last_rounds(reader: RunReader) -> None:
+    """Waits for a run that is stopping to end, so that the export includes its last rounds."""
+    deadline = time.monotonic() + LAST_ROUNDS_TIMEOUT_S
+    has_notified = False
+    while time.monotonic() < deadline:
+        status = await reader.status()
+        if not status.swarm.is_stopping or status.swarm.is_over:
+            return
+        if not has_notified:
+            reader.events.emit("waiting", reason="the run is ending; waiting for its last rounds")
+            has_notified = True
+        await asyncio.sleep(LAST_ROUNDS_POLL_S)
+    reader.events.emit(
+        "waiting",
+        reason=(
+            "the run's last rounds take longer; "
+            "this is its newest model, pull again for the last one"
+        ),
+    )
+
+
+def _position_in_log(weights: FetchedWeights) -> dict[str, Any]:
+    return {
+        "num_rounds": log.num_rounds(weights.states.values()),
+        "rounds": {fragment: state.num_updates for fragment, state in weights.states.items()},
+        "weights": {fragment: state.weights for fragment, state in weights.states.items()},
+    }
+
+
+async def _fetch_auxiliary_files(
+    reader: RunReader, weights: FetchedWeights, folder: Path
+) -> TrainedModel:
+    """Fetches the files that go with the weights. Frozen tensors are saved beside `folder`."""
+    state = to_state_dict(weights.layout, weights.vectors)
+    files = await reader.small_files()
+    check_chat_template_files(files)
+    frozen = None
+    if FROZEN_WEIGHTS_FILE in reader.manifest.files:
+        frozen = folder.with_name(FROZEN_WEIGHTS_FILE)
+        await reader.save_large_file(FROZEN_WEIGHTS_FILE, frozen)
+    return TrainedModel(reader.manifest, files, state, frozen)
+
+
+async def _provide_base_model(reader: RunReader, options: _PullOptions, folder: Path) -> str | None:
+    """Returns where an adapter's base model is. If only the host has it, it joins the export."""
+    manifest = reader.manifest
+    if manifest.hub is not None or not _has_base_model(manifest):
+        return manifest.hub
+    (folder / BASE_FOLDER).mkdir()
+    cached = await cache_model(reader)
+    copy_model(cached, folder / BASE_FOLDER)
+    return str(options.target / BASE_FOLDER)
+
+
+async def export_merged(
+    folder: Path, trained: TrainedModel, fetch_base: Callable[[], Awaitable[Path]]
+) -> None:
+    """Checks the size of the base model before it is downloaded, and merges the adapter into it."""
+    manifest = trained.manifest
+    size = manifest.model.size
+    model_bytes = 2 * (size.dense_parameters + size.expert_parameters)  # in 16 bits
+    memory_bytes = 0 if manifest.has_experts else model_bytes
+    check_resources(manifest, folder, model_bytes, memory_bytes)
+
+    base = manifest.hub
+    if base is None:
+        base = str(await fetch_base())
+    check_size(manifest, load_model_config(base))
+    with activity.step("merging the adapter into the base model"):
+        write_merged(folder, trained, base)

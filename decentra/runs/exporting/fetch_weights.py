@@ -1,0 +1,179 @@
+"""Downloads a run's trained weights for export, and derives the variants that `pull` offers.
+
+Shapes: N is the number of values in a fragment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+from torch import Tensor
+
+from decentra.deltas.compression.packet import decode_packet, max_packet_bytes
+from decentra.deltas.fragments.layout import Fragment, Layout, unpack_layout
+from decentra.devices.forecast import FLOAT_BYTES
+from decentra.errors import ConfigError, IntegrityError, Refused, Unreachable
+from decentra.ids import FragmentId, experts_of
+from decentra.protocol import log
+from decentra.protocol.log import FragmentState
+from decentra.protocol.removal import Removal, plan_removal
+from decentra.protocol.requests import GetBlob
+from decentra.runs.exporting.weight_average import NUM_ENTRIES, mean_of_last, updates_before
+from decentra.runs.reading.reader import RunReader
+from decentra.storage.fragment_store import FragmentFiles, decode_weights, digest_of_weights
+from decentra.storage.kept_rounds import MAX_INDEX_BYTES, RoundIndex
+
+
+@dataclass(frozen=True)
+class FetchedWeights:
+    """A copy of a run's weights.
+
+    Attributes:
+        layout: The run's layout.
+        vectors: fp32 [N] for each fragment. The functions below change them in place.
+        states: The state of each fragment in the log when its weights were fetched.
+    """
+
+    layout: Layout
+    vectors: dict[FragmentId, Tensor]
+    states: dict[FragmentId, FragmentState]
+
+
+async def fetch_weights(reader: RunReader, round_number: int | None = None) -> FetchedWeights:
+    """Downloads the newest weights, or those of a round.
+
+    Raises:
+        ConfigError: The source has not kept that round.
+    """
+    layout_file = await reader.blob(reader.manifest.layout_digest)
+    layout = unpack_layout(layout_file, reader.manifest)
+    if round_number is not None:
+        status = await reader.status()
+        if round_number != status.state.num_rounds:
+            index = await _fetch_index(reader, round_number, status.state.num_rounds)
+            return await _fetch_kept_round(reader, layout, index, round_number)
+
+    vectors = {}
+    states = {}
+    for fragment in layout.fragments:
+        blob, state = await reader.retry(partial(_fetch_fragment, reader, fragment))
+        vectors[fragment.id] = decode_weights(fragment, blob)
+        states[fragment.id] = state
+    return FetchedWeights(layout, vectors, states)
+
+
+async def _fetch_fragment(reader: RunReader, fragment: Fragment) -> tuple[bytes, FragmentState]:
+    # Each attempt asks for the digest again, because a running swarm moves on meanwhile.
+    status = await reader.status()
+    newest = status.state.fragment_states[fragment.id]
+    refusals = []
+    for state in (newest, *reader.earlier_states(fragment.id)):
+        request = GetBlob(state.weights, fragment.id, entry=state.entry)
+        try:
+            blob = await reader.fetch(request, FLOAT_BYTES * fragment.num_elements)
+        except Refused as error:  # the source is behind the log, or has moved on
+            refusals.append(str(error))
+            continue
+        if refusals:
+            reason = "no peer has the newest round, so the model lacks some of it"
+            reader.events.emit("reading-peers", reason=reason)
+        return blob, state
+    raise Unreachable(refusals[0])
+
+
+async def _fetch_index(reader: RunReader, round_number: int, newest_round: int) -> RoundIndex:
+    newest = {evaluation.peer: evaluation for evaluation in await reader.evaluations()}
+    choices = []
+    for evaluation in newest.values():
+        best = evaluation.best
+        if best is None:
+            continue
+        if best.round == round_number:
+            return RoundIndex.parse(await reader.blob(best.index, MAX_INDEX_BYTES))
+        choices.append(f"{best.round} (the best for {evaluation.name})")
+    choices.append(f"{newest_round} (the newest)")
+    raise ConfigError(
+        f"round {round_number} is not kept; choose from {', '.join(choices)}. Only the host keeps "
+        "earlier rounds: for each peer, the one with its lowest held-out loss"
+    )
+
+
+async def _fetch_kept_round(
+    reader: RunReader, layout: Layout, index: RoundIndex, round_number: int
+) -> FetchedWeights:
+    listed = {files.fragment: files for files in index.fragments if files.checkpoints}
+    weights = FetchedWeights(layout, {}, {})
+    for fragment in layout.fragments:
+        files = listed.get(fragment.id)
+        if files is None:
+            raise IntegrityError(f"the kept round lacks {fragment.id}; tell the run's organiser")
+        weights.vectors[fragment.id] = await _replay(reader, fragment, files)
+        weights.states[fragment.id] = FragmentState(
+            fragment.id,
+            files.newest_weights,
+            files.newest_entry,
+            num_updates=round_number,
+            round=round_number,
+        )
+    return weights
+
+
+async def _replay(reader: RunReader, fragment: Fragment, files: FragmentFiles) -> Tensor:
+    """Returns the weights that a checkpoint and its updates lead to, fp32 [N]."""
+    _, checkpoint = files.checkpoints[0]
+    blob = await reader.blob(checkpoint, FLOAT_BYTES * fragment.num_elements)
+    values_N = decode_weights(fragment, blob)
+    for step in files.steps:
+        packet = await reader.blob(step.update, max_packet_bytes(fragment, "fp32"))
+        values_N.add_(decode_packet(packet, fragment).dense())
+    if digest_of_weights(values_N) != files.newest_weights:
+        raise IntegrityError(
+            f"the kept weights of {fragment.id} do not match their digest; tell the run's organiser"
+        )
+    return values_N
+
+
+async def average_last_rounds(reader: RunReader, weights: FetchedWeights) -> int:
+    """Replaces the newest weights with their mean over the last rounds.
+
+    The mean goes back only as far as the host still has the updates.
+
+    Returns:
+        The largest number of rounds that a fragment's mean covers.
+    """
+    newest_entry = max(state.entry for state in weights.states.values())
+    signed_entries = await reader.signed_entries(max(0, newest_entry - NUM_ENTRIES), NUM_ENTRIES)
+    entries = [log.parse_entry(log.without_signature(signed)) for signed in signed_entries]
+    num_averaged = 1
+    for fragment in weights.layout.fragments:
+        max_bytes = max_packet_bytes(fragment, "fp32")
+        packets = []
+        with suppress(Unreachable, Refused):
+            for digest in updates_before(weights.states[fragment.id], entries):
+                packets.append(await reader.fetch(GetBlob(digest), max_bytes))
+        mean_of_last(weights.vectors[fragment.id], packets, fragment)
+        num_averaged = max(num_averaged, len(packets) + 1)
+    return num_averaged
+
+
+async def reset_experts(
+    reader: RunReader, weights: FetchedWeights, peers: Sequence[str]
+) -> Removal:
+    """Resets the experts of some peers, given by name or id, to the run's initial weights.
+
+    Returns:
+        What was removed, and what could not be.
+    """
+    manifest = reader.manifest
+    shares = await reader.shares()
+    has_dense_parameters = manifest.model.size.trainable_dense > 0
+    removal = plan_removal(shares, peers, has_dense_parameters=has_dense_parameters)
+    for fragment in weights.layout.fragments:
+        if set(experts_of(fragment.module)) & set(removal.experts):
+            num_bytes = FLOAT_BYTES * fragment.num_elements
+            blob = await reader.blob(manifest.initial_checkpoint[fragment.id], num_bytes)
+            weights.vectors[fragment.id] = decode_weights(fragment, blob)
+    return removal

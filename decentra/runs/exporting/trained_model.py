@@ -1,0 +1,223 @@
+"""Writes the result of a run as an ordinary folder of transformers or PEFT."""
+
+from __future__ import annotations
+
+import json
+import warnings
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import safetensors.torch
+from torch import Tensor
+
+from decentra.config import ADAPTER, Manifest, RunKind
+from decentra.errors import IntegrityError
+from decentra.hub.download import download_weights
+from decentra.hub.files import CONFIG_FILE, TensorFiles
+from decentra.hub.sanitiser import CHECKPOINT_FORMAT_FILE, EXPORTED_TENSORS_FILE
+from decentra.models.adapters import (
+    build_adapted_meta_model,
+    make_lora_merging_reader,
+    write_adapter,
+)
+from decentra.models.checkpoints import CheckpointReader, tensor_shapes, write_model
+from decentra.models.hf.adapter_loading import check_tensors_fit
+from decentra.models.hf.card import ModelCard, TrainingRecord, write_card
+from decentra.models.hf.checkpoint_format import read_format
+from decentra.models.hf.export import write_listed_tensors, write_small_files
+from decentra.models.hf.pretrained import (
+    build_meta_model,
+    check_adapter_limits,
+    config_from_bytes,
+    load_model_config,
+)
+from decentra.models.hf.quantization import check_can_finetune, saved_quantization
+from decentra.models.merging import merge_adapter, merged_config
+from decentra.runs.creating.initial_weights import adapter_weights
+from decentra.runs.size_check import check_size, max_adapter_parameters, max_weights_bytes
+
+_ADAPTER_KEYS = ("r", "lora_alpha", "target_modules", "target_parameters", "task_type")
+
+
+@dataclass(frozen=True)
+class TrainedModel:
+    """The trained tensors of a run, and the files that came with its model.
+
+    Attributes:
+        manifest: The run's manifest.
+        files: Its small files, by name.
+        state: The tensors in its log, fp32, by name.
+        frozen: The file with the model's other tensors, if the run has one.
+        training: The rounds and the peers, for the model card.
+    """
+
+    manifest: Manifest
+    files: Mapping[str, bytes]
+    state: Mapping[str, Tensor]
+    frozen: Path | None = None
+    training: TrainingRecord = field(default_factory=TrainingRecord)
+
+    def card(self) -> ModelCard:
+        """Returns what the model card says. It has the errors of `checked_config`."""
+        model_class = None
+        if self.manifest.kind is not RunKind.CUSTOM:
+            model_class = type(build_meta_model(self.checked_config())).__name__
+        checkpoint_format = json.loads(self.files.get(CHECKPOINT_FORMAT_FILE, b"{}"))
+        return ModelCard(
+            name=self.manifest.name,
+            description=self.manifest.description,
+            licence=self.manifest.licence,
+            base_model=self.manifest.hub or checkpoint_format.get("hub"),
+            model_class=model_class,
+            training=self.training,
+        )
+
+    def count_parameters(self, *, is_merged: bool) -> int:
+        """Returns the parameters of the exported model, or the trained ones of an adapter."""
+        size = self.manifest.model.size
+        is_whole_model = is_merged or not self.manifest.is_adapter
+        if is_whole_model and self.manifest.kind is not RunKind.CUSTOM:
+            return size.dense_parameters + size.expert_parameters
+        return sum(tensor.numel() for tensor in self.state.values())
+
+    def checked_config(self) -> Any:
+        """Returns the model's configuration.
+
+        Raises:
+            IntegrityError: It is missing, or has another size than the manifest announces.
+        """
+        if CONFIG_FILE not in self.files:
+            raise IntegrityError(
+                f"run '{self.manifest.name}' has no {CONFIG_FILE}; tell its organiser"
+            )
+        config = config_from_bytes(self.files[CONFIG_FILE])
+        check_size(self.manifest, config)
+        return config
+
+    def all_tensors(self) -> dict[str, Tensor]:
+        """Returns the trained and the frozen tensors, by name.
+
+        Raises:
+            IntegrityError: The file with the frozen tensors is damaged.
+        """
+        if self.frozen is None:
+            return dict(self.state)
+        try:
+            frozen = safetensors.torch.load_file(self.frozen)
+        except safetensors.SafetensorError as error:
+            raise IntegrityError(f"the run's untrained tensors cannot be read: {error}") from None
+        return frozen | dict(self.state)
+
+
+def write_result(folder: Path, trained: TrainedModel, base: str | None) -> str | None:
+    """Writes an adapter in PEFT's format, or a model in the format with which its run began.
+
+    Args:
+        folder: An empty folder.
+        trained: The run's result.
+        base: An adapter's base model: a folder, or `name@commit` on the Hub.
+
+    Returns:
+        The base model that the folder needs: None if it needs none, and empty if the run does not
+        know it.
+
+    Raises:
+        IntegrityError: The run's tensors do not fit its files.
+    """
+    if EXPORTED_TENSORS_FILE in trained.files:  # a module of the user or of PEFT named them
+        write_listed_tensors(folder, trained.files, trained.state, trained.frozen)
+    elif trained.manifest.is_adapter:
+        config = trained.checked_config()
+        write_adapter(folder, config, _checked_adapter(trained, config), trained.state)
+    else:
+        _write_checkpoint(folder, trained)
+    base_name = write_small_files(folder, trained.files, base)
+    write_card(folder, trained.card())
+    return base_name
+
+
+def write_merged(folder: Path, trained: TrainedModel, base: str) -> None:
+    """Writes the base model with the adapter merged into its weights.
+
+    A mixture is merged one layer at a time. A dense model is loaded, since it may be quantised.
+
+    Args:
+        folder: An empty folder. Its parent is scratch space.
+        trained: The result of a recipe run that trains an adapter.
+        base: The base model: a folder, or `name@commit` on the Hub.
+
+    Raises:
+        ConfigError: The base model cannot be downloaded or loaded.
+    """
+    config = load_model_config(base)
+    check_can_finetune(config, base, is_full=False)
+    source = download_weights(base, max_weights_bytes(trained.manifest))
+    files = {name: data for name, data in trained.files.items() if name != ADAPTER}
+    if trained.manifest.has_experts:
+        _merge_experts(folder, trained, source)
+        files[CONFIG_FILE] = merged_config(source, {})
+    else:
+        adapter_folder = folder.with_name("adapter")
+        adapter_folder.mkdir()
+        write_result(adapter_folder, trained, base)
+        files[CONFIG_FILE] = merged_config(source, merge_adapter(adapter_folder, source, folder))
+    write_small_files(folder, files, None)
+    write_card(folder, trained.card())
+    if saved_quantization(config) is not None:
+        _warn_of_format(folder)
+
+
+def _warn_of_format(folder: Path) -> None:
+    with TensorFiles(folder) as merged:
+        dtype = str(merged.main_dtype()).removeprefix("torch.")
+    warnings.warn(
+        f"the base model is quantised, but the merged one is written in {dtype}: "
+        "rounding it again would lose much of what the adapter has learnt",
+        stacklevel=1,
+    )
+
+
+def _merge_experts(folder: Path, trained: TrainedModel, source: Path) -> None:
+    with CheckpointReader(source) as checkpoint:
+        _checked_adapter(trained, checkpoint.config)
+        read = make_lora_merging_reader(checkpoint, trained.state)
+        unused = ((name, checkpoint.weights(name)) for name in checkpoint.unused)
+        write_model(folder, checkpoint.config, read, named_like=checkpoint.weights, extra=unused)
+
+
+def _checked_adapter(trained: TrainedModel, config: Any) -> Any:
+    """Returns the run's `LoraConfig`, if each trained tensor has its place in this model."""
+    from peft import LoraConfig
+
+    settings = json.loads(trained.files[ADAPTER])
+    adapter = LoraConfig(**{key: settings[key] for key in _ADAPTER_KEYS if key in settings})
+    check_adapter_limits(config, adapter, max_adapter_parameters(trained.manifest))
+    found = {name: tuple(tensor.shape) for name, tensor in trained.state.items()}
+    if not adapter.target_parameters:
+        raise IntegrityError("the run's adapter names no experts; tell its organiser")
+    expected = adapter_weights(build_adapted_meta_model(config, adapter)).shapes
+    check_tensors_fit(found, expected, "the run's adapter")
+    return adapter
+
+
+def _write_checkpoint(folder: Path, trained: TrainedModel) -> None:
+    config = trained.checked_config()
+    meta_model = build_meta_model(config)
+    shapes = tensor_shapes(meta_model)
+    tensors = trained.all_tensors()
+    run_names = {meta_model.all_tied_weights_keys.get(name, name): name for name in tensors}
+    base_format = read_format(trained.files)
+
+    def read(name: str) -> Tensor:
+        run_name = run_names.get(name, name)
+        if run_name not in tensors or tensors[run_name].shape != shapes[name]:
+            raise IntegrityError(
+                f"the run lacks its model's {name} of shape {shapes[name]}; tell its organiser"
+            )
+        tensor = tensors[run_name]
+        return tensor.to(base_format.dtype) if run_name in trained.state else tensor
+
+    write_model(folder, config, read, named_like=base_format.names)
+    base_format.warn_of_missing(folder)

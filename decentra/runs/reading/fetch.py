@@ -1,0 +1,169 @@
+"""Downloads what training needs of a run into the cache: its manifest, tokenizer and model.
+
+This module uses the network, so the trainer's process never imports it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import select
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+from filelock import FileLock, Timeout
+
+from decentra.config import Manifest
+from decentra.devices.forecast import FLOAT_BYTES
+from decentra.devices.memory import check_resources
+from decentra.errors import ConfigError, DecentraError, RunOver, TrainingError
+from decentra.hub import sanitiser
+from decentra.hub.files import INDEX_FILE
+from decentra.ipc.messages import FilesFetched, send_to_trainer
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.coordination.ending import describe_over
+from decentra.runs.access import retry
+from decentra.runs.cache import MODEL_MANIFEST, cached_manifest, missing_files, model_folder
+from decentra.runs.reading.reader import RunReader, open_reader, read_only_client
+from decentra.runtime.event_loop import run_while
+from decentra.runtime.logs import LogEvents
+from decentra.runtime.system import create_private_dir
+from decentra.storage.files import Folder, explain_full_disk
+
+LOCK_TIMEOUT_S = 6 * 3600.0  # for another peer on this machine that fetches the same model
+LOCK_POLL_S = 0.2
+STATUS_TIMEOUT_S = 3.0
+
+
+async def fetch_model(
+    invite: Invite, retry_for_s: float = 0.0, *, with_weights: bool = False
+) -> Path:
+    """Fetches the files of a run's model, unless they are cached.
+
+    Args:
+        invite: Leads to the run.
+        retry_for_s: How long to retry while the host does not answer.
+        with_weights: Also fetch the frozen weights that the host has.
+
+    Returns:
+        The folder with the files.
+
+    Raises:
+        ConfigError: The run does not fit this machine.
+        Unreachable: The host does not answer.
+        IntegrityError: A file contradicts the manifest.
+    """
+    events = LogEvents(run=invite.run_id[:8])
+    return await retry(partial(_fill_cache, invite, with_weights=with_weights), retry_for_s, events)
+
+
+async def cache_model(reader: RunReader) -> Path:
+    """Like `fetch_model` with weights, for a run that is open already."""
+    manifest = reader.manifest
+    folder = model_folder(manifest.run_id())
+    create_private_dir(folder)
+    async with _locked(folder.with_suffix(".lock")):
+        if cached_manifest(manifest.run_id()) is None or missing_files(manifest, folder):
+            await _download(reader, folder, with_weights=True)
+    return folder
+
+
+async def fetch_for_trainer(invite: Invite, socket_fd: int, retry_for_s: float) -> None:
+    """Fetches what the trainer needs to start, and then notifies the trainer.
+
+    Args:
+        invite: Leads to the run.
+        socket_fd: The file descriptor of the sidecar's channel to the trainer.
+        retry_for_s: How long to retry while the host does not answer.
+
+    Raises:
+        RunOver: The run has ended, so the trainer need not load its model.
+        TrainingError: The trainer has ended, as at Ctrl-C.
+    """
+    fetching = _fetch_training_files(invite, retry_for_s)
+    await run_while(partial(_is_trainer_waiting, socket_fd), fetching)
+    try:
+        send_to_trainer(socket_fd, FilesFetched())
+    except ConnectionError:
+        raise TrainingError("the trainer ended before it had the run's files") from None
+
+
+def _is_trainer_waiting(socket_fd: int) -> bool:
+    """The trainer sends nothing while it waits for the files, so only its end can be read."""
+    poll = select.poll()
+    poll.register(socket_fd, select.POLLIN)
+    return not poll.poll(0)
+
+
+async def _fetch_training_files(invite: Invite, retry_for_s: float) -> None:
+    await fetch_model(invite, retry_for_s)
+    manifest = cached_manifest(invite.run_id)
+    if manifest is None:
+        return  # the trainer reports it
+    await _check_not_over(invite, manifest)
+    if manifest.is_from_scratch:
+        # The frozen weights of such a run are a few buffers at most.
+        await fetch_model(invite, retry_for_s, with_weights=True)
+
+
+async def _check_not_over(invite: Invite, manifest: Manifest) -> None:
+    try:
+        async with asyncio.timeout(STATUS_TIMEOUT_S), read_only_client(invite) as client:
+            status = await client.status(manifest, with_counters=False)
+    except (DecentraError, TimeoutError):
+        return  # the peer's admission meets the same obstacle, and reports it
+    if status.swarm.is_over:
+        raise RunOver(describe_over(status.swarm.reason))
+
+
+async def _fill_cache(invite: Invite, *, with_weights: bool) -> Path:
+    folder = model_folder(invite.run_id)
+    create_private_dir(folder)
+    async with _locked(folder.with_suffix(".lock")):
+        manifest = cached_manifest(invite.run_id)
+        if manifest is None or (with_weights and missing_files(manifest, folder)):
+            async with open_reader(invite) as reader:
+                with explain_full_disk(folder, "the download of the model has stopped"):
+                    await _download(reader, folder, with_weights=with_weights)
+    return folder
+
+
+async def _download(reader: RunReader, folder: Path, *, with_weights: bool) -> None:
+    manifest = reader.manifest
+    missing = missing_files(manifest, folder)
+    disk_bytes = sum(manifest.file_sizes.get(name, 0) for name in missing)
+    memory_bytes = FLOAT_BYTES * manifest.model.size.trainable_dense
+    check_resources(manifest, folder, disk_bytes, memory_bytes)
+
+    sanitiser.write(folder, await reader.small_files())
+    Folder(folder.parent).replace(MODEL_MANIFEST, manifest.to_bytes())
+    if not with_weights:
+        return
+    if INDEX_FILE in missing:
+        Folder(folder).replace(INDEX_FILE, await reader.small_file(INDEX_FILE))
+    for name in missing_files(manifest, folder):
+        await reader.save_large_file(name, folder / name)
+
+
+@asynccontextmanager
+async def _locked(path: Path) -> AsyncIterator[None]:
+    """Holds a lock between processes, without blocking the event loop while it waits."""
+    lock = FileLock(path)
+    deadline = time.monotonic() + LOCK_TIMEOUT_S
+    while True:
+        try:
+            lock.acquire(blocking=False)
+            break
+        except Timeout:
+            if time.monotonic() > deadline:
+                raise ConfigError(
+                    "another process has been fetching this model for hours: "
+                    f"end it, or delete {path}"
+                ) from None
+            await asyncio.sleep(LOCK_POLL_S)
+    try:
+        yield
+    finally:
+        lock.release()

@@ -1,0 +1,242 @@
+"""Reads a run from the organiser's folder or from a peer's state directory, without a host.
+
+The log's entries are verified against the service's signature, and the weights against the log.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from decentra.deltas.fragments.layout import Layout, unpack_layout
+from decentra.deltas.fragments.vectors import as_bytes
+from decentra.errors import ConfigError, IntegrityError, Unreachable
+from decentra.hub import sanitiser
+from decentra.hub.auxiliary_files import small_files_to_fetch
+from decentra.ids import Digest, FragmentId
+from decentra.protocol import log
+from decentra.protocol.auth.credentials import TrustChain
+from decentra.protocol.auth.signed_log import MAX_MISSED_ENTRIES, SignedLog
+from decentra.protocol.coordination.views import RunStatus
+from decentra.protocol.evaluation import PeerEvaluation
+from decentra.protocol.messages import PeerView, Role, Share, SwarmView
+from decentra.protocol.requests import GetBlob
+from decentra.runs import peer_state
+from decentra.runs.cache import model_folder
+from decentra.runs.reading.reader import RunReader
+from decentra.runs.run_dir import LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
+from decentra.runtime.logs import LogEvents
+from decentra.storage.evaluations import read_evaluations
+from decentra.storage.files import BlobStore, Folder, blob_path
+from decentra.storage.fragment_store import FragmentFiles, FragmentStore
+from decentra.storage.log_store import LogStore
+from decentra.storage.replica_state import ReplicaState, read_replica_state
+from decentra.storage.stored_weights import newest_on_disk
+
+USE_THE_HOST = "Pull with the invite while the host runs, or from the organiser's folder of the run"
+
+
+@dataclass(frozen=True)
+class _StoredRun:
+    """The parts of a run that a folder contains.
+
+    Attributes:
+        root: The folder with the state file.
+        signed_log: Its log. The state has the newest weights that the folder has.
+        blobs: Its checkpoints, updates and other files. Only a temporary folder is written.
+        layout: The run's layout.
+        files: The files that lead to each fragment's newest weights.
+    """
+
+    root: Path
+    signed_log: SignedLog
+    blobs: BlobStore
+    layout: Layout
+    files: Mapping[FragmentId, FragmentFiles]
+
+
+@dataclass(frozen=True)
+class FolderReader(RunReader):
+    """Reads the folder of a host.
+
+    Attributes:
+        stored: The log and the weights.
+    """
+
+    stored: _StoredRun
+
+    async def status(self) -> RunStatus:
+        state = self.stored.signed_log.state
+        trainers = [
+            PeerView(member.peer, member.name, Role.TRAINER, is_live=False)
+            for member in state.members.values()
+            if member.contributed
+        ]
+        return RunStatus(state, SwarmView(peers=tuple(trainers)))
+
+    async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
+        return log.signed_after(self.stored.signed_log.entries_after(None), after)[:limit]
+
+    async def fetch(self, request: GetBlob, max_bytes: int) -> bytes:
+        stored = self.stored
+        blob = stored.blobs.read(request.digest)
+        if blob is not None:
+            return blob
+        if request.fragment:
+            return self._recompute(request.fragment, request.digest)
+        raise Unreachable(f"the file {request.digest[:12]} in {stored.root} is missing or damaged")
+
+    async def evaluations(self) -> Sequence[PeerEvaluation]:
+        evaluations = read_evaluations(Folder(self.stored.root))
+        revoked = self.stored.signed_log.state.revoked
+        return [item for item in evaluations if item.peer not in revoked]
+
+    def _recompute(self, fragment: FragmentId, digest: Digest) -> bytes:
+        stored = self.stored
+        empty = FragmentStore.empty(stored.layout[fragment], stored.blobs)
+        store = empty.load(stored.files[fragment])
+        if store is None or store.digest != digest:
+            raise IntegrityError(
+                f"the weights of {fragment} in {stored.root} do not match the log: a file is "
+                "missing or damaged. Restore the folder from a backup, or pull from another peer's"
+            )
+        return bytes(as_bytes(store.values_N))
+
+
+@dataclass(frozen=True)
+class PeerFolderReader(FolderReader):
+    """Reads a peer's state directory. The model's files come from this machine's cache."""
+
+    async def shares(self) -> Sequence[Share]:
+        raise ConfigError(
+            f"--without needs the run's initial weights, which a peer does not keep. {USE_THE_HOST}"
+        )
+
+    async def small_file(self, name: str) -> bytes:
+        return sanitiser.read(self._cache_with(name), name)
+
+    async def small_files(self) -> dict[str, bytes]:
+        names = small_files_to_fetch(self.manifest)
+        return {name: await self.small_file(name) for name in names}
+
+    async def save_large_file(self, name: str, path: Path) -> None:
+        shutil.copyfile(self._cache_with(name) / name, path)
+
+    def _cache_with(self, name: str) -> Path:
+        cache = model_folder(self.manifest.run_id())
+        if not (cache / name).is_file():
+            raise ConfigError(
+                f"the model needs {name}, which this machine does not have in {cache}. "
+                f"{USE_THE_HOST}"
+            )
+        return cache
+
+
+@contextmanager
+def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
+    """Opens the organiser's folder of a run that has been hosted. See `open_source`."""
+    manifest = run.manifest()
+    folder = Folder(run.host)
+    trust = TrustChain(manifest.run_id(), folder.read(RUN_PUBLIC_KEY_FILE) or b"")
+    events = LogEvents(run=trust.run_id[:8])
+    events.emit("reading-folder", reason=f"no host answers, so the weights come from {run.root}")
+    replica = _replica_state(folder, "Start 'decentra host' once, so that it fetches them")
+
+    signed_log = SignedLog(manifest, trust)
+    with _scratch_folder() as scratch:
+        _read_host_log(run.host / LOG_FILE, scratch, signed_log)
+        blob_folders = (run.host / peer_state.BLOBS_DIR, run.initial_checkpoint)
+        files = _weights_on_disk(replica, signed_log, blob_folders, events)
+        blobs = BlobStore(scratch, also=blob_folders)
+        stored = _StoredRun(run.host, signed_log, blobs, run.layout(manifest), files)
+        yield FolderReader(manifest, events, trust, stored)
+
+
+@contextmanager
+def open_peer_folder(root: Path) -> Iterator[PeerFolderReader]:
+    """Opens a peer's state directory. See `open_source`."""
+    folder = Folder(root)
+    replica = _replica_state(folder, USE_THE_HOST)
+    manifest = RunDir(root).manifest()
+    trust = TrustChain(manifest.run_id(), folder.read(peer_state.RUN_KEY_FILE) or b"")
+    events = LogEvents(run=trust.run_id[:8])
+    layout_file = folder.read(peer_state.LAYOUT_FILE) or b""
+    layout = unpack_layout(layout_file, manifest)
+
+    signed_log = SignedLog(manifest, trust)
+    signed_log.extend(replica.entries)
+    with _scratch_folder() as scratch:
+        blob_folders = (root / peer_state.BLOBS_DIR,)
+        files = _weights_on_disk(replica, signed_log, blob_folders, events)
+        blobs = BlobStore(scratch, also=blob_folders)
+        blobs.put(manifest.layout_digest, layout_file)
+        stored = _StoredRun(root, signed_log, blobs, layout, files)
+        yield PeerFolderReader(manifest, events, trust, stored)
+
+
+def _replica_state(folder: Folder, advice: str) -> ReplicaState:
+    state = read_replica_state(folder)
+    if state is None:
+        raise ConfigError(f"{folder.root} has no weights of the run. {advice}")
+    return state
+
+
+@contextmanager
+def _scratch_folder() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="decentra-") as temporary:
+        yield Path(temporary)
+
+
+def _read_host_log(path: Path, scratch: Path, signed_log: SignedLog) -> None:
+    """Extends `signed_log` from a copy of the file, which SQLite would lock."""
+    for file in (path, path.with_name(f"{path.name}-wal")):
+        if file.is_file():
+            shutil.copyfile(file, scratch / file.name)
+    try:
+        with closing(LogStore(scratch / path.name)) as store:
+            first, tail = store.newest()
+            earlier = store.read(max(0, first - 1 - MAX_MISSED_ENTRIES), MAX_MISSED_ENTRIES)
+    except IntegrityError:
+        raise IntegrityError(
+            f"log {path} is damaged, or is being written; "
+            "try again, or restore the file from your backup"
+        ) from None
+    if signed_log.extend(tail).entries:
+        signed_log.keep_earlier(earlier)
+
+
+def _weights_on_disk(
+    replica: ReplicaState, signed_log: SignedLog, blob_folders: Sequence[Path], events: LogEvents
+) -> dict[FragmentId, FragmentFiles]:
+    """Returns the files of the newest weights, and sets the log's state back to these weights."""
+
+    def has_blob(digest: Digest) -> bool:
+        return any(blob_path(folder, digest).is_file() for folder in blob_folders)
+
+    entries = {}
+    for signed in signed_log.entries_after(None):
+        number, _, entry = log.parse_entry(log.without_signature(signed))
+        entries[number] = entry
+    state = signed_log.state
+    newest = dict(state.fragment_states)
+    num_rounds = state.num_rounds
+    files = {listed.fragment: listed for listed in replica.files if listed.checkpoints}
+    for fragment in state.manifest.initial_checkpoint:
+        if fragment not in files or fragment not in newest:
+            raise IntegrityError(f"{blob_folders[0].parent} has no weights of {fragment}")
+        files[fragment], reached = newest_on_disk(
+            files[fragment], newest[fragment], entries, has_blob
+        )
+        state.fragment_states[fragment] = reached
+
+    if state.fragment_states != newest:
+        reason = (
+            f"this folder lacks the newest updates: it has round {state.num_rounds}, "
+            f"and the run has reached round {num_rounds}"
+        )
+        events.emit("reading-folder", reason=reason)
+    return files

@@ -1,0 +1,111 @@
+"""Reads a run from its peers while the host is away, as far as their newest log."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeVar
+
+from decentra.errors import ConfigError, Refused, Unreachable
+from decentra.gossip.download import Downloader
+from decentra.ids import FragmentId
+from decentra.protocol import log, timing
+from decentra.protocol.auth.credentials import TrustChain
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.coordination.views import RunStatus
+from decentra.protocol.evaluation import PeerEvaluation
+from decentra.protocol.messages import Share
+from decentra.protocol.requests import GetBlob
+from decentra.runs.access import retry
+from decentra.runs.cache import model_folder
+from decentra.runs.reading.admissions import LocalAdmission
+from decentra.runs.reading.peer_survey import PeerSurvey, SurveyResult, open_survey
+from decentra.runs.reading.reader import RunReader
+from decentra.runtime.logs import LogEvents
+
+RETRY_S = 3 * timing.CALL_S  # a peer that has just got new entries is still fetching their weights
+
+T = TypeVar("T")
+
+
+@dataclass
+class _Newest:
+    result: SurveyResult
+
+
+@dataclass(frozen=True)
+class PeerReader(RunReader):
+    """Reads what peers keep: the newest weights, their last updates, and the small files.
+
+    Attributes:
+        survey: Reaches the peers.
+        downloader: Fetches blobs from them.
+        newest: Their latest answer. It is renewed after a failure, since they may have moved on.
+    """
+
+    survey: PeerSurvey
+    downloader: Downloader
+    newest: _Newest
+
+    async def status(self) -> RunStatus:
+        return self.newest.result.status
+
+    async def fetch(self, request: GetBlob, max_bytes: int) -> bytes:
+        return await self.downloader.download(request, max_bytes, self.newest.result.sources)
+
+    async def retry(self, request: Callable[[], Awaitable[T]]) -> T:
+        async def attempt() -> T:
+            try:
+                return await request()
+            except (Unreachable, Refused) as error:
+                self.newest.result = await self.survey.ask()
+                raise Unreachable(str(error)) from None
+
+        return await retry(attempt, RETRY_S, self.events)
+
+    def earlier_states(self, fragment: FragmentId) -> Sequence[log.FragmentState]:
+        """A host may go away after it has announced an update, and before a peer has fetched it."""
+        return self.newest.result.earlier_states[fragment][::-1]
+
+    async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
+        return log.signed_after(self.newest.result.entries, after)[:limit]
+
+    async def save_large_file(self, name: str, path: Path) -> None:
+        cached = model_folder(self.manifest.run_id()) / name
+        if cached.is_file():
+            shutil.copyfile(cached, path)
+        elif len(self.manifest.files[name]) == 1:
+            await super().save_large_file(name, path)
+        else:
+            raise _only_at_host(f"the model needs {name}")
+
+    async def shares(self) -> Sequence[Share]:
+        raise _only_at_host("--without needs the run's initial weights")
+
+    async def evaluations(self) -> Sequence[PeerEvaluation]:
+        return ()
+
+
+def _only_at_host(need: str) -> ConfigError:
+    return ConfigError(f"{need}, which only the host has; pull again when it is back")
+
+
+@asynccontextmanager
+async def open_peer_reader(
+    invite: Invite, admissions: Sequence[LocalAdmission]
+) -> AsyncIterator[PeerReader]:
+    """Opens a run through its peers. See `open_survey` for the arguments.
+
+    Raises:
+        Unreachable: No peer answers.
+    """
+    events = LogEvents(run=invite.run_id[:8])
+    trust = TrustChain(invite.run_id, invite.run_public)
+    async with open_survey(invite, admissions) as survey:
+        result = await survey.ask()
+        downloader = Downloader(survey.exchange.request)
+        manifest = survey.admission.manifest
+        yield PeerReader(manifest, events, trust, survey, downloader, _Newest(result))

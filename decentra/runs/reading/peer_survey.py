@@ -1,0 +1,228 @@
+"""Asks a run's peers what they know, for a party that was admitted before the host went away.
+
+The party's own peer may be running, and two p2p nodes cannot share an identity. So the reader has
+a temporary one, to which the party lends its credentials.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+
+from decentra.config import PeerConfig
+from decentra.errors import DecentraError, Unreachable
+from decentra.gossip.exchange import Exchange
+from decentra.gossip.network import GossipNetwork
+from decentra.gossip.records import lookup_contacts
+from decentra.ids import FragmentId, PeerId, short
+from decentra.protocol import log, names, serialization, timing
+from decentra.protocol.auth.credentials import TrustChain, lend_credentials
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.auth.signed_log import SignedLog
+from decentra.protocol.coordination.views import RunStatus
+from decentra.protocol.messages import Diagnostics, SwarmView
+from decentra.protocol.requests import GetLog, GetSwarm, SwarmReport
+from decentra.runs.access import gossip_network
+from decentra.runs.reading.admissions import LocalAdmission
+from decentra.runtime.logs import LogEvents
+from decentra.storage.contacts import MAX_CONTACTS, Contact, read_contacts, write_contacts
+from decentra.storage.files import Folder
+
+FIRST_ANSWER_S = 3 * timing.CALL_S
+# How long the other peers have after the first answer, which may show an old log. A peer behind a
+# router answers late: its own addresses are probed for 2.5 s before its relay is tried.
+OTHER_ANSWERS_S = timing.DIAL_S + timing.RECONNECT_S
+
+
+@dataclass(frozen=True)
+class SurveyResult:
+    """The run as the peer with the newest log knows it.
+
+    Attributes:
+        status: The verified state. Peers that have answered are present, with their own counters.
+        entries: The signed entries from its newest snapshot on.
+        sources: The peers that have answered, those with the newest weights first.
+    """
+
+    status: RunStatus
+    entries: tuple[bytes, ...]
+    sources: tuple[PeerId, ...]
+
+    @cached_property
+    def earlier_states(self) -> dict[FragmentId, list[log.FragmentState]]:
+        """Each fragment's states from its last rollback to before its newest, oldest first."""
+        newest: dict[FragmentId, log.FragmentState] = {}
+        earlier = defaultdict[FragmentId, list[log.FragmentState]](list)
+        for signed in self.entries:
+            number, _, entry = log.parse_entry(log.without_signature(signed))
+            if isinstance(entry, log.Snapshot):
+                newest = {state.fragment: state for state in entry.fragment_states}
+            for fragment, state in log.fragment_states_after(newest, number, entry).items():
+                earlier[fragment].append(newest[fragment])
+                if state.num_rollbacks > newest[fragment].num_rollbacks:
+                    earlier[fragment].clear()
+                newest[fragment] = state
+        return earlier
+
+
+@dataclass(frozen=True)
+class _Answer:
+    signed_log: SignedLog
+    report: SwarmReport
+
+
+class PeerSurvey:
+    """Asks the peers that this machine knows or finds in the DHT. Create it with `open_survey`.
+
+    Attributes:
+        admission: The admission that is shown to the peers.
+        exchange: Sends requests to them.
+    """
+
+    def __init__(
+        self, invite: Invite, admissions: Sequence[LocalAdmission], network: GossipNetwork
+    ) -> None:
+        self.admission = admissions[0]
+        self._invite = invite
+        self._admissions = admissions
+        self._network = network
+        self._addresses: dict[PeerId, tuple[str, ...]] = {}
+        self._add_contacts(_contacts_of(admissions))
+        self.exchange = Exchange(
+            network, self._credentials, lambda peer: self._addresses.get(peer, ())
+        )
+
+    async def ask(self) -> SurveyResult:
+        """Returns what the peers know now.
+
+        Raises:
+            Unreachable: No peer answers, or all refuse this user's admissions.
+        """
+        reasons: list[str] = []
+        await self._look_up_contacts()
+        for admission in self._admissions:
+            self.admission = admission
+            answers = await self._collect_answers(reasons)
+            if answers:
+                return _combine(answers)
+        refusals = [reason for reason in reasons if "revoked" in reason]
+        detail = (refusals or reasons or ["no address of one is known"])[0]
+        raise Unreachable(f"no peer answers either ({detail})")
+
+    def _credentials(self) -> bytes:
+        admission = self.admission
+        reader = self._network.node.peer_id
+        return lend_credentials(admission.key, self._invite.run_id, admission.credentials, reader)
+
+    async def _look_up_contacts(self) -> None:
+        with suppress(Unreachable):  # the saved addresses may be enough
+            contacts = await lookup_contacts(self._network.node, self._invite)
+            self._add_contacts(contacts[:MAX_CONTACTS])
+
+    def _add_contacts(self, contacts: Iterable[Contact]) -> None:
+        for contact in contacts:
+            known = self._addresses.get(contact.peer)
+            if known is not None or len(self._addresses) < 2 * MAX_CONTACTS:
+                addresses = contact.addresses + (known or ())
+                self._addresses[contact.peer] = tuple(dict.fromkeys(addresses))
+
+    async def _collect_answers(self, reasons: list[str]) -> dict[PeerId, _Answer]:
+        """Returns the answers by peer, and adds the reason of each failure."""
+        answers: dict[PeerId, _Answer] = {}
+        loop = asyncio.get_running_loop()
+
+        async def ask_one(peer: PeerId, deadline: asyncio.Timeout) -> None:
+            try:
+                answer = await self._ask_peer(peer)
+            except DecentraError as error:
+                reasons.append(f"{short(peer)}: {error}")
+                return
+            if not answers and not deadline.expired():
+                deadline.reschedule(loop.time() + OTHER_ANSWERS_S)
+            answers[peer] = answer
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_ANSWER_S) as deadline, asyncio.TaskGroup() as group:
+                for peer in self._addresses:
+                    group.create_task(ask_one(peer, deadline))
+        return answers
+
+    async def _ask_peer(self, peer: PeerId) -> _Answer:
+        trust = TrustChain(self._invite.run_id, self._invite.run_public)
+        signed_log = SignedLog(self.admission.manifest, trust)
+        signed_log.extend(await self.exchange.ask(peer, GetLog(signed_log.position)))
+        if not signed_log.tail:
+            raise Unreachable("it has no log yet")
+        chunks = await self.exchange.ask(peer, GetSwarm())
+        report = serialization.from_bytes(SwarmReport, b"".join(chunks), extra="ignore")
+        return _Answer(signed_log, report)
+
+
+def _combine(answers: dict[PeerId, _Answer]) -> SurveyResult:
+    logs = [answer.signed_log for answer in answers.values()]
+    newest = max(logs, key=lambda signed_log: signed_log.position)
+    # A revoked peer can still show an old log, and is believed in nothing else.
+    revoked = set[str]().union(*(signed_log.state.revoked for signed_log in logs))
+    admitted = {peer: answer for peer, answer in answers.items() if peer not in revoked}
+    if not admitted:
+        raise Unreachable("only revoked peers answer")
+
+    def rank(peer: PeerId) -> tuple[bool, int, bool]:
+        answer = admitted[peer]
+        is_behind = answer.signed_log.position < newest.position
+        return is_behind, -answer.report.me.position, not answer.report.swarm.peers
+
+    sources = tuple(sorted(admitted, key=rank))
+    named = admitted[sources[0]].report.swarm.peers
+    peers = {peer.peer: replace(peer, is_live=False) for peer in named}
+    for peer, answer in admitted.items():
+        member = newest.state.members.get(peer)
+        name = names.clean(answer.report.me.name) if member is None else member.name
+        peers[peer] = replace(answer.report.me, peer=peer, name=name, is_live=True)
+    swarm = SwarmView(peers=tuple(peers.values()), host=newest.state.host)
+    diagnostics = Diagnostics("rounds wait for the host")
+    status = RunStatus(newest.state, swarm, diagnostics, view_of=peers[sources[0]].name)
+    return SurveyResult(status, newest.tail, sources)
+
+
+def _contacts_of(admissions: Iterable[LocalAdmission]) -> list[Contact]:
+    contacts: list[Contact] = []
+    for admission in admissions:
+        contacts += read_contacts(Folder(admission.root))
+    return contacts
+
+
+@asynccontextmanager
+async def open_survey(
+    invite: Invite, admissions: Sequence[LocalAdmission]
+) -> AsyncIterator[PeerSurvey]:
+    """Starts a p2p node with a temporary identity.
+
+    Args:
+        invite: Names the run and its bootstrap nodes.
+        admissions: At least one result of `find_admissions`.
+
+    Raises:
+        Unreachable: The node does not start.
+    """
+    async with AsyncExitStack() as stack:
+        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="decentra-")))
+        write_contacts(Folder(root), _contacts_of(admissions))
+        events = _QuietEvents(run=invite.run_id[:8])
+        opening = gossip_network(root, invite, PeerConfig(listen=()), events)
+        network = await stack.enter_async_context(opening)
+        stack.callback(network.close)
+        yield PeerSurvey(invite, admissions, network)
+
+
+class _QuietEvents(LogEvents):
+    """Logs the node's events for debugging only. The reader says itself that the host is away."""
+
+    def emit(self, event: str, **fields: object) -> None:
+        super().emit(f"reader-{event}", **fields)

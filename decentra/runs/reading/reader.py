@@ -1,0 +1,277 @@
+"""Reads a run without training in it. Every file is verified against its digest.
+
+`status`, `history` and `pull` all use a `RunReader`. `HostReader` asks the host, and `sources`
+chooses another one while the host is away.
+"""
+
+from __future__ import annotations
+
+import os
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from decentra.averaging.client import AveragingClient
+from decentra.config import Manifest
+from decentra.errors import DecentraError, IntegrityError
+from decentra.gossip.download import Downloader
+from decentra.gossip.service_pipe import ServicePipes
+from decentra.hub import sanitiser
+from decentra.hub.auxiliary_files import (
+    PART_BYTES,
+    check_part,
+    files_to_fetch,
+    small_files_to_fetch,
+)
+from decentra.ids import Digest, FragmentId
+from decentra.protocol import log, timing
+from decentra.protocol.auth.credentials import TrustChain
+from decentra.protocol.auth.invite import Invite
+from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.auth.signed_log import SignedLog
+from decentra.protocol.coordination.views import RunStatus
+from decentra.protocol.evaluation import PeerEvaluation
+from decentra.protocol.log import FragmentState
+from decentra.protocol.messages import PeerView, Role, Share
+from decentra.protocol.requests import GetBlob
+from decentra.protocol.run_state import RunState
+from decentra.runs.access import HOST, host_downloader, retry
+from decentra.runs.reading.admissions import remember_as_observer
+from decentra.runtime.logs import LogEvents
+
+RETRY_S = 2 * timing.HOST_START_S  # for one request to the host
+ENTRIES_PER_REQUEST = 2000
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class History:
+    """A run's past.
+
+    Attributes:
+        manifest: The run.
+        entries: Its log, verified.
+        evaluations: The losses that its peers reported.
+    """
+
+    manifest: Manifest
+    entries: list[log.NumberedEntry]
+    evaluations: list[PeerEvaluation]
+
+
+@dataclass(frozen=True)
+class RunReader(ABC):
+    """A source of a run's log, weights and files.
+
+    Methods raise `Unreachable` if the source does not deliver, and `IntegrityError` if what it
+    delivers contradicts the manifest or the log.
+
+    Attributes:
+        manifest: The run's manifest.
+        events: Logs progress for the user.
+        trust: Verifies signatures.
+    """
+
+    manifest: Manifest
+    events: LogEvents
+    trust: TrustChain
+
+    @abstractmethod
+    async def status(self) -> RunStatus:
+        """Returns the run with the newest weights of the source. Peers have no counters."""
+
+    @abstractmethod
+    async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
+        """Returns the first `limit` entries that the source has after number `after`."""
+
+    @abstractmethod
+    async def fetch(self, request: GetBlob, max_bytes: int) -> bytes:
+        """Returns the weights or the file with the requested digest, in one attempt."""
+
+    @abstractmethod
+    async def evaluations(self) -> Sequence[PeerEvaluation]:
+        """Returns the evaluations of the peers that are not revoked, each peer's oldest first."""
+
+    async def live_status(self) -> RunStatus:
+        """Like `status`, but with what peers report about themselves, if the source has that."""
+        return await self.status()
+
+    async def retry(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Makes a request, and repeats it for as long as that may help."""
+        return await request()
+
+    def earlier_states(self, fragment: FragmentId) -> Sequence[FragmentState]:
+        """Returns what may stand in for weights that the source lacks, the newest first."""
+        return ()
+
+    async def shares(self) -> Sequence[Share]:
+        """Returns the fixed shares of all owners of experts."""
+        status = await self.status()
+        return status.state.shares()
+
+    async def blob(self, digest: Digest, max_bytes: int = PART_BYTES) -> bytes:
+        """Returns a blob that the manifest or a kept round names."""
+        return await self.retry(lambda: self.fetch(GetBlob(digest), max_bytes))
+
+    async def small_file(self, name: str) -> bytes:
+        """Returns a file that holds no weights, after it has passed the sanitiser."""
+        if len(self.manifest.files[name]) != 1:
+            raise IntegrityError(
+                f"{name} of run '{self.manifest.name}': expected {PART_BYTES} bytes at most"
+            )
+        return sanitiser.sanitise(name, await self._file_part(name, 0))
+
+    async def small_files(self) -> dict[str, bytes]:
+        """Returns all files of the model that hold no weights, by name."""
+        unknown = self.manifest.files.keys() - set(files_to_fetch(self.manifest))
+        sanitiser.warn_of_dropped(
+            "ignoring files of the run that are not a model's", sorted(unknown)
+        )
+        files = {}
+        for name in small_files_to_fetch(self.manifest):
+            files[name] = await self.small_file(name)
+        return files
+
+    async def save_large_file(self, name: str, path: Path) -> None:
+        """Downloads a file to `path`. An interrupted download keeps its complete parts."""
+        num_parts = len(self.manifest.files[name])
+        partial_path = path.with_name(f"{path.name}.part")
+        with partial_path.open("ab") as file:
+            num_done = file.tell() // PART_BYTES
+            file.truncate(num_done * PART_BYTES)
+            for index in range(num_done, num_parts):
+                file.write(await self._file_part(name, index))
+                self.events.emit("fetching-model", file=name, part=f"{index + 1} of {num_parts}")
+        partial_path.replace(path)
+
+    async def _file_part(self, name: str, index: int) -> bytes:
+        data = await self.blob(self.manifest.files[name][index])
+        check_part(self.manifest, name, index, data)
+        return data
+
+
+@dataclass(frozen=True)
+class HostReader(RunReader):
+    """Reads a run from its host, as an observer.
+
+    Attributes:
+        client: Calls the averaging service.
+        downloader: Fetches blobs with it.
+        remember: Keeps an admission and the addresses of these peers.
+        local: A source on this machine. What it has is not downloaded.
+    """
+
+    client: AveragingClient
+    downloader: Downloader
+    remember: Callable[[Sequence[PeerView]], Awaitable[None]]
+    local: RunReader | None = None
+
+    async def status(self) -> RunStatus:
+        return await self.client.status(self.manifest, with_counters=False)
+
+    async def live_status(self) -> RunStatus:
+        """Also keeps what this user needs to ask the peers while the host is away."""
+        status = await self.client.status(self.manifest)
+        await self.remember(status.swarm.peers)
+        return status
+
+    async def history(self) -> History:
+        """Returns the whole log, which only a host has; after a take-over, from a snapshot on."""
+        entries = []
+        signed_log = SignedLog(self.manifest, self.trust)
+        number = 0
+        while batch := await self.signed_entries(number, ENTRIES_PER_REQUEST):
+            for signed in batch:
+                # One at a time, because a snapshot may follow a gap.
+                for verified in signed_log.extend([signed]).entries:
+                    position = verified.position
+                    entries.append(
+                        log.NumberedEntry(position.number, verified.entry, position.digest)
+                    )
+            if signed_log.position.number <= number:
+                raise IntegrityError(f"the host's log is broken after entry {number}")
+            number = signed_log.position.number
+        return History(self.manifest, entries, await self.client.evaluations())
+
+    async def evaluations(self) -> Sequence[PeerEvaluation]:
+        try:
+            evaluations = await self.client.evaluations()
+        except DecentraError as error:  # what peers report must not break `pull`
+            what = "reading the peers' losses, which are left out of the model card"
+            self.events.emit("operation-failed", what=what, reason=str(error))
+            return ()
+        return evaluations
+
+    async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:
+        return await self.client.log(after, limit)
+
+    async def fetch(self, request: GetBlob, max_bytes: int) -> bytes:
+        if self.local is not None:
+            with suppress(DecentraError):
+                return await self.local.fetch(request, max_bytes)
+        return await self.downloader.download(request, max_bytes, [HOST])
+
+    async def retry(self, request: Callable[[], Awaitable[T]]) -> T:
+        return await retry(request, RETRY_S, self.events)
+
+
+@asynccontextmanager
+async def read_only_client(
+    invite: Invite, key: Keypair | None = None
+) -> AsyncIterator[AveragingClient]:
+    """Opens a client that has only the invite's token, so it can read but is no peer.
+
+    With a `key` it can also join as an observer.
+    """
+    trust = TrustChain(invite.run_id, invite.run_public)
+    client = AveragingClient(
+        invite.services, trust, key=key, token=invite.token, pipes=ServicePipes()
+    )
+    try:
+        yield client
+    finally:
+        await client.close()
+
+
+@asynccontextmanager
+async def open_reader(
+    invite: Invite,
+    *,
+    needs_weights: bool = True,
+    local: RunReader | None = None,
+    known: RunState | None = None,
+) -> AsyncIterator[HostReader]:
+    """Connects to a run's host.
+
+    Args:
+        invite: Leads to the run.
+        needs_weights: Join as an observer. Status and log need only the invite's token.
+        local: See `HostReader`.
+        known: A log that tells where the host is now, and which hosts were replaced.
+
+    Raises:
+        Unreachable: The averaging service does not answer.
+        Refused: It does not accept the invite.
+    """
+    events = LogEvents(run=invite.run_id[:8])
+    trust = TrustChain(invite.run_id, invite.run_public)
+    key = Keypair.generate()
+    async with read_only_client(invite, key) as client:
+        if known is not None:
+            await client.follow(known.term, known.addresses)
+        manifest, _ = await client.describe()
+        if needs_weights:
+            await client.join(Role.OBSERVER, os.urandom(8).hex(), "pull")
+        remember = partial(remember_as_observer, invite, manifest, client, key)
+        yield HostReader(manifest, events, trust, client, host_downloader(client), remember, local)
+
+
+async def fetch_history(invite: Invite) -> History:
+    """Downloads and verifies a run's history. Raises as `open_reader` and `RunReader` do."""
+    async with open_reader(invite, needs_weights=False) as reader:
+        return await reader.history()

@@ -1,0 +1,204 @@
+"""Turns protocol events into log lines, and filters out those that people need not see."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+import sys
+import time
+from collections.abc import Callable, Mapping
+from logging.handlers import RotatingFileHandler
+from pathlib import Path
+from typing import Any
+
+import structlog
+from structlog.typing import EventDict, Processor
+
+from decentra.errors import without_escapes, without_invites
+from decentra.runtime.events import EVENTS, kind_of
+
+LOG_FILE = "log"
+MAX_LOG_BYTES = 5_000_000
+REMINDER_INTERVAL_S = 3600.0  # a lasting state is logged again after this time
+MAX_REMEMBERED_LINES = 1000
+
+_SECRET_FIELDS = frozenset(
+    {"token", "invite", "credentials", "seed", "run_key", "service_key", "key"}
+)
+_NUMBER = re.compile(r"[0-9a-f]{8,}|[0-9.]+")
+
+
+class LogEvents:
+    """Implements `EventSink` with structlog. Keyword arguments are added to every line."""
+
+    def __init__(self, **context: Any) -> None:
+        self._logger = structlog.get_logger().bind(**context)
+
+    def emit(self, event: str, **fields: Any) -> None:
+        level = logging.INFO if event in EVENTS else logging.DEBUG
+        self._logger.log(level, event, **fields)
+
+
+def set_up_logging(*, is_verbose: bool, is_json: bool) -> None:
+    """Sends events to stderr. Other libraries stay quiet unless they warn.
+
+    Args:
+        is_verbose: Also log DEBUG events and repeated lines.
+        is_json: Write JSON lines instead of text.
+    """
+    logging.basicConfig(level=logging.WARNING, stream=sys.stderr, format="%(name)s: %(message)s")
+
+    processors: list[Processor] = []
+    if not is_verbose:
+        processors.append(RepeatFilter())
+    if not is_verbose and not is_json:
+        processors.append(_RecoveryFilter())
+    processors.append(structlog.contextvars.merge_contextvars)
+    processors.append(structlog.processors.add_log_level)
+    processors.append(lambda _logger, _level, fields: redacted(fields))
+    if is_json:
+        processors.append(structlog.processors.TimeStamper(fmt="iso", utc=True))
+        processors.append(structlog.processors.JSONRenderer())
+    else:
+        has_colours = sys.stderr.isatty()
+        processors.append(structlog.processors.TimeStamper(fmt="%H:%M:%S", utc=False))
+        processors.append(structlog.dev.ConsoleRenderer(colors=has_colours, pad_event_to=16))
+
+    level = logging.DEBUG if is_verbose else logging.INFO
+    structlog.configure(
+        processors=processors,
+        wrapper_class=structlog.make_filtering_bound_logger(level),
+        logger_factory=structlog.PrintLoggerFactory(file=sys.stderr),
+        cache_logger_on_first_use=False,
+    )
+
+
+def set_up_trainer_logging(file: Path) -> None:
+    """Prints only what the user of a training loop should know, and logs the events to `file`."""
+    structlog.configure(
+        processors=[LogFile(file), TrainerLogRenderer()],
+        logger_factory=structlog.PrintLoggerFactory(file=sys.stderr),
+    )
+
+
+def set_up_plain_logging() -> None:
+    """Prints the events of a short command, such as `pull`, as sentences."""
+    set_up_logging(is_verbose=False, is_json=False)
+    structlog.configure(processors=[RepeatFilter(), _render_plainly])
+
+
+def _render_plainly(_logger: object, _level: str, raw_fields: Mapping[str, Any]) -> str:
+    fields = redacted(raw_fields)
+    event = fields["event"]
+    reason = _reason_of(fields)
+    if event == "fetching-model":
+        return f"downloading {fields['file']}: part {fields['part']}"
+    if "what" in fields:
+        return f"an error while {fields['what']}: {reason}"
+    return reason or event
+
+
+def redacted(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns an event's fields without keys, tokens, invites and terminal escapes."""
+    return {
+        name: "***" if name in _SECRET_FIELDS else _redact_value(value)
+        for name, value in fields.items()
+    }
+
+
+def _redact_value(value: Any) -> Any:
+    if isinstance(value, str):
+        return without_escapes(without_invites(value))
+    return value
+
+
+def _reason_of(fields: Mapping[str, Any]) -> str:
+    return str(fields.get("reason") or fields.get("detail") or "")
+
+
+# ---------------------------------------------------------------- structlog processors
+
+
+class RepeatFilter:
+    """Drops an event whose reason differs from that of a recent one in its numbers only."""
+
+    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+        self._now = now
+        self._logged_at_s: dict[tuple[str, str], float] = {}  # by event and reason
+
+    def __call__(self, _logger: object, _level: str, fields: EventDict) -> EventDict:
+        event = str(fields["event"])
+        kind = kind_of(event)
+        if kind.resolves:
+            self._forget(kind.resolves)
+        reason = _reason_of(fields)
+        if not reason or kind.is_always_news:
+            return fields
+
+        key = (event, _NUMBER.sub("#", reason))
+        now_s = self._now()
+        logged_at_s = self._logged_at_s.get(key)
+        if logged_at_s is not None and now_s < logged_at_s + REMINDER_INTERVAL_S:
+            raise structlog.DropEvent
+        if len(self._logged_at_s) >= MAX_REMEMBERED_LINES:
+            self._logged_at_s.clear()
+        self._logged_at_s[key] = now_s
+        return fields
+
+    def _forget(self, event: str) -> None:
+        self._logged_at_s = {
+            key: time_s for key, time_s in self._logged_at_s.items() if key[0] != event
+        }
+
+
+class _RecoveryFilter:
+    """Logs the recovery of one fragment only, because a new peer recovers all of them."""
+
+    def __init__(self) -> None:
+        self._first_fragment: str | None = None
+
+    def __call__(self, _logger: object, _level: str, fields: EventDict) -> EventDict:
+        if fields["event"] != "weights-fetched":
+            return fields
+        if self._first_fragment is None:
+            self._first_fragment = fields["fragment"]
+        if fields["fragment"] != self._first_fragment:
+            raise structlog.DropEvent
+        return fields
+
+
+class TrainerLogRenderer:
+    """Renders the events that concern a training loop's user as plain lines, without repeats."""
+
+    def __init__(self) -> None:
+        # At the start it is no news that the host answers.
+        self._last_messages = {"service": EVENTS["service-connected"].trainer}
+
+    def __call__(self, _logger: object, _level: str, fields: Mapping[str, Any]) -> str:
+        event = str(fields["event"])
+        message = kind_of(event).trainer.format(reason=_reason_of(fields))
+        topic = "service" if event in ("service-away", "service-connected") else event
+        is_repeat = self._last_messages.get(topic) == message and event != "rolled-back"
+        is_only_trying = event == "training" and "trial" in self._last_messages
+        if not message or is_repeat or is_only_trying:
+            raise structlog.DropEvent
+        self._last_messages[topic] = message
+        peer = fields.get("peer", "this peer")
+        return f"decentra: {peer}: {_redact_value(message)}"
+
+
+class LogFile(RotatingFileHandler):
+    """Writes every event as a JSON line. It keeps two files of `MAX_LOG_BYTES` at most."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path, maxBytes=MAX_LOG_BYTES, backupCount=1, delay=True)
+
+    def __call__(self, _logger: object, _level: str, fields: EventDict) -> EventDict:
+        record = {"time": round(time.time(), 3), **redacted(fields)}
+        line = json.dumps(record, default=str)
+        self.handle(logging.makeLogRecord({"msg": line}))
+        return fields
+
+    def handleError(self, record: logging.LogRecord) -> None:
+        """Ignores the error: a full disk or a missing folder must not end the peer."""

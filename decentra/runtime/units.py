@@ -1,0 +1,29 @@
+"""Formats sizes and counts for people."""
+
+from __future__ import annotations
+
+GIB = 1 << 30
+
+
+def format_count(number: int) -> str:
+    """Formats a count with three digits from 10,000 on: 1234567 becomes "1.23M"."""
+    if number >= 1e9:
+        return f"{number / 1e9:.3g}G"
+    if number >= 1e6:
+        return f"{number / 1e6:.3g}M"
+    if number >= 1e4:
+        return f"{number / 1e3:.3g}k"
+    return str(number)
+
+
+def format_bytes(num_bytes: float) -> str:
+    """Formats a size in decimal units: 1500 becomes "1.5 kB"."""
+    for unit, unit_bytes in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if num_bytes >= unit_bytes:
+            return f"{num_bytes / unit_bytes:.3g} {unit}"
+    return f"{num_bytes:.0f} B"
+
+
+def format_gib(num_bytes: float) -> str:
+    """Formats a size in GiB, with one decimal."""
+    return f"{num_bytes / GIB:.1f} GiB"

@@ -1,0 +1,119 @@
+"""The sparse codec: which values it keeps, and what their positions cost."""
+
+from __future__ import annotations
+
+from math import comb, log2
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from decentra.deltas.compression.codec import CODECS
+from decentra.deltas.compression.codec.support import (
+    CHUNK_ELEMENTS,
+    decode_support,
+    encode_support,
+    max_support_bytes,
+)
+from decentra.deltas.compression.codec.topk import top_k_columns
+from decentra.deltas.fragments.vectors import Floats, Ints, Spans
+from decentra.errors import RejectedPayload
+from tests.unit.deltas.compression.helpers import vector
+
+NUM_CHUNKS = 500
+NUM_KEPT = 64
+# The entropy of a uniformly random support of this size.
+UNIFORM_BITS = NUM_CHUNKS * log2(comb(CHUNK_ELEMENTS, NUM_KEPT))
+
+seeds = st.integers(0, 1 << 30)
+kept_counts = st.lists(
+    st.integers(1, 300) | st.sampled_from([1, 2, 64, 4096]), min_size=1, max_size=6
+)
+
+
+def random_support(kept: list[int], seed: int) -> Ints:
+    rng = np.random.default_rng(seed)
+    chunks = [np.sort(rng.choice(CHUNK_ELEMENTS, k, replace=False)) for k in kept]
+    return np.concatenate(chunks)
+
+
+def checked_size(positions_K: Ints, kept: list[int]) -> int:
+    """Returns the bytes of an encoded support, after checking the round trip and the bound."""
+    kept_M = np.array(kept)
+    data = encode_support(positions_K, kept_M)
+    assert np.array_equal(decode_support(data, kept_M), positions_K)
+    assert len(data) <= max_support_bytes(kept_M)
+    return len(data)
+
+
+@settings(deadline=None, max_examples=60)
+@given(kept_counts, seeds)
+def test_a_random_support_survives_the_round_trip(kept: list[int], seed: int) -> None:
+    checked_size(random_support(kept, seed), kept)
+
+
+@pytest.mark.parametrize("k", [1, 2, 63, 64, 4095, 4096])
+def test_extreme_supports_stay_within_the_bound(k: int) -> None:
+    at_start_K = np.arange(k)
+    at_end_K = np.arange(CHUNK_ELEMENTS - k, CHUNK_ELEMENTS)
+    evenly_spread_K = np.arange(k) * (CHUNK_ELEMENTS // k)
+    for positions_K in (at_start_K, at_end_K, evenly_spread_K):
+        checked_size(positions_K, [k])
+
+
+@settings(deadline=None, max_examples=60)
+@given(st.binary(max_size=600), kept_counts)
+def test_random_bytes_are_a_valid_support_or_are_refused(noise: bytes, kept: list[int]) -> None:
+    try:
+        positions_K = decode_support(noise[: len(noise) // 4 * 4 + 2], np.array(kept))
+    except RejectedPayload:
+        return
+    assert len(positions_K) == sum(kept)
+    for chunk in np.split(positions_K, np.cumsum(kept)[:-1]):
+        assert (np.diff(chunk) > 0).all()
+        assert 0 <= chunk[0] <= chunk[-1] < CHUNK_ELEMENTS
+
+
+def test_a_uniform_support_costs_little_more_than_its_entropy() -> None:
+    kept = [NUM_KEPT] * NUM_CHUNKS
+    assert 8 * checked_size(random_support(kept, seed=1), kept) <= 1.02 * UNIFORM_BITS
+
+
+def test_a_clustered_support_costs_less_than_a_uniform_one() -> None:
+    """Each chunk has 16 rows of 256 columns, and some rows are kept eight times as often."""
+    rng = np.random.default_rng(1)
+    chunks = []
+    for row_weights in rng.choice([1.0, 8.0], (NUM_CHUNKS, 16), p=[0.8, 0.2]):
+        weights_C = np.repeat(row_weights, 256)
+        chosen = rng.choice(CHUNK_ELEMENTS, NUM_KEPT, replace=False, p=weights_C / weights_C.sum())
+        chunks.append(np.sort(chosen))
+    assert 8 * checked_size(np.concatenate(chunks), [NUM_KEPT] * NUM_CHUNKS) < UNIFORM_BITS
+
+
+@settings(deadline=None, max_examples=60)
+@given(st.integers(1, 40), seeds, st.sampled_from([2, 5, 1000, 1 << 20]))
+def test_the_largest_magnitudes_are_kept_even_among_ties(k: int, seed: int, bound: int) -> None:
+    generator = torch.Generator().manual_seed(seed)
+    values_MC = torch.randint(-bound, bound, (300, 40), generator=generator).float()
+    columns_Mk = torch.from_numpy(top_k_columns(values_MC.numpy(), k)).view(300, k)
+    assert (columns_Mk.diff(dim=1) > 0).all()
+    kept_Mk = values_MC.abs().gather(1, columns_Mk).sort(dim=1).values
+    largest_Mk = values_MC.abs().sort(dim=1).values[:, -k:]
+    assert torch.equal(kept_Mk, largest_Mk)
+
+
+def test_tensors_are_encoded_independently_of_their_neighbours() -> None:
+    codec = CODECS["topk64"]
+    values_N = vector(17762, seed=1)
+
+    def round_trip(spans: Spans) -> Floats:
+        positions_K, values_K = codec.decode(codec.encode(values_N, spans), spans)
+        decoded_N = np.zeros(len(values_N), np.float32)
+        decoded_N[positions_K] = values_K
+        return decoded_N
+
+    spans = ((0, 4096), (4096, 5000), (9500, 8192), (17692, 70))
+    separately_N = sum(round_trip((span,)) for span in spans)
+    assert np.array_equal(round_trip(spans), separately_N)

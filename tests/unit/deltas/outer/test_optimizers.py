@@ -1,0 +1,131 @@
+"""Outer optimizers are objects that a manifest names. Shapes: N elements of a fragment."""
+
+from __future__ import annotations
+
+import tomllib
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import decentra
+from decentra.config import parse_settings
+from decentra.deltas.compression.packet import decode_packet
+from decentra.deltas.outer.clipping import magnitude_of
+from decentra.deltas.outer.optimizers import BUILT_IN, ENTRY_POINT_GROUP, outer_optimizer_of
+from decentra.deltas.outer.round import SliceRound, reduce_round
+from decentra.errors import ConfigError
+from decentra.runs.run_dir import RunDir
+from tests.e2e.command_line import REPOSITORY
+from tests.unit.deltas.compression.helpers import vector
+from tests.unit.deltas.outer.test_outer_step import (
+    ANNA,
+    ANNA_N,
+    BEN,
+    BEN_N,
+    FRAGMENT,
+    NUM_ELEMENTS,
+    delta,
+    make_manifest,
+    outer_step,
+)
+from tests.unit.peer.merging import round_of
+
+
+def test_nesterov_is_the_sgd_of_torch_on_the_mean_delta() -> None:
+    manifest = make_manifest(optimizer="nesterov", options={"momentum": 0.8}, clipping=False)
+    current = round_of(manifest, FRAGMENT)
+    ours_N = torch.zeros(NUM_ELEMENTS)
+    theirs_N = torch.zeros(NUM_ELEMENTS)
+    sgd = torch.optim.SGD([theirs_N], lr=0.7, momentum=0.8, nesterov=True)
+    for number in range(5):
+        anna_N = vector(NUM_ELEMENTS, seed=number)
+        result = reduce_round(current, {ANNA: delta(anna_N, 3), BEN: delta(BEN_N, 1)})
+        ours_N += decode_packet(result.update.packet, FRAGMENT).dense()
+        current = replace(current, state_SN=result.state_SN)
+        theirs_N.grad = -(3 * anna_N + BEN_N) / 4
+        sgd.step()
+        torch.testing.assert_close(ours_N, theirs_N)
+
+
+def test_the_state_takes_as_much_of_a_shortened_step_as_the_weights() -> None:
+    current = replace(
+        round_of(make_manifest(optimizer="nesterov"), FRAGMENT),
+        limit=magnitude_of(ANNA_N / 2, FRAGMENT),
+        state_SN=torch.zeros(1, NUM_ELEMENTS),
+    )
+    result = reduce_round(current, {ANNA: delta(ANNA_N)})
+    assert result.update.step_fraction < 0.5
+    torch.testing.assert_close(result.state_SN[0], result.update.step_fraction * ANNA_N)
+    assert not current.state_SN.any(), "a round that is not committed can be made again"
+
+
+@pytest.mark.parametrize("name", BUILT_IN)
+def test_the_limit_on_a_slice_holds_with_every_optimizer(name: str) -> None:
+    manifest = make_manifest(optimizer=name).model_copy(update={"sft": {"learning_rate": 1e-3}})
+    current = replace(round_of(manifest, FRAGMENT), bounds=SliceRound({ANNA: 1}, (), 0.0, False))
+    assert reduce_round(current, {ANNA: delta(1e6 * ANNA_N)}).update.magnitude.rms < 0.01
+
+
+def test_the_example_adds_an_optimizer_from_outside(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    example = REPOSITORY / "peers" / "outer_median"
+    project = tomllib.loads((example / "pyproject.toml").read_text())["project"]
+    target = project["entry-points"][ENTRY_POINT_GROUP]["median"]
+    installed = tmp_path / "outer_median-1.0.dist-info"
+    installed.mkdir()
+    (installed / "entry_points.txt").write_text(f"[{ENTRY_POINT_GROUP}]\nmedian = {target}\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(ConfigError, match="install its package"):
+        outer_optimizer_of(make_manifest(optimizer="median"))
+
+    monkeypatch.syspath_prepend(example)
+    deltas = {ANNA: delta(ANNA_N), BEN: delta(ANNA_N), "mallory": delta(1e3 * BEN_N)}
+    torch.testing.assert_close(outer_step(deltas, optimizer="median"), ANNA_N)
+
+
+@pytest.mark.parametrize(
+    ("setting", "words"),
+    [
+        ("outer.optimizer=os", "expected one of mean"),
+        ("outer.optimizer=os:system", "outer.optimizer"),
+        ("outer.optimizer=adaptive_sum", "with epochs"),
+        ("outer.options.momentum=0.5", "momentum"),
+        ("outer.options.lr=0.5", "outer.lr"),
+        ("inner.optimizer=orthogonal_adamw", "bring their own"),
+    ],
+)
+def test_a_setting_without_effect_is_refused(tmp_path: Path, setting: str, words: str) -> None:
+    with pytest.raises(ConfigError, match=words):
+        decentra.Swarm.create(
+            tmp_path / "run", torch.nn.Linear(4, 4), settings=parse_settings([setting])
+        )
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ({}, ("mean", 2, {})),
+        ({"rounds": 5}, ("adaptive_sum", 2, {})),
+        ({"settings": ["outer.lr=1"]}, ("mean", 1, {})),
+        ({"settings": ["outer.optimizer=nesterov"]}, ("nesterov", 0.7, {"momentum": 0.9})),
+    ],
+)
+def test_a_run_records_the_defaults_of_its_own_optimizer(
+    tmp_path: Path, arguments: dict[str, Any], expected: tuple[Any, ...]
+) -> None:
+    decentra.Swarm.create(tmp_path, torch.nn.Linear(4, 4), **arguments)
+    outer = RunDir(tmp_path).manifest().outer
+    assert (outer.optimizer, outer.lr, outer.options) == expected
+
+
+def test_another_optimizer_does_not_inherit_the_settings_in_a_file(tmp_path: Path) -> None:
+    (tmp_path / "run.toml").write_text('[outer]\noptimizer = "mean"\nlr = 2.0\n')
+    decentra.Swarm.create(
+        tmp_path, torch.nn.Linear(4, 4), settings={"outer": {"optimizer": "nesterov"}}
+    )
+    assert RunDir(tmp_path).manifest().outer.lr == 0.7

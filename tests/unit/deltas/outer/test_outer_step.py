@@ -1,0 +1,185 @@
+"""The outer step: the mean of the deltas, its length, and the codec of the update."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import torch
+from torch import Tensor
+
+from decentra.config import Manifest, parse_config
+from decentra.deltas.compression.decoded import DecodedPacket
+from decentra.deltas.compression.packet import decode_packet, encode_packet
+from decentra.deltas.fragments.flatten import slot_views
+from decentra.deltas.outer.clipping import WeightedDelta, magnitude_of
+from decentra.deltas.outer.encoding import codec_of_deltas
+from decentra.deltas.outer.orthogonal import HIDDEN_STEP
+from decentra.ids import PeerId
+from tests.unit.deltas.compression.helpers import (
+    fragment_of,
+    large_fragment,
+    through_packet,
+    vector,
+)
+from tests.unit.peer.merging import unclipped_update
+
+ANNA = PeerId("anna")
+BEN = PeerId("ben")
+
+FRAGMENT = fragment_of({"embed.weight": (6, 4), "norm": (4,), "up.weight": (5, 4)})
+NUM_ELEMENTS = FRAGMENT.num_elements
+ANNA_N = vector(NUM_ELEMENTS, seed=1)
+BEN_N = vector(NUM_ELEMENTS, seed=2)
+
+
+def make_manifest(codec_name: str = "fp32", **outer: object) -> Manifest:
+    settings = {"name": "test", "outer": outer, "codec": {"name": codec_name}}
+    if str(outer.get("optimizer")).endswith(("_sum", "median")):
+        settings["stop"] = {"epochs": 1}
+    return parse_config(Manifest, settings, "test")
+
+
+def as_decoded(values_N: Tensor) -> DecodedPacket:
+    return DecodedPacket(len(values_N), segments=((0, values_N),))
+
+
+def delta(values_N: Tensor, num_tokens: int = 1) -> WeightedDelta:
+    return WeightedDelta(as_decoded(values_N), tokens=(num_tokens,))
+
+
+def outer_step(deltas: dict[PeerId, WeightedDelta], **outer: object) -> Tensor:
+    update = unclipped_update(FRAGMENT, make_manifest(**outer), deltas)
+    return decode_packet(update.packet, FRAGMENT).dense()
+
+
+def tensor_in(values_N: Tensor, name: str) -> Tensor:
+    return next(values for slot, values in slot_views(values_N, FRAGMENT) if slot.name == name)
+
+
+def test_deltas_are_weighted_by_their_tokens() -> None:
+    deltas = {ANNA: delta(ANNA_N, num_tokens=3), BEN: delta(BEN_N, num_tokens=1)}
+    torch.testing.assert_close(outer_step(deltas, optimizer="mean"), 0.75 * ANNA_N + 0.25 * BEN_N)
+
+
+def test_a_learning_rate_of_two_gives_the_sum_of_two_deltas() -> None:
+    deltas = {ANNA: delta(ANNA_N), BEN: delta(BEN_N)}
+    torch.testing.assert_close(outer_step(deltas, optimizer="mean", lr=2), ANNA_N + BEN_N)
+
+
+@pytest.mark.parametrize("num_peers", [2, 10])
+def test_slices_that_all_go_the_same_way_do_not_overshoot_more_than_two(
+    num_peers: int,
+) -> None:
+    sliced = replace(delta(ANNA_N), fractions=(1.0,))
+    deltas = {PeerId(f"peer-{index}"): sliced for index in range(num_peers)}
+    torch.testing.assert_close(outer_step(deltas, optimizer="adaptive_sum"), 2 * ANNA_N)
+
+
+def test_equal_peers_get_the_same_orthogonal_step_by_steps_as_by_tokens() -> None:
+    deltas = {ANNA: delta(ANNA_N), BEN: delta(BEN_N)}
+    sliced = {peer: replace(sent, fractions=(1.0,)) for peer, sent in deltas.items()}
+    torch.testing.assert_close(outer_step(sliced, optimizer="orthogonal_sum"), outer_step(deltas))
+
+
+def test_no_delta_is_applied_more_than_once() -> None:
+    torch.testing.assert_close(outer_step({ANNA: delta(ANNA_N)}, optimizer="mean", lr=2), ANNA_N)
+
+
+def test_a_hidden_matrix_moves_equally_far_in_all_directions() -> None:
+    sent = tensor_in(ANNA_N, "up.weight")
+    step = tensor_in(outer_step({ANNA: delta(ANNA_N)}, optimizer="orthogonal"), "up.weight")
+    sent_spectrum = torch.linalg.svdvals(sent)
+    step_spectrum = torch.linalg.svdvals(step)
+    assert sent_spectrum.max() > 2 * sent_spectrum.min()
+    assert step_spectrum.max() < 2 * step_spectrum.min()
+    assert 0.8 < step_spectrum.mean() / (HIDDEN_STEP * sent_spectrum.mean()) < 1.2
+    assert (step * sent).sum() > 0
+
+
+def test_embeddings_move_by_the_sum_of_the_deltas() -> None:
+    for deltas, sum_N in (
+        ({ANNA: delta(ANNA_N)}, ANNA_N),
+        ({ANNA: delta(ANNA_N), BEN: delta(BEN_N)}, ANNA_N + BEN_N),
+    ):
+        step = tensor_in(outer_step(deltas, optimizer="orthogonal"), "embed.weight")
+        torch.testing.assert_close(step, tensor_in(sum_N, "embed.weight"))
+
+
+def test_opposite_deltas_cancel() -> None:
+    assert not outer_step({ANNA: delta(ANNA_N), BEN: delta(-ANNA_N)}, optimizer="orthogonal").any()
+
+
+def test_the_residual_holds_what_a_sparse_update_leaves_out() -> None:
+    fragment = large_fragment()
+    sent = through_packet(fragment, vector(fragment.num_elements, seed=1), "topk64")
+    manifest = make_manifest("topk64", optimizer="mean")
+    update = unclipped_update(fragment, manifest, {ANNA: WeightedDelta(sent, tokens=(1,))})
+    update_N = decode_packet(update.packet, fragment).dense()
+    residual_N = decode_packet(update.residual, fragment).dense()
+    torch.testing.assert_close(update_N + residual_N, sent.dense(), atol=0.2, rtol=0.0)
+
+
+def test_a_shortened_step_loses_nothing_of_the_previous_residual() -> None:
+    fragment = large_fragment()
+    anna_N, ben_N, old_N = (vector(fragment.num_elements, seed) for seed in (1, 2, 3))
+    update = unclipped_update(
+        fragment,
+        make_manifest("int4", optimizer="mean", lr=2),
+        {
+            ANNA: WeightedDelta(through_packet(fragment, anna_N, "int4"), tokens=(1,)),
+            BEN: WeightedDelta(through_packet(fragment, ben_N, "int4"), tokens=(1,)),
+        },
+        residual=encode_packet(fragment, old_N, "int8"),
+        limit=magnitude_of(0.5 * anna_N, fragment),
+    )
+    assert update.step_fraction < 0.5
+    packets = (update.packet, update.residual)
+    total_N = sum(decode_packet(packet, fragment).dense() for packet in packets)
+    expected_N = update.step_fraction * (anna_N + ben_N) + old_N
+    assert (total_N - expected_N).norm() < 0.1 * old_N.norm()
+
+
+def test_a_lone_delta_is_its_own_update_and_leaves_the_residual_for_later() -> None:
+    fragment = large_fragment()
+    packet = encode_packet(fragment, vector(fragment.num_elements, seed=1), "int4")
+    residual = encode_packet(fragment, vector(fragment.num_elements, seed=2), "int8")
+    lone = WeightedDelta(decode_packet(packet, fragment), tokens=(1,), packet=packet)
+    manifest = make_manifest("int4", optimizer="mean")
+    update = unclipped_update(fragment, manifest, {ANNA: lone}, residual=residual)
+    assert (update.packet, update.residual) == (packet, residual)
+
+
+@pytest.mark.parametrize(("width", "codec_name"), [(128, "int2"), (96, "int4")])
+def test_a_run_with_int2_does_not_move_embeddings_of_unseen_tokens(
+    width: int, codec_name: str
+) -> None:
+    fragment = fragment_of({"embed.weight": (6, width)})
+    assert codec_of_deltas(fragment, make_manifest("int2")) == codec_name
+    delta_N = torch.zeros(6 * width)
+    delta_N[:width] = 1.0
+    unseen_rows = through_packet(fragment, delta_N, codec_name).dense()[width:]
+    assert unseen_rows.abs().max() <= 1e-37
+
+
+def test_a_run_with_int2_sends_an_adapter_in_two_bits() -> None:
+    fragment = fragment_of({"q.lora_A.weight": (16, 576), "q.lora_B.weight": (576, 16)})
+    assert codec_of_deltas(fragment, make_manifest("int2")) == "int2"
+
+
+@pytest.mark.parametrize("coarse", ["int2", "topk64"])
+def test_an_update_is_dense_once_half_of_its_deltas_are(coarse: str) -> None:
+    fragment = large_fragment()
+    values_N = vector(fragment.num_elements, seed=1)
+
+    def codec_of_update(annas_codec: str, bens_codec: str) -> str:
+        deltas = {
+            ANNA: WeightedDelta(through_packet(fragment, values_N, annas_codec), tokens=(1,)),
+            BEN: WeightedDelta(through_packet(fragment, values_N, bens_codec), tokens=(1,)),
+        }
+        update = unclipped_update(fragment, make_manifest(coarse), deltas)
+        return decode_packet(update.packet, fragment).codec
+
+    assert codec_of_update(coarse, coarse) == coarse
+    assert codec_of_update(coarse, "int4") == "int4"
+    assert codec_of_update("int4", "int4") == "int4"

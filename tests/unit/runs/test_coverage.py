@@ -1,0 +1,213 @@
+"""What people see of a run with epochs: coverage, waits, and the rounds that a rollback undoes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from decentra.averaging.entry_events import EntryReporter
+from decentra.cli.needs import describe_budget
+from decentra.config.sections import StopSpec
+from decentra.errors import ConfigError
+from decentra.host.invites import Guests, describe_roster, roster_warnings
+from decentra.ids import PeerId
+from decentra.models.hf.card import ModelCard, write_card
+from decentra.monitoring import history
+from decentra.monitoring.evaluation_log import EvaluationLog
+from decentra.monitoring.page import public_status
+from decentra.monitoring.status import RunReport, build_status
+from decentra.protocol import log
+from decentra.protocol.coordination.views import RunStatus
+from decentra.protocol.messages import Counters, DataSize, Diagnostics, Heartbeat
+from decentra.protocol.run_state import RunState
+from decentra.runs.coverage import bound_notices, report_coverage, without_experts
+from decentra.runs.exporting.training_record import training_record
+from decentra.runtime.logs import RepeatFilter
+from decentra.storage.evaluations import read_evaluations
+from decentra.storage.files import Folder
+from tests.digests import fake_digest
+from tests.recorder import Recorder
+from tests.unit.monitoring.test_status import rendered
+from tests.unit.protocol.coordinating import (
+    ANNA,
+    DENSE,
+    INITIAL_WEIGHTS,
+    manifest,
+    started,
+    with_shares,
+)
+
+STOP = StopSpec(epochs=3, rounds=4)
+RULES = manifest().model_copy(update={"stop": STOP})
+
+
+class SlicedRun:
+    """A run of four rounds, whose trainers have these numbers of rows. The test writes its log."""
+
+    def __init__(self, **rows: int) -> None:
+        self.coordinator, _ = started(RULES, *rows)
+        self.state = self.coordinator.state
+        self.entries: list[log.NumberedEntry] = []
+        self.weights = {0: INITIAL_WEIGHTS}
+        self.write(self.state.snapshot())
+        for name, num_rows in rows.items():
+            self.write(log.Participant(name, data_size=DataSize(num_rows, num_rows)))
+
+    def write(self, entry: log.Entry) -> int:
+        number = self.state.number + 1
+        self.state.apply(number, entry)
+        self.entries.append(log.NumberedEntry(number, entry, INITIAL_WEIGHTS))
+        return number
+
+    def close(self, **kept: float) -> int:
+        number = self.state.num_rounds + 1
+        weights = self.weights[number] = fake_digest(str(self.state.number))
+        senders = [
+            log.CommittedDelta(PeerId(name), "p", number, 1, kept=kept[name]) for name in kept
+        ]
+        update = log.Update(DENSE, weights, 1, weights, tuple(range(len(kept))))
+        return self.write(log.Commit(tuple(senders), (update,), number))
+
+    def roll_back(self, number: int) -> int:
+        return self.write(log.Rollback(((DENSE, self.weights[number]),), "why", round=number))
+
+    def status(self) -> RunReport:
+        self.coordinator.commit(200.0)
+        diagnostics = Diagnostics(self.coordinator.waits_for(200.0))
+        run = RunStatus(self.state, self.coordinator.views.complete(), diagnostics)
+        return build_status(run, run_dir=Path("my run"))
+
+
+def test_a_complete_run_raises_no_alarm_and_an_earlier_round_says_what_it_is() -> None:
+    run = SlicedRun(anna=300, ben=150, cleo=60)
+    assert not run.status()["coverage_warnings"]
+    for _ in range(4):
+        run.close(anna=0.95, ben=1, cleo=1)
+    assert not run.status()["coverage_warnings"]
+    assert "anna 95%, ben 100%" in rendered(run.status()).replace("\n", "")
+    assert not report_coverage(run.state)["unfinished"]
+    assert "round 2 of 4, so it has had 1.5 of 3" in report_coverage(run.state, 2)["unfinished"]
+
+
+def test_a_name_that_never_came_is_awaited_and_then_reported_as_lacking(tmp_path: Path) -> None:
+    run = SlicedRun(anna=10)
+    run.write(log.Participant("*ben", "invite"))
+    reason = public_status(run.status())["reason"]
+    assert "*ben (not joined yet)" in reason
+    assert "3 min" in reason
+    assert reason.endswith("decentra excuse 'my run'")
+
+    run.write(log.Participant("*ben", "invite", is_excused=True))
+    run.close(anna=1)
+    page = public_status(run.status())
+    peers = {peer["name"]: (peer["coverage"], peer["absence"]) for peer in page["peers"]}
+    assert peers == {"host": (None, ""), "anna": (1, ""), "*ben": (0, "excused")}
+    assert page["warning"].endswith("again:\n    decentra rollback 'my run' --to 0")
+    assert "allow" not in page["warning"]
+
+    training = training_record((), (), 1, report_coverage(run.state))
+    write_card(tmp_path, ModelCard(training=training))
+    card = (tmp_path / "README.md").read_text()
+    assert "| &#42;ben | - | - | - | 0% |" in card
+    assert "after round 1 of 4" in card
+    assert "the training of &#42;ben." in card
+
+
+def test_a_clipped_peer_gets_careful_advice_and_a_revoked_one_none() -> None:
+    run = SlicedRun(anna=10, ben=10, cleo=10)
+    run.close(anna=1, ben=1, cleo=1)
+    run.close(anna=0.2, ben=1, cleo=1)
+    (warning,) = run.status()["coverage_warnings"]
+    for expected in ("52%", "hostile", "decentra allow 'my run' anna", "--to 1"):
+        assert expected in warning
+    assert not report_coverage(run.state, 1)["coverage_warnings"]
+
+    run.write(log.Revocation(ANNA, "why"))
+    (warning,) = run.status()["coverage_warnings"]
+    assert "decentra" not in warning
+
+
+def test_steps_far_beyond_the_bound_are_named_before_the_first_round() -> None:
+    run = SlicedRun(anna=5000, ben=300, cleo=200)
+    (notice,) = run.status()["coverage_warnings"]
+    assert "as if it made 600" in notice
+    run.write(replace(run.state.participants["anna"], is_unbounded=True))
+    assert not bound_notices(run.state)
+
+
+def test_a_peer_whose_experts_were_reset_is_not_covered() -> None:
+    coordinator, _ = started(with_shares(4, 2).model_copy(update={"stop": STOP}), "anna", "ben")
+    state = coordinator.state
+    for name in ("anna", "ben"):
+        state.apply(state.number + 1, log.Participant(name))
+    report = without_experts(report_coverage(state), state, state.members[ANNA].experts)
+    assert report["coverage"] == {"anna": 0, "ben": 1}
+
+
+def test_history_follows_the_rounds_that_led_to_the_present_weights() -> None:
+    run = SlicedRun(anna=10, ben=10)
+    run.close(anna=1)
+    for _ in range(3):
+        run.close(anna=1, ben=1)
+    run.roll_back(1)
+    second = run.close(anna=1)
+    run.close(anna=1, ben=1)
+
+    assert history.count_rounds(run.entries) == 3
+    (record,) = history.rollback_records(run.entries)
+    assert str(record).startswith("after round 4 the run was rolled back to round 1")
+    assert history.rollback_target(run.entries, 2, None) == second
+    assert history.rollback_target(run.entries, None, "ben") == second
+    with pytest.raises(ConfigError, match="which is 3"):
+        history.rollback_target(run.entries, 3, None)
+
+
+@pytest.mark.parametrize("num_unseen_rounds", [0, 2])
+def test_losses_of_undone_rounds_are_forgotten(tmp_path: Path, num_unseen_rounds: int) -> None:
+    run = SlicedRun(anna=10)
+    evaluations = EvaluationLog(run.coordinator, Folder(tmp_path), Recorder())
+
+    def train(loss: float) -> None:
+        run.close(anna=1)
+        counters = Counters(held_out_loss=loss, held_out_round=run.state.num_rounds)
+        run.coordinator.handle(ANNA, Heartbeat(1, counters), 1.0)
+        evaluations.sample()
+
+    for loss in (3.0, 2.0, 1.0):
+        train(loss)
+    run.roll_back(1)
+    for _ in range(num_unseen_rounds):
+        run.close(anna=1)
+    evaluations.sample()
+    assert [item.held_out_loss for item in evaluations.newest()] == [3.0]
+    train(2.5)
+    assert [item.held_out_loss for item in read_evaluations(Folder(tmp_path))] == [3.0, 2.5]
+
+
+def test_the_host_says_whom_it_awaits_and_what_does_not_fit() -> None:
+    guests = Guests(("anna", "ben"))
+    assert "in 4 rounds" in describe_budget(RULES)
+    assert "2 trainers of any name" in describe_roster(Guests(), RunState(RULES))
+    assert "anna, ben, and whoever" in describe_roster(guests, RunState(RULES))
+    assert not roster_warnings(guests, RunState(RULES))
+    assert not describe_roster(guests, RunState(manifest()))
+
+    state = RunState(with_shares(8, 4).model_copy(update={"stop": StopSpec(epochs=1, peers=3)}))
+    assert "anna, ben, 1 trainer of any name" in describe_roster(guests, state)
+    trust, shares, peers = roster_warnings(replace(guests, is_trusted=True), state)
+    assert "no effect" in trust
+    assert "4 shares" in shares
+    assert "waits for 3" in peers
+
+
+def test_the_host_screen_shows_the_first_round_and_the_end_again_after_a_rollback() -> None:
+    events = Recorder()
+    reporter = EntryReporter(events, num_rounds=4)
+    reporter.report(log.Rollback((), "why", round=1), 1)
+    assert reporter.num_rounds == 1
+
+    repeats = RepeatFilter()
+    for _ in range(2):
+        assert repeats(None, "info", {"event": "run-over", "reason": "the budget is used"})
