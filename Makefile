@@ -1,44 +1,100 @@
-# Each verb makes the virtual environment that it needs. PIP_ARGS reaches pip, PYTHON picks the interpreter, and ARGS goes to the verb's program.
+# Each verb makes the virtual environment that it needs. `make help` lists them.
 PYTHON ?= python3
 PIP_ARGS ?=
 ARGS ?=
+
 BIN := .venv/bin
-PIP_INSTALL := $(BIN)/python -m pip install -q --disable-pip-version-check $(PIP_ARGS)
-PROTOS := decentra/pb/averaging.proto
+PIP_OPTIONS := -q --disable-pip-version-check $(PIP_ARGS)
+INSTALL := python -m pip install $(PIP_OPTIONS)
+PYTEST := $(BIN)/python -m pytest
+PARALLEL := -n 2 --dist worksteal
+LOCK := deploy/requirements.lock
+TORCH := 'torch>=2.10,<2.14'
 
-.PHONY: demo test test-gpu trials check docs report wheel proto
+.PHONY: help demo test test-gpu trials check docs report wheel proto lock
 
-demo: .venv/.run ; $(BIN)/decentra demo $(ARGS)
-test: .venv/.dev ; $(BIN)/python -m pytest -n 2 --dist worksteal $(ARGS)
-test-gpu: .venv/.dev ; $(BIN)/python -m pytest -m gpu -s tests/gpu $(ARGS)
-trials: .venv/.dev ; $(BIN)/python -m pytest -n 2 --dist worksteal -m '(trial or hypothesis) and not gpu' --hypothesis-profile random $(ARGS)
-check: .venv/.dev ; $(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/mypy && $(BIN)/lint-imports && $(BIN)/mkdocs build -q -f docs/mkdocs.yml
-docs: .venv/.dev ; $(BIN)/python -m tests.documents.generate
-report: .venv/.dev .venv-torchft/.ready .venv-flower/.ready ; $(BIN)/python -m tests.bench.report $(ARGS)
-wheel: .venv/bin/python ; rm -rf build dist && $(BIN)/python -m pip wheel -q --disable-pip-version-check --no-deps $(PIP_ARGS) -w dist . && ls dist/*.whl
-proto: .venv-proto/.ready ; .venv-proto/bin/python -m grpc_tools.protoc -I proto --python_out=. --pyi_out=. $(PROTOS)
+help: ## list the verbs
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  %-10s%s\n", $$1, $$2}' Makefile
+	@echo "ARGS goes to the verb's program, PIP_ARGS to pip, and PYTHON picks the interpreter."
 
-# ---- environments: made once; installed again when pyproject.toml changes
+demo: .venv/.run ## run a host and four peers on this machine
+	$(BIN)/decentra demo $(ARGS)
+
+test: .venv/.dev ## run unit tests, simulations and real swarms on loopback
+	$(PYTEST) $(PARALLEL) $(ARGS)
+
+test-gpu: .venv/.dev ## test this machine's accelerator
+	$(PYTEST) -m gpu -s tests/gpu $(ARGS)
+
+trials: .venv/.dev ## run the slow tests, and properties on random examples
+	$(PYTEST) $(PARALLEL) -m '(trial or hypothesis) and not gpu' --hypothesis-profile random $(ARGS)
+
+check: .venv/.dev ## check style, types, imports, dependencies and proto/; build the site
+	$(BIN)/ruff check .
+	$(BIN)/ruff format --check .
+	$(BIN)/mypy
+	$(BIN)/lint-imports
+	$(BIN)/deptry decentra
+	$(BIN)/python -m tests.documents.wire --check
+	$(BIN)/mkdocs build -q -f tests/documents/mkdocs.yml
+
+docs: .venv/.dev ## write the generated documents
+	$(BIN)/python -m tests.documents.generate
+
+report: .venv/.locked .venv-torchft/.ready .venv-flower/.ready ## run the benchmarks, for hours
+	$(BIN)/python -m tests.bench.report $(ARGS)
+
+wheel: .venv/bin/python ## build the wheel in dist/
+	rm -rf build dist
+	$(BIN)/python -m pip wheel $(PIP_OPTIONS) --no-deps -w dist .
+	ls dist/*.whl
+
+proto: .venv/.dev .venv-tools/.ready ## write decentra/pb and the schemas in proto/
+	.venv-tools/bin/python -m grpc_tools.protoc -I proto --python_out=. --pyi_out=. \
+		decentra/pb/averaging.proto
+	$(BIN)/python -m tests.documents.wire
+
+lock: .venv-tools/.ready ## pin all dependencies; ARGS=--upgrade takes newer ones
+	.venv-tools/bin/uv pip compile pyproject.toml --quiet --extra dev --universal \
+		--python-version 3.11 --no-annotate --custom-compile-command 'make lock' -o $(LOCK) $(ARGS)
+
+# ---- environments: made once; installed again when their list of packages changes
 
 .venv/.run: pyproject.toml | .venv/bin/python
-	$(PIP_INSTALL) -e . && touch $@
+	$(BIN)/$(INSTALL) -e .
+	touch $@
 
 .venv/.dev: pyproject.toml | .venv/bin/python
-	$(PIP_INSTALL) -e '.[dev]' && touch $@ .venv/.run
+	$(BIN)/$(INSTALL) -e '.[dev]'
+	touch $@ .venv/.run
+
+.venv/.locked: pyproject.toml $(LOCK) | .venv/bin/python
+	$(BIN)/$(INSTALL) --constraint $(LOCK) -e '.[dev]'
+	touch $@ .venv/.dev .venv/.run
+
+VENV_PACKAGE = $(shell $(PYTHON) -c 'import sys; print(f"python3.{sys.version_info[1]}-venv")')
 
 .venv/bin/python:
-	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { echo "$(PYTHON) cannot make virtual environments: sudo apt install $$($(PYTHON) -c 'import sys; print(f"python3.{sys.version_info[1]}-venv")' 2>/dev/null || echo python3.11-venv)" >&2; exit 1; }
-	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] < (3, 15))' || { echo "decentra needs Python 3.11 to 3.14, $(PYTHON) is $$($(PYTHON) -V); try make PYTHON=python3.12" >&2; exit 1; }
+	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { \
+		echo "$(PYTHON) cannot make virtual environments:" \
+			"sudo apt install $(or $(VENV_PACKAGE),python3-venv)" >&2; \
+		exit 1; \
+	}
+	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] < (3, 15))' || { \
+		echo "decentra needs Python 3.11 to 3.14, $(PYTHON) is $$($(PYTHON) -V);" \
+			"try make PYTHON=python3.12" >&2; \
+		exit 1; \
+	}
 	$(PYTHON) -m venv .venv
 
-# Its own environment: a rival to measure against, with dependencies of its own. torchft 0.2.0 needs a class that left opentelemetry-sdk after 1.39.
-.venv-torchft/.ready:
-	$(PYTHON) -m venv .venv-torchft && .venv-torchft/bin/python -m pip install -q --disable-pip-version-check $(PIP_ARGS) 'torch>=2.10,<2.14' 'torchft==0.2.0' 'opentelemetry-sdk==1.39.*' numpy && touch $@
+# torchft 0.2.0 needs a class that left opentelemetry-sdk after 1.39.
+PACKAGES_torchft := $(TORCH) 'torchft==0.2.0' 'opentelemetry-sdk==1.39.*' numpy
+# Flower caps protobuf, cryptography and typer below the versions that decentra runs with.
+PACKAGES_flower := $(TORCH) 'flwr==1.42.0' 'trl>=1.20,<2' 'peft>=0.22,<1'
+# The code of a newer protoc would refuse the oldest protobuf that decentra supports.
+PACKAGES_tools := 'grpcio-tools==1.76.*' uv
 
-# Its own environment: Flower caps protobuf, cryptography and typer below the versions that decentra runs with.
-.venv-flower/.ready:
-	$(PYTHON) -m venv .venv-flower && .venv-flower/bin/python -m pip install -q --disable-pip-version-check $(PIP_ARGS) 'torch>=2.10,<2.14' 'flwr==1.42.0' 'trl>=1.20,<2' 'peft>=0.22,<1' && touch $@
-
-# Its own environment: grpcio-tools wants another protobuf than the one decentra runs with.
-.venv-proto/.ready:
-	$(PYTHON) -m venv .venv-proto && .venv-proto/bin/python -m pip install -q --disable-pip-version-check $(PIP_ARGS) 'grpcio-tools==1.76.*' && touch $@
+.venv-%/.ready:
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/$(INSTALL) $(PACKAGES_$*)
+	touch $@

@@ -6,9 +6,10 @@ FROM python:3.12-slim AS build
 ARG PIP_ARGS="--extra-index-url https://download.pytorch.org/whl/cpu"
 WORKDIR /src
 RUN python -m venv /opt/decentra
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml README.md LICENSE deploy/requirements.lock ./
 COPY decentra decentra
-RUN /opt/decentra/bin/pip install --no-cache-dir --disable-pip-version-check ${PIP_ARGS} .
+RUN /opt/decentra/bin/pip install --no-cache-dir --disable-pip-version-check ${PIP_ARGS} \
+    --constraint requirements.lock .
 
 FROM python:3.12-slim
 COPY --from=build /opt/decentra /opt/decentra

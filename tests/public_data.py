@@ -43,7 +43,7 @@ def write_parquet(
 
 @dataclass
 class FileServer:
-    """Serves a folder: plainly, and as every data set repository of a Hub.
+    """Serves a folder: plainly, and as every dataset repository of a Hub.
 
     Attributes:
         folder: The files.

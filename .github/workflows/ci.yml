@@ -10,12 +10,17 @@ concurrency:
   cancel-in-progress: true
 jobs:
   check-and-test:
-    runs-on: ubuntu-24.04
+    runs-on: ${{ matrix.os }}
+    continue-on-error: ${{ startsWith(matrix.os, 'macos') }}
     timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.13"]
+        include:
+          - { os: ubuntu-24.04, python: "3.11", pins: --constraint deploy/requirements.lock }
+          - { os: ubuntu-24.04, python: "3.13" }
+          # This job has never run, so its failure does not block a change yet.
+          - { os: macos-15, python: "3.13" }
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -24,4 +29,4 @@ jobs:
       - run: .ci/run
         env:
           PYTHON: python
-          PIP_ARGS: --extra-index-url https://download.pytorch.org/whl/cpu
+          PIP_ARGS: --extra-index-url https://download.pytorch.org/whl/cpu ${{ matrix.pins }}

@@ -117,7 +117,7 @@ def disable_progress_bars() -> None:
     """Turns off the progress bars of transformers."""
     from transformers.utils import logging
 
-    logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+    logging.disable_progress_bar()
 
 
 def parse_invite_argument(text: str) -> Invite:

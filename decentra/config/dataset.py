@@ -1,4 +1,4 @@
-"""The public data set of a run, as the manifest names it. The organiser may be hostile.
+"""The public dataset of a run, as the manifest names it. The organiser may be hostile.
 
 Its rows are numbered in the order of reading, and `DatasetSpec.stored_row` finds each in the files.
 The last numbers are held out, and the others are cut into shards. Shard numbers never end: each
@@ -64,7 +64,7 @@ class DatasetFile(FrozenConfig):
 
 
 class DatasetSpec(FrozenConfig):
-    """A public data set. `decentra init --dataset` computes all fields."""
+    """A public dataset. `decentra init --dataset` computes all fields."""
 
     source: str = Field(
         max_length=400,

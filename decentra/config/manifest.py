@@ -81,7 +81,7 @@ class Manifest(FrozenConfig):
     )
     kind: RunKind = Field(RunKind.RECIPE, description="how peers train")
     model: ModelSpec = ModelSpec()
-    dataset: DatasetSpec | None = Field(None, description="the public data set that peers read")
+    dataset: DatasetSpec | None = Field(None, description="the public dataset that peers read")
     rounds: RoundSpec = RoundSpec()
     inner: InnerSpec = InnerSpec()
     outer: OuterSpec = OuterSpec()
@@ -129,7 +129,7 @@ class Manifest(FrozenConfig):
         if self.dataset is not None and self.stop.epochs is not None:
             raise ValueError(
                 "epochs are passes over a peer's own rows; "
-                "a public data set needs --set stop.tokens=N or stop.rounds=N instead"
+                "a public dataset needs --set stop.tokens=N or stop.rounds=N instead"
             )
         if self.kind is RunKind.CUSTOM and self.inner != InnerSpec():
             raise ValueError("inner.optimizer: the peers of this run bring their own; leave it out")

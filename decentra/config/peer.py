@@ -99,7 +99,7 @@ class PeerConfig(_LinkConfig):
     )
     data: tuple[str, ...] = Field(
         (),
-        description="files or folders of text, JSONL or Parquet; default: the run's data set",
+        description="files or folders of text, JSONL or Parquet; default: the run's dataset",
     )
     columns: ColumnMap | None = Field(
         None,
@@ -107,7 +107,7 @@ class PeerConfig(_LinkConfig):
     )
     dataset: str | None = Field(
         None,
-        description="where to read the run's data set: its URL, a mirror, or a folder with a copy",
+        description="where to read the run's dataset: its URL, a mirror, or a folder with a copy",
     )
     sft: dict[str, Any] = Field(
         default_factory=dict,

@@ -1,1 +1,1 @@
-"""Training data: the user's files, public data sets and embedded texts. It needs no model."""
+"""Training data: the user's files, public datasets and embedded texts. It needs no model."""

@@ -26,7 +26,7 @@ def check_columns(source: str, names: Collection[str], columns: ColumnMap | None
     """Checks that rows with these columns can be read without a guess.
 
     Args:
-        source: The file or data set, for the error.
+        source: The file or dataset, for the error.
         names: Its columns.
         columns: What the user says that they mean.
 

@@ -114,7 +114,7 @@ def _read_headers() -> Iterator[bytes]:
 
 
 def _read_math() -> Iterator[bytes]:
-    """Yields the modules of sympy."""
+    """Yields the modules of sympy, which every supported version of torch requires."""
     sympy = _find_package("sympy", domain="math")
     return _read_files(sympy, (".py",), skipped_folders=("tests", "benchmarks"))
 

@@ -1,4 +1,4 @@
-"""Finds the files and data sets that the user names. It reads no rows."""
+"""Finds the files and datasets that the user names. It reads no rows."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def is_hub_name(name: str) -> bool:
 
 
 def split_location(location: str | Path) -> tuple[Path, str | None]:
-    """Returns the data set and the split of `NAME:SPLIT`. Any other location has no split."""
+    """Returns the dataset and the split of `NAME:SPLIT`. Any other location has no split."""
     match = re.fullmatch(r"(.+):([\w.-]+)", str(location))
     if match is None or expand_path(location).exists():
         return expand_path(location), None
@@ -60,7 +60,7 @@ def check_locations(locations: Sequence[str | Path]) -> None:
             raise DataError(f"{path}: no such file or folder; check the path")
 
 
-def is_saved_data_set(path: Path) -> bool:
+def is_saved_dataset(path: Path) -> bool:
     """Returns whether `save_to_disk` of the datasets library wrote this folder."""
     has_splits = os.path.isfile(path / "dataset_dict.json")
     has_rows = all(os.path.isfile(path / name) for name in ("state.json", "dataset_info.json"))
@@ -68,7 +68,7 @@ def is_saved_data_set(path: Path) -> bool:
 
 
 def walk(folder: Path, report: RowReport) -> Iterator[Path]:
-    """Yields the files and saved data sets below a folder by name, and reports all else."""
+    """Yields the files and saved datasets below a folder by name, and reports all else."""
     try:
         paths = sorted(folder.iterdir())
     except OSError as error:
@@ -79,7 +79,7 @@ def walk(folder: Path, report: RowReport) -> Iterator[Path]:
             add_to_tally(report.unread, "hidden", str(path))
         elif is_system_file(path):
             add_to_tally(report.unread, "left by the operating system or an editor", str(path))
-        elif not os.path.isdir(path) or is_saved_data_set(path):
+        elif not os.path.isdir(path) or is_saved_dataset(path):
             yield path
         elif path.is_symlink():
             add_to_tally(report.unread, "a link to another folder", str(path))

@@ -1,4 +1,4 @@
-"""The process that downloads and decodes the Parquet files of a public data set. No torch.
+"""The process that downloads and decodes the Parquet files of a public dataset. No torch.
 
 A small file can decode to any size, so this happens outside the trainer. `public.DatasetReader`
 starts this process, and ends it when it takes too much memory or time. Each message is a line of
@@ -40,10 +40,10 @@ PARENT_INTERVAL_S = 0.5
 
 
 class WorkerSetup(BaseModel):
-    """The worker's data set and parent process.
+    """The worker's dataset and parent process.
 
     Attributes:
-        dataset: The run's data set.
+        dataset: The run's dataset.
         location: The URL or the path of the folder with its files.
         parent: The id of the process that reads the answers.
     """
@@ -80,7 +80,7 @@ class _BlockDecoder:
         self._setup = setup
         self._files: OrderedDict[str, Any] = OrderedDict()
         self._groups: list[_RowGroup] = []
-        self._retry_for_s = 0.0  # a data set that has never answered is reported at once
+        self._retry_for_s = 0.0  # a dataset that has never answered is reported at once
 
     def read(self, request: BlockRequest) -> Block:
         dataset = self._setup.dataset
@@ -154,7 +154,7 @@ class _BlockDecoder:
         if parquet.metadata.num_rows != file.num_rows:
             raise DataError(
                 f"{file.name} has {parquet.metadata.num_rows} rows, and the run announces "
-                f"{file.num_rows}; the data set has changed since the run began"
+                f"{file.num_rows}; the dataset has changed since the run began"
             )
         self._files[file.name] = parquet
         return parquet

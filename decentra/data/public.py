@@ -1,4 +1,4 @@
-"""Reads rows of a run's public data set by their numbers. `parquet_worker` does the work."""
+"""Reads rows of a run's public dataset by their numbers. `parquet_worker` does the work."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from decentra.runtime import activity
 MAX_MEMORY_BYTES = 3 << 30  # the worker is ended above this limit
 BLOCK_TIMEOUT_S = 3600.0
 WATCH_INTERVAL_S = 0.05
-DOWNLOADING = "downloading rows of the data set"
+DOWNLOADING = "downloading rows of the dataset"
 
 
 def hub_folder_url(pinned_name: str) -> str:
-    """Returns the URL below which the Hub has the files of the data set `owner/name@commit`."""
+    """Returns the URL below which the Hub has the files of the dataset `owner/name@commit`."""
     from huggingface_hub import constants
 
     name, _, commit = pinned_name.partition("@")
@@ -40,7 +40,7 @@ def hub_folder_url(pinned_name: str) -> str:
 def describe_url_risk(dataset: DatasetSpec) -> str:
     """Returns what a user has to know before a peer reads from the organiser's URL."""
     return (
-        f"the run's data set is at {dataset.source}. That server sees your address, and if it is "
+        f"the run's dataset is at {dataset.source}. That server sees your address, and if it is "
         "in your own network, the run learns what it holds"
     )
 
@@ -49,7 +49,7 @@ def locate(dataset: DatasetSpec, own_choice: str | None) -> str:
     """Returns the URL or the path of the folder from which this peer reads the files.
 
     Args:
-        dataset: The run's data set.
+        dataset: The run's dataset.
         own_choice: `PeerConfig.dataset`. Only this can name a local folder or allow a URL.
 
     Raises:
@@ -136,7 +136,7 @@ class DatasetReader:
     """Reads blocks of rows. Its worker can fetch the next block while the caller trains.
 
     Args:
-        dataset: The run's data set.
+        dataset: The run's dataset.
         location: From `locate`. None on a rank that gets its rows from another one.
         share: Takes the first rank's bytes, and returns them on all ranks.
         max_memory_bytes: The most that the worker may take.
@@ -187,12 +187,12 @@ class DatasetReader:
         answer = self._share(self._receive())
         if not answer.endswith(b"\n"):
             raise DataError(
-                f"row {rows.start} of the data set takes more than {self._max_memory_bytes >> 20} "
+                f"row {rows.start} of the dataset takes more than {self._max_memory_bytes >> 20} "
                 f"MiB or {BLOCK_TIMEOUT_S:g} s to fetch and decode; ask the run's organiser"
             )
         block = Block.model_validate_json(answer)
         if block.error:
-            raise DataError(f"the run's data set: {without_escapes(block.error)}")
+            raise DataError(f"the run's dataset: {without_escapes(block.error)}")
         numbered = zip(map(self.dataset.stored_row, rows), block.rows, strict=False)
         return [self._normalize(text, f"row {number}") for number, text in numbered]
 

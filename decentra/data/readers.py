@@ -1,4 +1,4 @@
-"""Streams the raw rows of a file or data set. It caches nothing, and does not look into the rows.
+"""Streams the raw rows of a file or dataset. It caches nothing, and does not look into the rows.
 
 The datasets library reads what it has written, and the Hub. JSON and CSV go through Python's own
 parsers, because the library infers types: "007" becomes 7, "NA" nothing, and a date a timestamp.
@@ -47,19 +47,19 @@ def read_raw_rows(path: Path, split: str | None, report: RowReport) -> RawRows:
 
     Args:
         path: A file, a folder from `save_to_disk`, or a name on the Hub.
-        split: The split of a data set; default: its training split.
+        split: The split of a dataset; default: its training split.
         report: Gets the other splits.
 
     Raises:
         DataError: The rows cannot be read.
     """
     if not os.path.lexists(path):
-        with _map_errors(path, "no such file or folder, and no data set on the Hugging Face Hub"):
-            yield from _read_data_set(path, split, report)
+        with _map_errors(path, "no such file or folder, and no dataset on the Hugging Face Hub"):
+            yield from _read_dataset(path, split, report)
         return
     with _map_errors(path, "cannot be read"):
         if path.is_dir():
-            yield from _read_data_set(path, split, report)
+            yield from _read_dataset(path, split, report)
         elif path.is_file():
             yield from _READERS[_suffix(path)](path)
         else:  # reading a pipe would block
@@ -84,7 +84,7 @@ def read_passages(path: Path) -> Iterator[str]:
 
 
 def read_card(folder: Path, split: str | None) -> set[Path] | None:
-    """Returns the files that a data set card assigns to a split, or None without such a card.
+    """Returns the files that a dataset card assigns to a split, or None without such a card.
 
     Raises:
         DataError: The card is damaged, has no default configuration, or lacks the split.
@@ -258,7 +258,7 @@ def _read_arrow(path: Path) -> RawRows:
     return _number_rows(Dataset.from_file(str(path)).with_format("arrow").iter(BATCH_ROWS))
 
 
-def _read_data_set(path: Path, split: str | None, report: RowReport) -> RawRows:
+def _read_dataset(path: Path, split: str | None, report: RowReport) -> RawRows:
     from datasets import load_dataset, load_from_disk
 
     with TemporaryDirectory() as lock_folder:  # HF_HOME may be shared or read-only
@@ -267,10 +267,10 @@ def _read_data_set(path: Path, split: str | None, report: RowReport) -> RawRows:
         else:
             loaded = load_dataset(str(path), streaming=True, cache_dir=lock_folder)
         splits = loaded if isinstance(loaded, dict) else {"train": loaded}
-        data_set = splits.pop(choose_split(str(path), list(splits), split))
+        dataset = splits.pop(choose_split(str(path), list(splits), split))
         for other in splits:
             add_to_tally(report.unread, "another split", f"{path}:{other}")
-        yield from _number_rows(data_set.with_format("arrow").iter(BATCH_ROWS))
+        yield from _number_rows(dataset.with_format("arrow").iter(BATCH_ROWS))
 
 
 def _number_rows(tables: Iterable[Any]) -> RawRows:

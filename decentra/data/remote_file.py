@@ -192,7 +192,7 @@ class RemoteFile(io.RawIOBase):
         if self.size not in (0, int(announced)):
             raise DataError(
                 f"{self._url} has {announced} bytes, and the run announces {self.size}; "
-                "the data set has changed since the run began"
+                "the dataset has changed since the run began"
             )
         self.size = int(announced)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from decentra.config import ColumnMap
 from decentra.data.columns import check_columns, is_self_explanatory
-from decentra.data.files import check_locations, is_saved_data_set, split_location, walk
+from decentra.data.files import check_locations, is_saved_dataset, split_location, walk
 from decentra.data.normalize import EXPECTED_COLUMNS, DataRow, find_column, normalize_row
 from decentra.data.readers import is_plain_text, read_card, read_passages, read_raw_rows
 from decentra.data.report import RowReport, add_to_tally
@@ -29,8 +29,8 @@ def read_rows(
     """Yields all rows, also the unusable ones. A file that is named twice is read once.
 
     Args:
-        locations: Files, folders, data sets from `save_to_disk`, or names on the Hugging Face Hub.
-            `NAME:SPLIT` chooses a split of a data set.
+        locations: Files, folders, datasets from `save_to_disk`, or names on the Hugging Face Hub.
+            `NAME:SPLIT` chooses a split of a dataset.
         report: Gets the files and splits that are not read.
         columns: What the columns mean. A file that has none of them needs a known format.
 
@@ -40,7 +40,7 @@ def read_rows(
     check_locations(locations)
     sources: dict[tuple[Path, str | None], Path] = {}  # the user's spelling of each real path
     for path, split in map(split_location, locations):
-        if path.is_dir() and not is_saved_data_set(path):
+        if path.is_dir() and not is_saved_dataset(path):
             files = _keep_usable(_find_split(path, split, report), report, columns)
             if not files:
                 raise DataError(f"{path}: nothing to learn from was found; {report}")

@@ -1,4 +1,4 @@
-"""Tells the training split of a data set from its evaluation splits, and sizes them. No I/O."""
+"""Tells the training split of a dataset from its evaluation splits, and sizes them. No I/O."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def count_held_out_rows(num_rows: int, min_training_rows: int = MIN_TRAINING_ROW
 
 
 def choose_split(location: str, splits: Sequence[str], wanted: str | None) -> str:
-    """Returns the wanted split of a data set, or else its only training split.
+    """Returns the wanted split of a dataset, or else its only training split.
 
     Raises:
         DataError: There is no such split, or there are several.

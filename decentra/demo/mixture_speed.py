@@ -7,15 +7,15 @@ from __future__ import annotations
 
 import time
 from copy import deepcopy
-from typing import Any
 
 import torch
 from torch import Tensor
-from transformers import AutoConfig, AutoModelForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
 
 from decentra.doctor.finding import Finding, Level
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import replace_experts
+from decentra.models.hf.architecture import embedding_of
 from decentra.models.moe.experts import named_projections
 from decentra.models.moe.frozen import FrozenStorage
 from decentra.runs.creating.defaults import LORA_RANK, NUM_SHARES
@@ -44,7 +44,7 @@ def time_mixture(device: torch.device, dtype: torch.dtype) -> Finding:
         num_experts=NUM_EXPERTS,
         num_experts_per_tok=8,
     )
-    theirs = AutoModelForCausalLM.from_config(config, dtype=dtype)  # type: ignore[no-untyped-call]
+    theirs = AutoModelForCausalLM.from_config(config, dtype=dtype)
     theirs.requires_grad_(False)
     ours = deepcopy(theirs).to(device)
     theirs.to(device)
@@ -62,12 +62,13 @@ def time_mixture(device: torch.device, dtype: torch.dtype) -> Finding:
     return Finding("experts", Level.OK, detail)
 
 
-def _step_s(model: Any, tokens_BT: Tensor) -> float:
-    embeddings = model.get_input_embeddings().weight.requires_grad_()
+def _step_s(model: PreTrainedModel, tokens_BT: Tensor) -> float:
+    embeddings = embedding_of(model).requires_grad_()
     durations_s = []
     for _ in range(NUM_STEPS):
         start_s = time.perf_counter()
         model(tokens_BT, labels=tokens_BT, use_cache=False).loss.backward()
+        assert embeddings.grad is not None
         embeddings.grad[0, 0].item()  # waits for the device
         durations_s.append(time.perf_counter() - start_s)
     return min(durations_s)

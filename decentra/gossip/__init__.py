@@ -3,26 +3,39 @@
     exchange               both sides of the requests between peers
     download               blobs, from the first source that gives them
     messages, framing      their wire format
-    network, node, daemon  libp2p streams, and the p2pd process that carries them
-    relay, reservations    the bootstrap node as a relay, and a peer's reservations there
-    dialer                 direct connections where possible, and else relayed ones
+    network                a pool of libp2p streams
     service_pipe           the averaging service of a host without an open port
-    records, dht, guard    the addresses of the peers in the DHT, and its limits
+    records                the addresses of the peers in the DHT
+    p2p/                   the daemon and the DHT node below all these
 
-No other package imports hivemind. `hivemind_internals` lists every use of its private parts,
+No other package imports hivemind. `p2p.hivemind_internals` lists every use of its private parts,
 including the one below.
 """
 
 import importlib.util
 import sys
+from typing import Any
 
 
-def _register_hivemind_without_running_it() -> None:
-    if "hivemind" in sys.modules:
+def _register_hivemind_lazily() -> None:
+    """Its `__init__` runs only when a user's own code asks for a name such as `hivemind.DHT`."""
+    spec = None if "hivemind" in sys.modules else importlib.util.find_spec("hivemind")
+    if spec is None or spec.loader is None:
         return
-    spec = importlib.util.find_spec("hivemind")
-    if spec is not None:
-        sys.modules["hivemind"] = importlib.util.module_from_spec(spec)
+    loader = spec.loader
+    package = importlib.util.module_from_spec(spec)
+
+    def complete(name: str) -> Any:
+        if name.startswith("_") and name != "__version__":  # tools probe all modules for such names
+            raise AttributeError(name)
+        if importlib.util.find_spec(f"hivemind.{name}") is not None:
+            return importlib.import_module(f"hivemind.{name}")
+        del vars(package)["__getattr__"]
+        loader.exec_module(package)
+        return getattr(package, name)
+
+    vars(package)["__getattr__"] = complete
+    sys.modules["hivemind"] = package
 
 
-_register_hivemind_without_running_it()
+_register_hivemind_lazily()

@@ -82,7 +82,7 @@ class StepReport:
         stats: Further figures for people.
         total_steps: The steps of all its epochs, in a run with slices.
         has_own_end: It will leave without waiting for the others.
-        shards: How far it has read the run's data set; None if it does not read it.
+        shards: How far it has read the run's dataset; None if it does not read it.
     """
 
     TAG: ClassVar[str] = "steps"

@@ -19,7 +19,7 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import safetensors.torch
 import torch
@@ -48,6 +48,12 @@ from decentra.models.moe.experts import (
 from decentra.models.new_adapter import draw_lora_a
 from decentra.models.size import why_experts_stay_fused
 
+if TYPE_CHECKING:
+    from peft import LoraConfig
+    from transformers import PreTrainedConfig, PreTrainedModel
+
+    from decentra.models.hf.types import Model
+
 # With a fixed alpha, one learning rate serves all ranks (LoRA, arXiv 2106.09685, section 4.1).
 DENSE_ALPHA = 16
 
@@ -74,8 +80,12 @@ class LoRA(nn.Module):
 
 
 def make_lora_config(
-    meta_model: Any, rank: int, targets: Collection[str] = (), *, with_dense: bool = False
-) -> Any:
+    meta_model: PreTrainedModel,
+    rank: int,
+    targets: Collection[str] = (),
+    *,
+    with_dense: bool = False,
+) -> LoraConfig:
     """Returns the `peft.LoraConfig` of a new adapter.
 
     A dense model can have it on the linear layers of its blocks, and a mixture on the projections
@@ -135,7 +145,7 @@ def _require_match(names: Collection[str], targets: Collection[str], expected: s
         )
 
 
-def _expert_projections(meta_model: Any) -> list[str]:
+def _expert_projections(meta_model: PreTrainedModel) -> list[str]:
     """Returns names such as "experts.down_proj", which stand for all layers."""
     names = set()
     for path, fused in fused_modules(meta_model).items():
@@ -145,7 +155,7 @@ def _expert_projections(meta_model: Any) -> list[str]:
     return sorted(names)
 
 
-def build_adapted_meta_model(model_config: Any, config: Any) -> Any:
+def build_adapted_meta_model(model_config: PreTrainedConfig, config: LoraConfig) -> Model:
     """Returns the model on the meta device, with an adapter from `make_lora_config`.
 
     Raises:
@@ -163,7 +173,7 @@ def build_adapted_meta_model(model_config: Any, config: Any) -> Any:
         ) from None
 
 
-def _attention_layers(model: Any) -> list[str]:
+def _attention_layers(model: PreTrainedModel) -> list[str]:
     """Returns the names of the linear layers in the attention of the text decoder."""
     linear_layers: set[nn.Module] = set()
     for module in model.get_decoder().modules():
@@ -173,7 +183,9 @@ def _attention_layers(model: Any) -> list[str]:
     return [name for name, module in model.named_modules() if module in linear_layers]
 
 
-def add_adapters(model: Any, config: Any, max_parameters: int | None = None) -> None:
+def add_adapters(
+    model: PreTrainedModel, config: LoraConfig, max_parameters: int | None = None
+) -> None:
     """Freezes a model with separated experts, and adds adapters whose B is zero and trainable.
 
     As with PEFT, `model.save_pretrained` then writes the adapter, and `model.disable_adapter()` is
@@ -206,11 +218,11 @@ def add_adapters(model: Any, config: Any, max_parameters: int | None = None) -> 
         a_RI = _matrix_a_like(linear.weight, name, config.r, linear.in_features)
         linear.lora = LoRA(a_RI, linear.out_features)
         linear.register_forward_hook(_apply_lora)
-    model.save_pretrained = partial(_save_adapter, model, config)
-    model.disable_adapter = partial(_adapters_disabled, model)
+    model.save_pretrained = partial(_save_adapter, model, config)  # type: ignore[method-assign]
+    model.disable_adapter = partial(_adapters_disabled, model)  # type: ignore[assignment]
 
 
-def _linear_layers(model: Any, names: Collection[str]) -> dict[str, nn.Linear]:
+def _linear_layers(model: PreTrainedModel, names: Collection[str]) -> dict[str, nn.Linear]:
     modules = dict(model.named_modules())
     for name in names:
         if not isinstance(modules.get(name), nn.Linear):
@@ -249,10 +261,12 @@ def _adapters_disabled(model: nn.Module) -> Iterator[None]:
             adapter.is_enabled = True
 
 
-def _save_adapter(model: Any, config: Any, save_directory: str | Path, **_ignored: Any) -> None:
+def _save_adapter(
+    model: PreTrainedModel, config: LoraConfig, save_directory: str | Path, **_ignored: Any
+) -> None:
     """Stands in for `save_pretrained`, which `Trainer.save_model` calls."""
     folder = Path(save_directory)
-    replace(config, **peft_loader_settings(model.config.to_dict())).save_pretrained(folder)
+    replace(config, **peft_loader_settings(model.config.to_dict())).save_pretrained(str(folder))
     b_matrices = {}
     for name, parameter in model.named_parameters():
         if name.endswith(".lora.B"):
@@ -262,8 +276,8 @@ def _save_adapter(model: Any, config: Any, save_directory: str | Path, **_ignore
 
 def write_adapter(
     folder: Path,
-    model_config: Any,
-    config: Any,
+    model_config: PreTrainedConfig,
+    config: LoraConfig,
     b_matrices: Mapping[str, Tensor],
 ) -> None:
     """Writes the adapters' weights as PEFT loads them. It does not write adapter_config.json.
@@ -285,7 +299,7 @@ def write_adapter(
 
 
 def read_b_matrices(
-    tensors: Mapping[str, Tensor], model_config: Any, config: Any
+    tensors: Mapping[str, Tensor], model_config: PreTrainedConfig, config: LoraConfig
 ) -> dict[str, Tensor] | None:
     """Reverses `write_adapter`.
 
@@ -318,7 +332,7 @@ def read_b_matrices(
 
 
 @torch.no_grad()
-def load_adapter(model: Any, config: Any, folder: Path) -> None:
+def load_adapter(model: PreTrainedModel, config: LoraConfig, folder: Path) -> None:
     """Reads what `write_adapter` or PEFT wrote into a model.
 
     Args:
@@ -366,7 +380,7 @@ class _PeftLayer:
     scale: float
 
 
-def _peft_layers(model_config: Any, config: Any) -> Iterator[_PeftLayer]:
+def _peft_layers(model_config: PreTrainedConfig, config: LoraConfig) -> Iterator[_PeftLayer]:
     """Asks PEFT how it names its layers, which depends on the order in which it wraps them."""
     from peft import get_peft_model
     from peft.tuners.lora.layer import LoraLayer, ParamWrapper

@@ -11,12 +11,13 @@ import warnings
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
 
 from decentra.models.checkpoints import ReadTensor, write_model
+from decentra.models.hf import transformers_internals
 from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.moe.experts import (
     Projection,
@@ -27,19 +28,22 @@ from decentra.models.moe.experts import (
 )
 from decentra.models.moe.frozen import FrozenStorage
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedModel
+
 EXACT = FrozenStorage(bits=32)  # frozen experts without rounding
 CPU = torch.device("cpu")
 META = torch.device("meta")
 
 
 def build_empty(
-    config: Any,
+    config: PreTrainedConfig,
     storage: FrozenStorage = EXACT,
     *,
     device: torch.device = CPU,
     dtype: torch.dtype = torch.float32,
     **arguments: Any,
-) -> Any:
+) -> PreTrainedModel:
     """Returns the model of a configuration, with parameters that are zero and frozen experts.
 
     Its `save_pretrained` writes an ordinary checkpoint.
@@ -56,14 +60,14 @@ def build_empty(
     """
     model = build_meta_model(config, dtype=dtype, **arguments)
     if fused_modules(model):
-        model.save_pretrained = partial(_save_pretrained, model)
+        model.save_pretrained = partial(_save_pretrained, model)  # type: ignore[method-assign]
         separate_experts(model, storage, device)
     if device != META:
         _allocate_dense_tensors(model, device)
     return model
 
 
-def replace_experts(model: Any, storage: FrozenStorage = EXACT) -> None:
+def replace_experts(model: PreTrainedModel, storage: FrozenStorage = EXACT) -> None:
     """Separates the fused experts of a loaded model, and keeps their values."""
     tensors = list(fused_tensors(model))
     stacks = {fused.name: model.get_parameter(fused.name) for fused in tensors}
@@ -71,7 +75,7 @@ def replace_experts(model: Any, storage: FrozenStorage = EXACT) -> None:
     for fused in tensors:
         for name, values in zip(fused.expert_names, stacks.pop(fused.name), strict=True):
             write_tensor(model, name, fused.orient(values.detach()))
-    model.save_pretrained = partial(_save_pretrained, model)
+    model.save_pretrained = partial(_save_pretrained, model)  # type: ignore[method-assign]
 
 
 def load_tensors(model: nn.Module, names: Iterable[str], read: ReadTensor) -> None:
@@ -107,7 +111,7 @@ def read_tensor(model: nn.Module, name: str) -> Tensor:
     return tensor.detach().cpu()
 
 
-def _save_pretrained(model: Any, save_directory: str | Path, **_ignored: Any) -> None:
+def _save_pretrained(model: PreTrainedModel, save_directory: str | Path, **_ignored: Any) -> None:
     """Stands in for `save_pretrained`, which would write the names of separated experts.
 
     Frozen experts are written with the rounding of their format. `decentra pull` gives exact ones.
@@ -127,9 +131,9 @@ def _save_pretrained(model: Any, save_directory: str | Path, **_ignored: Any) ->
     model.generation_config.save_pretrained(folder)
 
 
-def _allocate_dense_tensors(model: Any, device: torch.device) -> None:
+def _allocate_dense_tensors(model: PreTrainedModel, device: torch.device) -> None:
     """Allocates the tensors that are on the meta device, and has transformers fill the buffers."""
-    fp32_patterns = model._keep_in_fp32_modules_strict or ()
+    fp32_patterns = transformers_internals.fp32_patterns(model)
     for path, module in model.named_modules():
         parameters = list(module.named_parameters(recurse=False))
         buffers = list(module.named_buffers(recurse=False))
@@ -143,6 +147,6 @@ def _allocate_dense_tensors(model: Any, device: torch.device) -> None:
                 zeros = nn.Parameter(zeros, tensor.requires_grad)
             setattr(module, key, zeros)
     model.tie_weights()
-    for parameter in model.parameters():
-        parameter._is_hf_initialized = True  # drawing values that are replaced would take minutes
+    # Drawing values that are replaced would take minutes.
+    transformers_internals.mark_initialised(model.parameters(), is_initialised=True)
     model.initialize_weights()

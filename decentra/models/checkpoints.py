@@ -15,7 +15,7 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import torch
 from torch import Tensor
@@ -31,6 +31,7 @@ from transformers.core_model_loading import (
 
 from decentra.errors import IntegrityError
 from decentra.hub.files import TensorFiles, write_weights
+from decentra.models.hf import transformers_internals
 from decentra.models.hf.dequantized import DequantizedFiles
 from decentra.models.hf.pretrained import (
     build_meta_model,
@@ -41,6 +42,9 @@ from decentra.models.hf.pretrained import (
 from decentra.models.hf.quantization import is_dequantized, saved_quantization
 from decentra.models.moe.experts import FusedTensor, fused_tensors
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedModel
+
 ReadTensor = Callable[[str], Tensor]
 StateDict = dict[str, Tensor]
 Shapes = dict[str, tuple[int, ...]]
@@ -48,7 +52,7 @@ Shapes = dict[str, tuple[int, ...]]
 _LAYER = re.compile(r".*?\.\d+\.")
 
 
-def tensor_shapes(meta_model: Any) -> Shapes:
+def tensor_shapes(meta_model: PreTrainedModel) -> Shapes:
     """Returns the name and shape of each tensor that a checkpoint must have.
 
     Args:
@@ -178,7 +182,7 @@ class CheckpointReader:
 
 def write_model(
     folder: Path,
-    config: Any,
+    config: PreTrainedConfig,
     read: ReadTensor,
     *,
     named_like: Iterable[str] | None = None,
@@ -204,7 +208,7 @@ def write_model(
 
 
 def to_saved_names(
-    config: Any, read: ReadTensor, saved_names: Collection[str]
+    config: PreTrainedConfig, read: ReadTensor, saved_names: Collection[str]
 ) -> Iterator[tuple[str, Tensor]]:
     """Yields a model's tensors with the names and shapes that they have in another checkpoint.
 
@@ -241,7 +245,7 @@ def _stack(fused: FusedTensor, read: ReadTensor) -> Tensor:
     return torch.stack([fused.orient(read(name)) for name in fused.expert_names])
 
 
-def _untied_state(meta_model: Any) -> dict[str, Tensor]:
+def _untied_state(meta_model: PreTrainedModel) -> dict[str, Tensor]:
     tied = meta_model.all_tied_weights_keys
     return {name: tensor for name, tensor in meta_model.state_dict().items() if name not in tied}
 
@@ -271,7 +275,7 @@ class _TensorSource:
 
     def convert(
         self,
-        meta_model: Any,
+        meta_model: PreTrainedModel,
         weights: TensorFiles,
         experts: slice = slice(None),
     ) -> dict[str, Tensor]:
@@ -287,7 +291,9 @@ class _TensorSource:
         return tensors
 
 
-def _find_sources(meta_model: Any, saved_names: Iterable[str]) -> dict[str, _TensorSource]:
+def _find_sources(
+    meta_model: PreTrainedModel, saved_names: Iterable[str]
+) -> dict[str, _TensorSource]:
     """Returns the source of each tensor of the model, as `from_pretrained` would find it.
 
     Like `from_pretrained`, it notes in the model which conversions applied, so that
@@ -316,5 +322,6 @@ def _find_sources(meta_model: Any, saved_names: Iterable[str]) -> dict[str, _Ten
         if converter is not None:
             first, *others = converter.target_patterns
             sources |= {target.replace(first, other): source for other in others}
-    meta_model._weight_conversions = [transform for transform in transforms if transform.was_used()]
+    used = [transform for transform in transforms if transform.was_used()]
+    transformers_internals.record_conversions(meta_model, used)
     return sources

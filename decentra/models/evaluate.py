@@ -7,34 +7,39 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from statistics import fmean
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 import torch.nn.functional as F
-from torch import Tensor, nn
+from torch import Tensor
 
 from decentra.errors import ConfigError, DataError
 from decentra.models.hf.architecture import count_positions
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+    from decentra.models.hf.types import Model
 
 Tokens = Tensor | Sequence[int]  # token ids [N]
 
 DEFAULT_LENGTH = 128  # what a run from scratch trains on by default
 
 
-def window_length(config: Any) -> int:
+def window_length(config: PreTrainedConfig) -> int:
     """Returns the tokens of plain text that a model reads at a time."""
     return min(DEFAULT_LENGTH, count_positions(config) or DEFAULT_LENGTH)
 
 
 def compute_mean_loss(
-    model: nn.Module, texts: Mapping[str, Tokens], seq_len: int, max_windows: int
+    model: Model, texts: Mapping[str, Tokens], seq_len: int, max_windows: int
 ) -> float:
     """Returns the mean of `evaluate` over several texts, which all count the same."""
     return fmean(evaluate(model, text, seq_len, max_windows=max_windows) for text in texts.values())
 
 
 def evaluate(
-    model: nn.Module,
+    model: Model,
     tokens_N: Tokens,
     seq_len: int,
     batch_size: int = 16,
@@ -67,7 +72,7 @@ def evaluate(
     return total_nats / len(windows_WT1)
 
 
-def window_losses(model: nn.Module, tokens_BT1: Tensor) -> Tensor:
+def window_losses(model: Model, tokens_BT1: Tensor) -> Tensor:
     """Returns the cross entropy of each window in nats per token, float64 [B] on the CPU."""
     check_tokens(model, tokens_BT1)
     tokens_BT1 = tokens_BT1.to(next(model.parameters()).device)
@@ -77,7 +82,7 @@ def window_losses(model: nn.Module, tokens_BT1: Tensor) -> Tensor:
     return nats.view_as(targets_BT).cpu().double().mean(dim=1)  # Apple's GPU has no float64
 
 
-def check_tokens(model: Any, tokens: Tensor) -> None:
+def check_tokens(model: Model, tokens: Tensor) -> None:
     """Raises ConfigError if the model has no embedding for one of these tokens."""
     vocab_size = model.config.get_text_config().vocab_size
     largest = int(tokens.max())

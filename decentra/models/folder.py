@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from torch import Tensor
 
@@ -23,6 +23,9 @@ from decentra.models.checkpoints import (
 from decentra.models.hf.export import with_older_rope_keys
 from decentra.models.hf.pretrained import build_meta_model, check_is_causal_lm
 from decentra.models.hf.quantization import saved_quantization
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
 
 
 def open_checkpoint(folder: Path) -> CheckpointReader:
@@ -51,7 +54,7 @@ def open_checkpoint(folder: Path) -> CheckpointReader:
 
 def save_checkpoint(
     folder: Path,
-    config: Any,
+    config: PreTrainedConfig,
     read: ReadTensor,
     files: Mapping[str, bytes] = {},
     *,
@@ -111,6 +114,6 @@ def check_target(folder: Path) -> None:
         )
 
 
-def _serialize_config(config: Any) -> bytes:
+def _serialize_config(config: PreTrainedConfig) -> bytes:
     settings = json.loads(config.to_json_string())
     return json.dumps(with_older_rope_keys(settings)).encode()

@@ -5,7 +5,7 @@ Shapes: T tokens of the text so far, N new tokens.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -14,10 +14,13 @@ from decentra.models.evaluate import check_tokens
 from decentra.models.hf.architecture import count_positions
 from decentra.runtime import activity
 
+if TYPE_CHECKING:
+    from decentra.models.hf.types import Model
+
 
 @activity.step("generating")
 def generate(
-    model: Any,
+    model: Model,
     prompt_T: Tensor,
     num_tokens: int,
     *,
@@ -51,7 +54,7 @@ def generate(
     while len(text_T) < length:
         context_T = text_T if len(text_T) < limit else text_T[-(limit // 2) :]
         num_wanted = min(length - len(text_T), limit - len(context_T))
-        output_1T = model.generate(
+        output_1T = model.generate(  # type: ignore[operator]
             input_ids=context_T[None],
             attention_mask=torch.ones_like(context_T[None]),
             max_new_tokens=num_wanted,

@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterator, Mapping
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor
@@ -21,6 +21,9 @@ from decentra.models.checkpoints import to_saved_names
 from decentra.models.hf.adapter_loading import load_single_adapter
 from decentra.models.hf.pretrained import load_model, load_model_config
 from decentra.models.hf.quantization import saved_quantization
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
 
 
 def merge_adapter(adapter: Path, base: Path, folder: Path) -> dict[str, Any]:
@@ -75,14 +78,14 @@ def _sections(settings: dict[str, Any]) -> list[dict[str, Any]]:
     return [settings, *(value for value in settings.values() if isinstance(value, dict))]
 
 
-def _load_dequantized(base: Path) -> Any:
+def _load_dequantized(base: Path) -> PreTrainedModel:
     model = load_model(base, dtype="auto")  # dequantises FP8 and MXFP4 itself
     if getattr(model, "is_quantized", False):
-        return model.dequantize()
+        return cast("PreTrainedModel", model.dequantize())
     return model
 
 
-def _has_become_untied(model: Any, state: Mapping[str, Tensor]) -> bool:
+def _has_become_untied(model: PreTrainedModel, state: Mapping[str, Tensor]) -> bool:
     """An adapter can train one of two tied tensors, such as the head without the embeddings."""
     tied = model.all_tied_weights_keys
     return any(not torch.equal(state[copy], state[original]) for copy, original in tied.items())

@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from math import sqrt
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -20,9 +20,13 @@ from decentra.deltas.outer.orthogonal import is_hidden_matrix, is_router
 from decentra.errors import ConfigError
 from decentra.models.building import CPU, EXACT, build_empty, write_tensor
 from decentra.models.checkpoints import tensor_shapes
+from decentra.models.hf import transformers_internals
 from decentra.models.hf.pretrained import build_meta_model, check_is_causal_lm, config_from_bytes
 from decentra.models.moe.frozen import FrozenStorage
 from decentra.models.seeding import make_generator
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedModel
 
 # A Qwen3-MoE of 1.45 M parameters that reads bytes.
 DEFAULT_CONFIG: Mapping[str, Any] = {
@@ -49,7 +53,7 @@ Z_LOSS_WEIGHT = 0.001
 IGNORE_INDEX = -100  # a label that `cross_entropy` skips
 
 
-def make_config(values: Mapping[str, Any]) -> Any:
+def make_config(values: Mapping[str, Any]) -> PreTrainedConfig:
     """Returns the configuration of transformers for a run's `model.config`.
 
     Args:
@@ -91,11 +95,11 @@ def check_keys(config: Mapping[str, Any], changes: Iterable[str]) -> None:
 
 
 def build_model(
-    config: Any,
+    config: PreTrainedConfig,
     seed: int,
     storage: FrozenStorage = EXACT,
     device: torch.device = CPU,
-) -> Any:
+) -> PreTrainedModel:
     """Returns a model with its initial weights, which follow from `seed`. Its experts are frozen.
 
     `decentra.Swarm` unfreezes a peer's own experts; outside a run, `unfreeze_experts` does.
@@ -111,12 +115,10 @@ def build_model(
     return model
 
 
-def draw_weights(model: Any, seed: int) -> None:
+def draw_weights(model: PreTrainedModel, seed: int) -> None:
     """Gives a model from `build_empty` the initial weights that follow from `seed`."""
-    for module in model.modules():
-        module._is_hf_initialized = False
-    for parameter in model.parameters():
-        parameter._is_hf_initialized = False
+    parts = [*model.modules(), *model.parameters()]
+    transformers_internals.mark_initialised(parts, is_initialised=False)
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         model.initialize_weights()  # for norms, biases and whatever else a family has
@@ -127,7 +129,7 @@ def draw_weights(model: Any, seed: int) -> None:
             write_tensor(model, name, values)
 
 
-def _init_std(model: Any, name: str, shape: tuple[int, ...]) -> float | None:
+def _init_std(model: PreTrainedModel, name: str, shape: tuple[int, ...]) -> float | None:
     """Returns the standard deviation of a new matrix, or None to keep transformers' values."""
     path, _, key = name.rpartition(".")
     if len(shape) != 2 or key != "weight":
@@ -161,13 +163,13 @@ class TrainingLoss(NamedTuple):
     cross_entropy: Tensor
 
 
-def has_router_losses(config: Any) -> bool:
+def has_router_losses(config: PreTrainedConfig) -> bool:
     """Returns whether transformers returns this model's router logits, and a balancing loss."""
     return hasattr(config.get_text_config(), "output_router_logits")
 
 
 def training_loss(
-    model: Any,
+    model: PreTrainedModel,
     batch: Mapping[str, Any],
     *,
     has_early_exits: bool = False,
@@ -213,7 +215,7 @@ def training_loss(
 
 
 @contextmanager
-def _early_exit(model: Any) -> Iterator[None]:
+def _early_exit(model: PreTrainedModel) -> Iterator[None]:
     """Appends the hidden states after a random layer to the batch that leaves the last layer.
 
     So the model applies its own final norm, head and scaling to both, whatever its family.

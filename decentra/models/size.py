@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING, cast
 
-from torch import nn
+from torch import Tensor, nn
 
 from decentra.config import ModelSize
 from decentra.ids import DENSE, ModuleId, expert_module
+from decentra.models.hf.architecture import embedding_of
 from decentra.models.hf.pretrained import count_parameters
 from decentra.models.hf.quantization import is_dequantized, possible_bits, saved_quantization
 from decentra.models.moe.experts import count_experts, fused_modules, projection_names
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedModel
 
 # The names that configurations have for the number of experts of a token.
 _TOP_K_KEYS = ("num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k", "moe_top_k")
@@ -21,7 +25,7 @@ FALLBACK_TOP_K = 8
 NORM_COPIES = 4
 
 
-def why_experts_stay_fused(meta_model: Any) -> str | None:
+def why_experts_stay_fused(meta_model: PreTrainedModel) -> str | None:
     """Decides whether a model's experts can be separated, so that a peer trains only some.
 
     Returns:
@@ -44,7 +48,7 @@ def why_experts_stay_fused(meta_model: Any) -> str | None:
     return ""
 
 
-def measure_model_size(meta_model: Any, *, with_experts: bool = True) -> ModelSize:
+def measure_model_size(meta_model: PreTrainedModel, *, with_experts: bool = True) -> ModelSize:
     """Returns the size of a model of transformers.
 
     Args:
@@ -52,14 +56,14 @@ def measure_model_size(meta_model: Any, *, with_experts: bool = True) -> ModelSi
         with_experts: Whether they will be separated. If not, they count as dense.
     """
     config = meta_model.config.get_text_config()
-    vocab_size, hidden_size = meta_model.get_input_embeddings().weight.shape
+    vocab_size, hidden_size = embedding_of(meta_model).shape
     num_layers = getattr(config, "num_hidden_layers", 1)
     num_heads = getattr(config, "num_attention_heads", 0)
     head = meta_model.get_output_embeddings()
     linear_weights = []
     for module in meta_model.modules():
         if module is not head and type(module).__name__ in ("Linear", "Conv1D"):
-            linear_weights.append(module.weight)
+            linear_weights.append(cast(Tensor, module.weight))
     fused = list(fused_modules(meta_model).values())
     expert_parameters = sum(map(_count_own_parameters, fused)) if with_experts else 0
 
@@ -83,7 +87,7 @@ def measure_model_size(meta_model: Any, *, with_experts: bool = True) -> ModelSi
     )
 
 
-def _experts_per_token(config: Any) -> int:
+def _experts_per_token(config: PreTrainedConfig) -> int:
     for key in _TOP_K_KEYS:
         if hasattr(config, key):
             top_k = getattr(config, key)
@@ -95,7 +99,7 @@ def _count_own_parameters(module: nn.Module) -> int:
     return sum(parameter.numel() for parameter in module.parameters(recurse=False))
 
 
-def assign_modules(meta_model: Any, names: Iterable[str]) -> dict[str, ModuleId]:
+def assign_modules(meta_model: PreTrainedModel, names: Iterable[str]) -> dict[str, ModuleId]:
     """Returns the module of each tensor: its expert, or the dense module.
 
     Args:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from copy import deepcopy
-from typing import Any
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
 
 
-def slice_config(config: Any, num_layers: int) -> Any:
+def slice_config(config: PreTrainedConfig, num_layers: int) -> PreTrainedConfig:
     """Returns the configuration of the model that exits after its first layers.
 
     Args:

@@ -123,7 +123,7 @@ class RunReport(TypedDict):
     experts_without_owner: list[int]
     tokens_per_expert: list[int]
     num_rounds: int
-    num_passes: float | None  # how often the run's public data set has been read, if it has one
+    num_passes: float | None  # how often the run's public dataset has been read, if it has one
     min_expert_rounds: int  # the rounds of the expert that has the fewest
     loss: float | None  # the median training loss of the connected trainers
     held_out_loss: float | None  # the shared model's loss, as the median over the peers
@@ -419,7 +419,7 @@ def _describe_pass(status: RunReport) -> str:
     if status["num_passes"] is None:
         return ""
     num_complete, thousandths = divmod(int(1000 * status["num_passes"]), 1000)
-    return f"Pass {num_complete + 1} over the data set: {thousandths / 10:.1f}% read."
+    return f"Pass {num_complete + 1} over the dataset: {thousandths / 10:.1f}% read."
 
 
 def _describe_state(status: RunReport) -> str:

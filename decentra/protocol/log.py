@@ -143,7 +143,7 @@ class Declared:
 
 @dataclass(frozen=True, slots=True)
 class Dealt:
-    """These shards of the run's data set have these readers and positions from now on."""
+    """These shards of the run's dataset have these readers and positions from now on."""
 
     TAG: ClassVar[str] = "dealt"
 

@@ -452,7 +452,7 @@ class Diagnostics:
         reason: What the run is doing or waits for.
         evaluations: The newest evaluation of each trainer.
         clipped: The peers with clipped deltas, and the fraction of their recent deltas that were.
-        num_passes: How often the run's data set has been read; None if it has none.
+        num_passes: How often the run's dataset has been read; None if it has none.
     """
 
     TAG: ClassVar[str] = "diagnostics"

@@ -11,6 +11,7 @@ from functools import cache
 from typing import Any, ClassVar, Literal, Protocol, TypeVar
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
+from pydantic.json_schema import GenerateJsonSchema
 
 from decentra.errors import RejectedPayload
 
@@ -32,9 +33,9 @@ def _adapter(cls: Any, extra: Extra = "forbid") -> TypeAdapter[Any]:
     return TypeAdapter(tuple[cls], config=config)
 
 
-def schema_of(cls: Any) -> dict[str, Any]:
+def schema_of(cls: Any, generator: type[GenerateJsonSchema] = GenerateJsonSchema) -> dict[str, Any]:
     """Returns the JSON Schema of what `from_bytes` accepts for a class, in a list of one."""
-    return _adapter(cls).json_schema()
+    return _adapter(cls).json_schema(schema_generator=generator)
 
 
 def to_bytes(value: Any) -> bytes:

@@ -1,4 +1,4 @@
-"""The readers and positions of the shards of a public data set. No I/O, clock or randomness.
+"""The readers and positions of the shards of a public dataset. No I/O, clock or randomness.
 
 A reader reports how far it is in its shards, again and again. The service answers whenever the
 reader should have other shards than it names. So lost messages and restarts need no messages of
@@ -33,7 +33,7 @@ ShardPositions = Annotated[tuple[ShardPosition, ...], Field(max_length=SHARDS_PE
 
 @dataclass(frozen=True, slots=True)
 class ShardReport:
-    """A trainer reads the data set, and has come this far. Nothing verifies it."""
+    """A trainer reads the dataset, and has come this far. Nothing verifies it."""
 
     TAG: ClassVar[str] = "shard-report"
 
@@ -90,7 +90,7 @@ class ShardCursor:
     """A reader's place in its shards.
 
     Attributes:
-        dataset: The run's data set.
+        dataset: The run's dataset.
         num_read: The rows that are read of each shard, in the order of reading. A finished shard
             stays until the service has taken it back.
     """

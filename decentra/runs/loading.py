@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from rich.console import Console
@@ -51,6 +51,11 @@ from decentra.models.size import measure_model_size, why_experts_stay_fused
 from decentra.runs.size_check import max_adapter_parameters
 from decentra.runtime import activity, devices, job
 from decentra.runtime.units import format_bytes, format_gib
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+    from decentra.models.hf.types import Model
 
 NOTABLE_GROWTH = 1.1  # users are not warned if their memory grows by a smaller factor
 DTYPES: dict[Precision, torch.dtype] = {
@@ -158,7 +163,7 @@ def load_base(
     device: torch.device = CPU,
     dtype: torch.dtype = torch.float32,
     **arguments: Any,
-) -> Any:
+) -> PreTrainedModel:
     """Loads a model from its files, to be left frozen.
 
     Args:
@@ -189,7 +194,7 @@ def load_base(
     return model
 
 
-def _load_frozen_tensors(model: Any, folder: Path) -> None:
+def _load_frozen_tensors(model: PreTrainedModel, folder: Path) -> None:
     """Loads the tensors that are not in a run's log, and freezes them.
 
     Args:
@@ -219,7 +224,7 @@ def model_source(manifest: Manifest, folder: Path) -> Path | str:
     return manifest.hub if manifest.is_adapter and manifest.hub else folder
 
 
-def load_run_model(manifest: Manifest, folder: Path, plan: DevicePlan, **arguments: Any) -> Any:
+def load_run_model(manifest: Manifest, folder: Path, plan: DevicePlan, **arguments: Any) -> Model:
     """Returns the model that a peer of a recipe run trains. `Swarm` loads the newest weights.
 
     Args:
@@ -263,7 +268,7 @@ def has_own_precision(arguments: Mapping[str, Any]) -> bool:
     return "quantization_config" in arguments or "dtype" in arguments
 
 
-def add_run_adapter(model: Any, manifest: Manifest, folder: Path) -> Any:
+def add_run_adapter(model: PreTrainedModel, manifest: Manifest, folder: Path) -> Model:
     """Returns a base model with the adapter of the run whose files are in `folder`.
 
     Raises:
@@ -289,7 +294,7 @@ def add_run_adapter(model: Any, manifest: Manifest, folder: Path) -> Any:
 
 
 @activity.step("loading the model")
-def load_for_inference(source: Path | str) -> Any:
+def load_for_inference(source: Path | str) -> Model:
     """Returns a model, or an adapter on its base model, in the highest precision that fits.
 
     Args:
@@ -320,7 +325,7 @@ def base_of_adapter(folder: Path) -> str:
     return f"{base}@{adapter.revision}" if adapter.revision else base
 
 
-def _load_adapted(folder: Path) -> Any:
+def _load_adapted(folder: Path) -> Model:
     adapter = load_adapter_config(folder)
     base = base_of_adapter(folder)
     adapts_experts = bool(getattr(adapter, "target_parameters", None))
@@ -331,12 +336,12 @@ def _load_adapted(folder: Path) -> Any:
         add_adapters(model, adapter, (folder / ADAPTER_WEIGHTS).stat().st_size)
         load_adapter(model, adapter, folder)
         return model
-    model = load_single_adapter(model, folder)
+    adapted = load_single_adapter(model, folder)
     # Unmerged, PEFT would add the adapter to all experts again for each token.
-    return model.merge_and_unload() if adapts_experts else model
+    return adapted.merge_and_unload() if adapts_experts else adapted
 
 
-def _load_fitting(source: Path | str) -> Any:
+def _load_fitting(source: Path | str) -> PreTrainedModel:
     meta_model = build_meta_model(load_model_config(source))
     if Path(source).is_dir():  # a wrong config.json should not pass for a lack of memory
         with TensorFiles(Path(source)) as weights:

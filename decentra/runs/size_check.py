@@ -6,7 +6,7 @@ something if the configuration that it then builds has the same size.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 from decentra.config import Manifest
 from decentra.errors import IntegrityError
@@ -16,12 +16,15 @@ from decentra.models.moe.experts import count_experts
 from decentra.models.size import measure_model_size
 from decentra.runtime.libraries import naming_differences
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
 TOLERANCE = 0.01  # versions of transformers may differ in a few small tensors
 EXACT_COUNTS = ("dense_parameters", "expert_parameters", "num_layers", "hidden_size", "vocab_size")
 ROUGH_FACTOR = 2  # for counts that depend on how a version of transformers arranges its layers
 
 
-def check_size(manifest: Manifest, config: Any) -> None:
+def check_size(manifest: Manifest, config: PreTrainedConfig) -> None:
     """Checks that a configuration describes the model that the manifest announces.
 
     Args:
@@ -35,7 +38,7 @@ def check_size(manifest: Manifest, config: Any) -> None:
         _check_size(manifest, config)
 
 
-def _check_size(manifest: Manifest, config: Any) -> None:
+def _check_size(manifest: Manifest, config: PreTrainedConfig) -> None:
     check_is_causal_lm(config)
     announced = manifest.model.size
     has_experts = announced.expert_parameters > 0

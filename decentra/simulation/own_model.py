@@ -139,4 +139,4 @@ def _check_data(train: Mapping[str, Dataset[Any]], test: Mapping[str, Dataset[An
         raise ConfigError(f"test: expected rows of some of {list(train)}, got {list(test)}")
     for name, rows in [*train.items(), *test.items()]:
         if not length_of(rows):
-            raise ConfigError(f"{name}: expected a data set with a length and at least one row")
+            raise ConfigError(f"{name}: expected a dataset with a length and at least one row")

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from decentra.data.files import is_saved_data_set, split_location
+from decentra.data.files import is_saved_dataset, split_location
 from decentra.data.normalize import find_column
 from decentra.data.readers import is_plain_text, read_raw_rows
 from decentra.data.report import RowReport
@@ -79,7 +79,7 @@ class Partition:
             DataError: The location is not a table, or a row lacks the column.
         """
         path, split = split_location(location)
-        if is_plain_text(path) or (path.is_dir() and not is_saved_data_set(path)):
+        if is_plain_text(path) or (path.is_dir() and not is_saved_dataset(path)):
             raise DataError(f"{path}: --split expects one table; give each peer its own --data")
         folder.mkdir()
         paths = {name: folder / f"{name}.jsonl" for name in self.names}

@@ -23,6 +23,7 @@ from decentra import __version__
 from decentra.config import ColumnMap, RunKind
 from decentra.errors import ConfigError, DataError
 from decentra.hub.auxiliary_files import files_to_fetch
+from decentra.models.hf.types import Model
 from decentra.runs.cache import run_state_dir
 from decentra.runs.loading import mapping_out_of_memory
 from decentra.runs.run_dir import RunDir
@@ -163,7 +164,7 @@ def make_common_trainer(
     if args.activation_checkpointing:
         trainer.model.activation_checkpointing_enable()
     if args.neftune_noise_alpha is not None:
-        activate_neftune(trainer.model, args.neftune_noise_alpha)  # type: ignore[no-untyped-call]
+        activate_neftune(trainer.model, args.neftune_noise_alpha)
     trainer.accelerator.prepare_model(trainer.model)
     return trainer
 
@@ -217,7 +218,7 @@ def _make_learner(
     return Learner(step, num_steps)
 
 
-def _evaluate(model: torch.nn.Module, test_rows: Mapping[str, EvalRows]) -> dict[str, Metrics]:
+def _evaluate(model: Model, test_rows: Mapping[str, EvalRows]) -> dict[str, Metrics]:
     model.eval()
     scores = {
         name: score_rows(lambda _: model, rows, "scoring") for name, rows in test_rows.items()

@@ -9,14 +9,17 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, fields
 from numbers import Real
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch
-from transformers import TrainerCallback
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from decentra.runtime import activity
 from decentra.swarm.counting import length_of
 from decentra.swarm.swarm import DEFAULT_STOP_REASON, Swarm
+
+if TYPE_CHECKING:
+    from decentra.models.hf.types import Model
 
 NUM_SEEDS = 1 << 64  # that torch accepts
 # A run counts these itself. The learning rate comes from the optimizer, after every step.
@@ -84,7 +87,9 @@ class SwarmCallback(TrainerCallback):
         if self.swarm is not None:
             self.swarm.stop(reason)
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         if getattr(args, "sync_ref_model", False):
             warnings.warn(
                 "with sync_ref_model each peer moves its own reference model, and one that joins "
@@ -95,7 +100,8 @@ class SwarmCallback(TrainerCallback):
         if self.swarm is not None:
             self.swarm.leave()  # Ctrl-C interrupted an earlier `train()`
         num_rows = length_of(getattr(kwargs["train_dataloader"], "dataset", None))
-        options = {"total_steps": state.max_steps, "num_rows": num_rows} | self._options
+        options: dict[str, Any] = {"total_steps": state.max_steps, "num_rows": num_rows}
+        options |= self._options
         self.swarm = Swarm(self._invite, kwargs["model"], kwargs["optimizer"], **options)
         if self._stop_reason:
             self.swarm.stop(self._stop_reason)
@@ -112,7 +118,9 @@ class SwarmCallback(TrainerCallback):
             )
         _vary_randomness(args, kwargs["train_dataloader"], self.swarm.seed)
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_step_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         swarm = self.swarm
         assert swarm is not None
         control.should_training_stop |= swarm.is_over
@@ -132,7 +140,9 @@ class SwarmCallback(TrainerCallback):
         elif control.should_training_stop:
             swarm.finish()
 
-    def on_evaluate(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_evaluate(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         if self.swarm is None:
             return
         with self._evaluation:
@@ -147,24 +157,30 @@ class SwarmCallback(TrainerCallback):
         if control.should_training_stop:  # after the last step, or by early stopping
             self.swarm.finish()
 
-    def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_save(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         # An `EarlyStoppingCallback` behind this callback sets the flag after `on_evaluate`.
         if self.swarm is not None and control.should_training_stop:
             self.swarm.finish()
 
-    def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_log(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         if self.swarm is not None:
             logs = kwargs["logs"].items()
             self.swarm.log({name: value for name, value in logs if _is_metric(name, value)})
 
-    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         assert self.swarm is not None
         if args.load_best_model_at_end:  # the trainer has loaded it already
             self.swarm.leave()
         else:
             self.swarm.finish()
 
-    def _prepare_evaluation(self, swarm: Swarm, model: Any) -> None:
+    def _prepare_evaluation(self, swarm: Swarm, model: Model) -> None:
         """Gives the model the weights to evaluate until `on_evaluate`, unless the run is over."""
         lacks_initial_loss = swarm.initial_held_out_loss is None and not self._has_tried_base
         if lacks_initial_loss and hasattr(model, "disable_adapter"):
@@ -209,7 +225,7 @@ def _join_and_evaluate_base(swarm: Swarm, evaluator: Evaluator, *, has_trained: 
             evaluate_base()
 
 
-def _vary_randomness(args: Any, loader: Any, peer_seed: int) -> None:
+def _vary_randomness(args: TrainingArguments, loader: Any, peer_seed: int) -> None:
     """Gives this peer its own order of the data and its own samples, unless the script has a seed.
 
     Seeds are shifted and not replaced, so those of a job's ranks stay equal or different.
@@ -231,10 +247,10 @@ def _vary_randomness(args: Any, loader: Any, peer_seed: int) -> None:
 
 
 @contextmanager
-def _without_adapter(model: Any) -> Iterator[None]:
+def _without_adapter(model: Model) -> Iterator[None]:
     """Disables the PEFT adapter, which leaves the weights that the run began with."""
     trained = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
-    with model.disable_adapter():
+    with model.disable_adapter():  # type: ignore[operator]
         yield
     # PEFT has now unfrozen the whole adapter, including the parts that the run keeps frozen.
     for parameter in model.parameters():

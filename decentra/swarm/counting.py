@@ -33,7 +33,7 @@ class TokenCounter:
 
 
 def length_of(items: object) -> int | None:
-    """Returns the length of a loader or data set. For a stream it is None, even if `len` raises."""
+    """Returns the length of a loader or dataset. For a stream it is None, even if `len` raises."""
     try:
         return len(items) if isinstance(items, Sized) else None
     except (TypeError, NotImplementedError):

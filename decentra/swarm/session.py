@@ -74,7 +74,7 @@ class SidecarSession:
         pace: The newest `Pace`.
         metrics: From the newest `RunMetrics`.
         evaluated_round: The round of the weights that `run_weights` swapped in last.
-        cursor: The place in the run's data set, if the trainer reads it.
+        cursor: The place in the run's dataset, if the trainer reads it.
         stop_request: Set from any thread or signal handler to end the training.
         stop: The request to stop, once all ranks know it.
         ending: Why the session has ended; None until then.

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, SupportsFloat, TypeVar
+from typing import TYPE_CHECKING, Any, SupportsFloat, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -37,6 +37,9 @@ from decentra.swarm.counting import StepCounter, length_of
 from decentra.swarm.evaluation import EvaluationSchedule, is_overfitting
 from decentra.swarm.logged_metrics import with_metrics
 from decentra.swarm.session import SidecarSession
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 Batch = TypeVar("Batch")
 
@@ -161,7 +164,7 @@ class Swarm:
         parameters: Iterable[Tensor] | None = None,
         experts: str | None = None,
         settings: Settings | None = None,
-        tokenizer: Any = None,
+        tokenizer: PreTrainedTokenizerBase | None = None,
     ) -> None:
         """Creates a run that begins with this model. `decentra host FOLDER` then prints the invite.
 
@@ -474,7 +477,7 @@ class Swarm:
         self._after_step(num_tokens)
 
     def wait_for_shard(self, cursor: ShardCursor) -> bool:
-        """Keeps a cursor supplied with shards of the run's public data set, from this call on.
+        """Keeps a cursor supplied with shards of the run's public dataset, from this call on.
 
         Call it before each row, on every rank. `train.public_rows` does.
 
@@ -483,7 +486,7 @@ class Swarm:
         """
         self._session.cursor = cursor
         if not cursor.unread():
-            with activity.step("waiting for the host to deal a shard of the data set"):
+            with activity.step("waiting for the host to deal a shard of the dataset"):
                 self.wait_until(lambda: bool(cursor.unread()))
         return bool(cursor.unread())
 

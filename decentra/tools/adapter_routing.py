@@ -22,7 +22,7 @@ import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import safetensors.torch
 import torch
@@ -47,6 +47,9 @@ from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.runtime import activity
 from decentra.tools.question_matching import QuestionEncoder, QuestionScorer
 from decentra.tools.sources import Report
+
+if TYPE_CHECKING:
+    from decentra.models.hf.types import Model
 
 INDEX_FILE = "decentra-parts.json"
 STATES_FILE = "gate.safetensors"
@@ -113,7 +116,7 @@ class RoutedAdapterModel:
         """Returns the owner whose adapter answers a question, or `BASE_MODEL`."""
         return _choose_owner(self.margins(question))
 
-    def activate(self, owner: str) -> Any:
+    def activate(self, owner: str) -> Model:
         """Activates an owner's adapter, or none for `BASE_MODEL`, and returns the model.
 
         Raises:
@@ -128,7 +131,7 @@ class RoutedAdapterModel:
             self._load_adapter(owner, peft_name)
         self._peft_model.base_model.enable_adapter_layers()
         self._peft_model.set_adapter(peft_name)
-        return self._peft_model
+        return cast("Model", self._peft_model)
 
     def _load_adapter(self, owner: str, peft_name: str) -> None:
         folder = self._folder / ADAPTERS_FOLDER / owner
@@ -346,7 +349,7 @@ def _check_is_lora(folder: Path) -> None:
         )
 
 
-def _check_adapters_fit(model: Any, folders: Iterable[Path]) -> None:
+def _check_adapters_fit(model: Model, folders: Iterable[Path]) -> None:
     """Loads all adapters into the base model."""
     for number, folder in enumerate(folders):
         model = add_isolated_adapter(model, folder, _peft_name(number))

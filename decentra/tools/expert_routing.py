@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 import torch.nn.functional as F
@@ -22,11 +22,14 @@ from decentra.models.evaluate import check_tokens
 from decentra.models.folder import open_checkpoint
 from decentra.models.hf.architecture import count_positions
 from decentra.models.hf.pretrained import build_meta_model
-from decentra.models.hf.tokenizer import load_tokenizer
+from decentra.models.hf.tokenizer import decode, load_tokenizer
 from decentra.models.moe.experts import count_experts, expert_layers
 from decentra.runs.loading import load_base
 from decentra.tools.sources import Report
 from decentra.tools.texts import tokenize
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 
 @dataclass(frozen=True)
@@ -80,7 +83,7 @@ def route_text(source: Path, text: str) -> Report:
 
 
 @torch.inference_mode()
-def trace_routing(model: nn.Module, tokens_BT: Tensor) -> RoutingTrace:
+def trace_routing(model: PreTrainedModel, tokens_BT: Tensor) -> RoutingTrace:
     """Runs a mixture, and reads the routers' choices from the calls of its separated experts.
 
     Raises:
@@ -107,12 +110,12 @@ def trace_routing(model: nn.Module, tokens_BT: Tensor) -> RoutingTrace:
 
 
 def _decode_spans(
-    tokenizer: Any,
+    tokenizer: PreTrainedTokenizerBase,
     tokens: Sequence[int],
     experts: Sequence[int],
 ) -> list[tuple[int, str]]:
     """Joins consecutive tokens of the same expert. Returns the expert and text of each span."""
     spans = []
     for expert, positions in groupby(range(len(tokens)), key=experts.__getitem__):
-        spans.append((expert, tokenizer.decode([tokens[position] for position in positions])))
+        spans.append((expert, decode(tokenizer, [tokens[position] for position in positions])))
     return spans

@@ -8,16 +8,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import torch
 import transformers
 from torch import Tensor
+from transformers import PreTrainedTokenizerBase
 
 from decentra.config.prompt_format import PromptFormat, PromptKind
 from decentra.models.generate import generate
 from decentra.models.hf.format_file import read_prompt_format
-from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
+from decentra.models.hf.tokenizer import PLAIN_TEMPLATE, decode
 from decentra.runs.loading import load_for_inference
 from decentra.tools import adapter_routing
 from decentra.tools.model_source import tokenizer_of
@@ -94,14 +94,16 @@ def generate_text(
     transformers.set_seed(seed)
     new_N = generate(model, prompt_T, num_tokens, temperature=temperature, top_k=top_k)
     text = _decode_continuation(tokenizer, prompt_T, new_N)
-    read = tokenizer.decode(prompt_T, clean_up_tokenization_spaces=False)
+    read = decode(tokenizer, prompt_T, clean_up_tokenization_spaces=False)
     repeats_space = prompt.endswith(" ") and not read.endswith(" ")
     if prompt_format.kind == "chat" or repeats_space:
         text = text.removeprefix(" ")
     return Generation(text, prompt_format.kind)
 
 
-def choose_format(folder: Path, tokenizer: Any, kind: PromptKind | None = None) -> PromptFormat:
+def choose_format(
+    folder: Path, tokenizer: PreTrainedTokenizerBase, kind: PromptKind | None = None
+) -> PromptFormat:
     """Returns the format that a folder names, or else the one that its tokenizer suggests.
 
     Args:
@@ -116,9 +118,11 @@ def choose_format(folder: Path, tokenizer: Any, kind: PromptKind | None = None) 
     return PromptFormat(kind, has_reasoning=True)  # that leaves it to the model
 
 
-def _decode_continuation(tokenizer: Any, prompt_T: Tensor, new_N: Tensor) -> str:
+def _decode_continuation(
+    tokenizer: PreTrainedTokenizerBase, prompt_T: Tensor, new_N: Tensor
+) -> str:
     """Decodes new tokens after their prompt, since SentencePiece drops a space at the start."""
     options = {"skip_special_tokens": True, "clean_up_tokenization_spaces": False}
-    before = tokenizer.decode(prompt_T, **options)
-    whole: str = tokenizer.decode(torch.cat([prompt_T, new_N]), **options)
+    before = decode(tokenizer, prompt_T, **options)
+    whole = decode(tokenizer, torch.cat([prompt_T, new_N]), **options)
     return whole[len(before) :]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import TYPE_CHECKING
 
 from decentra.data.files import is_hub_name
 from decentra.errors import ConfigError
@@ -21,6 +21,9 @@ from decentra.runs.loading import base_of_adapter
 from decentra.runs.run_dir import MANIFEST_FILE, read_invite
 from decentra.runtime import activity
 from decentra.tools import adapter_routing
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedTokenizerBase
 
 
 @contextmanager
@@ -74,12 +77,12 @@ def find_base(folder: Path) -> Path | None:
     return None if base is None else resolve_model(base, with_weights=True)[0]
 
 
-def config_of(folder: Path) -> Any:
+def config_of(folder: Path) -> PreTrainedConfig:
     """Returns the configuration of a model, or of the model below an adapter."""
     return load_model_config(_model_below(folder) or folder)
 
 
-def tokenizer_of(folder: Path) -> Any:
+def tokenizer_of(folder: Path) -> PreTrainedTokenizerBase:
     """Returns a folder's tokenizer. An adapter without one has that of its base model."""
     has_own = any((folder / name).is_file() for name in (TOKENIZER_FILE, TOKENIZER_CONFIG))
     base = None if has_own else _model_below(folder)

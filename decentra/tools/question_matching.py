@@ -9,10 +9,15 @@ Shapes: N tokens of a question, M of an example, G of all general questions, D h
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+    from decentra.models.hf.types import Model
 
 MAX_QUESTION_TOKENS = 64  # a longer question is cut to its last tokens
 # These three were chosen in trials: tests/bench/LOG.md, 22 December 2026.
@@ -29,7 +34,7 @@ class QuestionEncoder:
         model: A causal language model of transformers, in evaluation mode.
     """
 
-    def __init__(self, tokenizer: Any, model: Any) -> None:
+    def __init__(self, tokenizer: PreTrainedTokenizerBase, model: Model) -> None:
         self.tokenizer = tokenizer
         self.model = model.eval()
 

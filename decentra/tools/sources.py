@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from decentra.errors import ConfigError
 from decentra.hub import sanitiser
@@ -16,6 +16,9 @@ from decentra.models.hf.card import UNKNOWN_LICENCE, escape, front_matter, read_
 from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.models.moe.experts import count_experts
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
 
 Report = dict[str, Any]  # the result of a tool, as its command prints it with --json
 
@@ -51,7 +54,7 @@ def open_compatible(stack: ExitStack, folders: Sequence[Path]) -> list[Checkpoin
 
 
 def save_derived(
-    target: Path, source: CheckpointReader, config: Any, read: ReadTensor, command: str
+    target: Path, source: CheckpointReader, config: PreTrainedConfig, read: ReadTensor, command: str
 ) -> None:
     """Writes a model that is derived from `source`, with its tokenizer, template and licence.
 
@@ -70,7 +73,7 @@ def save_derived(
     save_checkpoint(target, config, read, files, named_like=named_like)
 
 
-def describe_experts(config: Any) -> str:
+def describe_experts(config: PreTrainedConfig) -> str:
     """Returns "dense", or for example "8 experts, 2 per token"."""
     num_experts = count_experts(build_meta_model(config))
     if not num_experts:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -12,6 +12,9 @@ from torch import Tensor
 from decentra.data.domains import embedded_domain_names, read_embedded_domain
 from decentra.data.rows import read_text
 from decentra.errors import ConfigError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 # A tokenizer needs up to a hundred times the memory of the text that it is given.
 CHUNK_CHARS = 1 << 16
@@ -42,7 +45,7 @@ def read_eval_texts(text_specs: Sequence[str]) -> dict[str, bytes]:
     return texts
 
 
-def tokenize(tokenizer: Any, text: bytes) -> Tensor:
+def tokenize(tokenizer: PreTrainedTokenizerBase, text: bytes) -> Tensor:
     """Returns the token ids of a text in UTF-8, int64 [N], with nothing added before or after."""
     decoded = text.decode(errors="replace")
     chunks = []

@@ -16,7 +16,7 @@ import re
 from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -25,6 +25,9 @@ from decentra.errors import ConfigError
 from decentra.ids import MAX_EXPERTS
 from decentra.models.checkpoints import ReadTensor
 from decentra.models.seeding import make_generator
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
 
 # A dense family, and the mixture in transformers that is the same except for its experts.
 MIXTURE_TYPE_BY_DENSE_TYPE = {"qwen3": "qwen3_moe", "llama": "mixtral", "mistral": "mixtral"}
@@ -56,12 +59,12 @@ class UpcyclingPlan:
         is_exact: It computes the same function as the source, up to rounding.
     """
 
-    config: Any
+    config: PreTrainedConfig
     is_exact: bool
 
 
 def plan_upcycling(
-    config: Any,
+    config: PreTrainedConfig,
     num_experts: int,
     top_k: int | None = None,
     *,
@@ -127,8 +130,8 @@ class UpcycledReader:
     """
 
     models: Sequence[ReadTensor]
-    source_config: Any
-    target_config: Any
+    source_config: PreTrainedConfig
+    target_config: PreTrainedConfig
     noise: float = 0.0
     seed: int = 0
 
@@ -189,7 +192,7 @@ class UpcycledReader:
         return (values + self.noise * values.std() * draws).to(tensor.dtype)
 
 
-def _count_experts(config: Any) -> int:
+def _count_experts(config: PreTrainedConfig) -> int:
     """Returns 1 for a dense model. Raises ConfigError for a family that cannot be upcycled."""
     if config.model_type in MIXTURE_TYPE_BY_DENSE_TYPE:
         return 1
@@ -202,12 +205,12 @@ def _count_experts(config: Any) -> int:
     return int(getattr(config, NUM_EXPERTS_KEY[config.model_type]))
 
 
-def _normalizes_weights(mixture: Any) -> bool:
+def _normalizes_weights(mixture: PreTrainedConfig) -> bool:
     """Returns whether the weights of a token's experts add up to 1. In Mixtral they always do."""
     return bool(getattr(mixture, "norm_topk_prob", True))
 
 
-def _make_mixture_config(dense: Any, num_experts: int, top_k: int) -> Any:
+def _make_mixture_config(dense: PreTrainedConfig, num_experts: int, top_k: int) -> PreTrainedConfig:
     from transformers import CONFIG_MAPPING
     from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 

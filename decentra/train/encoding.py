@@ -11,14 +11,17 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import takewhile
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from decentra.config.sft import SFT_MAX_LENGTH
 from decentra.data.normalize import ChatMessage, DataRow, UnusableRow
 from decentra.errors import ConfigError
 from decentra.models.hf.pretrained import load_generation_config
-from decentra.models.hf.tokenizer import check_growth
+from decentra.models.hf.tokenizer import check_growth, decode
 from decentra.train.rendering import ChatRenderer, TrainingText, common_prefix_length
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 IGNORED_LABEL = -100  # torch's cross-entropy skips it
 MAX_CHARACTERS_PER_TOKEN = 32  # on average over a text; real tokenizers have about 4
@@ -63,7 +66,7 @@ class RowEncoder:
         is_packing: Short sequences are packed into one, without being cut.
     """
 
-    tokenizer: Any
+    tokenizer: PreTrainedTokenizerBase
     stop_tokens: Sequence[str]
     is_answers_only: bool = True
     max_length: int | None = None
@@ -166,7 +169,7 @@ class RowEncoder:
         if row.starts_document and not has_bos:
             tokens = bos_ids + tokens
             labels = [IGNORED_LABEL] * len(bos_ids) + labels
-        eos_ids = self.tokenizer.convert_tokens_to_ids(self.stop_tokens[:1])
+        eos_ids = cast(list[int], self.tokenizer.convert_tokens_to_ids([*self.stop_tokens[:1]]))
         if row.ends_document and tokens[-1:] != eos_ids:
             tokens += eos_ids
             labels += eos_ids
@@ -204,7 +207,7 @@ class RowEncoder:
 
 
 def make_encoder(
-    tokenizer: Any, arguments: Mapping[str, Any], folder: Path, vocab_size: int
+    tokenizer: PreTrainedTokenizerBase, arguments: Mapping[str, Any], folder: Path, vocab_size: int
 ) -> RowEncoder:
     """Returns the encoder that does what arguments of `trl.SFTConfig` say.
 
@@ -245,14 +248,14 @@ def make_encoder(
     )
 
 
-def _find_stop_tokens(tokenizer: Any, folder: Path) -> list[str]:
+def _find_stop_tokens(tokenizer: PreTrainedTokenizerBase, folder: Path) -> list[str]:
     """Returns the tokens at which the model stops, the tokenizer's EOS token first."""
     configured = getattr(load_generation_config(folder), "eos_token_id", None)
     stop_ids = configured if isinstance(configured, list) else [configured]
     tokens = [tokenizer.eos_token]
     for token_id in stop_ids:
         if isinstance(token_id, int) and 0 <= token_id < len(tokenizer):
-            tokens.append(tokenizer.decode([token_id], clean_up_tokenization_spaces=False))
+            tokens.append(decode(tokenizer, [token_id], clean_up_tokenization_spaces=False))
     return [token for token in dict.fromkeys(tokens) if token]
 
 

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch.nn.functional import cross_entropy
 
 from decentra.config import Manifest
 from decentra.swarm.callback import Evaluator
+
+if TYPE_CHECKING:
+    from decentra.train.trainer import SwarmTrainer
 
 MAX_PASSAGE_TOKENS = 48
 # Written for decentra, so no model has been trained on them: a story, an explanation, an argument.
@@ -32,7 +35,7 @@ class GeneralTextLoss:
     Shapes: B passages, T tokens, V entries of the vocabulary.
     """
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: SwarmTrainer) -> None:
         self._trainer = trainer
         passages = trainer.processing_class(list(GENERAL_PASSAGES))["input_ids"]
         max_length = trainer.args.max_length or MAX_PASSAGE_TOKENS
@@ -53,7 +56,7 @@ class GeneralTextLoss:
         return float(cross_entropy(predictions, tokens_BT[:, 1:].flatten()))
 
 
-def make_evaluator(trainer: Any, manifest: Manifest) -> Evaluator:
+def make_evaluator(trainer: SwarmTrainer, manifest: Manifest) -> Evaluator:
     """Returns what measures the held-out loss and, of a pretrained model, the forgetting.
 
     Args:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from transformers import TrainerCallback
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from decentra.models.moe.experts import tokens_per_expert
 
@@ -20,6 +20,8 @@ class ExpertTokensCallback(TrainerCallback):
     def __init__(self, report: Callable[[dict[int, int]], None]) -> None:
         self._report = report
 
-    def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_pre_optimizer_step(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         counts = enumerate(tokens_per_expert(kwargs["model"]))
         self._report({expert: args.world_size * count for expert, count in counts})

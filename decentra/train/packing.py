@@ -55,7 +55,7 @@ def _pack_best_fit(sequences: Iterable[TokenSequence], length: int) -> Iterator[
     max_tokens = PACKED_ROWS_PER_BATCH * length
     for batch in make_batches(sequences, lambda row: len(row["input_ids"]), max_tokens):
         rows = Dataset.from_list(batch).select_columns(["input_ids", "labels"])
-        # An iterable data set shows no progress bar.
+        # An iterable dataset shows no progress bar.
         yield from pack_dataset(rows.to_iterable_dataset(), length, "bfd")
 
 

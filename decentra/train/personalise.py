@@ -32,6 +32,7 @@ def personalise(trainer: SwarmTrainer, folder: Path) -> bool:
     Ranks.connect().wait_for_all()  # the first has saved the shared model meanwhile
     trainer.remove_callback(SwarmCallback)
     trainer.swarm_callback = None
+    assert trainer.steps_per_epoch is not None, "it has rows of its own"
     trainer.args.max_steps = trainer.steps_per_epoch
     trainer.args.lr_scheduler_type = "linear"
     trainer.args.lr_scheduler_kwargs = None

@@ -1,4 +1,4 @@
-"""Turns a peer's data into data sets of tokens: read, encode, pack, hold out.
+"""Turns a peer's data into datasets of tokens: read, encode, pack, hold out.
 
 The rows go in batches to child processes with limits of time and memory, so the trainer's process
 never runs a template on them. The tokens go to a file without a name. Other users cannot open it,

@@ -1,4 +1,4 @@
-"""Streams the shards of a run's public data set that the service deals to this peer.
+"""Streams the shards of a run's public dataset that the service deals to this peer.
 
 In a distributed job the first rank downloads. All ranks then go through the same rows in step, and
 each trains on its part of a batch.
@@ -38,23 +38,23 @@ class PublicRows:
     """The rows of a peer without data of its own, encoded and packed as by `Run.prepare_rows`.
 
     Args:
-        run: A run with a public data set.
+        run: A run with a public dataset.
         overrides: This peer's arguments for `trl.SFTConfig`.
-        location: Where to read the data set, as for `decentra join --dataset`.
+        location: Where to read the dataset, as for `decentra join --dataset`.
 
     Attributes:
-        dataset: The run's data set.
+        dataset: The run's dataset.
         sample: A few prepared rows. TRL looks at rows before the peer has joined and has shards.
-        held_out: The prepared rows that no peer trains on; None in a very small data set.
+        held_out: The prepared rows that no peer trains on; None in a very small dataset.
         prompt_format: The format of most of these rows.
 
     Raises:
-        ConfigError: The run has no data set, or it is not allowed or cannot be read.
+        ConfigError: The run has no dataset, or it is not allowed or cannot be read.
     """
 
     def __init__(self, run: Run, overrides: Mapping[str, Any], location: str | None = None) -> None:
         if run.manifest.dataset is None:
-            raise ConfigError(f"run '{run.manifest.name}' has no public data set: give your rows")
+            raise ConfigError(f"run '{run.manifest.name}' has no public dataset: give your rows")
         self.dataset = run.manifest.dataset
         ranks = Ranks.connect()
         source = locate(self.dataset, location) if ranks.is_first else None
@@ -112,7 +112,7 @@ def _report_rows(rows: Iterable[tuple[str, EncodedRow]], num_rows: int) -> Itera
             next_report_at *= 10
         num_unusable = 0 if row.sequences else num_unusable + 1
         if num_unusable >= min(MAX_UNUSABLE_ROWS, num_rows):
-            raise DataError(f"the run's data set has nothing to learn from; {report}")
+            raise DataError(f"the run's dataset has nothing to learn from; {report}")
         yield row
 
 

@@ -18,12 +18,15 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import product
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from decentra.data.normalize import ChatMessage, UnusableRow
 from decentra.ids import digest_of
 from decentra.models.hf.tokenizer import Chat, check_growth
 from decentra.runtime.devices import is_out_of_memory
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 MAX_REASON_CHARACTERS = 200
 CALL_ID_CHARACTERS = 9
@@ -59,7 +62,7 @@ class ChatRenderer:
         notes: Is filled with what the template changes about the row.
     """
 
-    tokenizer: Any
+    tokenizer: PreTrainedTokenizerBase
     stop_tokens: Sequence[str]
     variables: dict[str, Any]
     max_characters: int | None = None
@@ -125,7 +128,7 @@ class ChatRenderer:
     def _apply(self, chat: Chat, *, is_prompt: bool = False, **variables: Any) -> str:
         variables = self.variables | variables
         try:
-            text: str = self.tokenizer.apply_chat_template(
+            text = self.tokenizer.apply_chat_template(
                 chat, tokenize=False, add_generation_prompt=is_prompt, **variables
             )
         except Exception as error:  # a template can raise anything
@@ -133,6 +136,7 @@ class ChatRenderer:
                 raise
             reason = " ".join(str(error)[:MAX_REASON_CHARACTERS].split())
             raise UnusableRow(f"the chat template rejects it: {reason}") from None
+        assert isinstance(text, str)
         check_growth("the chat template", len(str([chat, variables])), len(text))
         return text
 

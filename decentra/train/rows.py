@@ -4,18 +4,23 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import groupby
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from decentra.models.hf.tokenizer import decode
 from decentra.train.encoding import IGNORED_LABEL
 from decentra.train.rendering import common_prefix_length
 
+if TYPE_CHECKING:
+    from datasets import Dataset
+    from transformers import PreTrainedTokenizerBase
 
-def is_prepared(rows: Any) -> bool:
+
+def is_prepared(rows: Dataset) -> bool:
     """Returns whether the rows have tokens and labels, as those of `Run.prepare_rows` do."""
     return rows is not None and {"input_ids", "labels"} <= set(rows.column_names)
 
 
-def count_max_tokens(rows: Any) -> int:
+def count_max_tokens(rows: Dataset) -> int:
     """Returns the length of the longest prepared row. Held-out rows count as well."""
     chunks = rows.data.column("input_ids").chunks
     return max(max(chunk.value_lengths().to_pylist(), default=0) for chunk in chunks)
@@ -29,7 +34,9 @@ class RowPart:
     is_trained: bool
 
 
-def decode_parts(tokenizer: Any, row: dict[str, Any], max_tokens: int) -> list[RowPart]:
+def decode_parts(
+    tokenizer: PreTrainedTokenizerBase, row: dict[str, Any], max_tokens: int
+) -> list[RowPart]:
     """Returns the text of a prepared row's first `max_tokens`, with its special tokens."""
     parts = []
     num_tokens = 0
@@ -38,7 +45,7 @@ def decode_parts(tokenizer: Any, row: dict[str, Any], max_tokens: int) -> list[R
     for is_trained, group in groupby(labels, key=lambda label: label != IGNORED_LABEL):
         num_tokens += len(list(group))
         # Decoded on its own, a part would lose its first space with some tokenizers.
-        text = tokenizer.decode(row["input_ids"][:num_tokens], clean_up_tokenization_spaces=False)
+        text = decode(tokenizer, row["input_ids"][:num_tokens], clean_up_tokenization_spaces=False)
         parts.append(RowPart(text[common_prefix_length(earlier_text, text) :], is_trained))
         earlier_text = text
     return parts

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from decentra.config import ColumnMap, Manifest, RunKind
 from decentra.config.sft import SFT_BATCH_SIZE, SFT_MAX_LENGTH
@@ -46,6 +46,12 @@ from decentra.train.encoding import RowEncoder, make_encoder
 from decentra.train.preparation import PreparedRows, prepare_rows
 from decentra.train.rows import count_max_tokens, is_prepared
 
+if TYPE_CHECKING:
+    from datasets import Dataset
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
+
+    from decentra.models.hf.types import Model
+
 _BATCH_SIZE = "per_device_train_batch_size"
 _ACCUMULATION = "gradient_accumulation_steps"
 _CHECKPOINTING_KEYS = ("activation_checkpointing", "gradient_checkpointing")
@@ -78,7 +84,7 @@ class Run:
     @activity.step("loading the model")
     def model(
         self, bits: int | None = None, plan: DevicePlan | None = None, **arguments: Any
-    ) -> Any:
+    ) -> Model:
         """Returns the model to train, and prints the memory that training it takes.
 
         `decentra.Swarm` loads the run's newest weights into it. Of a mixture, it leaves only this
@@ -107,7 +113,7 @@ class Run:
             with mapping_out_of_memory(plan):
                 return load_run_model(self.manifest, self.folder, plan, **arguments)
 
-    def adapted(self, model: Any) -> Any:
+    def adapted(self, model: PreTrainedModel) -> Model:
         """Returns a base model that you loaded yourself, with the run's adapter on it.
 
         Raises:
@@ -132,7 +138,7 @@ class Run:
     # ------------------------------------------------------------ the tokenizer
 
     @activity.step("loading the tokenizer")
-    def tokenizer(self) -> Any:
+    def tokenizer(self) -> PreTrainedTokenizerBase:
         """Returns the tokenizer with its chat template. For a model on the Hub it is the Hub's.
 
         Raises:
@@ -162,7 +168,7 @@ class Run:
         return folder
 
     @cached_property
-    def _tokenizer(self) -> Any:
+    def _tokenizer(self) -> PreTrainedTokenizerBase:
         warning = self.tokenizer_warning()
         if warning and not self.trust_tokenizer:
             raise ConfigError(
@@ -190,7 +196,7 @@ class Run:
         `assistant_only_loss` is False. Plain text always counts.
 
         Args:
-            data: Files, folders, data sets from `save_to_disk`, or names on the Hugging Face Hub.
+            data: Files, folders, datasets from `save_to_disk`, or names on the Hugging Face Hub.
             overrides: This peer's arguments for `trl.SFTConfig`, as for `arguments`.
             columns: What the columns of a table mean, unless it has a known format.
 
@@ -211,7 +217,7 @@ class Run:
 
     def plan(
         self,
-        rows: Any,
+        rows: Dataset,
         overrides: Mapping[str, Any],
         *,
         device: str = "auto",
@@ -263,14 +269,14 @@ class Run:
         return None if meta_model.supports_gradient_checkpointing else False
 
     def arguments(
-        self, rows: Any, overrides: Mapping[str, Any], plan: DevicePlan | None = None
+        self, rows: Dataset, overrides: Mapping[str, Any], plan: DevicePlan | None = None
     ) -> dict[str, Any]:
         """Returns the arguments for `trl.SFTConfig`.
 
         `num_train_epochs` is the run's budget, or 1 if that is not in epochs.
 
         Args:
-            rows: This peer's data set, or None if it is not known yet.
+            rows: This peer's dataset, or None if it is not known yet.
             overrides: This peer's arguments. They go before the run's and the defaults.
             plan: From `plan`; it may split the batch. Without one, the batch stays whole, and an
                 accelerator checkpoints activations.
@@ -297,7 +303,7 @@ class Run:
         arguments.setdefault("per_device_eval_batch_size", batch_size)
         return _precision_arguments(precision, overrides) | arguments
 
-    def _merge_arguments(self, rows: Any, overrides: Mapping[str, Any]) -> dict[str, Any]:
+    def _merge_arguments(self, rows: Dataset, overrides: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the arguments that do not depend on the machine."""
         check_arguments(overrides)
         arguments = {**self._default_arguments(), **(self.manifest.sft or {}), **overrides}

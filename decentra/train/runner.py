@@ -15,7 +15,13 @@ from dataclasses import dataclass
 from typing import Any
 
 import datasets
-from transformers import PrinterCallback, TrainerCallback
+from transformers import (
+    PrinterCallback,
+    TrainerCallback,
+    TrainerControl,
+    TrainerState,
+    TrainingArguments,
+)
 from transformers.utils import logging
 
 from decentra.config import PeerConfig
@@ -86,11 +92,15 @@ class _ProgressPrinter(TrainerCallback):
         self._ranks = Ranks.connect()
         self._due_at = -math.inf
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_step_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         is_due = time.monotonic() > self._due_at or control.should_training_stop
         control.should_log |= self._ranks.is_true_on_any(is_due)  # logging is a collective call
 
-    def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+    def on_log(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
         loss = kwargs["logs"].get("loss")
         if loss is None or time.monotonic() <= self._due_at:
             return
@@ -162,7 +172,7 @@ def _make_printing_trainer(
     invite: str, config: PeerConfig, restart_options: SidecarOptions
 ) -> SwarmTrainer:
     datasets.disable_progress_bars()
-    logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+    logging.disable_progress_bar()
     arguments: dict[str, Any] = {"disable_tqdm": True}
     if config.max_steps:
         arguments["max_steps"] = config.max_steps

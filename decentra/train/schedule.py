@@ -6,8 +6,9 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
-from transformers import get_scheduler
+from transformers import TrainingArguments, get_scheduler
 
 from decentra.errors import ConfigError
 
@@ -73,7 +74,10 @@ class ProgressScheduler(LambdaLR):
     """
 
     def __init__(
-        self, optimizer: Any, args: Any, position: Callable[[int], tuple[int, float]]
+        self,
+        optimizer: Optimizer,
+        args: TrainingArguments,
+        position: Callable[[int], tuple[int, float]],
     ) -> None:
         schedule = Schedule(args.to_dict())
         super().__init__(optimizer, lambda num_steps: schedule.factor(*position(num_steps)))

@@ -12,10 +12,11 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping
 from itertools import count, islice
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from torch import Tensor
+from torch import Tensor, nn
+from transformers import PreTrainedTokenizerBase
 from trl import SFTConfig, SFTTrainer
 
 from decentra.config.prompt_format import PromptFormat
@@ -35,6 +36,9 @@ from decentra.train.run import Run
 from decentra.train.schedule import ProgressScheduler
 from decentra.train.step_size import MIN_EPOCH_STEPS, StepSize
 
+if TYPE_CHECKING:
+    from datasets import Dataset
+
 ENDLESS_STEPS = 1_000_000_000  # the end of the run stops the trainer
 
 Row = dict[str, Any]
@@ -46,7 +50,7 @@ class SwarmTrainer(SFTTrainer):
     Args:
         run: The run that the model and the arguments come from.
         plan: The plan that they follow.
-        stream: Yields the rows of a public data set. `train_dataset` is then only a sample.
+        stream: Yields the rows of a public dataset. `train_dataset` is then only a sample.
         prompt_format: The format of the rows. The run and each saved model record it.
         swarm_options: Keyword arguments of `decentra.Swarm`. With None, it trains alone for
             `max_steps`.
@@ -61,8 +65,9 @@ class SwarmTrainer(SFTTrainer):
     """
 
     # The base class types these as optional, or without the fields of `SFTConfig`.
-    args: Any
+    args: SFTConfig
     model: Any
+    processing_class: PreTrainedTokenizerBase
     optimizer: Any
     train_dataset: Any
     eval_dataset: Any
@@ -163,7 +168,7 @@ class SwarmTrainer(SFTTrainer):
         while len(batch := list(islice(rows, num_rows))) == num_rows:
             yield self.data_collator(batch[self.args.process_index :: num_ranks])
 
-    def create_optimizer(self, model: Any = None) -> Any:
+    def create_optimizer(self, model: nn.Module | None = None) -> Any:
         """Makes AdamW's steps nearly orthogonal if the run asks for that."""
         is_adamw = self.args.optim.startswith("adamw_torch")
         is_orthogonal = self.manifest.inner.optimizer == "orthogonal_adamw"
@@ -191,7 +196,7 @@ class SwarmTrainer(SFTTrainer):
         """Also saves the format of the rows."""
         super().save_model(output_dir, *args, **kwargs)
         if self.args.should_save:
-            write_prompt_format(Path(output_dir or self.args.output_dir), self._prompt_format)
+            write_prompt_format(Path(output_dir or str(self.args.output_dir)), self._prompt_format)
 
     def floating_point_ops(self, inputs: Any) -> int:
         """Counts nothing: the estimate visits every matrix of every expert in each step."""
@@ -275,8 +280,8 @@ class PretrainingTrainer(SwarmTrainer):
         return cross_entropy.detach() + (total - total.detach())
 
 
-def shuffled_rows(rows: Any, seed: int, first_row: int) -> Iterator[Row]:
-    """Yields the rows of a data set without end, in a new order in each pass.
+def shuffled_rows(rows: Dataset, seed: int, first_row: int) -> Iterator[Row]:
+    """Yields the rows of a dataset without end, in a new order in each pass.
 
     Args:
         rows: A `datasets.Dataset`.
@@ -291,14 +296,14 @@ def shuffled_rows(rows: Any, seed: int, first_row: int) -> Iterator[Row]:
         num_skipped = 0
 
 
-def _train_in_fp32(model: Any) -> None:
+def _train_in_fp32(model: nn.Module) -> None:
     """On a quantised base, TRL casts trainable weights to bf16, in which small steps vanish."""
     for parameter in model.parameters():
         if parameter.requires_grad:
             parameter.data = parameter.data.float()
 
 
-def _check_same_rows(train: Any, held_out: Any) -> None:
+def _check_same_rows(train: Dataset, held_out: Dataset | None) -> None:
     """A rank whose evaluation ends before another's would wait for it forever."""
     ranks = Ranks.connect()
     counts = [len(train), len(held_out or ())]

@@ -1,4 +1,4 @@
-"""The data set that an organiser names reads no local file, gets no token, and exhausts nothing."""
+"""The dataset that an organiser names reads no local file, gets no token, and exhausts nothing."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ Parts, and their main figures:
     memory    second_rank_mb  What `Swarm` adds to the second FSDP2 rank at 300 M parameters.
     pause     pause_over_copy The time that the trainer of `num_params` parameters stands still in a
                               round, over that of one copy of its weights.
-    rows      rows_twice      The fraction of a public data set that four peers read twice in one
+    rows      rows_twice      The fraction of a public dataset that four peers read twice in one
                               pass, while one is restarted and one is gone for good.
               rows_missed     The fraction that none of them reads.
 """

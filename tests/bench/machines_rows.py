@@ -1,4 +1,4 @@
-"""Measures how well four real peers share one pass over a public data set.
+"""Measures how well four real peers share one pass over a public dataset.
 
 One peer is killed and started again, and another is killed for good. Each dies with its sidecar, as
 in a power cut. The pass is the first N rows that any model is trained on, in the order of time,

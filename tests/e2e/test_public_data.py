@@ -1,4 +1,4 @@
-"""Real peers train on a data set behind a local server, and their models see each row once."""
+"""Real peers train on a dataset behind a local server, and their models see each row once."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_a_peer_that_joins_again_goes_on_where_it_was(tmp_path: Path) -> None:
 
     assert_passes(rows_trained(tmp_path / "record"), 180)  # a tenth is held out
     assert result["held_out_loss"] < result["initial_held_out_loss"]
-    assert "Pass 2 over the data set: " in status["headline"]
+    assert "Pass 2 over the dataset: " in status["headline"]
     assert status["num_passes"] == pytest.approx(240 / 180, abs=0.02)
 
 
@@ -83,7 +83,7 @@ def test_ctrl_c_ends_a_peer_whose_server_is_down(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_chat", [True, False])
-def test_a_peer_fine_tunes_on_the_data_set(tmp_path: Path, is_chat: bool) -> None:
+def test_a_peer_fine_tunes_on_the_dataset(tmp_path: Path, is_chat: bool) -> None:
     texts = [numbered_text(row) for row in range(110)]  # ten are held out
     rows = [chat(text, "yes") if is_chat else {"text": text} for text in texts]
     write_parquet(tmp_path / "files", rows)

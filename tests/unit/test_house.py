@@ -21,7 +21,7 @@ DOCUMENTS = (
     ".github/SECURITY.md",
     *(f"docs/{path.name}" for path in sorted((ROOT / "docs").glob("*.md"))),
 )
-LINKED_DOCUMENTS = (*DOCUMENTS, ".github/CONTRIBUTING.md", "tests/bench/LOG.md")
+LINKED_DOCUMENTS = (*DOCUMENTS, ".github/CONTRIBUTING.md", "proto/README.md", "tests/bench/LOG.md")
 needs_make = pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
 
 

@@ -1,4 +1,4 @@
-"""Shows a run's public data set to a user who joins, and asks before it is read from a URL."""
+"""Shows a run's public dataset to a user who joins, and asks before it is read from a URL."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ def agree_on_dataset(manifest: Manifest, config: PeerConfig) -> PeerConfig:
     if dataset is None:
         if config.dataset is not None:
             raise ConfigError(
-                f"--dataset: run '{manifest.name}' has no public data set; "
+                f"--dataset: run '{manifest.name}' has no public dataset; "
                 "give data of your own with --data"
             )
         return config
     if config.data:
         if config.dataset is not None:
-            raise ConfigError("--data replaces the run's data set; leave out --data or --dataset")
-        activity.print_line("this peer trains on its --data instead of the run's data set")
+            raise ConfigError("--data replaces the run's dataset; leave out --data or --dataset")
+        activity.print_line("this peer trains on its --data instead of the run's dataset")
         return config
 
-    activity.print_line(f"data set {dataset.describe()}")
+    activity.print_line(f"dataset {dataset.describe()}")
     if dataset.is_url and config.dataset is None and _agrees(describe_url_risk(dataset)):
         config = config.model_copy(update={"dataset": dataset.source})
     if config.dataset is None:

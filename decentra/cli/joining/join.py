@@ -61,7 +61,7 @@ DataOpt = Annotated[
 DatasetOpt = Annotated[
     str | None,
     typer.Option(
-        help="where to read the run's public data set: its URL, which you thereby allow, "
+        help="where to read the run's public dataset: its URL, which you thereby allow, "
         "a mirror, or a folder with a copy"
     ),
 ]

@@ -128,7 +128,7 @@ def init(
     dataset: Annotated[
         list[str] | None,
         typer.Option(
-            help="a public data set in Parquet, of which peers read disjoint shards: a name on "
+            help="a public dataset in Parquet, of which peers read disjoint shards: a name on "
             "the Hugging Face Hub, or the http(s) URL of a folder or a file; repeatable for files"
         ),
     ] = None,
@@ -248,7 +248,7 @@ def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None
     print(f"run {manifest.run_id()[:12]} '{manifest.name}' in {run_dir}")
     print(describe_model(manifest, model))
     if manifest.dataset is not None:
-        print(f"data set {manifest.dataset.describe()}")
+        print(f"dataset {manifest.dataset.describe()}")
     print(f"budget: {describe_budget(manifest)}")
     print(f"this machine {describe_fit(manifest)}")
     warning = lr_warning(manifest)

@@ -2,7 +2,7 @@
 
 The functions of this module cover the p2pd process and the DHT node. The other uses are:
 
-- `gossip/__init__.py` registers the `hivemind` package without running its `__init__`. That
+- `gossip/__init__.py` registers the `hivemind` package, and puts off its `__init__`. That
   would load an averager, an optimizer and scipy, which are unused and slow every process's start.
 - `guard.install_guard` wraps `MSGPackSerializer._decode_ext_types` and
   `DHTLocalStorage.store_subkey`, which have no limits on hostile input. It also replaces the

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -17,7 +17,13 @@ from torch import Tensor
 from decentra.errors import ConfigError
 from decentra.hub.files import TensorFiles
 from decentra.hub.sanitiser import ADAPTER_WEIGHTS
+from decentra.models.hf.architecture import embedding_of
 from decentra.models.hf.pretrained import adapter_view, load_adapter_config
+
+if TYPE_CHECKING:
+    from peft import LoraConfig, PeftModel
+
+    from decentra.models.hf.types import Model
 
 # With other values of `init_lora_weights`, such as "pissa", PEFT rewrites the base weights.
 HARMLESS_INITS = (True, False, "gaussian", "eva", "orthogonal")
@@ -27,7 +33,7 @@ _LORA_TENSOR = re.compile(r"\.(lora_\w+|trainable_tokens_delta)(\.weight|\.bias)
 _SPARE_COPY = re.compile(r"\.modules_to_save\.(weight|bias)$")
 
 
-def load_single_adapter(model: Any, folder: Path) -> Any:
+def load_single_adapter(model: Model, folder: Path) -> PeftModel:
     """Returns a `PeftModel` with one adapter. The vocabulary grows if the adapter added tokens.
 
     Args:
@@ -41,12 +47,12 @@ def load_single_adapter(model: Any, folder: Path) -> Any:
     with adapter_view(folder, model.config) as view:
         with TensorFiles(folder, ADAPTER_WEIGHTS) as tensors:
             num_tokens = _count_tokens(model, tensors)
-        if num_tokens != len(model.get_input_embeddings().weight):
+        if num_tokens != len(embedding_of(model)):
             model.resize_token_embeddings(num_tokens, mean_resizing=False)
         return _load_strictly(model, view, "default", folder)
 
 
-def add_isolated_adapter(model: Any, folder: Path, name: str) -> Any:
+def add_isolated_adapter(model: Model, folder: Path, name: str) -> PeftModel:
     """Adds an adapter that changes nothing while it is not active, and returns the `PeftModel`.
 
     Args:
@@ -108,7 +114,7 @@ def _check_names(unplaced: Collection[str], missing: Collection[str], origin: st
         )
 
 
-def _load_strictly(model: Any, view: str, name: str, folder: Path) -> Any:
+def _load_strictly(model: Model, view: str, name: str, folder: Path) -> PeftModel:
     from peft import PeftModel
 
     try:
@@ -118,7 +124,6 @@ def _load_strictly(model: Any, view: str, name: str, folder: Path) -> Any:
         result = model.load_adapter(
             view,
             name,
-            key_mapping=getattr(model, "_checkpoint_conversion_mapping", None),
             strict_adapter_check="ignore",
         )
     except (OSError, ValueError, KeyError, TypeError, RuntimeError) as error:
@@ -136,13 +141,13 @@ def _plain_name(name: str) -> str:
     return _WRAPPERS.sub("", name)
 
 
-def _base_tensors(model: Any) -> dict[str, Tensor]:
+def _base_tensors(model: Model) -> dict[str, Tensor]:
     return {_plain_name(name): tensor for name, tensor in model.state_dict(keep_vars=True).items()}
 
 
-def _count_tokens(model: Any, tensors: TensorFiles) -> int:
+def _count_tokens(model: Model, tensors: TensorFiles) -> int:
     """Returns the size of the adapter's vocabulary. PEFT saves embeddings that were resized."""
-    embedding_VD = model.get_input_embeddings().weight
+    embedding_VD = embedding_of(model)
     base_tensors = _base_tensors(model)
     for name in tensors:
         shape = tensors.shape(name)
@@ -152,14 +157,14 @@ def _count_tokens(model: Any, tensors: TensorFiles) -> int:
     return len(embedding_VD)
 
 
-def _describe_change_of_base(model: Any, config: Any, tensors: TensorFiles) -> str | None:
+def _describe_change_of_base(model: Model, config: LoraConfig, tensors: TensorFiles) -> str | None:
     """Returns how loading an adapter would change the base model, or None if it would not."""
     if config.init_lora_weights not in HARMLESS_INITS:
         return f"rewrites the base weights (init_lora_weights={config.init_lora_weights!r:.40})"
     if config.layer_replication:
         return "repeats layers (layer_replication)"
     num_tokens = _count_tokens(model, tensors)
-    num_base_tokens = len(model.get_input_embeddings().weight)
+    num_base_tokens = len(embedding_of(model))
     if num_tokens != num_base_tokens:
         return f"has added or removed tokens: it has {num_tokens}, the base model {num_base_tokens}"
 
@@ -173,7 +178,7 @@ def _describe_change_of_base(model: Any, config: Any, tensors: TensorFiles) -> s
     return None
 
 
-def _belongs_to_adapter(name: str, config: Any) -> bool:
+def _belongs_to_adapter(name: str, config: LoraConfig) -> bool:
     """Returns whether PEFT loads a tensor into a place that only this adapter uses."""
     if _LORA_TENSOR.search(name) or _SPARE_COPY.search(name):
         return True

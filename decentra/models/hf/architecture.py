@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
-from torch import nn
+from torch import Tensor, nn
 
 from decentra.errors import ConfigError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedModel
+
+    from decentra.models.hf.types import Model
 
 # The kernels of a Mamba layer read the weights of these directly, and would skip an adapter.
 _READ_BY_MAMBA_KERNELS = ("out_proj", "x_proj", "dt_proj")
@@ -20,7 +25,7 @@ _POSITION_KEYS = ("max_position_embeddings", "max_seq_len", "max_target_position
 # ---------------------------------------------------------------- layers
 
 
-def adapter_targets(meta_model: Any) -> list[str]:
+def adapter_targets(meta_model: PreTrainedModel) -> list[str]:
     """Returns the names of the linear layers that get a LoRA adapter.
 
     They are those in the blocks of the text model. Text never reaches a vision or audio tower.
@@ -30,7 +35,7 @@ def adapter_targets(meta_model: Any) -> list[str]:
     return [name for name, module in meta_model.named_modules() if module in layers]
 
 
-def _text_model(meta_model: Any) -> Any:
+def _text_model(meta_model: PreTrainedModel) -> Any:
     """Returns the innermost model of transformers that has the token embeddings."""
     from transformers import PreTrainedModel
 
@@ -56,7 +61,7 @@ def _collect_linear_layers(module: nn.Module, layers: set[nn.Module], *, is_in_b
         _collect_linear_layers(child, layers, is_in_block=is_in_block)
 
 
-def check_has_plain_head(meta_model: Any) -> None:
+def check_has_plain_head(meta_model: PreTrainedModel) -> None:
     """Raises ConfigError unless TRL can compute the model's loss.
 
     TRL multiplies the backbone's last hidden states with the output embeddings. It would skip any
@@ -78,7 +83,9 @@ def check_has_plain_head(meta_model: Any) -> None:
     )
 
 
-def _has_layers_before_head(meta_model: Any, backbone: nn.Module, head: nn.Module) -> bool:
+def _has_layers_before_head(
+    meta_model: PreTrainedModel, backbone: nn.Module, head: nn.Module
+) -> bool:
     known = {*backbone.modules(), head}
     for name, module in meta_model.named_modules():
         is_in_head = any(word in name.partition(".")[0] for word in ("head", "cls", "predictions"))
@@ -90,7 +97,7 @@ def _has_layers_before_head(meta_model: Any, backbone: nn.Module, head: nn.Modul
 # ---------------------------------------------------------------- positions
 
 
-def count_positions(config: Any) -> int | None:
+def count_positions(config: PreTrainedConfig) -> int | None:
     """Returns the number of tokens that a model reads at once, or None if it names no limit."""
     text_config = config.get_text_config(decoder=True)
     for key in _POSITION_KEYS:
@@ -100,7 +107,9 @@ def count_positions(config: Any) -> int | None:
     return None
 
 
-def limit_length(config: Any, arguments: Mapping[str, Any], default_length: int) -> dict[str, Any]:
+def limit_length(
+    config: PreTrainedConfig, arguments: Mapping[str, Any], default_length: int
+) -> dict[str, Any]:
     """Returns arguments of `trl.SFTConfig` whose `max_length` the model has positions for.
 
     Rotary positions have no hard end, so a length that the user chose for such a model stays.
@@ -123,3 +132,8 @@ def limit_length(config: Any, arguments: Mapping[str, Any], default_length: int)
         stacklevel=2,
     )
     return {**arguments, "max_length": num_positions}
+
+
+def embedding_of(model: Model) -> Tensor:
+    """Returns the matrix of a model's input embeddings, [vocabulary, hidden size]."""
+    return cast(Tensor, model.get_input_embeddings().weight)

@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import safetensors
 import torch
@@ -26,10 +26,15 @@ from decentra.errors import ConfigError, IntegrityError
 from decentra.hub import sanitiser
 from decentra.hub.files import CONFIG_FILE, INDEX_FILE, TensorFiles, save_tensors, write_weights
 from decentra.hub.sanitiser import ADAPTER_CONFIG, ADAPTER_WEIGHTS, EXPORTED_TENSORS_FILE
+from decentra.models.hf import transformers_internals
 from decentra.models.hf.pretrained import (
     peft_loader_settings,
     serialize_adapter_config,
 )
+
+if TYPE_CHECKING:
+    from peft import LoraConfig
+    from transformers import PreTrainedTokenizerBase
 
 FROZEN_WEIGHTS_FILE = (
     "frozen.safetensors"  # the tensors of the exported model that peers do not train
@@ -100,7 +105,9 @@ def list_saved_tensors(
     return exported, frozen
 
 
-def collect_model_files(model: nn.Module, tokenizer: Any = None) -> dict[str, bytes]:
+def collect_model_files(
+    model: nn.Module, tokenizer: PreTrainedTokenizerBase | None = None
+) -> dict[str, bytes]:
     """Returns the configuration files of a model and the files of its tokenizer, by name.
 
     Args:
@@ -128,10 +135,10 @@ def collect_model_files(model: nn.Module, tokenizer: Any = None) -> dict[str, by
     return files
 
 
-def _unwrap(model: Any) -> Any:
+def _unwrap(model: nn.Module) -> Any:
     """Removes the wrappers of `torch.compile` and of data parallelism."""
     if hasattr(model, "_orig_mod"):
-        return _unwrap(model._orig_mod)
+        return _unwrap(model.get_submodule("_orig_mod"))
     if isinstance(model, nn.DataParallel | nn.parallel.DistributedDataParallel):
         return _unwrap(model.module)
     return model
@@ -156,11 +163,11 @@ def _find_original(saved_name: str, copy: Tensor, shared: Mapping[str, Tensor]) 
     )
 
 
-def _serialize_adapter(adapter: Any, base: Any) -> bytes:
+def _serialize_adapter(adapter: LoraConfig, base: Any) -> bytes:
     """The result names the base model only if that is on the Hub, where other peers can get it."""
     name = adapter.base_model_name_or_path or getattr(base, "name_or_path", "") or ""
     base_config = getattr(base, "config", None)
-    revision = adapter.revision or getattr(base_config, "_commit_hash", None)
+    revision = adapter.revision or transformers_internals.revision_of(base_config)
     may_be_on_hub = is_hub_name(name) or revision is not None
     if may_be_on_hub and not Path(name).exists():
         return serialize_adapter_config(adapter, name, revision)

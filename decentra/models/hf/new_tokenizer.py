@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from decentra.errors import ConfigError
 from decentra.hub import sanitiser
@@ -12,25 +12,28 @@ from decentra.hub.download import resolve_model
 from decentra.hub.files import read_json
 from decentra.models.hf.tokenizer import load_tokenizer
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
 EOS_TOKEN = "<|endoftext|>"
 BYTE_EOS_ID = 0xFF  # UTF-8 never has this byte
 MAX_BYTE_VOCAB = 512  # a model with more tokens was meant for a real tokenizer
 
 
-def make_byte_tokenizer() -> Any:
+def make_byte_tokenizer() -> PreTrainedTokenizerBase:
     """Returns a tokenizer of transformers with 256 tokens, whose ids are the bytes of UTF-8."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
     from transformers import PreTrainedTokenizerFast
     from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-    tokens = bytes_to_unicode() | {BYTE_EOS_ID: EOS_TOKEN}  # type: ignore[no-untyped-call]
+    tokens = bytes_to_unicode() | {BYTE_EOS_ID: EOS_TOKEN}
     backend = Tokenizer(models.BPE({token: byte for byte, token in tokens.items()}, []))
     backend.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
     backend.decoder = decoders.ByteLevel()
-    return PreTrainedTokenizerFast(tokenizer_object=backend, eos_token=EOS_TOKEN)  # type: ignore[no-untyped-call]
+    return PreTrainedTokenizerFast(tokenizer_object=backend, eos_token=EOS_TOKEN)
 
 
-def open_tokenizer(source: str | Path, eos_token_id: Any = None) -> Any:
+def open_tokenizer(source: str | Path, eos_token_id: Any = None) -> PreTrainedTokenizerBase:
     """Returns an existing tokenizer for a new model.
 
     Args:
@@ -59,7 +62,7 @@ def open_tokenizer(source: str | Path, eos_token_id: Any = None) -> Any:
     return tokenizer
 
 
-def _load(source: str | Path) -> Any:
+def _load(source: str | Path) -> PreTrainedTokenizerBase:
     path = Path(source).expanduser()
     if not path.is_file():
         if path.suffix == ".json":
@@ -74,7 +77,9 @@ def _load(source: str | Path) -> Any:
         return load_tokenizer(folder)
 
 
-def check_vocabulary(tokenizer: Any, vocab_size: int, *, reads_bytes: bool) -> None:
+def check_vocabulary(
+    tokenizer: PreTrainedTokenizerBase, vocab_size: int, *, reads_bytes: bool
+) -> None:
     """Raises ConfigError unless a new model with `vocab_size` embeddings fits its tokenizer."""
     num_tokens = 1 + max(tokenizer.get_vocab().values())
     if num_tokens > vocab_size:

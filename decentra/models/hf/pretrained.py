@@ -14,7 +14,7 @@ from functools import lru_cache
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 import torch
 from torch import Tensor
@@ -25,7 +25,12 @@ from decentra.hub.download import NO_WEIGHTS, download_config, download_weights
 from decentra.hub.error_mapping import map_hub_errors
 from decentra.hub.files import CONFIG_FILE, INDEX_FILE, WEIGHTS_FILE, TensorFiles, read_json
 from decentra.hub.limits import run_with_limits
+from decentra.models.hf import transformers_internals
 from decentra.models.hf.quantization import keep_differentiable, prepare_loading
+
+if TYPE_CHECKING:
+    from peft import LoraConfig, PeftModel
+    from transformers import GenerationConfig, PreTrainedConfig, PreTrainedModel
 
 MAX_LAYERS = 2048
 BUILD_CPU_S = 60
@@ -163,7 +168,7 @@ def _read_rows(
 # ---------------------------------------------------------------- configurations and meta models
 
 
-def check_is_causal_lm(config: Any) -> None:
+def check_is_causal_lm(config: PreTrainedConfig) -> None:
     """Raises ConfigError unless this is the configuration of a causal language model."""
     from transformers.models.auto.modeling_auto import MODEL_FOR_MASKED_LM_MAPPING_NAMES
 
@@ -184,7 +189,7 @@ def check_is_causal_lm(config: Any) -> None:
     )
 
 
-def _model_class(config: Any) -> Any:
+def _model_class(config: PreTrainedConfig) -> Any:
     """Returns the class that config.json names, as TRL does, if that class has a head."""
     import transformers
     from transformers.models.auto.modeling_auto import MODEL_MAPPING_NAMES
@@ -197,7 +202,7 @@ def _model_class(config: Any) -> Any:
     return transformers.AutoModelForCausalLM
 
 
-def build_meta_model(config: Any, **arguments: Any) -> Any:
+def build_meta_model(config: PreTrainedConfig, **arguments: Any) -> PreTrainedModel:
     """Returns the meta model of a configuration: its model on the meta device.
 
     Args:
@@ -207,9 +212,7 @@ def build_meta_model(config: Any, **arguments: Any) -> Any:
     Raises:
         ConfigError: transformers cannot build this model.
     """
-    model_class = _model_class(config)
-    is_auto_class = model_class.__name__.startswith("Auto")
-    from_config = model_class.from_config if is_auto_class else model_class._from_config
+    from_config = transformers_internals.from_config(_model_class(config))
     try:
         with torch.device("meta"):
             return from_config(deepcopy(config), **arguments)
@@ -218,7 +221,7 @@ def build_meta_model(config: Any, **arguments: Any) -> Any:
         raise ConfigError(f"transformers cannot make this model: {reason}") from None
 
 
-def load_model_config(source: Path | str) -> Any:
+def load_model_config(source: Path | str) -> PreTrainedConfig:
     """Returns the configuration of the model in a folder, or `owner/name@commit` on the Hub.
 
     Raises:
@@ -242,7 +245,7 @@ def _display_name(source: Path | str) -> str:
     return str(source).partition("@")[0]
 
 
-def config_from_bytes(data: bytes) -> Any:
+def config_from_bytes(data: bytes) -> PreTrainedConfig:
     """Returns the configuration that a config.json describes.
 
     Raises:
@@ -254,12 +257,12 @@ def config_from_bytes(data: bytes) -> Any:
     return _parse_config(allowed)
 
 
-def _parse_config(allowed: bytes) -> Any:
+def _parse_config(allowed: bytes) -> PreTrainedConfig:
     from transformers import AutoConfig
 
     with sanitiser.view({CONFIG_FILE: allowed}) as folder:
         try:
-            config = AutoConfig.from_pretrained(folder, trust_remote_code=False)
+            config: PreTrainedConfig = AutoConfig.from_pretrained(folder, trust_remote_code=False)
         except Exception as error:  # configuration classes raise errors of many types
             reason = str(error).strip()[:500]
             raise ConfigError(f"transformers cannot load this model: {reason}") from None
@@ -323,17 +326,17 @@ def max_checkpoint_bytes(num_parameters: int) -> int:
     return MAX_BYTES_PER_PARAMETER * num_parameters + SPARE_CHECKPOINT_BYTES
 
 
-def download_weights_for(source: Path | str, meta_model: Any) -> Path:
+def download_weights_for(source: Path | str, meta_model: PreTrainedModel) -> Path:
     """Calls `download_weights`, and limits the download to the size of `meta_model`."""
     return download_weights(source, max_checkpoint_bytes(count_parameters(meta_model)))
 
 
-def count_parameters(model: Any) -> int:
+def count_parameters(model: torch.nn.Module) -> int:
     """Returns the number of a model's parameters, in which tied ones count once."""
     return sum(parameter.numel() for parameter in model.parameters())
 
 
-def check_fits_weights(meta_model: Any, weights: TensorFiles) -> None:
+def check_fits_weights(meta_model: PreTrainedModel, weights: TensorFiles) -> None:
     """Raises IntegrityError for a model far larger than its files, which would fill memory."""
     num_bytes = sum((weights.folder / name).stat().st_size for name in weights.files)
     num_parameters = count_parameters(meta_model)
@@ -344,7 +347,7 @@ def check_fits_weights(meta_model: Any, weights: TensorFiles) -> None:
         )
 
 
-def load_generation_config(folder: Path) -> Any:
+def load_generation_config(folder: Path) -> GenerationConfig | None:
     """Returns a folder's settings for generating text; None if it has none.
 
     Raises:
@@ -386,7 +389,7 @@ def precision_arguments(
 
     if find_spec("bitsandbytes") is None:
         raise ConfigError("4 bits need the package bitsandbytes: pip install bitsandbytes")
-    quantization = BitsAndBytesConfig(  # type: ignore[no-untyped-call]
+    quantization = BitsAndBytesConfig(
         load_in_4bit=True,
         bnb_4bit_quant_type="nf4",
         bnb_4bit_use_double_quant=True,
@@ -395,7 +398,7 @@ def precision_arguments(
     return {"dtype": compute_dtype, "quantization_config": quantization, **placement}
 
 
-def load_model(source: Path | str, **arguments: Any) -> Any:
+def load_model(source: Path | str, **arguments: Any) -> PreTrainedModel:
     """Returns the model in a folder, or `owner/name@commit` on the Hub.
 
     Args:
@@ -422,7 +425,7 @@ def load_model(source: Path | str, **arguments: Any) -> Any:
     small_files = {name: sanitiser.read(folder, name) for name in names}
     with sanitiser.view(small_files, shards) as view:
         try:
-            model = _model_class(config).from_pretrained(
+            model: PreTrainedModel = _model_class(config).from_pretrained(
                 view,
                 config=config,
                 use_safetensors=True,
@@ -440,7 +443,7 @@ def load_model(source: Path | str, **arguments: Any) -> Any:
 # ---------------------------------------------------------------- adapters
 
 
-def load_adapter_config(folder: Path) -> Any:
+def load_adapter_config(folder: Path) -> LoraConfig:
     """Returns the PEFT configuration in an adapter's folder.
 
     Raises:
@@ -450,12 +453,15 @@ def load_adapter_config(folder: Path) -> Any:
     from peft import get_peft_config
 
     try:
-        return get_peft_config(json.loads(sanitiser.read(folder, sanitiser.ADAPTER_CONFIG)))
+        values = json.loads(sanitiser.read(folder, sanitiser.ADAPTER_CONFIG))
+        return cast("LoraConfig", get_peft_config(values))
     except (OSError, ValueError, TypeError) as error:
         raise ConfigError(f"{folder}: PEFT cannot load it: {str(error).strip()[:500]}") from None
 
 
-def check_adapter_limits(config: Any, adapter: Any, max_parameters: int) -> None:
+def check_adapter_limits(
+    config: PreTrainedConfig, adapter: LoraConfig, max_parameters: int
+) -> None:
     """Checks the size of an adapter by building it on a meta model, under limits.
 
     Args:
@@ -503,7 +509,7 @@ def check_adapter_size(num_added: int, max_parameters: int) -> None:
 
 
 @contextmanager
-def adapter_view(folder: Path, config: Any) -> Iterator[str]:
+def adapter_view(folder: Path, config: PreTrainedConfig) -> Iterator[str]:
     """Yields a folder from which PEFT can load the adapter in `folder`.
 
     Args:
@@ -525,7 +531,7 @@ def adapter_view(folder: Path, config: Any) -> Iterator[str]:
         yield str(view)
 
 
-def add_lora(model: Any, config: Any) -> Any:
+def add_lora(model: PreTrainedModel, config: LoraConfig) -> PeftModel:
     """Returns the model with an ordinary LoRA adapter. A peer gets its values when it joins.
 
     Both factors are trained. Adding up their deltas is exact only to first order, but a fixed A
@@ -563,7 +569,7 @@ def peft_loader_settings(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def serialize_adapter_config(
-    config: Any, base: str | None = None, revision: str | None = None
+    config: LoraConfig, base: str | None = None, revision: str | None = None
 ) -> bytes:
     """Returns the JSON file in which a run stores an adapter's configuration.
 

@@ -12,16 +12,20 @@ The experts of a mixture in FP8 or MXFP4 are then packed and shared out like tho
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from decentra.config.sections import Bits
 from decentra.errors import ConfigError
+
+if TYPE_CHECKING:
+    from torch import nn
+    from transformers import PreTrainedConfig
 
 BITSANDBYTES = "bitsandbytes"
 DEQUANTIZED_METHODS = ("fp8", "mxfp4")
 
 
-def saved_quantization(config: Any) -> dict[str, Any] | None:
+def saved_quantization(config: PreTrainedConfig) -> dict[str, Any] | None:
     """Returns the `quantization_config` of a configuration, or None for plain weights."""
     for section in (config, config.get_text_config(decoder=True)):
         settings = getattr(section, "quantization_config", None)
@@ -34,7 +38,7 @@ def _method(settings: Mapping[str, Any]) -> str:
     return str(settings.get("quant_method", BITSANDBYTES))  # its older files name none
 
 
-def is_dequantized(config: Any) -> bool:
+def is_dequantized(config: PreTrainedConfig) -> bool:
     """Returns whether a checkpoint is in a format that `dequantized.py` reads."""
     settings = saved_quantization(config)
     if settings is None or _method(settings) not in DEQUANTIZED_METHODS:
@@ -42,7 +46,7 @@ def is_dequantized(config: Any) -> bool:
     return settings.get("expert_dtype", getattr(config, "expert_dtype", None)) != "fp4"
 
 
-def possible_bits(config: Any) -> tuple[Bits, ...]:
+def possible_bits(config: PreTrainedConfig) -> tuple[Bits, ...]:
     """Returns the precisions in which a quantised checkpoint loads. Empty for other checkpoints."""
     settings = saved_quantization(config)
     if settings is None:
@@ -53,7 +57,7 @@ def possible_bits(config: Any) -> tuple[Bits, ...]:
     return (4,) if has_4_bits else (8,)
 
 
-def check_can_finetune(config: Any, name: str, *, is_full: bool) -> None:
+def check_can_finetune(config: PreTrainedConfig, name: str, *, is_full: bool) -> None:
     """Checks that peers can train a checkpoint, if it is quantised.
 
     Args:
@@ -80,7 +84,7 @@ def check_can_finetune(config: Any, name: str, *, is_full: bool) -> None:
         )
 
 
-def prepare_loading(config: Any, arguments: Mapping[str, Any]) -> dict[str, Any]:
+def prepare_loading(config: PreTrainedConfig, arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Sets in a configuration how its quantised checkpoint is loaded.
 
     Args:
@@ -102,7 +106,7 @@ def prepare_loading(config: Any, arguments: Mapping[str, Any]) -> dict[str, Any]
     return {key: value for key, value in arguments.items() if key != "quantization_config"}
 
 
-def keep_differentiable(model: Any) -> None:
+def keep_differentiable(model: nn.Module) -> None:
     """Keeps the 4-bit layers of a model fit for training.
 
     On a CPU with AVX512-BF16, bitsandbytes would repack their weights at the first evaluation, for
@@ -111,6 +115,7 @@ def keep_differentiable(model: Any) -> None:
     Raises:
         ConfigError: That has happened already.
     """
+    layer: Any  # of bitsandbytes
     for layer in model.modules():
         if not hasattr(layer, "support_avx512bf16_for_cpu"):
             continue

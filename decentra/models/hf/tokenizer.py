@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hub import sanitiser
@@ -20,6 +20,10 @@ from decentra.hub.files import CONFIG_FILE
 from decentra.hub.limits import run_with_limits
 from decentra.models.hf.pretrained import config_from_bytes
 from decentra.runtime.devices import is_out_of_memory
+
+if TYPE_CHECKING:
+    from torch import Tensor
+    from transformers import PreTrainedTokenizerBase
 
 Chat = list[dict[str, Any]]
 
@@ -48,7 +52,7 @@ _SAMPLE_CHATS: list[Chat] = [
 ]
 
 
-def load_tokenizer(folder: Path) -> Any:
+def load_tokenizer(folder: Path) -> PreTrainedTokenizerBase:
     """Returns the tokenizer of transformers in a folder, with its chat template.
 
     Raises:
@@ -75,7 +79,7 @@ def load_tokenizer(folder: Path) -> Any:
 
         _check_encoding_limits(lambda text: load()(text, verbose=False).input_ids)
         try:
-            tokenizer = load()
+            tokenizer: PreTrainedTokenizerBase = load()
         except Exception as error:  # the tokenizers library raises plain Exception
             reason = str(error).strip()[:500]
             raise ConfigError(
@@ -88,7 +92,7 @@ def load_tokenizer(folder: Path) -> Any:
     return tokenizer
 
 
-def tokenizer_files(tokenizer: Any) -> dict[str, bytes]:
+def tokenizer_files(tokenizer: PreTrainedTokenizerBase) -> dict[str, bytes]:
     """Returns the files from which `load_tokenizer` loads this tokenizer again, by name."""
     with tempfile.TemporaryDirectory() as folder:
         tokenizer.save_pretrained(folder)
@@ -127,7 +131,7 @@ def _check_encoding_limits(encode: Callable[[str], list[int]]) -> None:
 
 
 def check_chat_template(
-    tokenizer: Any,
+    tokenizer: PreTrainedTokenizerBase,
     chats: Iterable[Chat] = _SAMPLE_CHATS,
 ) -> None:
     """Renders chats with each of a tokenizer's templates, under limits.
@@ -240,3 +244,8 @@ def find_tokenizer_differences(folder: Path, original: Path) -> list[str]:
         if comparable(run_files, name) != comparable(original_files, name):
             differing.append(name)
     return differing
+
+
+def decode(tokenizer: PreTrainedTokenizerBase, tokens: list[int] | Tensor, **options: bool) -> str:
+    """Returns the text of one sequence. The tokenizer's own method also takes batches."""
+    return cast(str, tokenizer.decode(tokens, **options))

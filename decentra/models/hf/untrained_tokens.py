@@ -10,19 +10,22 @@ Shapes: R rows of the output layer, D its width.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
 from decentra.models.hf.pretrained import read_first_rows
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
 NUM_COMPARED_ROWS = 32  # around the token, and at the end of the vocabulary
 # Relative to the length of a typical row (tests/bench/LOG.md, "untrained tokens").
 MAX_UNTRAINED_DISTANCE = 0.05
 
 
-def is_untrained(token: int, meta_model: Any, folder: Path, hub: str | None) -> bool:
+def is_untrained(token: int, meta_model: PreTrainedModel, folder: Path, hub: str | None) -> bool:
     """Returns whether a token's row in the output layer is almost zero, or almost another token's.
 
     It reads a few rows, and downloads no file. The result is False if the rows cannot be found.
@@ -61,7 +64,7 @@ def is_untrained(token: int, meta_model: Any, folder: Path, hub: str | None) -> 
     return bool(distance < MAX_UNTRAINED_DISTANCE * typical_RD.norm(dim=1).median())
 
 
-def _names_of_head(meta_model: Any) -> list[str]:
+def _names_of_head(meta_model: PreTrainedModel) -> list[str]:
     """Returns the names that the output layer's matrix may have in a checkpoint, the best first."""
     weight = meta_model.get_output_embeddings().weight
     names = []

@@ -22,6 +22,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from decentra.models.hf import transformers_internals
 from decentra.models.moe.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
 from decentra.models.moe.grouped import Grouping, Stack, best_grouping
 from decentra.models.moe.offloading import Prefetcher
@@ -181,8 +182,8 @@ class ExpertStacks(nn.Module):
             module.add_module(str(number), nn.ModuleDict(own))
 
         # Bound methods, so that transformers' module is not a submodule of this one.
-        self._activate = module._apply_gate if module.has_gate else module.act_fn.forward
-        self._normalize = module._apply_post_expert_norm if module.has_post_expert_norm else None
+        self._activate = transformers_internals.gate_of(module)
+        self._normalize = transformers_internals.output_norm_of(module)
 
     def forward(self, x_TD: Tensor, experts_TK: Tensor, weights_TK: Tensor) -> Tensor:
         """Returns the weighted sum of each token's experts, [T, D].
@@ -245,7 +246,7 @@ def separate_experts(model: nn.Module, storage: FrozenStorage, device: torch.dev
             setattr(module, name, no_experts)
         # Its own copy, since other models may be built from the configuration that it shares.
         module.config = deepcopy(module.config)
-        module.config._experts_implementation = IMPLEMENTATION
+        transformers_internals.choose_experts_implementation(module.config, IMPLEMENTATION)
 
 
 def _forward(

@@ -394,12 +394,12 @@ class OverwriteDetector:
 
     def remember(self) -> None:
         """Records a few values. Call it after each step."""
-        self._version = self._first_parameter.tensor._version
+        self._version = self._first_parameter.tensor._version  # noqa: SLF001
         self._remembered = [values.clone() for values in self._samples()]
 
     def check(self) -> None:
         """Compares the weights with those that were remembered. Call it before each step."""
-        is_written = self._first_parameter.tensor._version != self._version
+        is_written = self._first_parameter.tensor._version != self._version  # noqa: SLF001
         # A loop that has evaluated other weights, such as an average, has its own values again.
         if is_written and not self._was_written_before and not self.is_unchanged():
             self.is_replaced = True

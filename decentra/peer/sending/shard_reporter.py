@@ -1,4 +1,4 @@
-"""Tells the averaging service how far this peer's trainer has read the run's data set."""
+"""Tells the averaging service how far this peer's trainer has read the run's dataset."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ The coordinator itself only routes. Its parts decide, and return the entries tha
 |---|---|
 | `RunState` | nothing: it is what follows from the log |
 | `admission`, `Membership`, `ExpertPlacer` | who may join, who is present, who trains what |
-| `ShardAssigner` | who reads which shard of a public data set |
+| `ShardAssigner` | who reads which shard of a public dataset |
 | `Scheduler` | who reduces each fragment, and whose turn it is |
 | `validation` | which updates count |
 | `Recovery` | when lost weights are given up |

@@ -1,4 +1,4 @@
-"""Deals the shards of a run's public data set to its trainers. No I/O, clock or randomness.
+"""Deals the shards of a run's public dataset to its trainers. No I/O, clock or randomness.
 
 1. A shard has one reader. Only that reader moves its position, and only forwards.
 2. A grant follows the entry that deals its shards. Positions are written with each such entry, when
@@ -7,7 +7,7 @@
 4. A shard is abandoned if its reader is absent for `placement.adoption_timeout_s`, or has read
    nothing for `STALLED_S`. Once its pass has no new shard left, it waits for no absent reader.
 5. A reader gets shards at a limited pace. So one that lies about its position cannot flood the log,
-   or make the others skip a large data set in a moment.
+   or make the others skip a large dataset in a moment.
 
 No peer waits for the last rows of a pass. Once all are dealt, the next pass begins.
 """
@@ -48,7 +48,7 @@ class _Reader:
 
 @dataclass
 class ShardAssigner:
-    """Decides who reads which shard. It does nothing in a run without a data set.
+    """Decides who reads which shard. It does nothing in a run without a dataset.
 
     Attributes:
         membership: The peers.

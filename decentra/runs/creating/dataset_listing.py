@@ -80,7 +80,7 @@ class _Footer:
     decoded_bytes: int
 
 
-@activity.step("listing the files of the data set")
+@activity.step("listing the files of the dataset")
 def list_dataset(
     names: Sequence[str],
     config: str | None,
@@ -89,18 +89,18 @@ def list_dataset(
     *,
     needs_text: bool,
 ) -> DatasetSpec:
-    """Pins a public data set, and counts its rows. It sends no token, as peers will not.
+    """Pins a public dataset, and counts its rows. It sends no token, as peers will not.
 
     Args:
         names: One `owner/name` on the Hub, with an optional `@revision`. Or http(s) URLs of
             Parquet files, of folders with an index page, or with a `*` in their last part.
-        config: The configuration; default: the data set's own. Below a URL, it is a subfolder.
+        config: The configuration; default: the dataset's own. Below a URL, it is a subfolder.
         split: The split; default: "train". Below a URL, only files with this word in their names.
         columns: What its columns mean, unless they have a known format.
         needs_text: The run pretrains, so it cannot use chats.
 
     Raises:
-        ConfigError: There is no such data set, or peers could not train on it.
+        ConfigError: There is no such dataset, or peers could not train on it.
     """
     if needs_text and columns is not None and columns.text is None:
         raise ConfigError("--columns: a run from scratch reads documents; expected text=COLUMN")
@@ -148,7 +148,7 @@ def _list_hub(name_and_revision: str, config: str | None, split: str | None) -> 
     from huggingface_hub import HfApi
 
     name, _, revision = name_and_revision.partition("@")
-    with map_hub_errors(name_and_revision, "the Hugging Face Hub gives no such public data set"):
+    with map_hub_errors(name_and_revision, "the Hugging Face Hub gives no such public dataset"):
         api = HfApi(token=False)
         info = api.dataset_info(name, revision=revision or None, timeout=LISTING_TIMEOUT_S)
         builder = load_dataset_builder(info.id, config, revision=info.sha, token=False)
@@ -185,7 +185,7 @@ def _list_urls(patterns: Sequence[str], config: str | None, split: str | None) -
     common_start = os.path.commonprefix(urls)  # noqa: RUF071  # it is cut at a slash
     folder_url = common_start.rpartition("/")[0] + "/"
     if urls and not is_folder_url(folder_url):
-        raise ConfigError("--dataset: all files of a data set have to be on one server")
+        raise ConfigError("--dataset: all files of a dataset have to be on one server")
     names = [url.removeprefix(folder_url) for url in urls]
     return _Listing(folder_url, config, split, folder_url, names)
 
@@ -300,7 +300,7 @@ def _fits_memory(footers: Sequence[_Footer]) -> bool:
 
 
 def _num_held_out_places(footers: Sequence[_Footer], num_held_out_rows: int) -> int:
-    """Each place in a large data set costs every peer the download of a piece."""
+    """Each place in a large dataset costs every peer the download of a piece."""
     if _fits_memory(footers):
         return max(1, num_held_out_rows)
     piece_bytes = max(each.decoded_bytes * each.piece_rows / each.num_rows for each in footers)

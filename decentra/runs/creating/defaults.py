@@ -30,7 +30,7 @@ MAX_UPLOAD_S = 5.0  # of a dense delta of an adapter
 # ---------------------------------------------------------------- the budget
 
 EPOCHS = 3  # for a pretrained model on the peers' own rows
-ROUNDS = 1000  # from scratch, or on a public data set
+ROUNDS = 1000  # from scratch, or on a public dataset
 
 # ---------------------------------------------------------------- the inner loop
 

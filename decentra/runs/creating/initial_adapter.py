@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from torch import Tensor
 
@@ -23,6 +23,12 @@ from decentra.models.hf.adapter_loading import HARMLESS_INITS, check_tensors_fit
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.models.sharing.shared import shared_tensors
 from decentra.runtime.system import shell_command
+
+if TYPE_CHECKING:
+    from peft import LoraConfig
+    from transformers import PreTrainedConfig
+
+    from decentra.models.hf.types import Model
 
 # The settings of plain LoRA, which the run takes over.
 _KEPT_SETTINGS = (
@@ -64,7 +70,7 @@ class InitialAdapter:
 
     name: str
     folder: Path
-    saved_config: Any
+    saved_config: LoraConfig
     base: str
     base_folder: Path
 
@@ -97,7 +103,7 @@ class InitialAdapter:
             f"Merge it into its base model, and then give --model {merged}: {command}"
         )
 
-    def lora_config(self) -> Any:
+    def lora_config(self) -> LoraConfig:
         """Returns the run's `peft.LoraConfig`.
 
         Raises:
@@ -132,7 +138,7 @@ class InitialAdapter:
             return None
         return str(own.get_chat_template())
 
-    def read_weights(self, model_config: Any) -> dict[str, Tensor]:
+    def read_weights(self, model_config: PreTrainedConfig) -> dict[str, Tensor]:
         """Returns the tensors that peers go on to train, by their names in the run.
 
         Args:
@@ -163,10 +169,11 @@ class InitialAdapter:
             raise self.refusal("on experts, peers train only adapters that 'decentra pull' wrote")
         return b_matrices
 
-    def _check_linear_layers(self, saved: dict[str, Tensor], adapted: Any) -> None:
+    def _check_linear_layers(self, saved: dict[str, Tensor], adapted: Model) -> None:
         if hasattr(adapted.get_output_embeddings(), "lora_A"):
             raise self.refusal("it adapts the output layer, which TRL's loss does not allow")
-        if adapted.active_peft_config.target_parameters:  # PEFT translates names of transformers 4
+        # PEFT translates the names of transformers 4.
+        if getattr(adapted.active_peft_config, "target_parameters", None):
             raise self.refusal("it adapts each expert as a layer of its own")
         shared = shared_tensors(adapted, may_be_empty=True)
         expected = {name: tensor.shape for name, tensor in shared.items()}
@@ -197,7 +204,8 @@ def open_adapter(model: str) -> InitialAdapter | None:
     config = pretrained.load_adapter_config(folder)
     base_folder, hub = _resolve_base(model, config)
     base = hub or str(base_folder)
-    depends_on_prompt = config.is_prompt_learning or getattr(config, "alora_invocation_tokens", ())
+    invocation_tokens = getattr(config, "alora_invocation_tokens", ())
+    depends_on_prompt = config.is_prompt_learning or invocation_tokens
     if depends_on_prompt or config.task_type not in (None, "CAUSAL_LM"):
         raise ConfigError(
             f"the adapter {model} is not a change to the weights of a causal language model, so "
@@ -206,7 +214,7 @@ def open_adapter(model: str) -> InitialAdapter | None:
     return InitialAdapter(model, folder, config, base, base_folder)
 
 
-def _resolve_base(model: str, config: Any) -> tuple[Path, str | None]:
+def _resolve_base(model: str, config: LoraConfig) -> tuple[Path, str | None]:
     remedy = (
         f"Set base_model_name_or_path in the {sanitiser.ADAPTER_CONFIG} of a local copy "
         "to the base model's folder, or to its name on the Hub"

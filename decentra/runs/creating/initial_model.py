@@ -10,7 +10,7 @@ import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from decentra.errors import ConfigError
 from decentra.hub import sanitiser
@@ -31,6 +31,14 @@ from decentra.models.hf.untrained_tokens import is_untrained
 from decentra.models.moe.experts import count_experts
 from decentra.models.scratch import check_keys, has_router_losses, make_config
 
+if TYPE_CHECKING:
+    from transformers import (
+        GenerationConfig,
+        PreTrainedConfig,
+        PreTrainedModel,
+        PreTrainedTokenizerBase,
+    )
+
 # These keys of a config.json describe a checkpoint, and a run from scratch has none.
 _CHECKPOINT_KEYS = ("architectures", "auto_map", "quantization_config", "dtype", "torch_dtype")
 
@@ -47,7 +55,7 @@ class InitialModel:
         hub: `name@commit` if it is on the Hub.
     """
 
-    config: Any
+    config: PreTrainedConfig
     files: Mapping[str, bytes | Path]
     folder: Path | None = None
     hub: str | None = None
@@ -103,7 +111,11 @@ def open_pretrained(model: str, *, is_full: bool, chat_template: str | None) -> 
 
 
 def _check_end_of_turn(
-    base: InitialModel, meta_model: Any, tokenizer: Any, *, is_full: bool
+    base: InitialModel,
+    meta_model: PreTrainedModel,
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    is_full: bool,
 ) -> None:
     """Checks that the model can learn to write the token that ends an answer."""
     token = _end_of_turn(tokenizer)
@@ -129,7 +141,7 @@ def _check_end_of_turn(
         )
 
 
-def _end_of_turn(tokenizer: Any) -> int | None:
+def _end_of_turn(tokenizer: PreTrainedTokenizerBase) -> int | None:
     if not tokenizer.chat_template:
         return None
     from trl.chat_template_utils import get_chat_template_end_of_turn_token_id
@@ -138,7 +150,7 @@ def _end_of_turn(tokenizer: Any) -> int | None:
     return token
 
 
-def _set_chat_template(tokenizer: Any, chat_template: str | None) -> None:
+def _set_chat_template(tokenizer: PreTrainedTokenizerBase, chat_template: str | None) -> None:
     tokenizer.chat_template = chat_template or PLAIN_TEMPLATE
     check_chat_template(tokenizer)
     if chat_template is None:
@@ -149,7 +161,11 @@ def _set_chat_template(tokenizer: Any, chat_template: str | None) -> None:
         )
 
 
-def _generation_config_file(generation: Any, config: Any, tokenizer: Any) -> bytes:
+def _generation_config_file(
+    generation: GenerationConfig | None,
+    config: PreTrainedConfig,
+    tokenizer: PreTrainedTokenizerBase,
+) -> bytes:
     """Returns generation_config.json, with the chat template's end of turn among the EOS tokens.
 
     TRL teaches the model to end its answers with that token.
@@ -234,7 +250,7 @@ def new_model(
     return InitialModel(config, files)
 
 
-def _check_heads(config: Any) -> None:
+def _check_heads(config: PreTrainedConfig) -> None:
     num_heads = getattr(config, "num_attention_heads", None)
     num_kv_heads = getattr(config, "num_key_value_heads", None)
     if num_heads and num_kv_heads and num_heads % num_kv_heads:
@@ -244,7 +260,7 @@ def _check_heads(config: Any) -> None:
         )
 
 
-def _check_routing(config: Any) -> None:
+def _check_routing(config: PreTrainedConfig) -> None:
     top_k = getattr(config, "num_experts_per_tok", None)
     num_experts = getattr(config, "num_experts", getattr(config, "num_local_experts", None))
     if not (isinstance(top_k, int) and isinstance(num_experts, int)):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from decentra.deltas.outer.orthogonal import is_router
 from decentra.ids import DENSE, ROUTER, ModuleId
@@ -25,8 +25,15 @@ from decentra.models.sharing.shared import (
 from decentra.models.size import assign_modules
 from decentra.runs.creating.initial_checkpoint import InitialWeights, read_fragment
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
 
-def full_weights(config: Any, read: ReadTensor, *, trains_dense: bool = True) -> InitialWeights:
+    from decentra.models.hf.types import Model
+
+
+def full_weights(
+    config: PreTrainedConfig, read: ReadTensor, *, trains_dense: bool = True
+) -> InitialWeights:
     """Returns the initial weights of a run without an adapter.
 
     Args:
@@ -53,7 +60,7 @@ def full_weights(config: Any, read: ReadTensor, *, trains_dense: bool = True) ->
     )
 
 
-def adapter_weights(adapted: Any) -> InitialWeights:
+def adapter_weights(adapted: Model) -> InitialWeights:
     """Returns the trained matrices of a new adapter, from `build_adapted_meta_model`. B is zero."""
     shared = shared_tensors(adapted, may_be_empty=True)
     return InitialWeights(
@@ -63,7 +70,7 @@ def adapter_weights(adapted: Any) -> InitialWeights:
     )
 
 
-def sample_base_model(adapted: Any, folder: Path, hub: str | None) -> dict[str, str]:
+def sample_base_model(adapted: Model, folder: Path, hub: str | None) -> dict[str, str]:
     """Reads the few values by which peers recognise an adapter's base model.
 
     Args:

@@ -18,7 +18,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settings, parse_config
 from decentra.config.sections import DEFAULT_SLICES
@@ -56,6 +56,10 @@ from decentra.runs.creating.initial_weights import adapter_weights, full_weights
 from decentra.runs.creating.rules import parse_early_rules, read_rules, warn_of_unused_rules
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runtime import libraries
+
+if TYPE_CHECKING:
+    from peft import LoraConfig
+    from transformers import PreTrainedConfig
 
 
 @dataclass(frozen=True)
@@ -289,7 +293,7 @@ def _warn_of_few_experts(draft: Manifest, num_experts: int, sharing: Sharing) ->
 # ---------------------------------------------------------------- what is trained
 
 
-def default_rank(config: Any, targets: tuple[str, ...], rules: Manifest) -> int:
+def default_rank(config: PreTrainedConfig, targets: tuple[str, ...], rules: Manifest) -> int:
     """Returns the rank of a new adapter. With epochs, that of a dense model follows the uplink.
 
     Args:
@@ -332,7 +336,7 @@ def _add_new_adapter(
     return _add_adapter(initial, adapter)
 
 
-def _add_adapter(initial: InitialModel, adapter: Any) -> tuple[InitialModel, InitialWeights]:
+def _add_adapter(initial: InitialModel, adapter: LoraConfig) -> tuple[InitialModel, InitialWeights]:
     """Returns the model with the files of a `peft.LoraConfig`, and a new adapter's weights."""
     assert initial.folder is not None
     adapted = build_adapted_meta_model(initial.config, adapter)

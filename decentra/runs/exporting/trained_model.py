@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import safetensors.torch
 from torch import Tensor
@@ -37,6 +37,10 @@ from decentra.models.hf.quantization import check_can_finetune, saved_quantizati
 from decentra.models.merging import merge_adapter, merged_config
 from decentra.runs.creating.initial_weights import adapter_weights
 from decentra.runs.size_check import check_size, max_adapter_parameters, max_weights_bytes
+
+if TYPE_CHECKING:
+    from peft import LoraConfig
+    from transformers import PreTrainedConfig
 
 _ADAPTER_KEYS = ("r", "lora_alpha", "target_modules", "target_parameters", "task_type")
 
@@ -82,7 +86,7 @@ class TrainedModel:
             return size.dense_parameters + size.expert_parameters
         return sum(tensor.numel() for tensor in self.state.values())
 
-    def checked_config(self) -> Any:
+    def checked_config(self) -> PreTrainedConfig:
         """Returns the model's configuration.
 
         Raises:
@@ -187,7 +191,7 @@ def _merge_experts(folder: Path, trained: TrainedModel, source: Path) -> None:
         write_model(folder, checkpoint.config, read, named_like=checkpoint.weights, extra=unused)
 
 
-def _checked_adapter(trained: TrainedModel, config: Any) -> Any:
+def _checked_adapter(trained: TrainedModel, config: PreTrainedConfig) -> LoraConfig:
     """Returns the run's `LoraConfig`, if each trained tensor has its place in this model."""
     from peft import LoraConfig
 

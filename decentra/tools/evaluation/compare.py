@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -19,7 +19,7 @@ from decentra.errors import ConfigError
 from decentra.models.evaluate import evenly_spaced_indices, window_length
 from decentra.models.generate import generate
 from decentra.models.hf.architecture import count_positions, limit_length
-from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
+from decentra.models.hf.tokenizer import PLAIN_TEMPLATE, decode
 from decentra.runs.loading import load_for_inference
 from decentra.runtime import activity
 from decentra.tools.adapter_routing import RoutedAdapterModel, has_routed_adapters
@@ -28,6 +28,11 @@ from decentra.tools.evaluation.scores import Scores
 from decentra.tools.evaluation.scoring import BATCH_TOKENS, ModelChoice, score_rows
 from decentra.tools.model_source import config_of, tokenizer_of
 from decentra.train.encoding import IGNORED_LABEL, make_encoder
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+    from decentra.models.hf.types import Model
 
 MAX_ANSWER_TOKENS = 40  # examples are cut at this length
 ROW_ARGUMENTS = (
@@ -105,7 +110,7 @@ def compare(
     return Comparison(scores, base_scores, examples, rows.report)
 
 
-def _check_same_tokens(tokenizer: Any, base: Path) -> None:
+def _check_same_tokens(tokenizer: PreTrainedTokenizerBase, base: Path) -> None:
     """Fine-tuning may have added tokens."""
     if not tokenizer_of(base).get_vocab().items() <= tokenizer.get_vocab().items():
         raise ConfigError(
@@ -116,7 +121,7 @@ def _check_same_tokens(tokenizer: Any, base: Path) -> None:
 
 def _open_rows(
     model: Path,
-    tokenizer: Any,
+    tokenizer: PreTrainedTokenizerBase,
     data: Sequence[str | Path],
     columns: ColumnMap | None,
     arguments: Mapping[str, Any],
@@ -133,7 +138,11 @@ def _open_rows(
 
 
 def _evaluate(
-    folder: Path, label: str, tokenizer: Any, rows: EvalRows, shown: Sequence[EvalRow]
+    folder: Path,
+    label: str,
+    tokenizer: PreTrainedTokenizerBase,
+    rows: EvalRows,
+    shown: Sequence[EvalRow],
 ) -> tuple[Scores, list[str]]:
     """Returns a model's scores, and its answers to the shown rows."""
     model_for = _load(folder, tokenizer)
@@ -149,14 +158,14 @@ def _evaluate(
 
 
 @activity.step("loading the model")
-def _load(folder: Path, tokenizer: Any) -> ModelChoice:
+def _load(folder: Path, tokenizer: PreTrainedTokenizerBase) -> ModelChoice:
     if not has_routed_adapters(folder):
         model = load_for_inference(folder)
         return lambda _row: model
     routed = RoutedAdapterModel(folder, load_for_inference)
 
-    def choose(row: EvalRow) -> Any:
-        question = row.question or tokenizer.decode(row.tokens, skip_special_tokens=True)
+    def choose(row: EvalRow) -> Model:
+        question = row.question or decode(tokenizer, row.tokens, skip_special_tokens=True)
         return routed.activate(routed.choose_owner(question))
 
     return choose
@@ -169,6 +178,6 @@ def _split_at_answer(row: EvalRow) -> tuple[list[int], list[int]]:
     return row.tokens[:start], list(answer)
 
 
-def _decode(tokenizer: Any, answer: list[int]) -> str:
-    text: str = tokenizer.decode(answer[:MAX_ANSWER_TOKENS], skip_special_tokens=True).strip()
+def _decode(tokenizer: PreTrainedTokenizerBase, answer: list[int]) -> str:
+    text = decode(tokenizer, answer[:MAX_ANSWER_TOKENS], skip_special_tokens=True).strip()
     return f"{text} ..." if len(answer) >= MAX_ANSWER_TOKENS else text

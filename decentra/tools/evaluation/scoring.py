@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -26,12 +26,15 @@ from decentra.tools.evaluation.scores import Scores
 from decentra.train.encoding import IGNORED_LABEL
 from decentra.train.packing import make_batches
 
+if TYPE_CHECKING:
+    from decentra.models.hf.types import Model
+
 BATCH_TOKENS = 512  # with padding; their logits take 0.5 GB in the largest vocabularies
 SORTED_TOKENS = 1 << 16  # rows are sorted by length in groups of this size, to save padding
 PROGRESS_INTERVAL_S = 2.0
 
 # Returns the model that answers a row. Routed adapters have another one for each row.
-ModelChoice = Callable[[EvalRow], Any]
+ModelChoice = Callable[[EvalRow], "Model"]
 _NumberedRow = tuple[int, EvalRow]
 
 
@@ -75,7 +78,7 @@ def _batches(rows: Iterable[EvalRow], max_tokens: int) -> Iterator[list[_Numbere
 
 
 @torch.no_grad()
-def _score_batch(model: Any, rows: Sequence[EvalRow]) -> list[tuple[float, int, float]]:
+def _score_batch(model: Model, rows: Sequence[EvalRow]) -> list[tuple[float, int, float]]:
     """A causal model needs no mask for padding on the right."""
     tokens_BT = pad_sequence([torch.tensor(row.tokens) for row in rows], batch_first=True)
     check_tokens(model, tokens_BT)

@@ -111,15 +111,15 @@ def test_a_damaged_json_array_is_an_error(tmp_path: Path) -> None:
         read_dicts(tmp_path / "a.json")
 
 
-def test_cache_files_in_a_saved_data_set_are_ignored(tmp_path: Path) -> None:
+def test_cache_files_in_a_saved_dataset_are_ignored(tmp_path: Path) -> None:
     Dataset.from_dict({"text": ["one", "two"]}).save_to_disk(tmp_path)
-    data_set = Dataset.load_from_disk(str(tmp_path))
-    data_set.map(lambda row: {"length": len(row["text"])}).shuffle(seed=1)
+    dataset = Dataset.load_from_disk(str(tmp_path))
+    dataset.map(lambda row: {"length": len(row["text"])}).shuffle(seed=1)
     assert list(tmp_path.glob("cache-*")), "`map` and `shuffle` leave files beside the data"
     assert sorted(read_column("text", tmp_path)) == ["one", "two"]
 
 
-def test_a_data_set_that_is_saved_again_gives_its_new_rows(tmp_path: Path) -> None:
+def test_a_dataset_that_is_saved_again_gives_its_new_rows(tmp_path: Path) -> None:
     folder = tmp_path / "saved"
     for text in ("old", "new"):
         shutil.rmtree(folder, ignore_errors=True)
@@ -232,7 +232,7 @@ def test_only_splits_are_left_out_and_named(trained: str, unread: str, tmp_path:
         assert len(read_dicts(tmp_path, tmp_path / name)) == len(origins) + 1
 
 
-def test_a_data_set_card_declares_the_splits(tmp_path: Path) -> None:
+def test_a_dataset_card_declares_the_splits(tmp_path: Path) -> None:
     files = [{"split": "train", "path": "a.jsonl"}, {"split": "test", "path": "b.jsonl"}]
     configs = [{"config_name": "default", "data_files": files}]
     (tmp_path / "README.md").write_text(f"---\nconfigs: {json.dumps(configs)}\n---\n")
@@ -484,5 +484,5 @@ def test_a_missing_location_is_refused(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     with pytest.raises(DataError, match="no such file or folder"):
         read_dicts(tmp_path / "nothing")
-    with pytest.raises(DataError, match="no such file or folder, and no data set"):
+    with pytest.raises(DataError, match="no such file or folder, and no dataset"):
         read_dicts("somebody/nothing")

@@ -1,4 +1,4 @@
-"""In every short history of a run with a public data set, each row is read once in each pass.
+"""In every short history of a run with a public dataset, each row is read once in each pass.
 
 The search drives the real coordinator and the real cursors. Peers read, report, lose grants, lie
 about shards that are not theirs, and die. Time passes, and the service restarts. After each history
@@ -291,7 +291,7 @@ def test_peers_that_come_and_go_leave_few_shards_behind() -> None:
     assert len(coordinator.state.shards.unfinished) == 8
 
 
-def test_only_trainers_of_a_running_run_with_a_data_set_get_shards() -> None:
+def test_only_trainers_of_a_running_run_with_a_dataset_get_shards() -> None:
     coordinator, _ = started(manifest(), ANNA)
     assert coordinator.handle(ANNA, ShardReport(), 0.0) == []
     coordinator, _ = started(with_dataset(10), ANNA)

@@ -185,9 +185,7 @@ def test_public_rows_are_prepared_like_own_rows(server: FileServer, tmp_path: Pa
     assert max(map(len, public.sample["input_ids"])) == 128
 
 
-def test_a_peer_streams_its_own_hub_data_set_past_the_cache(
-    hub: FileServer, tmp_path: Path
-) -> None:
+def test_a_peer_streams_its_own_hub_dataset_past_the_cache(hub: FileServer, tmp_path: Path) -> None:
     rows = read_rows(["HuggingFaceFW/fineweb-edu"], RowReport(), ColumnMap(text="text"))
     assert [row.values["text"] for row in rows] == TEXTS[:10]
     assert {path.suffix for path in (tmp_path / "cache").rglob("*")}.isdisjoint(
@@ -195,7 +193,7 @@ def test_a_peer_streams_its_own_hub_data_set_past_the_cache(
     )
 
 
-def test_the_recipe_makes_a_run_on_a_pinned_hub_data_set(
+def test_the_recipe_makes_a_run_on_a_pinned_hub_dataset(
     hub: FileServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The recipe's own command, with a stand-in for the Hub, a tiny tokenizer and one layer."""

@@ -1,15 +1,7 @@
 """The codecs that compress deltas and updates.
 
 A codec encodes one section of a packet. It is stateless: the caller carries what a codec loses into
-its next packet (error feedback). Every codec has:
-
-- `name`, which the manifest uses.
-- `code`, a number below 65536 that packets use. A code is never reused.
-- `max_size(spans)`: the bytes of a section. Only a sparse codec may write fewer.
-- `encode(values_N, spans)`: encodes the finite fp32 values that lie in the spans of a fragment.
-- `decode(data, spans)`: returns finite values, with the same bits on every machine, or raises
-  `RejectedPayload`. The caller has checked the length of `data`. A dense codec returns the values
-  of all spans in a row. A sparse codec returns `SparseValues`.
+its next packet (error feedback).
 
 .github/CONTRIBUTING.md lists the steps that add a codec.
 
@@ -18,10 +10,12 @@ Shapes: N elements of a fragment, n of a section.
 
 from __future__ import annotations
 
+from typing import Protocol
+
 from torch import Tensor
 
-from decentra.deltas.compression.codec.block import BlockCodec
-from decentra.deltas.compression.codec.topk import TopK
+from decentra.deltas.compression.codec.block import BlockCodec, QuantizedValues
+from decentra.deltas.compression.codec.topk import SparseValues, TopK
 from decentra.deltas.fragments.vectors import (
     FLOAT_BYTES,
     Spans,
@@ -35,11 +29,46 @@ from decentra.errors import RejectedPayload
 from decentra.ids import Buffer
 
 
+class Codec(Protocol):
+    """Encodes and decodes the values that lie in some spans of a fragment."""
+
+    @property
+    def name(self) -> str:
+        """Its name in the manifest."""
+
+    @property
+    def code(self) -> int:
+        """Its number in packets, below 65536. A code is never reused."""
+
+    @property
+    def is_sparse(self) -> bool:
+        """It keeps only some values, and a section may be shorter than `max_size`."""
+
+    @property
+    def is_coarse(self) -> bool:
+        """It loses so much that a delta is complete only with the packets that follow it."""
+
+    def max_size(self, spans: Spans) -> int:
+        """Returns the bytes of a section."""
+
+    def encode(self, values_N: Tensor, spans: Spans) -> Buffer:
+        """Returns the section for finite fp32 values."""
+
+    def decode(self, data: Buffer, spans: Spans) -> Tensor | QuantizedValues | SparseValues:
+        """Returns finite values, with the same bits on every machine; if dense, all spans in a row.
+
+        Raises:
+            RejectedPayload: `data` is malformed. The caller has checked only its length.
+        """
+
+
 class Fp32:
     """The lossless codec: little-endian fp32."""
 
     name = "fp32"
     code = 1
+    is_sparse = False
+    is_coarse = False
 
     def max_size(self, spans: Spans) -> int:
         """Returns the bytes of a section."""
@@ -57,13 +86,11 @@ class Fp32:
         return values_n
 
 
-Codec = Fp32 | BlockCodec | TopK
-
 _ALL_CODECS: tuple[Codec, ...] = (
     Fp32(),
     BlockCodec("int8", code=3, bits=8, levels=127),
     BlockCodec("int4", code=4, bits=4, levels=7),
-    BlockCodec("int2", code=22, bits=2, levels=3),
+    BlockCodec("int2", code=22, bits=2, levels=3, is_coarse=True),
     TopK(kept_per_chunk=16, code=16),
     TopK(kept_per_chunk=32, code=17),
     TopK(kept_per_chunk=64, code=18),
@@ -74,9 +101,8 @@ _ALL_CODECS: tuple[Codec, ...] = (
 _CODECS_BY_CODE = {codec.code: codec for codec in _ALL_CODECS}
 
 CODECS = {codec.name: codec for codec in _ALL_CODECS}
-SPARSE_CODECS = frozenset(codec.name for codec in _ALL_CODECS if isinstance(codec, TopK))
-# These lose so much that a delta is complete only with the packets that follow it.
-COARSE_CODECS = SPARSE_CODECS | {"int2"}
+SPARSE_CODECS = frozenset(codec.name for codec in _ALL_CODECS if codec.is_sparse)
+COARSE_CODECS = frozenset(codec.name for codec in _ALL_CODECS if codec.is_coarse)
 
 
 def codec_by_code(code: int) -> Codec:

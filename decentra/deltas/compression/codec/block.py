@@ -60,12 +60,16 @@ class BlockCodec:
         levels: The level of a block's largest value. With 2 bits it is 3, although the highest
             level is 1.5: that halves the largest value, but minimises the squared error of
             normally distributed values.
+        is_coarse: See `Codec`.
     """
 
     name: str
     code: int
     bits: int
     levels: int
+    is_coarse: bool = False
+
+    is_sparse = False
 
     @property
     def max_scale(self) -> float:

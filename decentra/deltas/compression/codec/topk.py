@@ -87,6 +87,9 @@ class TopK:
     kept_per_chunk: int
     code: int
 
+    is_sparse = True
+    is_coarse = True
+
     @property
     def name(self) -> str:
         """Its name in the manifest."""

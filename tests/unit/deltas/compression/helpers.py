@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from decentra.deltas.compression.codec import CODECS
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import Fragment, build_layout
@@ -12,8 +13,8 @@ from decentra.deltas.fragments.vectors import as_bytes
 
 torch.set_num_threads(1)
 
-DENSE_NAMES = ("fp32", "int8", "int4", "int2")
-SPARSE_NAMES = ("topk16", "topk32", "topk64", "topk128", "topk256", "topk512")
+DENSE_NAMES = tuple(name for name, codec in CODECS.items() if not codec.is_sparse)
+SPARSE_NAMES = tuple(name for name, codec in CODECS.items() if codec.is_sparse)
 CODEC_NAMES = DENSE_NAMES + SPARSE_NAMES
 
 

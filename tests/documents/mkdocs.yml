@@ -1,0 +1,54 @@
+# The guides and the API reference. `make check` builds them into build/site.
+site_name: decentra
+docs_dir: ../../docs
+site_dir: ../../build/site
+hooks: [site_hooks.py]
+use_directory_urls: false
+strict: true
+theme: readthedocs
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [../..]
+          options:
+            docstring_style: google
+            docstring_options:
+              warn_missing_types: false
+            members_order: source
+            show_root_heading: true
+            show_source: false
+            show_submodules: true
+            filters: ["!^_"]
+
+nav:
+  - Overview: index.md
+  - Guides:
+      - getting-started.md
+      - organising.md
+      - simulating.md
+      - experts.md
+      - own-loops.md
+      - networks.md
+      - privacy.md
+  - Reference:
+      - Commands and settings: reference.md
+      - benchmarks.md
+      - Examples: repository/peers/README.md
+      - repository/CHANGELOG.md
+  - Python API:
+      - api/index.md
+      - api/recipes.md
+      - api/tools.md
+      - api/models.md
+      - api/config.md
+  - Internals:
+      - repository/decentra/ARCHITECTURE.md
+      - repository/proto/README.md
+      - api/protocol.md
+      - api/numerics.md
+      - api/peer.md
+      - api/network.md
+      - api/runs.md
