@@ -20,9 +20,9 @@ from decentra.errors import RejectedPayload
 from decentra.gossip.ports import PeerStream
 from decentra.ids import Buffer
 from decentra.protocol import serialization, timing
-from decentra.protocol.requests import CHUNK_BYTES
 
 LENGTH_BYTES = 4
+WRITE_BYTES = 128 << 10  # between two checks of the deadline
 MAX_MESSAGE_BYTES = 256 << 10
 
 
@@ -34,8 +34,8 @@ async def send_message(stream: PeerStream, message: Any, body: Buffer = b"") -> 
 
 async def send_bytes(stream: PeerStream, data: Buffer) -> None:
     """Sends bytes that a message has announced."""
-    for start in range(0, len(data), 2 * CHUNK_BYTES):
-        stream.writer.write(data[start : start + 2 * CHUNK_BYTES])
+    for start in range(0, len(data), WRITE_BYTES):
+        stream.writer.write(data[start : start + WRITE_BYTES])
         async with asyncio.timeout(timing.IDLE_S):
             await stream.writer.drain()
 

@@ -14,7 +14,8 @@ from decentra.ids import Buffer, Digest, FragmentId, PeerId
 from decentra.protocol.bounds import Count, Fraction, Many, PerExpert, PerFragment
 from decentra.protocol.messages import DeltaId, LogPosition, PeerView, SwarmView, UpdateReport
 
-CHUNK_BYTES = 64 << 10
+# Each chunk wakes several event loops. At `timing.MIN_BYTES_PER_S` one takes half of `IDLE_S`.
+CHUNK_BYTES = 256 << 10
 NO_FRAGMENT = FragmentId("")
 
 

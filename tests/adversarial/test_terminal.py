@@ -18,7 +18,7 @@ from decentra.cli.models.expert_colours import colour_by_expert
 from decentra.cli.output import print_table
 from decentra.ids import PeerId
 from decentra.models.hf.pretrained import load_model
-from decentra.monitoring.history import to_csv
+from decentra.monitoring.metrics import to_csv
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.runtime.logs import TrainerLogRenderer, redacted
 from tests.e2e.in_process import decentra

@@ -211,7 +211,8 @@ class QuantizedValues:
         end_block = first_block + _num_blocks(num_skipped + length)
         wanted = slice(num_skipped, num_skipped + length)
 
-        levels_n[:] = self._floored_levels(first_block, end_block)[wanted]
+        floored_n = self._floored_levels(first_block, end_block)[wanted]
+        from_numpy(levels_n).copy_(from_numpy(floored_n))  # numpy converts half as fast
         if self.bits == 2:
             levels_n += 0.5
         scales_M = self.scales_M[first_block:end_block]
