@@ -58,7 +58,7 @@ lock: .venv-tools/.ready ## pin all dependencies; ARGS=--upgrade takes newer one
 	.venv-tools/bin/uv pip compile pyproject.toml --quiet --extra dev --universal \
 		--python-version 3.11 --no-annotate --custom-compile-command 'make lock' -o $(LOCK) $(ARGS)
 
-# ---- environments: made once; installed again when their list of packages changes
+# ---- environments: made once; .venv is installed again when its list of packages changes
 
 .venv/.run: pyproject.toml | .venv/bin/python
 	$(BIN)/$(INSTALL) -e .

@@ -87,6 +87,7 @@ def read_status(invite: str) -> dict[str, Any]:
     options = [
         ("grpc.ssl_target_name_override", "averaging.decentra"),
         ("grpc.enable_http_proxy", 0),
+        ("grpc.max_receive_message_length", 16 << 20),
     ]
     with grpc.secure_channel(services[0], credentials, options) as channel:
         describe = channel.unary_unary(f"{SERVICE}/Describe", None, PB["DescribeReply"].FromString)

@@ -23,7 +23,7 @@ def history(
     """Plot each peer's losses, and count rounds and tokens in the verified log."""
     configure_logging()
     from decentra.monitoring.history_report import describe_history, summarise_history
-    from decentra.runs.reading.reader import fetch_history
+    from decentra.runs.reading.sources import fetch_history
     from decentra.runtime.event_loop import run_once
 
     invite = parse_invite_argument(invite_source)

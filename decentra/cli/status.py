@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterator
-from contextlib import aclosing, contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -61,23 +61,12 @@ def status(
         Console(markup=False).print(render_status(snapshot, with_modules=details))
 
 
-async def _follow(invite: Invite, run_dir: Path | None) -> AsyncGenerator[RunReport]:
-    """Yields the newest status whenever it is asked. Raises Unreachable if nobody answers."""
-    from decentra.monitoring.status import build_status
-    from decentra.runs.reading.sources import open_source
-
-    while True:
-        async with open_source(invite, needs_weights=False) as reader:
-            run = await reader.live_status()
-            yield build_status(run, run_dir=run_dir)
-            with suppress(Unreachable):
-                while run.view_of is None:  # otherwise the host may be back
-                    yield build_status(await reader.live_status(), run_dir=run_dir)
-
-
 async def _fetch_snapshot(invite: Invite, run_dir: Path | None) -> RunReport:
-    async with aclosing(_follow(invite, run_dir)) as reports:
-        return await anext(reports)
+    from decentra.monitoring.status import build_status
+    from decentra.runs.reading.sources import HostOrPeers
+
+    async with HostOrPeers(invite) as source:
+        return build_status(await source.live_status(), run_dir=run_dir)
 
 
 async def _watch(
@@ -93,25 +82,23 @@ async def _watch(
 
     from rich.text import Text
 
+    from decentra.monitoring.status import build_status
     from decentra.monitoring.terminal import render_status
+    from decentra.runs.reading.sources import HostOrPeers
 
-    async def is_stopped_in_pause() -> bool:
-        with suppress(TimeoutError):
-            await asyncio.wait_for(stop.event.wait(), interval_s)
-        return stop.event.is_set()
-
-    with _open_display() as display:
-        while True:
-            try:
-                async with aclosing(_follow(invite, run_dir)) as reports:
-                    async for report in reports:
-                        display(render_status(report, with_modules=with_modules))
-                        if report["is_over"] or await is_stopped_in_pause():
-                            return
-            except Unreachable as error:
-                display(Text(f"{error}; trying again", "yellow"))
-            if await is_stopped_in_pause():
-                return
+    async with HostOrPeers(invite) as source:
+        with _open_display() as display:
+            while not stop.event.is_set():
+                try:
+                    snapshot = build_status(await source.live_status(), run_dir=run_dir)
+                except Unreachable as error:
+                    display(Text(f"{error}; trying again", "yellow"))
+                else:
+                    display(render_status(snapshot, with_modules=with_modules))
+                    if snapshot["is_over"]:
+                        return
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(stop.event.wait(), interval_s)
 
 
 @contextmanager

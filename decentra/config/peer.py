@@ -64,7 +64,7 @@ class SidecarOptions(_LinkConfig):
         ValueError: A setting is unknown or invalid.
     """
 
-    wait_s: float | None = Field(None, ge=0)
+    wait_s: float | None = Field(None, ge=0, allow_inf_nan=True)
     verbose: bool = False
     log_json: bool = False
 

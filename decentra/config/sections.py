@@ -54,7 +54,7 @@ class FrozenConfig(BaseModel):
 
 
 class ModelSize(FrozenConfig):
-    """The counts from which `doctor.forecast` computes a run's memory, disk and traffic."""
+    """The counts from which `devices.forecast` computes a run's memory, disk and traffic."""
 
     dense_parameters: Count = Field(0, ge=0, description="parameters outside the experts")
     quantizable_parameters: Count = Field(0, ge=0, description="dense parameters in linear layers")

@@ -47,7 +47,7 @@ MIN_PEER_FRACTION = 0.6  # a device with less of the best one's free memory woul
 
 @dataclass(frozen=True)
 class Machine:
-    """The facts of a machine, as `doctor.survey.read_machine` returns them.
+    """The facts of a machine, as `devices.survey.read_machine` returns them.
 
     Attributes:
         free_bytes: The main memory that this peer may use.

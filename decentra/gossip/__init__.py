@@ -26,7 +26,8 @@ def _register_hivemind_lazily() -> None:
     package = importlib.util.module_from_spec(spec)
 
     def complete(name: str) -> Any:
-        if name.startswith("_") and name != "__version__":  # tools probe all modules for such names
+        # Tools probe all modules for other names with an underscore.
+        if name.startswith("_") and name not in ("__version__", "__all__"):
             raise AttributeError(name)
         if importlib.util.find_spec(f"hivemind.{name}") is not None:
             return importlib.import_module(f"hivemind.{name}")

@@ -76,14 +76,14 @@ class Organiser:
             ConfigError: The log has no later round, or no delta of this peer.
         """
         from decentra.monitoring import history
-        from decentra.runs.reading import reader
+        from decentra.runs.reading.sources import fetch_history
 
         invite = self._run.invite()
-        before = await reader.fetch_history(invite)
+        before = await fetch_history(invite)
         target = history.rollback_target(before.entries, to_round, before_peer)
         outlook = await self._send("rollback", str(target))
 
-        after = await reader.fetch_history(invite)
+        after = await fetch_history(invite)
         rollbacks = history.rollback_records(after.entries)
         if rollbacks and rollbacks[-1].entry > before.entries[-1].number:
             return f"{rollbacks[-1]}; {outlook}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import io
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 
 from decentra.ids import PeerId, short
@@ -13,16 +13,24 @@ from decentra.protocol.bounds import MAX_METRICS
 from decentra.protocol.evaluation import EVALUATED_METRICS, PeerEvaluation
 
 MAX_SHOWN_METRICS = 2 * MAX_METRICS  # each peer may log other names
+RECORD_COLUMNS = ("time", "peer", "name", "round", "held_out_round")
 
 Curve = Sequence[tuple[float, float]]  # points of (round, value)
 RunCurves = Mapping[str, Mapping[str, Curve]]  # by metric, and then by the peer's label
 
 
-def metric_names(reports: Iterable[Mapping[str, float]]) -> list[str]:
-    """Returns the names that views show, in the reports' order; of too many, the most common."""
-    counts = Counter(name for metrics in reports for name in metrics)
-    shown = dict(counts.most_common(MAX_SHOWN_METRICS))
+def metric_names(names_by_peer: Iterable[Collection[str]]) -> list[str]:
+    """Returns the names that views show. Of too many, the losses stay, and what most peers have."""
+    counts = Counter(name for names in names_by_peer for name in names)
+    shown = {"loss", *EVALUATED_METRICS, *dict(counts.most_common(MAX_SHOWN_METRICS))}
     return [name for name in counts if name in shown]
+
+
+def _recorded_names(evaluations: Iterable[PeerEvaluation]) -> list[str]:
+    by_peer: dict[PeerId, dict[str, float]] = {}
+    for evaluation in evaluations:
+        by_peer.setdefault(evaluation.peer, {}).update(evaluation.metrics)
+    return metric_names(sorted(by_peer.values(), key=len))  # the peer with most names loses ties
 
 
 def format_metric(value: float | None) -> str:
@@ -44,7 +52,7 @@ def peer_labels(records: Iterable[PeerEvaluation]) -> dict[PeerId, str]:
 
 def run_curves(evaluations: Sequence[PeerEvaluation]) -> RunCurves:
     """Returns the curves that the page and `decentra history` draw."""
-    names = metric_names(evaluation.metrics for evaluation in evaluations)
+    names = _recorded_names(evaluations)
     curves: dict[str, dict[str, list[tuple[float, float]]]] = {name: {} for name in names}
     for peer, label in peer_labels(evaluations).items():
         own = [evaluation for evaluation in evaluations if evaluation.peer == peer]
@@ -72,11 +80,11 @@ def _points(own: Sequence[PeerEvaluation]) -> Iterator[tuple[str, int, float]]:
 
 def to_csv(evaluations: Sequence[PeerEvaluation]) -> str:
     """Returns CSV with one row for each record, sorted by time, and a column for each metric."""
-    names = metric_names(evaluation.metrics for evaluation in evaluations)
+    names = _recorded_names(evaluations)
     output = io.StringIO()
     writer = csv.writer(output)
-    header = ["time", "peer", "name", "round", "held_out_round", *names]
-    writer.writerow(map(_escape_formula, header))
+    titles = [f"logged {name}" if name in RECORD_COLUMNS else name for name in names]
+    writer.writerow([*RECORD_COLUMNS, *map(_escape_formula, titles)])
     for item in sorted(evaluations, key=lambda item: (item.time_s, item.peer)):
         time = f"{datetime.fromtimestamp(item.time_s, UTC):%Y-%m-%dT%H:%M:%SZ}"
         sender = map(_escape_formula, (item.peer, item.name))

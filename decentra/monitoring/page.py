@@ -258,11 +258,11 @@ class _ServerWithoutSignals(uvicorn.Server):
         yield
 
 
-class _StatusCache:
-    """Builds one status for all browsers, and does so less often if it is slow."""
+class _JsonCache:
+    """Builds one answer for all browsers, and does so less often if it is slow."""
 
-    def __init__(self, get_status: GetStatus) -> None:
-        self._get_status = get_status
+    def __init__(self, build: Callable[[], Awaitable[object]]) -> None:
+        self._build = build
         self._lock = asyncio.Lock()
         self._json = ""
         self._expires_s = 0.0
@@ -271,7 +271,7 @@ class _StatusCache:
         async with self._lock:
             start_s = time.monotonic()
             if start_s > self._expires_s:
-                self._json = json.dumps(public_status(await self._get_status()))
+                self._json = json.dumps(await self._build())
                 end_s = time.monotonic()
                 pause_s = (end_s - start_s) / MAX_TIME_FRACTION
                 self._expires_s = max(start_s + REFRESH_INTERVAL_S / 2, end_s + pause_s)
@@ -297,7 +297,8 @@ class _PageEndpoints:
         self._secret = secret
         self._organiser_secret = organiser_secret
         self._listener = listener
-        self._cache = _StatusCache(get_status)
+        self._status_cache = _JsonCache(self._build_status)
+        self._curves_cache = _JsonCache(self._build_curves)
         self._closed = asyncio.Event()
         self._num_streams = 0
 
@@ -340,10 +341,14 @@ class _PageEndpoints:
             return Response("not found", 404)
         return Response(path.read_bytes(), media_type=_MEDIA_TYPES.get(path.suffix, "text/plain"))
 
+    async def _build_status(self) -> object:
+        return public_status(await self._get_status())
+
+    async def _build_curves(self) -> object:
+        return {name: _longest_curves(curves) for name, curves in self._get_curves().items()}
+
     async def _curves(self, _request: Request) -> Response:
-        charts = self._get_curves()
-        body = {chart: _longest_curves(curves) for chart, curves in charts.items()}
-        return Response(json.dumps(body), media_type="application/json")
+        return Response(await self._curves_cache.get_json(), media_type="application/json")
 
     async def _invite(self, request: Request) -> Response:
         """Returns the invite as text and as a QR code. Both are empty except for the organiser."""
@@ -373,7 +378,7 @@ class _PageEndpoints:
         self._num_streams += 1
         try:
             while not self._closed.is_set():
-                yield f"data: {await self._cache.get_json()}\n\n"
+                yield f"data: {await self._status_cache.get_json()}\n\n"
                 with suppress(TimeoutError):
                     async with asyncio.timeout(REFRESH_INTERVAL_S):
                         await self._closed.wait()

@@ -75,7 +75,7 @@ def format_metrics(status: RunReport) -> str:
     samples = {}
     for labels, peer in peers.items():
         for name, value in peer["metrics"].items():
-            samples[f'{labels},metric="{name}"'] = {"value": value}
+            samples[f'{labels},metric="{_escape(name)}"'] = {"value": value}
     lines += _format_metric(TRAINER_METRIC, samples)
     return "\n".join(lines) + "\n"
 

@@ -127,7 +127,7 @@ def _metric_tables(peers: Sequence[PeerReport]) -> Iterator[Table]:
 def _metric_table(peers: Sequence[PeerReport], names: Sequence[str]) -> Table:
     table = Table("peer", box=None, pad_edge=False, header_style="dim")
     for name in names:
-        table.add_column(name, justify="right", no_wrap=True)
+        table.add_column(Text(name), justify="right", no_wrap=True)
     for peer in peers:
         cells = [format_metric(peer["metrics"].get(name)) for name in names]
         if any(cells):

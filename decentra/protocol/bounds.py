@@ -48,13 +48,12 @@ Seconds = Annotated[float, Field(ge=0, le=MAX_TIME_S)]  # a duration, or Unix ti
 
 Label = Annotated[str, Field(max_length=MAX_NAME_CHARS)]  # a name, or an id that programs compare
 Address = Annotated[str, Field(max_length=MAX_ADDRESS_CHARS, pattern="^[!-~]*$")]
-MetricName = Annotated[str, Field(max_length=MAX_NAME_CHARS, pattern="^[A-Za-z0-9_./-]*$")]
 ShortText = Annotated[str, _cut_to(100), _schema_with_length(100)]
 Text = Annotated[str, _cut_to(1000), _schema_with_length(1000)]
 Signed = Annotated[bytes, Field(max_length=8 << 10)]  # credentials or a token
 
 Addresses = Annotated[tuple[Address, ...], Field(max_length=MAX_ADDRESSES)]
-NamedValues = Annotated[tuple[tuple[MetricName, Loss], ...], Field(max_length=MAX_METRICS)]
+NamedValues = Annotated[tuple[tuple[Label, Loss], ...], Field(max_length=MAX_METRICS)]
 PerExpert = Annotated[tuple[T, ...], Field(max_length=MAX_EXPERTS)]
 PerFragment = Annotated[tuple[T, ...], Field(max_length=MAX_FRAGMENTS)]
 # For lists that grow with the peers or the age of a run. A message's size is the tighter bound.

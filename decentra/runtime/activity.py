@@ -139,6 +139,6 @@ def _print_steps(has_ended: threading.Event) -> None:
             logged[current.name] += 1
         current.is_announced = True
         _printed_at = now
-        # `sys.stderr` has a lock, and `hf.limits` forks while this thread runs.
+        # `sys.stderr` has a lock, and `hub.limits` forks while this thread runs.
         with suppress(OSError):  # a closed terminal must not end the command
             os.write(2, f"{current.describe(now)}\n".encode())

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 NUM_SEEDS = 1 << 64  # that torch accepts
 # A run counts these itself. The learning rate comes from the optimizer, after every step.
 _BOOKKEEPING = re.compile(
-    r"epoch|learning_rate|total_flos|train_loss|.*(num_tokens|_runtime|_per_second|_time)"
+    r"epoch|learning_rate|total_flos|train_loss|(eval_|train_)?(num_tokens|runtime)"
+    r"|.*_(samples|steps)_per_second|eval_model_preparation_time"
 )
 
 

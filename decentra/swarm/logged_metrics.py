@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import re
 import warnings
 from collections.abc import Mapping
 from typing import SupportsFloat
 
 from decentra.protocol.bounds import MAX_METRICS, MAX_NAME_CHARS, NamedValues, loss_or_none
 
-_NOT_IN_NAMES = re.compile(r"[^A-Za-z0-9_./-]")
-
 
 def with_metrics(logged: NamedValues, metrics: Mapping[str, SupportsFloat]) -> NamedValues:
     """Returns the newest value of each metric. See `Swarm.log`."""
     newest = dict(logged)
     for given_name, given_value in metrics.items():
-        name = _NOT_IN_NAMES.sub("_", given_name)[:MAX_NAME_CHARS]
+        name = "".join(filter(str.isprintable, given_name))[:MAX_NAME_CHARS]
         value = loss_or_none(float(given_value))
         if value is None:
             newest.pop(name, None)

@@ -144,6 +144,8 @@ class Swarm:
         if expected_batch_size is not None:
             _refuse_running_statistics(self._model)
         self._counter = StepCounter(expected_batch_size)
+        if not isinstance(sidecar, SidecarOptions | None):
+            raise ConfigError(f"sidecar: expected decentra.SidecarOptions(...), got {sidecar!r}")
         launch = partial(
             launch_sidecar, str(invite), name, num_experts, sidecar or SidecarOptions()
         )
@@ -192,6 +194,9 @@ class Swarm:
 
         if any(map(is_sharded, model.parameters())):
             raise ConfigError("the model is sharded: create the run before you call fully_shard")
+        if not isinstance(settings or {}, Mapping):
+            example = {"codec": {"name": "int4"}}
+            raise ConfigError(f"settings: expected tables such as {example}, got {settings!r}")
         stop = {} if peers is None else {"peers": peers}
         if rounds is not None:
             stop |= {"epochs": 1, "rounds": rounds}
@@ -308,7 +313,7 @@ class Swarm:
 
         Args:
             metrics: Numbers or scalar tensors, such as `{"loss": 1.2, "reward": 0.4}`. A peer has
-                up to 32 names, of 64 letters, digits and `_./-`; other characters become `_`.
+                up to 32 names, which are cut to 64 characters.
                 A metric is unknown while its value is NaN or beyond 1e12.
         """
         others = dict(metrics)

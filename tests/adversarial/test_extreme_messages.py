@@ -48,7 +48,7 @@ from decentra.protocol.messages import (
     UpdateReport,
 )
 from decentra.protocol.validation import MAX_DELTA_TOKENS, MAX_UPDATE_BYTES
-from decentra.runs.reading import reader
+from decentra.runs.reading.sources import fetch_history
 from decentra.runtime.transport.protobuf import dump
 from decentra.storage.files import Folder
 from tests.adversarial.extremes import (
@@ -296,7 +296,7 @@ async def check_readers(host: Hosted) -> None:
     status = build_status(await observer.client.status(host.state.manifest))
     check_status(status)
 
-    history = await reader.fetch_history(invite)
+    history = await fetch_history(invite)
     describe_history(history, summarise_history(history, host.run.root / "losses.csv"))
 
     status = await observer.client.status(history.manifest, with_counters=False)

@@ -178,7 +178,7 @@ def join(
         "ranks": ranks,
         "strategy": strategy,
         "max_restarts": max_restarts,
-        "listen": listen,
+        "listen": () if outbound_only else listen,
         "announce": announce,
         "through_host": through_host or None,
         "max_steps": max_steps,
@@ -194,7 +194,6 @@ def join(
         retry_for_s=retry_for_s,
         verbose=verbose,
         log_json=log_json,
-        outbound_only=outbound_only,
     )
     if attach is not None:
         run_attached_sidecar(invite, options, parse_integers(attach, "--attach"))

@@ -55,15 +55,12 @@ class PeerOptions:
     retry_for_s: float
     verbose: bool
     log_json: bool
-    outbound_only: bool = False
 
     def for_sidecar(self) -> SidecarOptions:
         """Returns the options with which a `Swarm` starts the same sidecar again."""
         from decentra.config.peer import SidecarOptions
 
         common = self.config.model_dump(include=set(SidecarOptions.model_fields))
-        if self.outbound_only:
-            common["listen"] = ()
         return SidecarOptions(
             **common, wait_s=self.retry_for_s, verbose=self.verbose, log_json=self.log_json
         )
@@ -130,17 +127,13 @@ def run_peer_process(
     from decentra.peer.app import run_peer
     from decentra.runtime.event_loop import run_main
 
-    config = options.config
-    if options.outbound_only:
-        config = config.model_copy(update={"listen": ()})
-
     async def main(stop: StopRequest) -> dict[str, Any]:
         if is_forked:
             from decentra.runs.reading.fetch import fetch_for_trainer
 
             await fetch_for_trainer(invite, descriptors[0], options.retry_for_s)
         return await run_peer(
-            invite, config, stop, descriptors, options.retry_for_s, saves_model=is_forked
+            invite, options.config, stop, descriptors, options.retry_for_s, saves_model=is_forked
         )
 
     return run_main(main, is_sidecar=bool(descriptors))

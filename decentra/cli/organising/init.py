@@ -64,7 +64,7 @@ def init(
             min=1,
             help="how many peers you expect. The run waits for them at its start "
             "(with epochs: the invited names, or 2), and "
-            "a mixture's experts are split between them (default: 4); "
+            "an MoE's experts are split between them (default: 4); "
             "from scratch, this chooses the batch size",
         ),
     ] = None,
@@ -88,7 +88,7 @@ def init(
         str | None,
         typer.Option(
             help="the layers that get adapters, such as q_proj,v_proj; "
-            "default: all linear layers, or the experts of a mixture"
+            "default: all linear layers, or the experts of an MoE"
         ),
     ] = None,
     placement: Annotated[

@@ -1,6 +1,6 @@
 """Every use of a private attribute of transformers, with its reason.
 
-tests/unit/models/test_transformers_internals.py checks that the installed version has them all,
+tests/unit/models/hf/test_transformers_internals.py checks that the installed version has them all,
 and ruff that no other module of `models` uses one. Beside them, `hub.config_keys` searches the
 source of transformers for the keys that it reads.
 """

@@ -50,6 +50,10 @@ class PeerReader(RunReader):
     downloader: Downloader
     newest: _Newest
 
+    async def refresh(self) -> None:
+        """Asks the peers again what they have."""
+        self.newest.result = await self.survey.ask()
+
     async def status(self) -> RunStatus:
         return self.newest.result.status
 
@@ -61,7 +65,7 @@ class PeerReader(RunReader):
             try:
                 return await request()
             except (Unreachable, Refused) as error:
-                self.newest.result = await self.survey.ask()
+                await self.refresh()
                 raise Unreachable(str(error)) from None
 
         return await retry(attempt, RETRY_S, self.events)

@@ -269,9 +269,3 @@ async def open_reader(
             await client.join(Role.OBSERVER, os.urandom(8).hex(), "pull")
         remember = partial(remember_as_observer, invite, manifest, client, key)
         yield HostReader(manifest, events, trust, client, host_downloader(client), remember, local)
-
-
-async def fetch_history(invite: Invite) -> History:
-    """Downloads and verifies a run's history. Raises as `open_reader` and `RunReader` do."""
-    async with open_reader(invite, needs_weights=False) as reader:
-        return await reader.history()

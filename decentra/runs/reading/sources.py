@@ -2,22 +2,103 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from decentra.errors import DecentraError, Unreachable
 from decentra.protocol.auth.invite import Invite
+from decentra.protocol.bounds import MAX_COUNT
+from decentra.protocol.coordination.views import RunStatus
+from decentra.protocol.run_state import RunState
 from decentra.runs import peer_state
-from decentra.runs.reading.admissions import find_admissions
+from decentra.runs.reading.admissions import LocalAdmission, find_admissions
 from decentra.runs.reading.folder_reader import open_peer_folder, open_run_folder
-from decentra.runs.reading.reader import RunReader, open_reader
+from decentra.runs.reading.reader import History, HostReader, RunReader, open_reader
 from decentra.runs.run_dir import LOG_FILE, RunDir
+
+if TYPE_CHECKING:  # hivemind loads slowly, and is not installed on every platform
+    from decentra.runs.reading.peer_reader import PeerReader
+
+
+class HostOrPeers(AsyncExitStack):
+    """Finds a reader for an invite, and keeps its connections until the context ends.
+
+    Its methods raise `Unreachable` if the host does not answer, and no peer answers this user.
+
+    Args:
+        invite: Leads to the run.
+        needs_weights: See `open_reader`.
+    """
+
+    def __init__(self, invite: Invite, *, needs_weights: bool = False) -> None:
+        super().__init__()
+        self._invite = invite
+        self._needs_weights = needs_weights
+        self._host: HostReader | None = None
+        self._peers: PeerReader | None = None
+        self._known: RunState | None = None  # the newest log of the peers
+
+    async def live_status(self) -> RunStatus:
+        """Returns the run as it is now, from whoever answers."""
+        reader = await self.reader()
+        return await reader.live_status()
+
+    async def reader(self) -> RunReader:
+        """Returns the host, also if only the peers know where it has moved, and else the peers."""
+        try:
+            return await self._reach_host()
+        except Unreachable as host_error:
+            admissions = find_admissions(self._invite)
+            if not admissions:
+                raise
+            try:
+                peers = await self._reach_peers(admissions)
+            except (Unreachable, ImportError) as error:
+                raise Unreachable(f"{host_error}; {error}") from None
+
+        tried = {*self._invite.services, *(self._known.addresses if self._known else ())}
+        self._known = (await peers.status()).state
+        if not tried.issuperset(self._known.addresses):
+            with suppress(Unreachable):
+                return await self._reach_host()
+        return peers
+
+    async def _reach_host(self) -> HostReader:
+        if self._host is None:
+            opening = open_reader(
+                self._invite, needs_weights=self._needs_weights, known=self._known
+            )
+            self._host = await self.enter_async_context(opening)
+        else:
+            if self._known is not None:
+                await self._host.client.follow(self._known.term, self._known.addresses)
+            await self._host.signed_entries(after=MAX_COUNT, limit=1)  # the smallest answer
+        return self._host
+
+    async def _reach_peers(self, admissions: Sequence[LocalAdmission]) -> PeerReader:
+        from decentra.runs.reading.peer_reader import open_peer_reader
+
+        if self._peers is None:
+            self._peers = await self.enter_async_context(open_peer_reader(self._invite, admissions))
+        else:
+            await self._peers.refresh()
+        return self._peers
+
+
+async def fetch_history(invite: Invite) -> History:
+    """Downloads and verifies a run's history. Raises as `open_reader` and `RunReader` do."""
+    async with HostOrPeers(invite) as source:
+        reader = await source.reader()
+        if not isinstance(reader, HostReader):
+            raise Unreachable("only the host has the whole log; try again when it answers")
+        return await reader.history()
 
 
 @asynccontextmanager
 async def open_source(
-    source: Invite | Path, *, own_folder: Path | None = None, needs_weights: bool = True
+    source: Invite | Path, *, own_folder: Path | None = None
 ) -> AsyncIterator[RunReader]:
     """Opens a run for reading.
 
@@ -26,7 +107,6 @@ async def open_source(
             if its host does not answer, since the host may have moved to another machine.
         own_folder: The state directory of a peer that has just left the invite's run. It tells
             where the host is now, and spares the download. No other peers are asked.
-        needs_weights: See `open_reader`.
 
     Raises:
         ConfigError: The folder has no run, or no weights.
@@ -38,7 +118,7 @@ async def open_source(
         if isinstance(source, Invite) and own_folder is not None:
             reader = await _open_host_with_folder(stack, source, own_folder)
         elif isinstance(source, Invite):
-            reader = await _open_host_or_peers(stack, source, needs_weights)
+            reader = await _open_host_or_peers(stack, source)
         elif (source / peer_state.RUN_KEY_FILE).is_file():
             reader = stack.enter_context(open_peer_folder(source))
         else:
@@ -55,43 +135,18 @@ async def _open_host_with_folder(stack: AsyncExitStack, invite: Invite, root: Pa
     return await stack.enter_async_context(open_reader(invite, local=local, known=known))
 
 
-async def _open_host_or_peers(
-    stack: AsyncExitStack, invite: Invite, needs_weights: bool
-) -> RunReader:
-    try:
-        reader = await stack.enter_async_context(open_reader(invite, needs_weights=needs_weights))
-    except Unreachable as host_error:
-        if not find_admissions(invite):
-            raise
-        try:
-            return await _open_through_peers(stack, invite, needs_weights)
-        except (Unreachable, ImportError) as error:
-            raise Unreachable(f"{host_error}; {error}") from None
-    if needs_weights:
-        with suppress(DecentraError):  # what peers report must not break `pull`
-            await reader.live_status()
+async def _open_host_or_peers(stack: AsyncExitStack, invite: Invite) -> RunReader:
+    source = await stack.enter_async_context(HostOrPeers(invite, needs_weights=True))
+    reader = await source.reader()
+    with suppress(DecentraError):  # what peers report must not break `pull`
+        status = await reader.live_status()
+        if status.view_of is not None:
+            reason = (
+                f"the invite's host is away, so the model comes from peers: {status.view_of} has "
+                f"the log up to entry {status.state.number}"
+            )
+            reader.events.emit("reading-peers", reason=reason)
     return reader
-
-
-async def _open_through_peers(
-    stack: AsyncExitStack, invite: Invite, needs_weights: bool
-) -> RunReader:
-    """Returns the host if the peers know where it has moved, and else the peers."""
-    from decentra.runs.reading.peer_reader import open_peer_reader  # it needs hivemind
-
-    peers = await stack.enter_async_context(open_peer_reader(invite, find_admissions(invite)))
-    status = await peers.status()
-    if not set(status.state.addresses) <= set(invite.services):
-        with suppress(Unreachable):
-            moved_host = open_reader(invite, needs_weights=needs_weights, known=status.state)
-            return await stack.enter_async_context(moved_host)
-    if needs_weights:
-        reason = (
-            f"the invite's host is away, so the model comes from peers: {status.view_of} has the "
-            f"log up to entry {status.state.number}"
-        )
-        peers.events.emit("reading-peers", reason=reason)
-    return peers
 
 
 async def _open_host_or_folder(stack: AsyncExitStack, run: RunDir) -> RunReader:

@@ -214,6 +214,7 @@ def test_a_logged_metric_is_in_every_view_even_if_the_loss_stays(run: Evaluating
 def test_ever_new_names_do_not_widen_the_views(run: EvaluatingRun) -> None:
     for number in range(100):
         run.report("gus", 3, float(number), logged=((f"name{number}", 1.0),))
+    run.report("fred", 3, 1.0)
     curves = run_curves(run.log.read())
     assert len(curves) <= MAX_SHOWN_METRICS
-    assert "loss" in curves
+    assert {"loss", "learning_rate"} <= curves.keys()
