@@ -47,7 +47,7 @@ def test_a_bad_source_is_not_asked_again(is_slow: bool) -> None:
 
 def test_a_download_resumes() -> None:
     async def scenario() -> None:
-        world = await start_run(shapes=model_shapes(embedding=(512, 256)))
+        world = await start_run(shapes=model_shapes(embedding=(2 * CHUNK_BYTES // 256, 256)))
         machine = world.start(ANNA, Role.STORAGE)
         machine.downlink.bytes_per_s = CHUNK_BYTES
         traffic = machine.agent.links.traffic

@@ -111,8 +111,8 @@ def test_a_setting_without_effect_is_refused(tmp_path: Path, setting: str, words
     [
         ({}, ("mean", 2, {})),
         ({"rounds": 5}, ("adaptive_sum", 2, {})),
-        ({"settings": ["outer.lr=1"]}, ("mean", 1, {})),
-        ({"settings": ["outer.optimizer=nesterov"]}, ("nesterov", 0.7, {"momentum": 0.9})),
+        ({"settings": {"outer": {"lr": 1}}}, ("mean", 1, {})),
+        ({"settings": {"outer": {"optimizer": "nesterov"}}}, ("nesterov", 0.7, {"momentum": 0.9})),
     ],
 )
 def test_a_run_records_the_defaults_of_its_own_optimizer(

@@ -11,7 +11,12 @@ import transformers
 from decentra.models.hf import transformers_internals
 
 PRIVATE_ATTRIBUTE = re.compile(r'(?:\.|"|def )(_[a-z]\w+)')
-LIBRARY_FILES = ("modeling_utils.py", "configuration_utils.py", "integrations/moe.py")
+LIBRARY_FILES = (
+    "modeling_utils.py",
+    "configuration_utils.py",
+    "core_model_loading.py",
+    "integrations/moe.py",
+)
 
 
 def private_names_in(file: Path) -> set[str]:
