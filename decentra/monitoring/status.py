@@ -32,7 +32,7 @@ from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import NO_PEER, PeerView, Role, Route, Share, SwarmView
 from decentra.protocol.run_state import RunState
-from decentra.runs.coverage import bound_notices, report_coverage, with_folder
+from decentra.runs.coverage import advise_on_rounds, bound_notices, report_coverage, with_folder
 
 SCHEMA_VERSION = 8
 NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it
@@ -161,6 +161,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
     names = {peer.peer: peer.name or peer.peer for peer in swarm.peers}
     coverage = report_coverage(state)
     warnings = [*bound_notices(state).values(), *coverage["coverage_warnings"]]
+    warnings += advise_on_rounds(state)
     if state.is_over and coverage["unfinished"]:
         warnings.append(f"{coverage['unfinished']} To go on:\n    decentra resume RUN_DIR")
     peers = _peer_reports(run, coverage["coverage"])

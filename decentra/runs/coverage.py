@@ -20,6 +20,7 @@ from decentra.runtime.system import shell_command
 MIN_COVERAGE = 0.9
 # A delta may be twice as long as its counted steps suggest, so a smaller excess costs little.
 MIN_COUNTED_FRACTION = 0.5
+LONG_SLICE_STEPS = 100  # tests/bench/LOG.md, 30 December 2026
 MAX_LISTED_PEERS = 16
 MAX_WARNED_PEERS = 4
 
@@ -93,6 +94,22 @@ def bound_notices(state: RunState) -> dict[str, str]:
             f"may be lost. {_advise_to_allow(name)}"
         )
     return notices
+
+
+def advise_on_rounds(state: RunState) -> list[str]:
+    """Returns a warning, before round 1, if the peers would drift far apart within a slice."""
+    sizes = [each.data_size for each in state.participants.values() if each.data_size]
+    if state.num_rounds or state.is_stopping or len(sizes) < 2:
+        return []
+    num_steps = max(size.num_steps for size in sizes)
+    slice_steps = num_steps // state.manifest.stop.num_slices
+    if slice_steps < LONG_SLICE_STEPS:
+        return []
+    return [
+        f"A slice has up to {slice_steps:,} steps. Peers with different data may then learn much "
+        "less than one machine would. If your links allow more traffic, create the run again "
+        f"with 'init --rounds' well above {num_steps // LONG_SLICE_STEPS:,}."
+    ]
 
 
 def with_folder(text: str, run_dir: Path | None) -> str:

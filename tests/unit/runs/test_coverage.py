@@ -131,10 +131,19 @@ def test_a_clipped_peer_gets_careful_advice_and_a_revoked_one_none() -> None:
 
 def test_steps_far_beyond_the_bound_are_named_before_the_first_round() -> None:
     run = SlicedRun(anna=5000, ben=300, cleo=200)
-    (notice,) = run.status()["coverage_warnings"]
+    notice, _ = run.status()["coverage_warnings"]
     assert "as if it made 600" in notice
     run.write(replace(run.state.participants["anna"], is_unbounded=True))
     assert not bound_notices(run.state)
+
+
+def test_long_slices_are_named_until_the_first_round() -> None:
+    assert not SlicedRun(anna=400).status()["coverage_warnings"], "nobody to drift from"
+    run = SlicedRun(anna=400, ben=300)
+    (advice,) = run.status()["coverage_warnings"]
+    assert "up to 100 steps" in advice
+    run.close(anna=1, ben=1)
+    assert not run.status()["coverage_warnings"]
 
 
 def test_a_peer_whose_experts_were_reset_is_not_covered() -> None:
