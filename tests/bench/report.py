@@ -28,9 +28,9 @@ from tests.e2e.command_line import REPOSITORY
 
 # The module and the options of each benchmark. KEEP stands for the folder of its finished parts.
 BENCHMARKS = {
-    "splits": "splits --only splits,shares,idle --share-seeds 1 --bf16 --keep KEEP",
+    "splits": "splits --only splits,shares,hostile,real,idle --bf16 --keep KEEP",
+    "simulate": "simulate --keep KEEP",
     "flower": "flower --keep KEEP",
-    "task": "experts --only task --keep KEEP",
     "facts": "experts --only facts,step,whole",
     "counts": "experts --only counts,needs",
     "sooner": "sooner --quick",

@@ -107,9 +107,7 @@ def measure_shares(keep: Path) -> Result:
     trial = Trial("topics-3", model=MIXTURE)
     together = run_seeds(trial, NUM_MIXTURE_SEEDS, keep)
     pooled = run_seeds(replace(trial, split="pooled", init=ALL_EXPERTS), NUM_MIXTURE_SEEDS, keep)
-    reset = run_trial(trial, TEST_ROWS, keep, without_experts=True)
-    figures = compare("topics-3", together, pooled)
-    return figures | {"without_experts": summarise([reset], reset["intents"])}
+    return compare("topics-3", together, pooled)
 
 
 def measure_hostile(trial: Trial, keep: Path) -> Result:
