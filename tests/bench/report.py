@@ -28,7 +28,8 @@ from tests.e2e.command_line import REPOSITORY
 
 # The module and the options of each benchmark. KEEP stands for the folder of its finished parts.
 BENCHMARKS = {
-    "splits": "splits --only splits,shares,hostile,real,idle --bf16 --keep KEEP",
+    "splits": "splits --bf16 --keep KEEP",
+    "outer": "outer_optimizers --bf16 --keep KEEP",
     "simulate": "simulate --keep KEEP",
     "flower": "flower --keep KEEP",
     "facts": "experts --only facts,step,whole",

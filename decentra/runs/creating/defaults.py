@@ -119,9 +119,9 @@ SLICED_ADAPTER: Settings = {
         "warmup_steps": 0.05,
         # A sum of deltas tolerates little staleness, and ten steps may span more than ten rounds.
         "adam_beta1": 0.5,
-        # Clipped gradients all have one length. A peer that the model already serves would then
-        # push as hard as one that it fails, and the one with more steps would win.
-        "max_grad_norm": 0.0,
+        # Only spikes are clipped, which would make a long run diverge. At the usual 1, a peer that
+        # the model already serves pushes as hard as one that it fails, and the larger one wins.
+        "max_grad_norm": 10.0,
     },
 }
 SLICED_LR_SCALE = 0.75  # replaces `ADAPTER_LR_SCALE` where all peers train some of the adapter
