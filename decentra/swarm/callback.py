@@ -168,9 +168,13 @@ class SwarmCallback(TrainerCallback):
     def on_log(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
+        metrics = {name: value for name, value in kwargs["logs"].items() if _is_metric(name, value)}
+        if args.eval_strategy == "no" and "eval_loss" in metrics:
+            if self._evaluated_weights not in ("newest", "last"):
+                return  # it may be the base model's
+            del metrics["eval_loss"]  # `on_evaluate` reports it as the held-out loss
         if self.swarm is not None:
-            logs = kwargs["logs"].items()
-            self.swarm.log({name: value for name, value in logs if _is_metric(name, value)})
+            self.swarm.log(metrics)
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any

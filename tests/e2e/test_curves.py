@@ -50,6 +50,7 @@ def test_status_history_and_the_peer_agree(init_options: tuple[str, ...], tmp_pa
 
     (anna,) = [peer for peer in status["peers"] if peer["name"] == "anna"]
     metrics = anna["metrics"]
+    assert "eval_loss" not in metrics, "it would repeat the held-out loss"
     assert {"learning_rate", "grad_norm"} <= metrics.keys(), "from the optimizer and the Trainer"
     assert metrics["held_out_loss"] == evaluations[-1]["held_out_loss"]
     assert metrics["held_out_loss"] < metrics["initial_held_out_loss"]

@@ -2,7 +2,7 @@
 
 const WIDTH = 480;
 const HEIGHT = 220;
-const MARGIN = { left: 56, right: 16, top: 10, bottom: 36 };
+const MARGIN = { left: 72, right: 16, top: 10, bottom: 36 };
 const NUM_TICKS = 5; // about so many on each axis
 const MAX_MARKERS = 40; // on one curve
 
