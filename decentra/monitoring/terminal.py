@@ -21,7 +21,7 @@ from decentra.monitoring.status import (
 from decentra.runs.coverage import describe_coverage
 from decentra.runtime.units import format_bytes, format_count
 
-METRICS_CHARS = 68  # of a line, beside the peer's name
+METRICS_CHARS = 68  # the width that a line has left after the peer's name
 VALUE_CHARS = 7
 COLUMN_GAP = 2
 

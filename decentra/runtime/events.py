@@ -13,7 +13,7 @@ class EventKind:
 
     Attributes:
         trainer: The line for the user of a training loop. Without one, they see nothing.
-        host: The line for the organiser, who otherwise sees the event's name and fields.
+        host: The line on the host's screen. The default is the event's name and fields.
         is_routine: Every healthy run has it, so the organiser sees nothing.
         is_always_news: It is shown even with the same reason as the last time.
         resolves: It ends the state that this other event reports.

@@ -309,7 +309,7 @@ class Swarm:
     def log(self, metrics: Mapping[str, SupportsFloat]) -> None:
         """Shows metrics in `decentra status`, on the page, in the CSV and to Prometheus.
 
-        `SwarmCallback` passes on what its `Trainer` logs. Everybody with an invite can read them.
+        `SwarmCallback` passes on what its `Trainer` logs. Any invite gives access to them.
 
         Args:
             metrics: Numbers or scalar tensors, such as `{"loss": 1.2, "reward": 0.4}`. A peer has

@@ -115,7 +115,7 @@ def keep_differentiable(model: nn.Module) -> None:
     Raises:
         ConfigError: That has happened already.
     """
-    layer: Any  # of bitsandbytes
+    layer: Any  # bitsandbytes adds attributes that nn.Module does not declare
     for layer in model.modules():
         if not hasattr(layer, "support_avx512bf16_for_cpu"):
             continue

@@ -41,7 +41,7 @@ class HostOrPeers(AsyncExitStack):
         self._known: RunState | None = None  # the newest log of the peers
 
     async def live_status(self) -> RunStatus:
-        """Returns the run as it is now, from whoever answers."""
+        """Returns the current status from the host, or from peers if the host is away."""
         reader = await self.reader()
         return await reader.live_status()
 
