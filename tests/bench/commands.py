@@ -6,8 +6,7 @@ import json
 import os
 import subprocess
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -53,16 +52,3 @@ def hosted_run(folder: Path, *init_options: str | Path) -> Iterator[str]:
         finally:
             host.terminate()
             host.wait()
-
-
-def join_together(
-    invite: str, options_by_name: Mapping[str, Sequence[str]]
-) -> dict[str, dict[str, Any]]:
-    """Runs one trainer for each name, and returns their results when all have ended."""
-
-    def join(name: str) -> dict[str, Any]:
-        options = ["--name", name, "--min-peers", str(len(options_by_name))]
-        return run_decentra("join", invite, *options, *options_by_name[name])
-
-    with ThreadPoolExecutor(len(options_by_name)) as pool:
-        return dict(zip(options_by_name, pool.map(join, options_by_name), strict=True))

@@ -10,7 +10,7 @@ from typing import Any
 
 from transformers import AutoConfig
 
-from decentra.config import ADAPTER, Manifest
+from decentra.config import ADAPTER, Manifest, merge_settings
 from decentra.devices.forecast import Workload, forecast_resources, peer_memory
 from decentra.models.adapters import build_adapted_meta_model, make_lora_config
 from decentra.models.hf.pretrained import build_meta_model
@@ -65,20 +65,20 @@ PROTOCOL_BYTES = 500_000
 
 
 def adapter_run(name: str) -> Manifest:
-    """Returns the manifest of a run with the defaults without epochs, without writing the run.
+    """Returns the manifest of a run with the defaults, without writing the run.
 
     Its `file_sizes` have all that the host sends beside the weights.
     """
     config = AutoConfig.for_model(**MODELS[name])
     meta_model = build_meta_model(config)
-    adapter = make_lora_config(meta_model, defaults.LORA_RANK)
+    adapter = make_lora_config(meta_model, defaults.SLICED_RANK, with_dense=True)
     weights = adapter_weights(build_adapted_meta_model(config, adapter))
     draft = Manifest(
         name="needs",
         model={"is_pretrained": True, "has_new_adapter": True},
         placement={"num_shares": defaults.NUM_SHARES},
         files={ADAPTER: ()},
-        **defaults.EXPERT_ADAPTERS,
+        **merge_settings(defaults.SLICED_ADAPTER, {"stop": {"epochs": defaults.EPOCHS}}),
     )
     manifest, _, layout_file = add_layout(draft, weights, measure_model_size(meta_model))
     sizes = {"files": SMALL_FILES_BYTES, "layout": len(layout_file), "protocol": PROTOCOL_BYTES}

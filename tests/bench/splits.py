@@ -35,10 +35,10 @@ from tests.bench.banking import accuracy, desks_by_topic, loss, read_rows, score
 from tests.bench.commands import (
     FASTER_ON_A_CPU,
     hosted_run,
-    join_together,
     run_decentra,
     scratch_folder,
 )
+from tests.bench.launcher import Launcher, final_result
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
 from tests.bench.splits_trial import (
     DENSE_MODEL,
@@ -49,6 +49,7 @@ from tests.bench.splits_trial import (
     run_trial,
 )
 from tests.e2e.chats import write_jsonl
+from tests.e2e.command_line import CLI
 from tests.unit.pretrained import pretrained
 
 SPLITS = ("like-3", "topics-3", "like-10", "topics-10")
@@ -58,7 +59,7 @@ NUM_MIXTURE_SEEDS = 2
 ATTACK = "reversed, scaled, false tokens"
 ALL_EXPERTS = "--peers 1 --no-shared --sft max_grad_norm=1.0"
 # Granite's checkpoint has 16 bits, so only the smallest desk's frozen weights are rounded.
-REAL_SWARMS = {"real": (DENSE_MODEL, (32, 32, 32)), "real_shares": (MIXTURE, (16, 16, 4))}
+REAL_SWARMS = {"real": (DENSE_MODEL, (32, 32, 32)), "real_shares": (MIXTURE, (32, 16, 4))}
 
 LLAMA_8B = LlamaConfig(intermediate_size=14336, num_key_value_heads=8, vocab_size=128256)
 GPU_ROWS = 5000
@@ -122,17 +123,25 @@ def measure_hostile(trial: Trial, keep: Path) -> Result:
 
 
 def measure_real_swarm(model: str, bits_by_desk: Sequence[int], folder: Path) -> Result:
+    """The desks get the order of rows and the shares that the first simulated seed has.
+
+    The order of rows follows from the name on an invite, and shares go by the order of arrival.
+    """
     folder.mkdir()
-    options = {}
+    run = folder / "run"
     intents = {}
-    for (desk, rows), bits in zip(desks_by_topic().items(), bits_by_desk, strict=True):
-        data = write_jsonl(folder / f"{desk}.jsonl", rows)
-        options[desk] = ["--data", str(data), f"--bits={bits}", *FASTER_ON_A_CPU]
-        intents[desk] = [row["completion"].strip() for row in rows]
-    with hosted_run(folder / "run", "--model", model, "--peers", "3") as invite:
-        join_together(invite, options)
-        run_decentra("pull", invite, folder / "adapter")
-    return summarise([{"scores": score(folder / "adapter", read_rows(TEST_ROWS))}], intents)
+    with hosted_run(run, "--model", model, "--peers", "3"), Launcher(folder) as launcher:
+        for (desk, rows), bits in zip(desks_by_topic().items(), bits_by_desk, strict=True):
+            intents[desk] = [row["completion"].strip() for row in rows]
+            data = write_jsonl(folder / f"{desk}.jsonl", rows)
+            invite = run_decentra("invite", run, desk)["invites"][desk]
+            options = ["--data", str(data), f"--bits={bits}", *FASTER_ON_A_CPU, "--json"]
+            launcher.start(desk, [*CLI, "join", invite, *options])
+            if model == MIXTURE:
+                launcher.wait_for_log(desk, "trains expert")
+        largest, *_ = map(final_result, launcher.processes)
+    scores = score(Path(largest["model"]), read_rows(TEST_ROWS))
+    return summarise([{"scores": scores}], intents)
 
 
 def compute_idle_share() -> Result:
