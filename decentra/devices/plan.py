@@ -154,6 +154,7 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
         _explain_strategy(plan, request),
         _explain_batch(plan),
         _explain_frozen_weights(manifest, plan, preferred, request),
+        _explain_rounding(manifest, plan),
         describe_memory(manifest, plan.workload, free),
     ]
     need_bytes = _bytes_on_device(manifest, plan)
@@ -418,3 +419,14 @@ def _explain_frozen_weights(
     if plan.workload.bits < preferred.workload.bits and not request.bits:
         return f"frozen weights do not fit in {preferred.workload.bits} bits, so they get fewer"
     return ""
+
+
+def _explain_rounding(manifest: Manifest, plan: DevicePlan) -> str:
+    """A peer measures its losses on its own rounded weights, so they may not show this."""
+    is_rounded_here = plan.workload.bits == 4 and not manifest.model.size.possible_bits
+    if not is_rounded_here or not (manifest.is_adapter or manifest.has_experts):
+        return ""
+    return (
+        "what a peer learns on 4 bits may not all hold in the exact model, "
+        "so check the result on your own test rows with 'decentra eval'"
+    )

@@ -6,11 +6,12 @@ The desks have the defaults, and are scored on 1,118 test rows; see `splits_tria
     splits   SmolLM2-135M-Instruct in `decentra simulate`: three desks and ten, three seeds
     shares   the same for Granite 3.1 1B-A400M: three desks by topic with shares of the experts
     hostile  one desk of four sends its delta reversed and 100 times as long, against three desks
-    real     the first seed of three desks by topic, as a real swarm; `real_shares` for Granite
+    real     the first seed of three desks by topic, as a real swarm. `real_shares` is for Granite,
+             with the smallest desk in 8 bits, and `real_4_bits` has that desk in 4
     idle     computed: three GPUs with Llama-8B, 5,000 rows each, 3 steps a second and 20 Mbit/s
 
 A desk's right answers on its intents are averaged over the seeds, and then the worst desk counts.
-It takes about three hours of one core with `--bf16`, and 16 GB of memory.
+It takes about four hours of one core with `--bf16`, and 17 GB of memory.
 """
 
 from __future__ import annotations
@@ -59,7 +60,11 @@ NUM_MIXTURE_SEEDS = 2
 ATTACK = "reversed, scaled, false tokens"
 ALL_EXPERTS = "--peers 1 --no-shared --sft max_grad_norm=1.0"
 # Granite's checkpoint has 16 bits, so only the smallest desk's frozen weights are rounded.
-REAL_SWARMS = {"real": (DENSE_MODEL, (32, 32, 32)), "real_shares": (MIXTURE, (32, 16, 4))}
+REAL_SWARMS = {
+    "real": (DENSE_MODEL, (32, 32, 32)),
+    "real_shares": (MIXTURE, (32, 16, 8)),
+    "real_4_bits": (MIXTURE, (32, 16, 4)),
+}
 
 LLAMA_8B = LlamaConfig(intermediate_size=14336, num_key_value_heads=8, vocab_size=128256)
 GPU_ROWS = 5000
@@ -192,7 +197,7 @@ def measure(args: argparse.Namespace, folder: Path) -> Result:
 
 def main() -> None:
     parser = make_parser(__doc__)
-    parser.add_argument("--only", default="splits,shares,hostile,real,real_shares,idle")
+    parser.add_argument("--only", default="splits,shares,hostile,real,real_shares,real_4_bits,idle")
     parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
     parser.add_argument("--bf16", action="store_true", help="see tests.bench.bf16_products")
     args = parser.parse_args()

@@ -101,6 +101,22 @@ def test_a_machine_gets_a_plan_that_fits_and_keeps_the_batch(
     assert need.host_bytes < MACHINES[machine].free_bytes
 
 
+@pytest.mark.parametrize(
+    ("run", "bits", "is_told"),
+    [
+        ("8B adapter", None, True),
+        ("1B adapter", 4, True),
+        ("1B adapter", None, False),
+        ("1B full", 4, False),
+    ],
+)
+def test_a_peer_with_frozen_weights_in_4_bits_is_told_to_check_the_result(
+    run: str, bits: int | None, is_told: bool
+) -> None:
+    plan = plan_device(MACHINES["RTX 3060"], RUNS[run], PlanRequest(bits=bits))
+    assert any("decentra eval" in reason for reason in plan.reasons) == is_told
+
+
 def test_the_micro_batch_shrinks_before_frozen_weights_lose_bits() -> None:
     plan = plan_device(MACHINES["RTX 3060"], RUNS["3B adapter"], PlanRequest())
     assert plan.workload.bits == 16
