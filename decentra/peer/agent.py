@@ -353,9 +353,9 @@ class Agent:
         num_commits = state.num_commits
         self.replica.follow(continuation)
         self._trust.revoked |= state.revoked
-        self.inboxes.follow(loop_time())
-
         entries = [verified.entry for verified in continuation.entries]
+        self.inboxes.follow(entries, loop_time())
+
         first = entries[0] if continuation.is_jump else None
         if (
             isinstance(first, log.Snapshot)

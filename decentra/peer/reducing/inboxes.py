@@ -6,7 +6,7 @@ Times are seconds of the event loop.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 
 from decentra.config import Manifest
 from decentra.deltas.outer.clipping import MIN_VOTERS
@@ -77,15 +77,21 @@ class DeltaInbox:
                 self._allowed_at[peer] = max(self.allowed_at(peer), oldest_credit_at) + interval_s
         return selected
 
-    def due_at(self, awaited: Collection[PeerId]) -> float:
-        """Returns when to merge, if no further delta of the awaited trainers arrives."""
+    def due_at(self, awaited: Collection[PeerId], ahead: Collection[PeerId] = ()) -> float:
+        """Returns when to merge, if no further delta arrives.
+
+        Args:
+            awaited: The fragment's trainers.
+            ahead: See `Inboxes.trainers_ahead`. They still count in what a minority is.
+        """
         senders = [peer for peer, delta in self.deltas.items() if delta.packet]
         if not senders:
             return math.inf
         first_at = min(self.deltas[peer].arrived_at for peer in senders)
         arrived = self._arrival_times()
-        is_complete = self._stragglers.is_enough(awaited, arrived, first_at)
-        cut_off_at = first_at if is_complete else self._stragglers.deadline(awaited, arrived)
+        expected = [peer for peer in awaited if peer not in ahead]
+        is_complete = self._stragglers.is_enough(expected, arrived, first_at)
+        cut_off_at = first_at if is_complete else self._stragglers.deadline(expected, arrived)
         due_at = max(cut_off_at, self._minority_due_at(awaited))
         return max(due_at, min(map(self.allowed_at, senders)))
 
@@ -118,6 +124,8 @@ class Inboxes:
         self.small_delta_at = -math.inf
         self._view = view
         self._inboxes: dict[FragmentId, DeltaInbox] = {}
+        # For each trainer, the sequence numbers of all deltas in the newest update with its own.
+        self._merged_with: dict[PeerId, Mapping[PeerId, int]] = {}
 
     def of(self, fragment: FragmentId) -> DeltaInbox:
         """Returns a fragment's inbox."""
@@ -136,6 +144,29 @@ class Inboxes:
             self.small_delta_at = now
         self.delta_arrived.set()
         return True
+
+    def trainers_ahead(self, fragment: FragmentId) -> set[PeerId]:
+        """Returns the trainers whose delta for this round is in an earlier update of the fragment.
+
+        A trainer's deltas can be in time at one reducer and late at another. Without overlap, it
+        then waits for the other trainers at the second. If they waited for it at the first, they
+        would take turns with it from then on. So a fragment follows the rounds of the others.
+        """
+        state = self._view.state
+        if state.manifest.rounds.overlap:
+            return set()
+        waiting = self.of(fragment).deltas
+        same_round: dict[PeerId, int] = {}
+        for sender, delta in waiting.items():
+            numbers = self._merged_with.get(sender, {})
+            if numbers.get(sender) == delta.header.delta_id.sequence_number:
+                same_round |= numbers
+        ahead = set()
+        for peer in same_round.keys() - waiting.keys():
+            newest = state.newest_delta(peer, fragment)
+            if newest is not None and newest.sequence_number >= same_round[peer]:
+                ahead.add(peer)
+        return ahead
 
     def delivered(self) -> tuple[PeerId, ...]:
         """Returns the trainers whose slice of the open round is here, with all its fragments."""
@@ -157,11 +188,16 @@ class Inboxes:
 
     def forget_peer(self, peer: PeerId) -> None:
         """Drops all that is known about a peer that left long ago."""
+        self._merged_with.pop(peer, None)
         for inbox in self._inboxes.values():
             inbox.forget_peer(peer)
 
-    def follow(self, now: float) -> None:
-        """Ends the rounds of the fragments that the log has moved."""
+    def follow(self, entries: Sequence[log.Entry], now: float) -> None:
+        """Ends the rounds of the fragments that these new entries have moved."""
+        for entry in entries:
+            for _, deltas in log.updates_in(entry):
+                numbers = {delta.peer: delta.sequence_number for delta in deltas}
+                self._merged_with |= dict.fromkeys(numbers, numbers)
         for fragment, inbox in self._inboxes.items():
             start = self._view.state.fragment_states[fragment].entry
             if start != inbox.start:

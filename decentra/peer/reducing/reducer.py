@@ -155,7 +155,8 @@ class Reducer:
             if self._view.state.manifest.has_slices:
                 due += [fragment] if trainers else []
                 continue
-            due_at = self._inboxes.of(fragment).due_at(trainers)
+            ahead = self._inboxes.trainers_ahead(fragment)
+            due_at = self._inboxes.of(fragment).due_at(trainers, ahead)
             if due_at <= now:
                 due.append(fragment)
             else:
@@ -254,7 +255,8 @@ class Reducer:
             deltas = {peer: inbox.deltas[peer] for peer in awaited}
             bounds = _describe_round(view.state, awaited)
         else:
-            deltas = inbox.select(awaited, loop_time())
+            ahead = self._inboxes.trainers_ahead(fragment)
+            deltas = inbox.select([peer for peer in awaited if peer not in ahead], loop_time())
             bounds = self._clippers.pop(fragment, Clipper(layout, manifest.outer.max_weight))
             # At the end, the votes of those that have left bound a late delta.
             if not view.state.is_stopping:

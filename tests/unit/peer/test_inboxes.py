@@ -16,7 +16,7 @@ from decentra.protocol.validation import MAX_LAST_DELTAS
 from decentra.storage.files import BlobStore
 from tests.unit.deltas.compression.helpers import large_fragment, vector
 from tests.unit.peer.merging import job_of
-from tests.unit.protocol.coordinating import ANNA, BEN, manifest
+from tests.unit.protocol.coordinating import ANNA, BEN, CLEO, manifest
 
 FRAGMENT = large_fragment()
 SIGNS_N = vector(FRAGMENT.num_elements, 1).sign()
@@ -55,3 +55,12 @@ def test_a_sender_causes_one_round_in_each_interval() -> None:
         inbox.add(ANNA, received(b"packet", now))
         num_rounds += bool(inbox.select([ANNA], now))
     assert num_rounds == 10 + MAX_LAST_DELTAS
+
+
+def test_a_minority_gets_no_round_because_the_others_are_ahead() -> None:
+    trainers = [ANNA, BEN, CLEO]
+    inbox = DeltaInbox(manifest(straggler_timeout_s=60), start=1)
+    inbox.add(ANNA, received(b"packet", now=1))
+    assert inbox.due_at(trainers, ahead=[BEN, CLEO]) == 61
+    inbox.add(BEN, received(b"packet", now=2))
+    assert inbox.due_at(trainers, ahead=[CLEO]) <= 2 < inbox.due_at(trainers)
