@@ -146,7 +146,8 @@ class RoundSpec(FrozenConfig):
     )
     overlap: bool = Field(
         True,
-        description="without epochs: keep training during a round, instead of waiting for it",
+        description="without epochs: keep training during a round. If peers wait for it instead, "
+        "one that joins or is late can slow down ten or more rounds",
     )
 
     @model_validator(mode="after")

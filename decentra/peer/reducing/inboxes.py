@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 
 from decentra.config import Manifest
 from decentra.deltas.outer.clipping import MIN_VOTERS
@@ -15,6 +16,7 @@ from decentra.peer.reducing.merge import ReceivedDelta
 from decentra.peer.tasks import Signal
 from decentra.peer.view import RunView
 from decentra.protocol import log, validation
+from decentra.protocol.messages import DeltaId
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.stragglers import StragglerPolicy
 
@@ -124,8 +126,8 @@ class Inboxes:
         self.small_delta_at = -math.inf
         self._view = view
         self._inboxes: dict[FragmentId, DeltaInbox] = {}
-        # For each trainer, the sequence numbers of all deltas in the newest update with its own.
-        self._merged_with: dict[PeerId, Mapping[PeerId, int]] = {}
+        # For each trainer, all deltas in the newest update with its own.
+        self._merged_with: dict[PeerId, Mapping[PeerId, DeltaId]] = {}
 
     def of(self, fragment: FragmentId) -> DeltaInbox:
         """Returns a fragment's inbox."""
@@ -156,15 +158,18 @@ class Inboxes:
         if state.manifest.rounds.overlap:
             return set()
         waiting = self.of(fragment).deltas
-        same_round: dict[PeerId, int] = {}
+        same_round: dict[PeerId, DeltaId] = {}
         for sender, delta in waiting.items():
-            numbers = self._merged_with.get(sender, {})
-            if numbers.get(sender) == delta.header.delta_id.sequence_number:
-                same_round |= numbers
+            offered = delta.header.delta_id
+            merged = self._merged_with.get(sender, {})
+            if merged.get(sender) == DeltaId(offered.process, offered.sequence_number):
+                same_round |= merged
+        num_rollbacks = state.fragment_states[fragment].num_rollbacks
         ahead = set()
         for peer in same_round.keys() - waiting.keys():
+            delta_id = replace(same_round[peer], num_rollbacks=num_rollbacks)
             newest = state.newest_delta(peer, fragment)
-            if newest is not None and newest.sequence_number >= same_round[peer]:
+            if not validation.is_open(state, fragment, delta_id, newest):
                 ahead.add(peer)
         return ahead
 
@@ -196,8 +201,8 @@ class Inboxes:
         """Ends the rounds of the fragments that these new entries have moved."""
         for entry in entries:
             for _, deltas in log.updates_in(entry):
-                numbers = {delta.peer: delta.sequence_number for delta in deltas}
-                self._merged_with |= dict.fromkeys(numbers, numbers)
+                merged = {each.peer: DeltaId(each.process, each.sequence_number) for each in deltas}
+                self._merged_with |= dict.fromkeys(merged, merged)
         for fragment, inbox in self._inboxes.items():
             start = self._view.state.fragment_states[fragment].entry
             if start != inbox.start:
