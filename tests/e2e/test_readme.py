@@ -20,6 +20,12 @@ from tests.unit.pretrained import pretrained
 
 INVITE_PATTERN = re.compile(r"decentra2_[\w-]+")
 INVITE_FILE = "INVITE"
+GUIDE_SECTIONS = (
+    ("docs/organising.md", "Fine-tuning a pretrained model"),
+    ("docs/organising.md", "Training from scratch"),
+    ("docs/experts.md", "Sharing out a pretrained MoE"),
+)
+SIMULATION_SECTION = ("docs/simulating.md", "With a file for each peer")
 
 
 def commands_in(page: str, title: str) -> list[list[str]]:
@@ -114,12 +120,16 @@ def test_the_commands_of_the_readme_work(cluster: LocalCluster) -> None:
     assert any("anna: has its state directory in" in command.err for command in cluster.commands)
 
 
+@pytest.mark.parametrize(("page", "title"), [*GUIDE_SECTIONS, SIMULATION_SECTION])
+def test_the_sections_that_trials_run_have_commands(page: str, title: str) -> None:
+    assert commands_in(page, title)
+
+
 @pytest.mark.trial
 @pytest.mark.timeout(420)
 def test_the_commands_of_the_docs_work(cluster: LocalCluster) -> None:
-    run_section(cluster, "docs/organising.md", "Fine-tuning a pretrained model")
-    run_section(cluster, "docs/organising.md", "Training from scratch")
-    run_section(cluster, "docs/experts.md", "Sharing out a pretrained mixture")
+    for page, title in GUIDE_SECTIONS:
+        run_section(cluster, page, title)
     assert has_learnt("tuned-model")
     assert has_learnt("moe-tuned")
 
@@ -132,7 +142,7 @@ def test_the_commands_that_simulate_a_run_work(
     pretrained(Path("HuggingFaceTB/SmolLM2-135M-Instruct"))
     for name in ("anna", "ben", "test"):
         Path(f"{name}.csv").write_text(f"Question,Answer\n{name}?,lazy\n")
-    for args in commands_in("docs/simulating.md", "With a file for each peer"):
+    for args in commands_in(*SIMULATION_SECTION):
         result = decentra(*args)
         assert result.code == 0, result.err
     assert "pooled" in result.out

@@ -43,11 +43,11 @@ print(json.dumps({"rows": rows, "rates": rates}))
 """
 
 
-def host_run(cluster: LocalCluster, budget: str) -> tuple[str, str]:
+def host_run(cluster: LocalCluster, *budget: str) -> tuple[str, str]:
     """Returns the invite to a run for one peer, and a file with 200 chats of equal length."""
     run = RunDir(cluster.root / "run")
     base = pretrained(cluster.root / "base")
-    settings = repeat_option("--set", [budget, "stop.peers=1"])
+    settings = repeat_option("--set", [*budget, "stop.peers=1"])
     arguments = ["lr_scheduler_type=linear", "warmup_steps=2", "per_device_train_batch_size=8"]
     cluster.run("init", run.root, "--model", base, *settings, *repeat_option("--sft", arguments))
     chats = [chat(f"dog {number}?", "lazy") for number in range(100, 300)]
@@ -59,7 +59,9 @@ def test_a_restart_goes_on_with_new_rows_at_the_runs_rate(tmp_path: Path) -> Non
     with LocalCluster(tmp_path) as cluster:
         script = tmp_path / "sittings.py"
         script.write_text(TWO_SITTINGS)
-        peer = cluster.script(script, "peer", *host_run(cluster, "stop.epochs=1"))
+        # With more rounds than steps, the peer would make its batches smaller.
+        invite, data = host_run(cluster, "stop.epochs=1", "stop.rounds=20")
+        peer = cluster.script(script, "peer", invite, data)
         result = peer.start().wait_for_success(DEADLINE_S)
     assert len(set(map(json.dumps, result["rows"]))) == 16 * 8
     after_warmup = result["rates"][1:]
