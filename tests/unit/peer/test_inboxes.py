@@ -2,21 +2,39 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from decentra.config import Manifest, parse_config
 from decentra.deltas.compression.packet import encode_packet
-from decentra.peer.reducing.inboxes import DeltaInbox
+from decentra.ids import FragmentId
+from decentra.peer.reducing.inboxes import DeltaInbox, Inboxes
 from decentra.peer.reducing.merge import MergeResult, ReceivedDelta, merge_all
+from decentra.peer.view import RunView
+from decentra.protocol.auth.credentials import TrustChain
+from decentra.protocol.auth.signed_log import SignedLog
 from decentra.protocol.messages import DeltaId
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.validation import MAX_LAST_DELTAS
 from decentra.storage.files import BlobStore
 from tests.unit.deltas.compression.helpers import large_fragment, vector
 from tests.unit.peer.merging import job_of
-from tests.unit.protocol.coordinating import ANNA, BEN, CLEO, manifest
+from tests.unit.protocol.coordinating import (
+    ANNA,
+    BEN,
+    CLEO,
+    DENSE,
+    HOST,
+    entries_in,
+    greet,
+    manifest,
+    merge,
+    report,
+    started,
+    submit,
+)
 
 FRAGMENT = large_fragment()
 SIGNS_N = vector(FRAGMENT.num_elements, 1).sign()
@@ -64,3 +82,31 @@ def test_a_minority_gets_no_round_because_the_others_are_ahead() -> None:
     assert inbox.due_at(trainers, ahead=[BEN, CLEO]) == 61
     inbox.add(BEN, received(b"packet", now=2))
     assert inbox.due_at(trainers, ahead=[CLEO]) <= 2 < inbox.due_at(trainers)
+
+
+@pytest.mark.parametrize(
+    ("has_overlap", "bens_process", "expected"),
+    [(False, "p", {BEN}), (False, "restarted", set()), (True, "p", set())],
+)
+def test_a_trainer_is_ahead_if_its_delta_of_this_round_is_merged_already(
+    has_overlap: bool, bens_process: str, expected: set[str]
+) -> None:
+    """Anna's first delta is merged with ben's in one fragment, and still waits in the other."""
+    other = FragmentId("dense/1")
+    rules = manifest((DENSE, other), overlap=has_overlap)
+    coordinator, effects = started(rules, ANNA, BEN)
+    effects += merge(coordinator, 1, BEN)
+    later_s = 3 * rules.rounds.heartbeat_s  # until then, a second process would be refused
+    effects += greet(coordinator, BEN, later_s, process=bens_process)
+    update = report(coordinator, 1, ANNA, BEN, fragment=other)
+    annas, bens = update.included
+    bens = replace(bens, delta_id=replace(bens.delta_id, process=bens_process))
+    effects += submit(coordinator, replace(update, included=(annas, bens)), later_s)
+    assert coordinator.state.newest_delta(BEN, other).process == bens_process
+
+    view = RunView(HOST, SignedLog(rules, TrustChain(rules.run_id(), bytes(32))))
+    view.signed_log.state = coordinator.state
+    inboxes = Inboxes(view)
+    inboxes.follow(entries_in(effects), now=0)
+    inboxes.of(DENSE).add(ANNA, received(b"packet"))
+    assert inboxes.trainers_ahead(DENSE) == expected
