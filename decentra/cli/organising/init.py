@@ -104,7 +104,7 @@ def init(
             "--shared/--no-shared",
             help="besides their experts, all peers train an adapter on attention; "
             "with --full, the routers and all dense parameters. Default: on for a new adapter "
-            "with epochs. 'pull --without' needs --no-shared",
+            "with epochs. 'pull --without' leaves these weights in",
         ),
     ] = None,
     sft: SftOpt = None,
