@@ -484,7 +484,7 @@ class Swarm:
     def wait_for_shard(self, cursor: ShardCursor) -> bool:
         """Keeps a cursor supplied with shards of the run's public dataset, from this call on.
 
-        Call it before each row, on every rank. `train.public_rows` does.
+        Call it before each row, on every rank. `train.rows.public` does.
 
         Returns:
             Whether the cursor has unread rows. It has none only if the training is over.

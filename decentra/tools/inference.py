@@ -21,8 +21,8 @@ from decentra.models.hf.tokenizer import PLAIN_TEMPLATE, decode
 from decentra.runs.loading import load_for_inference
 from decentra.tools import adapter_routing
 from decentra.tools.model_source import tokenizer_of
-from decentra.train.encoding import make_encoder
-from decentra.train.prompts import encode_prompt
+from decentra.train.rows.encoding import make_encoder
+from decentra.train.rows.prompts import encode_prompt
 
 TEXT_TEMPERATURE = 0.8  # with the likeliest tokens, a model that is only pretrained repeats itself
 

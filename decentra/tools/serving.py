@@ -15,8 +15,8 @@ from decentra.models.hf.format_file import read_prompt_format
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.runtime.system import shell_command
 from decentra.tools.inference import choose_format
-from decentra.train.encoding import RowEncoder, make_encoder
-from decentra.train.prompts import render_prompt, run_if_affordable
+from decentra.train.rows.encoding import RowEncoder, make_encoder
+from decentra.train.rows.prompts import render_prompt, run_if_affordable
 
 MODELFILE = "Modelfile"
 GGUF_FILE = "model.gguf"

@@ -5,7 +5,7 @@ the run with a `decentra.SwarmCallback`. `recipe.py` is a complete example.
 """
 
 from decentra.runs.creating.recipe import Lora, Sharing, create_run
-from decentra.train.preparation import PreparedRows
+from decentra.train.rows.preparation import PreparedRows
 from decentra.train.run import Run, fetch_run
 
 __all__ = [

@@ -18,7 +18,7 @@ from decentra.runs.identity import identify
 from decentra.runs.loading import print_adoption_notice
 from decentra.runs.peer_state import expected_share_size
 from decentra.train import fetch_run
-from decentra.train.public_rows import PublicRows
+from decentra.train.rows.public import PublicRows
 from decentra.train.schedule import DEFAULT_SCHEDULER
 from decentra.train.trainer import ENDLESS_STEPS, PretrainingTrainer, SwarmTrainer
 

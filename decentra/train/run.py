@@ -42,9 +42,9 @@ from decentra.runs.sft_arguments import check_arguments
 from decentra.runs.size_check import check_size, max_weights_bytes
 from decentra.runtime import activity, libraries
 from decentra.runtime.ranks import Ranks
-from decentra.train.encoding import RowEncoder, make_encoder
-from decentra.train.preparation import PreparedRows, prepare_rows
-from decentra.train.rows import count_max_tokens, is_prepared
+from decentra.train.rows.encoding import RowEncoder, make_encoder
+from decentra.train.rows.inspection import count_max_tokens, is_prepared
+from decentra.train.rows.preparation import PreparedRows, prepare_rows
 
 if TYPE_CHECKING:
     from datasets import Dataset

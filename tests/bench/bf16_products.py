@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from decentra.models.moe.grouped import Loop
-from decentra.train.encoding import IGNORED_LABEL
+from decentra.train.rows.encoding import IGNORED_LABEL
 from decentra.train.trainer import SwarmTrainer
 
 MIN_SIDE = 128  # an adapter's matrices are narrower

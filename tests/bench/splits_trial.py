@@ -40,8 +40,8 @@ from decentra.simulation.arms import Experiment, run_arm
 from decentra.simulation.partition import Partition
 from decentra.simulation.swarm import Learner
 from decentra.tools.evaluation.scoring import score_rows
-from decentra.train.encoding import IGNORED_LABEL
 from decentra.train.evaluation import GeneralTextLoss
+from decentra.train.rows.encoding import IGNORED_LABEL
 from decentra.train.run import Run
 from decentra.train.trainer import SwarmTrainer
 from tests.attacks import ATTACKS

@@ -35,7 +35,7 @@ def show_rows(
         as_json: Print one JSON object.
     """
     from decentra.train import fetch_run
-    from decentra.train.rows import decode_parts
+    from decentra.train.rows.inspection import decode_parts
 
     run = fetch_run(invite, trust_tokenizer=trust_tokenizer)
     prepared = run.prepare_rows(data, sft, columns)

@@ -27,7 +27,7 @@ from decentra.tools.evaluation.rows import EvalRow, EvalRows, open_eval_rows
 from decentra.tools.evaluation.scores import Scores
 from decentra.tools.evaluation.scoring import BATCH_TOKENS, ModelChoice, score_rows
 from decentra.tools.model_source import config_of, tokenizer_of
-from decentra.train.encoding import IGNORED_LABEL, make_encoder
+from decentra.train.rows.encoding import IGNORED_LABEL, make_encoder
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -15,9 +15,9 @@ from decentra.data.normalize import DataRow
 from decentra.data.report import RowReport
 from decentra.data.rows import read_rows
 from decentra.errors import DataError
-from decentra.train.encoding import IGNORED_LABEL, EncodedRow, RowEncoder, TokenSequence
-from decentra.train.packing import pack
-from decentra.train.preparation import encode_rows, keep_usable
+from decentra.train.rows.encoding import IGNORED_LABEL, EncodedRow, RowEncoder, TokenSequence
+from decentra.train.rows.packing import pack
+from decentra.train.rows.preparation import encode_rows, keep_usable
 
 
 @dataclass(frozen=True)

@@ -23,8 +23,8 @@ from decentra.models.evaluate import check_tokens
 from decentra.runtime import activity
 from decentra.tools.evaluation.rows import EvalRow, EvalRows
 from decentra.tools.evaluation.scores import Scores
-from decentra.train.encoding import IGNORED_LABEL
-from decentra.train.packing import make_batches
+from decentra.train.rows.encoding import IGNORED_LABEL
+from decentra.train.rows.packing import make_batches
 
 if TYPE_CHECKING:
     from decentra.models.hf.types import Model

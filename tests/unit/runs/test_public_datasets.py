@@ -22,7 +22,7 @@ from decentra.errors import ConfigError, DataError
 from decentra.runs.creating.dataset_listing import list_dataset
 from decentra.runs.run_dir import RunDir
 from decentra.train import Run
-from decentra.train.public_rows import PublicRows
+from decentra.train.rows.public import PublicRows
 from tests.e2e.in_process import decentra
 from tests.public_data import COMMIT, FileServer, numbered_text, serve_files, write_parquet
 from tests.unit.cli_lines import commands_in_comments

@@ -11,8 +11,8 @@ from decentra.data.normalize import DataRow, UnusableRow
 from decentra.errors import ConfigError
 from decentra.hub.limits import run_with_limits
 from decentra.models.hf.tokenizer import TEMPLATE_CPU_S, TEMPLATE_MEMORY_BYTES, Chat
-from decentra.train.encoding import EncodedRow, RowEncoder
-from decentra.train.rendering import ChatRenderer, has_reasoning
+from decentra.train.rows.encoding import EncodedRow, RowEncoder
+from decentra.train.rows.rendering import ChatRenderer, has_reasoning
 
 T = TypeVar("T")
 

@@ -21,12 +21,12 @@ from decentra.errors import IntegrityError
 from decentra.hub.sanitiser import PROMPT_FORMAT_FILE
 from decentra.models.hf.format_file import read_prompt_format, write_prompt_format
 from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
-from decentra.train.encoding import RowEncoder
-from decentra.train.prompts import encode_prompt, format_of
+from decentra.train.rows.encoding import RowEncoder
+from decentra.train.rows.prompts import encode_prompt, format_of
 from tests.e2e.chats import chat
 from tests.e2e.in_process import decentra
 from tests.unit.pretrained import pretrained
-from tests.unit.runs.test_prepared_rows import EOS, STOP_TOKENS, TOKENIZER_JSON
+from tests.unit.train.rows.test_prepared_rows import EOS, STOP_TOKENS, TOKENIZER_JSON
 
 FAMILIES = ["plain", "smollm2", "llama3", "gemma3", "qwen3", "qwen3_5_think", "gptoss", "mistral"]
 

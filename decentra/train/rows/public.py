@@ -22,10 +22,10 @@ from decentra.protocol.shards import ShardCursor
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.swarm import Swarm
-from decentra.train.encoding import EncodedRow, TokenSequence
-from decentra.train.packing import pack
-from decentra.train.preparation import add_to_report, encode_rows, keep_usable, store_sequences
-from decentra.train.prompts import count_formats
+from decentra.train.rows.encoding import EncodedRow, TokenSequence
+from decentra.train.rows.packing import pack
+from decentra.train.rows.preparation import add_to_report, encode_rows, keep_usable, store_sequences
+from decentra.train.rows.prompts import count_formats
 from decentra.train.run import Run
 
 MAX_UNUSABLE_ROWS = 10_000  # in a row

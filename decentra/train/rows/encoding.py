@@ -18,7 +18,7 @@ from decentra.data.normalize import ChatMessage, DataRow, UnusableRow
 from decentra.errors import ConfigError
 from decentra.models.hf.pretrained import load_generation_config
 from decentra.models.hf.tokenizer import check_growth, decode
-from decentra.train.rendering import ChatRenderer, TrainingText, common_prefix_length
+from decentra.train.rows.rendering import ChatRenderer, TrainingText, common_prefix_length
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -7,8 +7,8 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 from decentra.models.hf.tokenizer import decode
-from decentra.train.encoding import IGNORED_LABEL
-from decentra.train.rendering import common_prefix_length
+from decentra.train.rows.encoding import IGNORED_LABEL
+from decentra.train.rows.rendering import common_prefix_length
 
 if TYPE_CHECKING:
     from datasets import Dataset

@@ -32,9 +32,9 @@ from decentra.hub.limits import run_with_limits
 from decentra.ids import digest_of
 from decentra.models.hf import tokenizer as tokenizer_limits
 from decentra.runtime import activity
-from decentra.train.encoding import EncodedRow, RowEncoder, TokenSequence
-from decentra.train.packing import make_batches, pack
-from decentra.train.prompts import count_formats
+from decentra.train.rows.encoding import EncodedRow, RowEncoder, TokenSequence
+from decentra.train.rows.packing import make_batches, pack
+from decentra.train.rows.prompts import count_formats
 
 MIN_TRAINING_TOKENS = 8192  # stands for `MIN_TRAINING_ROWS` where rows are packed
 PROGRESS_INTERVAL_S = 5.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
-from decentra.train.encoding import EncodedRow, RowEncoder, TokenSequence
+from decentra.train.rows.encoding import EncodedRow, RowEncoder, TokenSequence
 
 _Item = TypeVar("_Item")
 

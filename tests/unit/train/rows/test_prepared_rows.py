@@ -20,9 +20,9 @@ from decentra.data.splits import count_held_out_rows
 from decentra.errors import DataError
 from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
 from decentra.train import PreparedRows, Run
-from decentra.train.encoding import IGNORED_LABEL, EncodedRow, RowEncoder
-from decentra.train.preparation import prepare_rows
-from decentra.train.rows import decode_parts
+from decentra.train.rows.encoding import IGNORED_LABEL, EncodedRow, RowEncoder
+from decentra.train.rows.inspection import decode_parts
+from decentra.train.rows.preparation import prepare_rows
 from tests.unit.pretrained import pretrained
 from tests.unit.runs.without_host import fetch, finetuning_run
 from tests.unit.tokenizer import train_tokenizer
