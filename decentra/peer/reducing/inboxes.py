@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
 
 from decentra.config import Manifest
 from decentra.deltas.outer.clipping import MIN_VOTERS
@@ -164,12 +163,11 @@ class Inboxes:
             merged = self._merged_with.get(sender, {})
             if merged.get(sender) == DeltaId(offered.process, offered.sequence_number):
                 same_round |= merged
-        num_rollbacks = state.fragment_states[fragment].num_rollbacks
         ahead = set()
         for peer in same_round.keys() - waiting.keys():
-            delta_id = replace(same_round[peer], num_rollbacks=num_rollbacks)
             newest = state.newest_delta(peer, fragment)
-            if not validation.is_open(state, fragment, delta_id, newest):
+            # Only the newest counts: a hostile sender could offer an old id in every round.
+            if newest and DeltaId(newest.process, newest.sequence_number) == same_round[peer]:
                 ahead.add(peer)
         return ahead
 

@@ -9,12 +9,14 @@ import pytest
 
 from decentra.config import Manifest, parse_config
 from decentra.deltas.compression.packet import encode_packet
-from decentra.ids import FragmentId
+from decentra.ids import FragmentId, PeerId
 from decentra.peer.reducing.inboxes import DeltaInbox, Inboxes
 from decentra.peer.reducing.merge import MergeResult, ReceivedDelta, merge_all
 from decentra.peer.view import RunView
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.signed_log import SignedLog
+from decentra.protocol.coordination.coordinator import Coordinator
+from decentra.protocol.coordination.effects import Effect
 from decentra.protocol.messages import DeltaId
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.validation import MAX_LAST_DELTAS
@@ -37,6 +39,7 @@ from tests.unit.protocol.coordinating import (
 )
 
 FRAGMENT = large_fragment()
+OTHER = FragmentId("dense/1")
 SIGNS_N = vector(FRAGMENT.num_elements, 1).sign()
 
 
@@ -84,29 +87,44 @@ def test_a_minority_gets_no_round_because_the_others_are_ahead() -> None:
     assert inbox.due_at(trainers, ahead=[CLEO]) <= 2 < inbox.due_at(trainers)
 
 
-@pytest.mark.parametrize(
-    ("has_overlap", "bens_process", "expected"),
-    [(False, "p", {BEN}), (False, "restarted", set()), (True, "p", set())],
-)
-def test_a_trainer_is_ahead_if_its_delta_of_this_round_is_merged_already(
-    has_overlap: bool, bens_process: str, expected: set[str]
-) -> None:
-    """Anna's first delta is merged with ben's in one fragment, and still waits in the other."""
-    other = FragmentId("dense/1")
-    rules = manifest((DENSE, other), overlap=has_overlap)
-    coordinator, effects = started(rules, ANNA, BEN)
-    effects += merge(coordinator, 1, BEN)
-    later_s = 3 * rules.rounds.heartbeat_s  # until then, a second process would be refused
-    effects += greet(coordinator, BEN, later_s, process=bens_process)
-    update = report(coordinator, 1, ANNA, BEN, fragment=other)
-    annas, bens = update.included
-    bens = replace(bens, delta_id=replace(bens.delta_id, process=bens_process))
-    effects += submit(coordinator, replace(update, included=(annas, bens)), later_s)
-    assert coordinator.state.newest_delta(BEN, other).process == bens_process
-
+def trainers_ahead(coordinator: Coordinator, effects: list[Effect]) -> set[PeerId]:
+    """Returns who is ahead at a reducer of `DENSE` that has been offered anna's first delta."""
+    rules = coordinator.state.manifest
     view = RunView(HOST, SignedLog(rules, TrustChain(rules.run_id(), bytes(32))))
     view.signed_log.state = coordinator.state
     inboxes = Inboxes(view)
     inboxes.follow(entries_in(effects), now=0)
     inboxes.of(DENSE).add(ANNA, received(b"packet"))
-    assert inboxes.trainers_ahead(DENSE) == expected
+    return inboxes.trainers_ahead(DENSE)
+
+
+@pytest.mark.parametrize(("has_overlap", "expected"), [(False, {BEN}), (True, set())])
+def test_a_trainer_is_ahead_if_its_delta_of_this_round_is_merged_already(
+    has_overlap: bool, expected: set[PeerId]
+) -> None:
+    coordinator, effects = started(manifest((DENSE, OTHER), overlap=has_overlap), ANNA, BEN)
+    effects += merge(coordinator, 1, BEN)
+    effects += merge(coordinator, 1, ANNA, BEN, fragment=OTHER)
+    assert trainers_ahead(coordinator, effects) == expected
+
+
+def test_an_old_id_does_not_put_the_others_ahead_for_good() -> None:
+    coordinator, effects = started(manifest((DENSE, OTHER), overlap=False), ANNA, BEN)
+    effects += merge(coordinator, 1, BEN)
+    effects += merge(coordinator, 1, ANNA, BEN, fragment=OTHER)
+    effects += merge(coordinator, 2, BEN)
+    assert not trainers_ahead(coordinator, effects)
+
+
+def test_a_restarted_trainer_is_not_ahead() -> None:
+    rules = manifest((DENSE, OTHER), overlap=False)
+    coordinator, effects = started(rules, ANNA, BEN)
+    effects += merge(coordinator, 1, BEN)
+    later_s = 3 * rules.rounds.heartbeat_s  # until then, a second process would be refused
+    effects += greet(coordinator, BEN, later_s, process="second")
+    update = report(coordinator, 1, ANNA, BEN, fragment=OTHER)
+    annas, bens = update.included
+    bens = replace(bens, delta_id=replace(bens.delta_id, process="second"))
+    effects += submit(coordinator, replace(update, included=(annas, bens)), later_s)
+    assert coordinator.state.newest_delta(BEN, OTHER).process == "second"
+    assert not trainers_ahead(coordinator, effects)
