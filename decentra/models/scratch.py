@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from math import sqrt
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
 import torch.nn.functional as F
@@ -169,7 +169,7 @@ def has_router_losses(config: PreTrainedConfig) -> bool:
 
 
 def training_loss(
-    model: PreTrainedModel,
+    model: nn.Module,
     batch: Mapping[str, Any],
     *,
     has_early_exits: bool = False,
@@ -186,7 +186,7 @@ def training_loss(
         has_early_exits: Whether to add the early-exit loss.
         router_aux_loss_coef: The weight of the balancing loss; default: the configuration's.
     """
-    unwrapped = getattr(model, "module", model)
+    unwrapped = cast(PreTrainedModel, getattr(model, "module", model))
     config = unwrapped.config.get_text_config()
     if router_aux_loss_coef is None:
         router_aux_loss_coef = getattr(config, "router_aux_loss_coef", 0.0)

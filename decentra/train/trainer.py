@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from torch import Tensor, nn
-from transformers import PreTrainedModel, PreTrainedTokenizerBase
+from transformers import PreTrainedTokenizerBase
 from trl import SFTConfig, SFTTrainer
 
 from decentra.config.prompt_format import PromptFormat
@@ -269,7 +269,7 @@ class PretrainingTrainer(SwarmTrainer):
     loss_is_scaled_for_ga: Any = False
     unused_arguments = (*SwarmTrainer.unused_arguments, "label_smoothing_factor", "loss_type")
 
-    def compute_loss(self, model: PreTrainedModel, inputs: Any, *_: Any, **__: Any) -> Tensor:
+    def compute_loss(self, model: nn.Module, inputs: Any, *_: Any, **__: Any) -> Tensor:
         """Returns the cross entropy, which is logged, with the gradient of the total loss."""
         total, cross_entropy = training_loss(
             model,
