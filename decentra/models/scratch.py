@@ -186,7 +186,7 @@ def training_loss(
         has_early_exits: Whether to add the early-exit loss.
         router_aux_loss_coef: The weight of the balancing loss; default: the configuration's.
     """
-    unwrapped = cast(PreTrainedModel, getattr(model, "module", model))
+    unwrapped = cast("PreTrainedModel", getattr(model, "module", model))
     config = unwrapped.config.get_text_config()
     if router_aux_loss_coef is None:
         router_aux_loss_coef = getattr(config, "router_aux_loss_coef", 0.0)
