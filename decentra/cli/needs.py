@@ -199,4 +199,4 @@ def _describe_traffic(forecast: Mapping[str, float]) -> str:
         text += f"; {sent} up and {received} down in all, with the more precise last round"
     if "up_mb_per_hour" in forecast:
         text += f"; at most {forecast['up_mb_per_hour']:.0f} MB up an hour"
-    return text
+    return f"{text}; with an open port it also passes updates on"

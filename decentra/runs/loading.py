@@ -123,7 +123,8 @@ def print_plan(manifest: Manifest, plan: DevicePlan) -> None:
     print(
         f"it keeps up to {format_bytes(need['disk_bytes'])} on disk; a round sends up to "
         f"{format_bytes(need['up_bytes_per_round'])} "
-        f"and receives {format_bytes(need['down_bytes_per_round'])}",
+        f"and receives {format_bytes(need['down_bytes_per_round'])}; "
+        "with an open port it also passes updates on",
         file=sys.stderr,
         flush=True,
     )
