@@ -5,7 +5,8 @@ Loss, optimizer and schedule are the recipe's. Without its `Trainer`, a tiny mod
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -22,7 +23,8 @@ from decentra.models.scratch import build_model, make_config
 from decentra.models.size import measure_model_size
 from decentra.runs.creating.initial_checkpoint import add_layout, read_fragment
 from decentra.runs.creating.initial_weights import full_weights
-from decentra.simulation.swarm import CommonModel, Learner, SimulatedSwarm
+from decentra.runs.exporting.weight_average import MAX_AVERAGED_ROUNDS, num_averaged_rounds
+from decentra.simulation.swarm import CommonModel, Learner, SimulatedSwarm, Weights
 from decentra.train.schedule import Schedule
 from tests.training import ARGUMENTS, WindowSampler, backward, optimizer_step
 
@@ -42,6 +44,20 @@ def describe_run(manifest: Manifest) -> tuple[Manifest, Layout]:
     size = measure_model_size(build_meta_model(config))
     manifest, layout, _ = add_layout(manifest, weights, size)
     return manifest, layout
+
+
+def pulled_after_each_round(swarm: SimulatedSwarm) -> Iterator[Weights]:
+    """Makes the remaining rounds, and yields what `pull` would write: the last rounds' mean."""
+    history: deque[Weights] = deque(maxlen=MAX_AVERAGED_ROUNDS)
+    while not swarm.is_over:
+        swarm.run_round()
+        history.append(dict(swarm.weights))
+        averaged = list(history)[-num_averaged_rounds(swarm.num_rounds) :]
+        mean_weights = {}
+        for fragment in swarm.weights:
+            vectors = [weights[fragment] for weights in averaged]
+            mean_weights[fragment] = torch.stack(vectors).mean(0)
+        yield mean_weights
 
 
 class Pretraining:

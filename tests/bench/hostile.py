@@ -3,7 +3,8 @@
     python -m tests.bench.hostile [--json] [--seeds 3] [--only attacks,honest,fast,several]
 
 The peers are a `SimulatedSwarm`. The model is small, the other settings are the defaults,
-and all peers train all fragments from the first step on.
+and all peers train all fragments from the first step on. The model that is scored is the one that
+`pull` writes: the mean of the last rounds.
 
 Each figure is a held-out loss over that of a baseline, minus 1, as the mean over the seeds:
     worst_over_honest   The worst attack of `tests.attacks`. The baseline is three honest peers.
@@ -29,7 +30,7 @@ from decentra.models.evaluate import evaluate
 from decentra.simulation.swarm import Learner
 from tests.attacks import ATTACKS, Attack
 from tests.bench.measure import describe_machine, make_parser, print_result, report_progress
-from tests.pretraining import DOMAINS, Pretraining
+from tests.pretraining import DOMAINS, Pretraining, pulled_after_each_round
 from tests.training import WindowSampler
 
 SHAPE = {
@@ -90,7 +91,7 @@ def make_learner(run: Pretraining, name: str, peer: PeerSetting) -> Learner:
 
 
 def held_out_loss(setting: RunSetting, seed: int) -> float:
-    """Returns the mean loss over the four domains after the last round, in nats per byte."""
+    """Returns the pulled model's mean loss over the four domains, in nats per byte."""
     torch.set_num_threads(1)
     torch.manual_seed(seed)
     settings = {
@@ -102,7 +103,9 @@ def held_out_loss(setting: RunSetting, seed: int) -> float:
     }
     run = Pretraining(settings, setting.num_rounds)
     peers = {f"peer-{index}": peer for index, peer in enumerate(setting.peers)}
-    run.swarm({name: make_learner(run, name, peer) for name, peer in peers.items()}).run()
+    swarm = run.swarm({name: make_learner(run, name, peer) for name, peer in peers.items()})
+    *_, pulled = pulled_after_each_round(swarm)
+    run.model.load(pulled)
     model = run.model.module
     texts = [read_embedded_domain(domain).held_out for domain in DOMAINS]
     losses = [evaluate(model, text, SEQ_LEN, max_windows=NUM_WINDOWS) for text in texts]

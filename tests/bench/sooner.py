@@ -25,7 +25,6 @@ from __future__ import annotations
 import hashlib
 import os
 import statistics
-from collections import deque
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import dataclass
@@ -42,7 +41,6 @@ from torch import Tensor
 from decentra.config import Manifest, bytes_per_s
 from decentra.devices.forecast import up_bytes_per_round, with_round_defaults
 from decentra.models.evaluate import window_losses
-from decentra.runs.exporting.weight_average import num_averaged_rounds
 from decentra.simulation.swarm import CommonModel, Weights
 from tests.bench.measure import (
     describe_machine,
@@ -51,7 +49,7 @@ from tests.bench.measure import (
     print_result,
     report_progress,
 )
-from tests.pretraining import Pretraining, describe_run, scratch_manifest
+from tests.pretraining import Pretraining, describe_run, pulled_after_each_round, scratch_manifest
 from tests.training import WindowSampler
 
 PEER_BATCH_SIZE = 4
@@ -137,12 +135,8 @@ def make_manifest(**settings: Any) -> Manifest:
     return scratch_manifest(values)
 
 
-def loss_of_mean(common: CommonModel, history: Sequence[Weights], windows_BT1: Tensor) -> float:
-    """Returns the loss of the mean of several rounds' weights, which is what `pull` writes."""
-    mean_weights = {}
-    for fragment in history[0]:
-        mean_weights[fragment] = torch.stack([weights[fragment] for weights in history]).mean(0)
-    common.load(mean_weights)
+def loss_of(common: CommonModel, weights: Weights, windows_BT1: Tensor) -> float:
+    common.load(weights)
     model = common.module.eval()
     with torch.no_grad():
         losses = [window_losses(model, batch_BT1) for batch_BT1 in windows_BT1.split(32)]
@@ -164,16 +158,11 @@ def train(job: Job) -> Curve:
     windows_BT1 = held_out.next_batch(NUM_HELD_OUT_WINDOWS)
 
     swarm = run.swarm(learners, job.delay_steps)
-    history: deque[Weights] = deque(maxlen=num_averaged_rounds(10**6))
     curve: Curve = []
-    while not swarm.is_over:
-        swarm.run_round()
-        history.append(dict(swarm.weights))
-        num_rounds = swarm.num_rounds
-        num_steps = num_rounds * inner_steps
+    for weights in pulled_after_each_round(swarm):
+        num_steps = swarm.num_rounds * inner_steps
         if num_steps % EVALUATION_STEPS < inner_steps:
-            averaged = list(history)[-num_averaged_rounds(num_rounds) :]
-            curve.append((num_steps, loss_of_mean(run.model, averaged, windows_BT1)))
+            curve.append((num_steps, loss_of(run.model, weights, windows_BT1)))
     return curve
 
 
