@@ -21,7 +21,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAvg
 
-LORA_RANK = 16
+LORA_RANK = 8
 BATCH_SIZE = 8
 NUM_DESKS = 3
 
