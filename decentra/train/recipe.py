@@ -69,6 +69,7 @@ def make_trainer(
         print_adoption_notice(run.manifest, plan.workload)
 
     defaults: dict[str, Any] = {
+        "disable_tqdm": True,  # its bar would count towards `ENDLESS_STEPS`
         "do_eval": held_out is not None,
         "lr_scheduler_type": DEFAULT_SCHEDULER,
     }

@@ -173,7 +173,7 @@ def _make_printing_trainer(
 ) -> SwarmTrainer:
     datasets.disable_progress_bars()
     logging.disable_progress_bar()
-    arguments: dict[str, Any] = {"disable_tqdm": True}
+    arguments: dict[str, Any] = {}
     if config.max_steps:
         arguments["max_steps"] = config.max_steps
     trusts_tokenizer = config.trust_tokenizer or ask_about_tokenizer(invite)
