@@ -10,6 +10,7 @@ import os
 import sys
 import tempfile
 import threading
+from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass
 from math import ceil
@@ -56,8 +57,8 @@ class _DeferredPut:
 class SharedMemory:
     """The sidecar's view of the shared memory. It is thread-safe.
 
-    A vector is *lent* to the trainer from a request until the answer. Values that are put
-    meanwhile wait in private memory.
+    A vector is *lent* to the trainer from a request until the answer. A reservation is a further
+    loan. Values that are put meanwhile wait in private memory, until the last loan has ended.
 
     A vector is either *kept* in memory, or its pages go back to the system after each use. Fresh
     pages cost the trainer about twenty times as much as the copy into them. At first all are kept.
@@ -70,7 +71,7 @@ class SharedMemory:
         ids = [fragment.id for fragment in layout.fragments]
         self._vectors = dict(zip(ids, vectors, strict=True))
         self._transient: frozenset[FragmentId] = frozenset()  # the vectors that are not kept
-        self._lent: set[FragmentId] = set()
+        self._lent: Counter[FragmentId] = Counter()  # the open loans of each vector
         # Vectors with values that the trainer has not been asked to apply yet.
         self._pending: dict[FragmentId, Transfer] = {}
         self._deferred: dict[FragmentId, _DeferredPut] = {}
@@ -80,7 +81,7 @@ class SharedMemory:
     def num_extra_elements(self) -> int:
         """The number of values that are in flight outside the kept vectors."""
         with self._lock:
-            in_use = self._transient & (self._lent | self._pending.keys())
+            in_use = self._transient & (self._lent.keys() | self._pending.keys())
             return sum(len(self._vectors[fragment]) for fragment in (*in_use, *self._deferred))
 
     def keep_only(self, fragments: Collection[FragmentId]) -> None:
@@ -121,30 +122,23 @@ class SharedMemory:
         with self._lock:
             transfers = self._pending
             self._pending = {}
-            self._lent.update(transfers)
+            self._lent.update(transfers.keys())
             return transfers
 
-    def try_reserve(self, fragments: Collection[FragmentId]) -> bool:
-        """Lends these vectors for a snapshot or an evaluation.
-
-        Returns:
-            False, and lends nothing, while the trainer has yet to apply anything that was put.
-        """
+    def reserve(self, fragments: Collection[FragmentId]) -> None:
+        """Lends vectors for a snapshot or an evaluation, also those that are lent already."""
         with self._lock:
-            if self._pending or self._lent:
-                return False
             self._lent.update(fragments)
-            return True
 
     def fill(self, fragment: FragmentId, values_N: Tensor) -> None:
         """Copies values into a vector that the caller has reserved."""
         self._vectors[fragment].copy_(values_N)
 
     def take_back(self, fragments: Collection[FragmentId]) -> None:
-        """Ends the loan of these vectors, and puts the values that were deferred."""
+        """Ends one loan of each of these vectors, and puts the values that were deferred."""
         with self._lock:
-            self._lent.difference_update(fragments)
-            for fragment in self._deferred.keys() & fragments:
+            self._lent -= Counter(fragments)
+            for fragment in (self._deferred.keys() & fragments) - self._lent.keys():
                 deferred = self._deferred.pop(fragment)
                 self.put(deferred.transfer, fragment, deferred.values_N)
             self._free_unused(self._transient.intersection(fragments))
@@ -153,7 +147,7 @@ class SharedMemory:
         """Gives back the pages of these vectors, except those that a neighbour has a part of."""
         if sys.platform != "linux":
             return
-        for fragment in fragments - self._lent - self._pending.keys():
+        for fragment in fragments - self._lent.keys() - self._pending.keys():
             vector_N = self._vectors[fragment]
             start_bytes = FLOAT_BYTES * int(vector_N.storage_offset())
             first_page = ceil(start_bytes / mmap.PAGESIZE)
@@ -164,7 +158,7 @@ class SharedMemory:
                 )
 
     def live(self, fragment: FragmentId) -> Tensor:
-        """Returns a snapshot with all that was put since it was requested, fp32 [N], read-only."""
+        """Returns a snapshot with all that was put since its reservation, fp32 [N], read-only."""
         deferred = self._deferred.get(fragment)
         if deferred is None:
             return self._vectors[fragment]

@@ -441,13 +441,19 @@ class TrainerProxy:
         """
         fragments = self._changing  # the others hold the run's weights all the time
         async with self._reserve_lock, self._reserved(fragments):
+            await self._wait_for_answers()  # until then, the vectors may hold changes
             num_rounds = await fill(fragments)
             await self._channel.request_evaluation(fragments, num_rounds)
 
     @asynccontextmanager
     async def _reserved(self, fragments: Collection[FragmentId]) -> AsyncIterator[None]:
-        while not self.memory.try_reserve(fragments):
-            await self.wait_until_applied()
+        """Reserves vectors for a block, whose requests then follow all values that were put before.
+
+        It does not wait for later ones: a slow trainer gets new updates during each of its steps.
+        """
+        await self._wait_for_answers()  # each answer sends the values that were deferred until then
+        self.memory.reserve(fragments)
+        self.send_pending()
         try:
             yield
         finally:
@@ -503,6 +509,12 @@ class TrainerProxy:
         """Waits until the trainer has applied all that was put, or is gone."""
         self.send_pending()
         while self._pending_requests:
+            await asyncio.wait(self._pending_requests)
+
+    async def _wait_for_answers(self) -> None:
+        """Sends what is pending, and waits for the requests that are open then."""
+        self.send_pending()
+        if self._pending_requests:
             await asyncio.wait(self._pending_requests)
 
     async def settle(self) -> None:

@@ -34,6 +34,7 @@ torch.set_num_threads(1)
 DENSE = FragmentId("dense/0")
 DEADLINE_S = 60.0
 EVALUATED_ROUND = 3
+TURNS_UNTIL_IDLE = 100  # of the event loop, for the proxy's tasks to wake each other
 
 
 class InProcessSwarm(Swarm):
@@ -86,6 +87,11 @@ async def wait_until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(DEADLINE_S):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.001)
+
+
+async def run_ready_tasks() -> None:
+    for _ in range(TURNS_UNTIL_IDLE):
+        await asyncio.sleep(0)
 
 
 def layout_of(model: nn.Module, folder: Path, **options: Any) -> Layout:
@@ -166,6 +172,14 @@ class Pair:
 
     async def step_until(self, request: Awaitable[T]) -> T:
         return await step_until(self.step, request)
+
+    async def make_slow_step(self) -> None:
+        """Makes a step that serves only earlier requests, and lets the proxy handle the answers."""
+        await run_ready_tasks()
+        num_steps = self.proxy.totals.num_steps
+        self.step()  # blocks the event loop
+        await wait_until(lambda: self.proxy.totals.num_steps > num_steps)
+        await run_ready_tasks()
 
     async def snapshot(self, fragment: FragmentId = DENSE) -> Snapshot:
         return await self.step_until(snapshot_of(self.proxy, fragment))

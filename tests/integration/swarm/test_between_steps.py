@@ -25,10 +25,12 @@ from tests.integration.swarm.harness import (
     layout_of,
     one_weight,
     paired,
+    snapshot_of,
     wait_until,
 )
 
 STATISTICS = FragmentId("statistics/0")
+STEPS_PER_SNAPSHOT = 2  # one for the values that were sent, and one for deferred ones and the copy
 
 
 class Mixture(nn.Module):
@@ -88,6 +90,28 @@ async def test_a_shift_adds_to_a_load_that_the_trainer_has_yet_to_apply(tmp_path
             await pair.settle()
             snapshot = await pair.snapshot()
             assert snapshot.live_N.item() == model.weight.item() == expected
+
+
+@pytest.mark.parametrize("updates_per_step", [1, 3])
+@in_event_loop
+async def test_a_trainer_that_gets_updates_in_every_step_still_gives_a_snapshot(
+    updates_per_step: int, tmp_path: Path
+) -> None:
+    model = one_weight()
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        pair.put("shift", torch.tensor([5.0]))
+        pair.put("load", torch.tensor([0.0]))
+        reading = asyncio.create_task(snapshot_of(pair.proxy, DENSE))
+        for _ in range(STEPS_PER_SNAPSHOT):
+            for _ in range(updates_per_step):
+                pair.put("shift", torch.tensor([1.0]))
+            await pair.make_slow_step()
+
+        assert reading.done()
+        snapshot = reading.result()
+        await pair.settle()
+        num_updates = STEPS_PER_SNAPSHOT * updates_per_step
+        assert snapshot.live_N.item() == model.weight.item() == num_updates
 
 
 @in_event_loop
@@ -229,6 +253,22 @@ async def test_a_trainer_evaluates_the_runs_weights_and_goes_on_with_its_own(
         assert pair.proxy.totals.held_out_losses == (7.0, 7.0)
         assert pair.loop.held_out_curve == [(pair.proxy.totals.held_out_round, 7.0)] == [(3, 7.0)]
         await in_thread(pair.loop.evaluate, lambda: pytest.fail("it evaluates again at once"))
+
+
+@in_event_loop
+async def test_an_evaluation_overwrites_no_update_that_is_on_its_way(tmp_path: Path) -> None:
+    model = one_weight()
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        pair.loop.make_evaluation_due()
+        measuring = in_thread(pair.loop.evaluate, model.weight.item)
+        await pair.proxy.evaluation_wanted.wait()
+        pair.put("shift", torch.tensor([0.25]))
+        pair.put("shift", torch.tensor([0.5]))
+        await pair.show(7.0)
+        await measuring
+
+        assert pair.loop.held_out_loss == 7.0
+        assert model.weight.item() == 1.75
 
 
 @pytest.mark.parametrize("loads_checkpoint", [False, True])
