@@ -1,16 +1,21 @@
-"""A log, a manifest and packets as 0.2.0 wrote them. All later versions must read these files.
+"""A log, a manifest, packets and folders as 0.2.0 wrote them. All later versions must read them.
 
 Tags and the names of fields are the format on disk and on the wire, so a rename changes it. A new
 format gets examples of its own beside these.
+
+The folders `run` and `peer` are from three rounds of two real peers on a linear layer. They lack
+private keys and credentials, so they can be read and not continued.
 """
 
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 from typing import get_args
 
 import pytest
+from safetensors.torch import load_file
 
 from decentra.config import manifest_from_bytes
 from decentra.config.prompt_format import PromptFormat
@@ -24,12 +29,16 @@ from decentra.protocol.messages import DataSize, ResumePoint, Role, Term
 from decentra.protocol.shards import DealtShard
 from decentra.storage.fragment_store import digest_of_weights
 from tests.digests import fake_digest
+from tests.e2e.in_process import decentra
+from tests.e2e.plain_loop import weights_digest
 
 STORED = Path(__file__).parent / "stored"
 DENSE = FragmentId("dense/0")
 ANNA = PeerId("anna")
 FRAGMENT = build_layout([("up.weight", (8, 128)), ("norm.weight", (8,))])[DENSE]
 STORED_CODECS = ("int8", "int4", "int2", "topk256")
+# Both training loops ended with these weights.
+TRAINED_DIGEST = "2f59830bc8529cc8614a4229464922b903098704386ce385c47ea76fe2e1938f"
 
 LIMIT = Magnitude(0.01, 0.02)
 RIGHTS = log.Rights("invite", is_personal=True)
@@ -99,3 +108,11 @@ def test_a_stored_packet_decodes_to_the_same_bits(codec: str) -> None:
     decoded = decode_packet(bytes.fromhex(stored["packet"]), FRAGMENT)
     assert decoded.codec == CODECS[codec].name
     assert digest_of_weights(decoded.dense()) == stored["digest"]
+
+
+@pytest.mark.parametrize("name", ["run", "peer"])
+def test_a_stored_folder_gives_the_model_that_was_trained(name: str, tmp_path: Path) -> None:
+    folder = shutil.copytree(STORED / name, tmp_path / name)
+    result = decentra("pull", str(folder), str(tmp_path / "model"))
+    assert result.code == 0, result.err
+    assert weights_digest(load_file(tmp_path / "model" / "model.safetensors")) == TRAINED_DIGEST

@@ -16,7 +16,6 @@ from decentra.deltas.fragments.layout import Layout, unpack_layout
 from decentra.deltas.fragments.vectors import as_bytes
 from decentra.errors import ConfigError, IntegrityError, Unreachable
 from decentra.hub import sanitiser
-from decentra.hub.auxiliary_files import small_files_to_fetch
 from decentra.ids import Digest, FragmentId
 from decentra.protocol import log
 from decentra.protocol.auth.credentials import TrustChain
@@ -109,7 +108,7 @@ class FolderReader(RunReader):
 
 @dataclass(frozen=True)
 class PeerFolderReader(FolderReader):
-    """Reads a peer's state directory. The model's files come from this machine's cache."""
+    """Reads a peer's state directory. The model's files that it lacks come from the cache."""
 
     async def shares(self) -> Sequence[Share]:
         raise ConfigError(
@@ -117,14 +116,18 @@ class PeerFolderReader(FolderReader):
         )
 
     async def small_file(self, name: str) -> bytes:
+        if self._has_file(name):
+            return await super().small_file(name)
         return sanitiser.read(self._cache_with(name), name)
 
-    async def small_files(self) -> dict[str, bytes]:
-        names = small_files_to_fetch(self.manifest)
-        return {name: await self.small_file(name) for name in names}
-
     async def save_large_file(self, name: str, path: Path) -> None:
-        shutil.copyfile(self._cache_with(name) / name, path)
+        if self._has_file(name):
+            await super().save_large_file(name, path)
+        else:
+            shutil.copyfile(self._cache_with(name) / name, path)
+
+    def _has_file(self, name: str) -> bool:
+        return all(self.stored.blobs.read(part) is not None for part in self.manifest.files[name])
 
     def _cache_with(self, name: str) -> Path:
         cache = model_folder(self.manifest.run_id())
@@ -170,7 +173,7 @@ def open_peer_folder(root: Path) -> Iterator[PeerFolderReader]:
     signed_log = SignedLog(manifest, trust)
     signed_log.extend(replica.entries)
     with _scratch_folder() as scratch:
-        blob_folders = (root / peer_state.BLOBS_DIR,)
+        blob_folders = (root / peer_state.BLOBS_DIR, root / peer_state.FILES_DIR)
         files = _weights_on_disk(replica, signed_log, blob_folders, events)
         blobs = BlobStore(scratch, also=blob_folders)
         blobs.put(manifest.layout_digest, layout_file)
