@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import importlib.util
 import os
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -108,6 +109,8 @@ def _read_prose() -> Iterator[bytes]:
 def _read_headers() -> Iterator[bytes]:
     """Yields the C++ headers of torch."""
     include = _find_package("torch", domain="headers") / "include"
+    if not (include / "torch").is_dir():
+        include = Path(sys.base_prefix, "include")  # where conda installs them
     # The other folders are generated, or belong to libraries that only some builds have.
     for folder in ("torch", "c10"):
         yield from _read_files(include / folder, (".h", ".hpp"))
