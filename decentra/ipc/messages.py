@@ -19,7 +19,7 @@ vector for each fragment. The trainer reads its messages only between two optimi
 
     Training, in any order
     StepReport       ->                      after a step, at most 50 times a second
-                        <- RunMetrics        about every second, while the host answers
+                        <- RunMetrics        every round and every second, while the host answers
                         <- StepLimit
                         <- ShardGrant        only if the reports have `shards`
                         <- TransferRequest   "snapshot" for a delta, "shift" by an update

@@ -16,7 +16,7 @@ from decentra.ids import PeerId, peer_seed
 from decentra.ipc.trainer_proxy import TrainerProxy
 from decentra.peer import state_dir
 from decentra.peer.agent import Agent
-from decentra.peer.metrics import collect_metrics
+from decentra.peer.metrics import report_metrics
 from decentra.peer.network.routes import RouteWatch
 from decentra.peer.ports import Ports
 from decentra.peer.run_files import keep_run_files
@@ -181,7 +181,8 @@ async def open_peer(
     if not is_host:
         run_optional_task(stack, keep_run_files(agent, root), events)
     if agent.trainer_sync is not None:
-        run_optional_task(stack, _send_metrics(agent, agent.trainer_sync.trainer), events)
+        send_metrics = agent.trainer_sync.trainer.send_metrics
+        run_optional_task(stack, report_metrics(agent, send_metrics), events)
         run_optional_task(stack, _serve_evaluations(agent.trainer_sync), events)
         run_optional_task(stack, agent.heartbeats.send_evaluations(), events)
         if access.manifest.placement.has_fixed_shares:
@@ -261,14 +262,6 @@ async def _sweep_blobs(agent: Agent) -> None:
             await ports.compute(ports.blobs.sweep)
         except OSError as error:
             report_failure(ports.events, "deleting old weights", error)
-
-
-async def _send_metrics(agent: Agent, trainer: TrainerProxy) -> None:
-    """Feeds `Swarm.metrics` while the host answers."""
-    while True:
-        await asyncio.sleep(timing.RETRY_S)
-        if agent.session.is_open:
-            trainer.send_metrics(collect_metrics(agent))
 
 
 async def _serve_evaluations(trainer_sync: TrainerSync) -> None:
