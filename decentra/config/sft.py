@@ -12,6 +12,9 @@ from typing import Annotated, Any
 
 from pydantic import Field, TypeAdapter, ValidationError
 
+# Adam divides by epsilon alone where a gradient is zero, or where its square underflows in fp32.
+MIN_ADAM_EPSILON = 1e-20
+
 
 def _between(number_type: Any, minimum: float, maximum: float) -> Any:
     return Annotated[number_type, Field(ge=minimum, le=maximum)]
@@ -28,7 +31,7 @@ SHARED_SFT_ARGUMENTS: dict[str, Any] = {
     "max_grad_norm": _between(float, 0, 1e9),
     "adam_beta1": _between(float, 0, 1),
     "adam_beta2": _between(float, 0, 1),
-    "adam_epsilon": _between(float, 0, 1),
+    "adam_epsilon": _between(float, MIN_ADAM_EPSILON, 1),
     "per_device_train_batch_size": _between(int, 1, 65536),
     "gradient_accumulation_steps": _between(int, 1, 1024),
     "max_length": _between(int, 1, 1 << 20) | None,

@@ -23,7 +23,9 @@ MAX_ORTHOGONAL_ROWS = 256  # orthogonalised together; the time per parameter gro
 NUM_NEWTON_SCHULZ_STEPS = 5
 MUON_COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 
-_TINY = 1e-30
+# Squares of values below 1e-19 underflow in fp32, so a computed norm below this may be far too
+# small. The iteration diverges if a matrix is divided by less than its norm.
+_MIN_NORM = 1e-12
 _TOKEN_TABLE_NAME = re.compile(r"embed|lm_head|\bw[tp]e\.")
 _ROUTER_NAME = re.compile(r"\b(gate|router)\.(\w+\.)?weight$")
 
@@ -89,7 +91,7 @@ def orthogonalise(matrices_BRC: Tensor, num_steps: int) -> Tensor:
 
     a, b, c = MUON_COEFFICIENTS
     norms_B11 = matrices_BRC.norm(dim=(1, 2), keepdim=True)
-    x_BRC: Tensor = matrices_BRC / norms_B11.clamp_min(_TINY)
+    x_BRC: Tensor = matrices_BRC / norms_B11.clamp_min(_MIN_NORM)
     for _ in range(num_steps):
         gram_BRR = x_BRC @ x_BRC.mT
         polynomial_BRR = torch.baddbmm(gram_BRR, gram_BRR, gram_BRR, beta=b, alpha=c)
@@ -98,4 +100,4 @@ def orthogonalise(matrices_BRC: Tensor, num_steps: int) -> Tensor:
     # For X = U V^T, the projection <X, M> / <X, X> is the mean singular value of M.
     products_B11 = (x_BRC * matrices_BRC).sum((1, 2), keepdim=True)
     squares_B11 = x_BRC.square().sum((1, 2), keepdim=True)
-    return x_BRC.mul_(products_B11 / squares_B11.clamp_min(_TINY))
+    return x_BRC.mul_(products_B11 / squares_B11.clamp_min(_MIN_NORM**2))
