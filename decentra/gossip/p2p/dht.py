@@ -172,6 +172,18 @@ class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
                 for replacement_id in list(bucket.replacement_nodes):
                     del table[replacement_id]
 
+    def _validate_dictionary(self, key_bytes: bytes, dictionary: DictionaryDHTValue) -> bool:
+        """Removes the invalid records from another node's answer. Returns whether any are left.
+
+        hivemind would drop the whole answer. But an honest node may hold a stranger's record that
+        is invalid here, for example because their clocks differ.
+        """
+        for subkey, (value, expires_at_s) in list(dictionary.items()):
+            record = DHTRecord(key_bytes, self.serializer.dumps(subkey), value, expires_at_s)
+            if not self.record_validator.validate(record):
+                del dictionary[subkey]
+        return bool(dictionary)
+
     def _split(self, record: DHTRecord) -> Iterator[DHTRecord]:
         """Yields the record itself, or one record per subkey if it holds a whole dictionary."""
         if record.subkey != self.IS_DICTIONARY:

@@ -12,6 +12,7 @@ import time
 from functools import cache
 from typing import Any
 
+from hivemind.dht.routing import DHTID
 from hivemind.dht.storage import DHTLocalStorage, DictionaryDHTValue
 from hivemind.dht.validation import DHTRecord, RecordValidatorBase
 from hivemind.utils.logging import use_hivemind_log_handler
@@ -133,6 +134,9 @@ class RecordValidator(RecordValidatorBase):  # type: ignore[misc]
 
     def validate(self, record: DHTRecord) -> bool:
         """Returns whether the record is within the limits, and signed if its subkey has a key."""
+        # Keys are stored as numbers, so one of another length would be filed under a different key.
+        if len(record.key) != DHTID.HASH_NBYTES:
+            return False
         if len(record.key) + len(record.subkey) + len(record.value) > MAX_RECORD_BYTES:
             return False
         latest_expiry_s = time.time() + MAX_TTL_S + CLOCK_SLACK_S

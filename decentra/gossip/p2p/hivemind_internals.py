@@ -8,7 +8,7 @@ The functions of this module cover the p2pd process and the DHT node. The other 
   `DHTLocalStorage.store_subkey`, which have no limits on hostile input. It also replaces the
   multiaddress codec for DNS names, which rejects names with underscores.
 - `dht.DHTProtocol` edits the routing table and the storage's `expiration_heap`, which otherwise
-  grow without a bound.
+  grow without a bound. It overrides `_validate_dictionary`, where one bad record hides all others.
 - `dht.DHTNode` relies on `store_many` searching with `find_nearest_nodes`.
 """
 

@@ -11,13 +11,22 @@ from pathlib import Path
 import pytest
 from hivemind.dht.routing import DHTID
 from hivemind.dht.storage import DHTLocalStorage
+from hivemind.dht.validation import DHTRecord
 from hivemind.p2p import PeerID
 from hivemind.proto import dht_pb2
 from hivemind.utils.serializer import MSGPackSerializer
 
 from decentra.errors import RejectedPayload
 from decentra.gossip import records
-from decentra.gossip.p2p.guard import MAX_EXT_DEPTH, MAX_STORED_BYTES, MAX_SUBKEYS, install_guard
+from decentra.gossip.p2p.guard import (
+    MAX_EXT_DEPTH,
+    MAX_STORED_BYTES,
+    MAX_SUBKEYS,
+    MAX_TTL_S,
+    RecordValidator,
+    install_guard,
+)
+from decentra.protocol.auth.keys import Keypair
 from tests.integration.gossip.local_nodes import (
     INVITE,
     eventually,
@@ -143,5 +152,31 @@ def test_hostile_records_do_not_crash_running_nodes(tmp_path: Path) -> None:
             protocol.storage.store_subkey(key, hostile.peer_id, value, expires_at_s)
             assert await positions_in_dht(reader) == [7]
             await eventually(lambda: reader.is_attached, 5, "the reader is attached")
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("key_bytes", [0, 19, 20, 21])
+def test_only_a_key_of_the_exact_length_is_valid(key_bytes: int) -> None:
+    packed = MSGPackSerializer.dumps(b"x")
+    record = DHTRecord(bytes(key_bytes), packed, packed, time.time() + 60)
+    assert RecordValidator(Keypair.generate()).validate(record) == (key_bytes == 20)
+
+
+def test_invalid_records_in_an_answer_do_not_hide_the_others(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with local_nodes(tmp_path) as nodes:
+            server = await nodes.start("server")
+            reader = await nodes.start("reader", listen=(), initial_peers=server.addresses)
+            await publish(reader, position=7)
+            storage = server.dht.protocol.storage
+            key = DHTID.generate(records.contacts_key(INVITE))
+            value = MSGPackSerializer.dumps(b"x")
+            now_s = time.time()
+
+            assert storage.store_subkey(key, b"too late", value, now_s + 2 * MAX_TTL_S)
+            assert storage.store_subkey(key, b"unreadable", b"\xc1", now_s + 60)
+            assert storage.store_subkey(key, server.validator.subkey, value + bytes(64), now_s + 60)
+            assert await positions_in_dht(reader) == [7]
 
     asyncio.run(scenario())

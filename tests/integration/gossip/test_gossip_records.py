@@ -23,7 +23,7 @@ pack = MSGPackSerializer.dumps
 
 
 def record_under(subkey: bytes) -> DHTRecord:
-    return DHTRecord(b"key", pack(subkey), pack(b"text"), expiration_time=time.time() + 60)
+    return DHTRecord(bytes(20), pack(subkey), pack(b"text"), expiration_time=time.time() + 60)
 
 
 def test_only_the_publisher_can_replace_a_record() -> None:
@@ -36,7 +36,7 @@ def test_only_the_publisher_can_replace_a_record() -> None:
         unsigned,
         replace(signed, value=signed.value.replace(b"text", b"lie!")),
         replace(signed, expiration_time=signed.expiration_time + 1),
-        replace(signed, key=b"other"),
+        replace(signed, key=b"x" * 20),
     ]
     for forgery in forgeries:
         assert not validator.validate(forgery), forgery
