@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
-from functools import partial
 
 from decentra.errors import ConfigError, Refused, Unreachable
 from decentra.host.forwarding import NoPublicAddress, PortForwarding
@@ -116,7 +115,7 @@ async def open_endpoint(
     from decentra.host.upnp import find_router
 
     local_host = local_address()
-    forwarding = PortForwarding(partial(find_router, local_host), events)
+    forwarding = PortForwarding(lambda: find_router(local_address()), events)
     stack.push_async_callback(forwarding.close)
     name = choice.host if choice.is_given else None
     try:

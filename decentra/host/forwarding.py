@@ -17,7 +17,7 @@ if TYPE_CHECKING:  # its library takes a moment to load, and most hosts have no 
     from decentra.host.upnp import UpnpRouter
 
 OPEN_S = timing.DIAL_S  # the longest time by which a router delays the host's start
-CLOSE_S = 3 * timing.RETRY_S
+CLOSE_S = timing.DIAL_S
 RENEW_EVERY_S = timing.EXPIRY_S / 10  # a router that restarts forgets its ports
 # Another machine may have the port. These are tried in order, so that a restart gets the same one.
 PORT_OFFSETS = (0, 10, 20, 30)
@@ -31,7 +31,7 @@ class PortForwarding:
     """The ports that a router forwards to this machine.
 
     Args:
-        find_router: Searches for the router.
+        find_router: Searches for the router, from the address that this machine has at that time.
         events: Gets changes and failures that come after `open`.
 
     Attributes:
@@ -113,7 +113,7 @@ class PortForwarding:
         """Renews the ports once, and reports when that begins or ceases to fail."""
         try:
             async with asyncio.timeout(2 * OPEN_S):
-                await self._with_router(self._renew_at)
+                await self._renew_at(await self._find_same_router())
         except (TimeoutError, Unreachable, Refused) as error:
             if not self._is_lost:
                 cause = str(error) or "the router does not answer"
@@ -125,6 +125,18 @@ class PortForwarding:
         self._is_lost = False
 
     async def _renew_at(self, router: UpnpRouter) -> None:
+        assert self._router is not None
+        if router.local_host != self._router.local_host:
+            # A router refuses a port that it still forwards to another address.
+            for public_port in self.public_ports.values():
+                with suppress(Refused):
+                    await router.close_port(public_port)
+            self._report(
+                f"this machine's address has changed from {self._router.local_host} to "
+                f"{router.local_host}; for peers in your own network, "
+                "start the host again and send its new invite"
+            )
+        self._router = router
         for local_port, public_port in self.public_ports.items():
             await router.forward(public_port, local_port)
         public_host = await router.public_host()
@@ -144,7 +156,7 @@ class PortForwarding:
             return
         try:
             async with asyncio.timeout(CLOSE_S):
-                await self._with_router(self._close_at)
+                await self._close_at(await self._find_same_router())
         except (TimeoutError, Unreachable):
             ports = " and ".join(map(str, self.public_ports.values()))
             outlook = "it expires by itself" if self.has_lease else "remove it on the router's page"
@@ -156,17 +168,18 @@ class PortForwarding:
                 await router.close_port(public_port)
             del self.public_ports[local_port]
 
-    async def _with_router(self, request: Callable[[UpnpRouter], Awaitable[None]]) -> None:
-        """Makes a request, also to a router that listens elsewhere since its restart."""
+    async def _find_same_router(self) -> UpnpRouter:
+        """Searches for the router that opened the ports.
+
+        Its earlier URL proves nothing: after a restart it may listen elsewhere, and in another
+        network another router may answer there.
+        """
         assert self._router is not None
-        with suppress(Unreachable):
-            await request(self._router)
-            return
         router = await self._find_router()
-        if router.device_id != self._router.device_id:  # a laptop has moved to another network
+        if router.device_id != self._router.device_id:
             raise Unreachable("this machine is behind another router now")
-        self._router = router
-        await request(router)
+        router.lease_s = self._router.lease_s
+        return router
 
     def _report(self, reason: str) -> None:
         self._events.emit("router-state", reason=reason)

@@ -148,7 +148,8 @@ async def find_router(local_host: str, target: tuple[str, int] = SEARCH_TARGET) 
     try:
         transport, answers = await _start_search(local_host, target)
     except OSError as error:
-        raise Unreachable(f"this machine cannot search for a router ({error.strerror})") from None
+        reason = error.strerror or "it has no IPv4 address"
+        raise Unreachable(f"this machine cannot search for a router ({reason})") from None
     with closing(transport):
         while True:
             try:
@@ -189,8 +190,8 @@ async def _start_search(
     local_host: str, target: tuple[str, int]
 ) -> tuple[asyncio.DatagramTransport, _SearchAnswers]:
     loop = asyncio.get_running_loop()
-    transport, answers = await loop.create_datagram_endpoint(_SearchAnswers, (local_host, 0))
     interface = socket.inet_aton(local_host)
+    transport, answers = await loop.create_datagram_endpoint(_SearchAnswers, (local_host, 0))
     udp_socket = transport.get_extra_info("socket")
     udp_socket.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, interface)
     for version in (1, 2):

@@ -88,6 +88,7 @@ class ScriptedRouter(asyncio.DatagramProtocol):
         handlers: Replace the answers at some paths.
         location_host: Where its answer to a search says that its description is.
         mappings: For each public port, the local port and the lease.
+        clients: For each public port, the address that it was last forwarded to.
     """
 
     public_host: str = "11.0.0.1"
@@ -97,6 +98,7 @@ class ScriptedRouter(asyncio.DatagramProtocol):
     handlers: dict[str, Handler] = field(default_factory=dict)
     location_host: str = LOOPBACK
     mappings: dict[int, tuple[int, int]] = field(default_factory=dict)
+    clients: dict[int, str] = field(default_factory=dict)
     paths: list[str] = field(default_factory=list)
     _runner: web.ServerRunner | None = None
     _transport: Any = None
@@ -145,6 +147,9 @@ class ScriptedRouter(asyncio.DatagramProtocol):
         action = request.headers["SOAPAction"].strip('"').partition("#")[2]
         return self._act(action, dict(re.findall(r"<New(\w+)>([^<]*)", await request.text())))
 
+    def _leads_elsewhere(self, public_port: int, client: str) -> bool:
+        return public_port in self.mappings and self.clients[public_port] != client
+
     def _act(self, action: str, arguments: dict[str, str]) -> web.Response:
         result = ""
         if action == "GetExternalIPAddress":
@@ -155,7 +160,10 @@ class ScriptedRouter(asyncio.DatagramProtocol):
             self.mappings.pop(int(arguments["ExternalPort"]), None)
         elif arguments["LeaseDuration"] != "0" and not self.knows_leases:
             return fault(725, "OnlyPermanentLeasesSupported")
+        elif self._leads_elsewhere(int(arguments["ExternalPort"]), arguments["InternalClient"]):
+            return fault(718, "ConflictInMappingEntry")
         else:
+            self.clients[int(arguments["ExternalPort"])] = arguments["InternalClient"]
             mapping = (int(arguments["InternalPort"]), int(arguments["LeaseDuration"]))
             self.mappings[int(arguments["ExternalPort"])] = mapping
         return envelope(f'<u:{action}Response xmlns:u="{CONNECTION}">{result}</u:{action}Response>')

@@ -170,3 +170,36 @@ def test_renewal_follows_a_restart_and_a_new_address_but_not_to_another_router()
     moved, left_open = reasons
     assert "behind another router" in moved
     assert "7411 and 7410; it expires by itself" in left_open
+
+
+def test_another_router_at_the_same_url_is_asked_neither_to_open_nor_to_close() -> None:
+    router = ScriptedRouter()
+
+    async def scenario() -> None:
+        async with forwarding_at(router) as forwarding:
+            await forwarding.open(SERVICE, P2P)
+            router.device_id = "uuid:neighbour"
+            router.paths.clear()
+            await forwarding.renew()
+
+    asyncio.run(scenario())
+    assert "/control" not in router.paths
+
+
+def test_the_ports_follow_this_machine_to_a_new_local_address() -> None:
+    router = ScriptedRouter()
+    reasons = Reasons()
+
+    async def scenario() -> None:
+        async with router.running() as target:
+            local_host = "127.0.0.2"
+            forwarding = PortForwarding(lambda: find_router(local_host, target), reasons)
+            await forwarding.open(SERVICE, P2P)
+            local_host = "127.0.0.3"
+            await forwarding.renew()
+            await forwarding.renew()
+
+    asyncio.run(scenario())
+    assert router.clients == {SERVICE: "127.0.0.3", P2P: "127.0.0.3"}
+    (reason,) = reasons
+    assert "from 127.0.0.2 to 127.0.0.3" in reason
