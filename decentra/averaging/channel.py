@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Protocol
 
 import grpc
@@ -50,8 +51,8 @@ DIRECT_PROBE_S = 1.5 * timing.RETRY_S  # for a direct address, if a relay can be
 class Pipes(Protocol):
     """Leads to a service that has no open port. `gossip.service_pipe` implements it."""
 
-    async def local_address(self, relayed: str) -> str:
-        """Returns a `host:port` whose connections lead to a relayed address."""
+    async def socket_to(self, relayed: str) -> Path:
+        """Returns a Unix socket whose connections lead to a relayed address."""
         ...
 
     async def close(self) -> None:
@@ -165,19 +166,13 @@ async def _is_worth_trying(address: str) -> bool:
 async def _connect(
     address: str, trust: TrustChain, wall: Callable[[], float], pipes: Pipes | None
 ) -> PinnedChannel:
-    target = address
+    pipe = None
     if is_relayed(address):
         if pipes is None:
             raise Unreachable(f"this client cannot use the relayed address {address[:200]!r}")
-        target = await pipes.local_address(address)
-    try:
-        pem = await fetch_certificate(target, timing.CALL_S)
-    except Unreachable:
-        if target == address:
-            raise
-        raise Unreachable(
-            f"the host at {address} answers, but its averaging service does not yet"
-        ) from None
+        pipe = await pipes.socket_to(address)
+    pem = await fetch_certificate(address, timing.CALL_S, pipe)
+    target = address if pipe is None else f"unix:{pipe}"
     options = [*rpc.CLIENT_OPTIONS, ("grpc.ssl_target_name_override", TLS_NAME)]
     channel = grpc.aio.secure_channel(target, grpc.ssl_channel_credentials(pem), options=options)
     try:

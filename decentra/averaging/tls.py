@@ -11,6 +11,7 @@ import hashlib
 import ssl
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -100,29 +101,36 @@ def _create_in(folder: Folder) -> ServerTls:
     return tls
 
 
-async def fetch_certificate(address: str, timeout_s: float) -> bytes:
+async def fetch_certificate(address: str, timeout_s: float, pipe: Path | None = None) -> bytes:
     """Returns a server's unverified certificate in PEM. It sends nothing but the TLS handshake.
 
     Args:
-        address: The server's `host:port`.
+        address: The server's `host:port`. With a pipe, it is only used in messages.
         timeout_s: The deadline for connection and handshake.
+        pipe: A Unix socket that leads to the server.
 
     Raises:
         Unreachable: No averaging service answers there.
     """
-    host, port = split_address(address)
     # The default context would load every certificate authority of this machine.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     # The caller verifies the fingerprint later, once it has the run key's signature over it.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
+    if pipe is None:
+        host, port = split_address(address)
+        opening = asyncio.open_connection(host, port, ssl=context, server_hostname=TLS_NAME)
+    else:
+        opening = asyncio.open_unix_connection(str(pipe), ssl=context, server_hostname=TLS_NAME)
     try:
         async with asyncio.timeout(timeout_s):
-            _, writer = await asyncio.open_connection(
-                host, port, ssl=context, server_hostname=TLS_NAME
-            )
+            _, writer = await opening
     except (OSError, UnicodeError) as error:
+        if pipe is not None:
+            raise Unreachable(
+                f"the connection to {address} opens, but no averaging service answers on it yet"
+            ) from None
         reason = f"no answer within {timeout_s:g} s" if isinstance(error, TimeoutError) else error
         advice = "is it running, is the port open and forwarded?"
         if scope_of(host) in (Scope.LOCAL_NETWORK, Scope.SHARED_NETWORK):

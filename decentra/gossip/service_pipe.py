@@ -1,6 +1,6 @@
 """Carries connections to the averaging service in p2p streams, for a host without an open port.
 
-    gRPC client -> port on loopback -> p2p stream, direct or relayed -> the service's `Listener`
+    gRPC client -> Unix socket -> p2p stream, direct or relayed -> the service's `Listener`
 
 The pipe only copies bytes, so the service's pinned TLS stays end to end. hivemind is imported at
 the first relayed address, because that takes seconds.
@@ -13,20 +13,16 @@ import socket
 import tempfile
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-
-import psutil
+from typing import TYPE_CHECKING
 
 from decentra.errors import ConfigError, Unreachable
 from decentra.ids import PeerId
 from decentra.protocol import timing
 from decentra.protocol.addresses import split_relayed
 from decentra.runtime.system import DiscardedEvents
-from decentra.runtime.transport.hostnames import LOOPBACK, join_address, multiaddress
-from decentra.runtime.transport.reach import Scope, scope_of
-from decentra.runtime.transport.streams import splice
+from decentra.runtime.transport.streams import StreamPair, splice
+from decentra.runtime.transport.unix_sockets import UnixForwarder
 
 if TYPE_CHECKING:
     from decentra.gossip.p2p.daemon import Stream
@@ -56,17 +52,16 @@ async def serve_pipes(node: GossipNode, accept: Callable[[socket.socket, str], N
 
 
 class ServicePipes:
-    """A client's ends of the pipes. It runs a p2p node of its own until it is given one."""
+    """A client's ends of the pipes. Until it is given a p2p node, it runs one without a port."""
 
     def __init__(self) -> None:
         self._node: GossipNode | None = None
         self._own_node = AsyncExitStack()
         self._start_lock = asyncio.Lock()
-        self._servers: dict[str, asyncio.Server] = {}  # by relayed address
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._forwarder = UnixForwarder(self._open_stream)
 
-    async def local_address(self, relayed: str) -> str:
-        """Connects to the host, and returns a `host:port` on loopback that leads to its service.
+    async def socket_to(self, relayed: str) -> Path:
+        """Connects to the host, and returns a Unix socket that leads to its service.
 
         Raises:
             Unreachable: The relay does not answer, or does not lead to the host.
@@ -80,12 +75,7 @@ class ServicePipes:
             raise Unreachable(
                 f"the host does not answer: {error}; do the host and the relay both run?"
             ) from None
-        async with self._start_lock:
-            if relayed not in self._servers:
-                forward = partial(self._forward, relayed)
-                self._servers[relayed] = await asyncio.start_server(forward, LOOPBACK, 0)
-        _, port = self._servers[relayed].sockets[0].getsockname()
-        return join_address(LOOPBACK, port)
+        return await self._forwarder.socket_to(relayed)
 
     async def use_node(self, node: GossipNode) -> None:
         """Opens further pipes with a peer's node. Those of the earlier node break."""
@@ -95,13 +85,7 @@ class ServicePipes:
 
     async def close(self) -> None:
         """Ends all pipes, and the node if it is this object's own."""
-        for server in self._servers.values():
-            server.close()
-        self._servers.clear()
-        for task in self._tasks:
-            task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
+        await self._forwarder.close()
         self._node = None
         await self._own_node.aclose()
 
@@ -111,28 +95,14 @@ class ServicePipes:
                 self._node = await _start_temporary_node(self._own_node)
             return self._node
 
-    async def _forward(
-        self, relayed: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        self._tasks.add(task)
-        try:
-            stream = await self._open_stream(relayed)
-            await splice((reader, writer), (stream.reader, stream.writer))
-        except (Unreachable, asyncio.CancelledError):
-            pass  # the client sees its connection end, and asks `local_address` again
-        finally:
-            self._tasks.discard(task)
-            writer.close()
-
-    async def _open_stream(self, relayed: str) -> Stream:
+    async def _open_stream(self, relayed: str) -> StreamPair:
         node = self._node
         if node is None:
             raise Unreachable("the pipes are closed")
         _, host = split_relayed(relayed)
         await node.connect(host, [relayed], CONNECT_S)
-        return await node.daemon.open_stream(host, PROTOCOL, CONNECT_S)
+        stream = await node.daemon.open_stream(host, PROTOCOL, CONNECT_S)
+        return stream.reader, stream.writer
 
 
 async def _start_temporary_node(stack: AsyncExitStack) -> GossipNode:
@@ -145,17 +115,6 @@ async def _start_temporary_node(stack: AsyncExitStack) -> GossipNode:
         ) from None
 
     folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="decentra-pipe-"))
-    # On a public machine it listens, so that the host can call back and spare the relay.
-    listen = [multiaddress(host, 0) for host in _public_ipv4_addresses()]
-    node = await GossipNode.start(
-        Path(folder) / "pipe.key", listen=listen, events=DiscardedEvents()
-    )
+    node = await GossipNode.start(Path(folder) / "pipe.key", listen=(), events=DiscardedEvents())
     stack.push_async_callback(node.close)
     return node
-
-
-def _public_ipv4_addresses() -> list[str]:
-    hosts = []
-    for addresses in psutil.net_if_addrs().values():
-        hosts += [entry.address for entry in addresses if entry.family == socket.AF_INET]
-    return [host for host in hosts if scope_of(host) is Scope.INTERNET]

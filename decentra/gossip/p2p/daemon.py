@@ -7,9 +7,7 @@ hands to this process have a budget.
 from __future__ import annotations
 
 import asyncio
-import re
 import shutil
-import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
@@ -37,6 +35,7 @@ from decentra.runtime.system import raise_file_limit
 from decentra.runtime.transport.budget import Budget, holder_of_address
 from decentra.runtime.transport.listener import UNADMITTED_S
 from decentra.runtime.transport.relay_limits import RelayLimits
+from decentra.runtime.transport.unix_sockets import make_socket_folder
 
 STARTUP_S = timing.HOST_START_S
 CONTROL_S = timing.CALL_S  # for a request that p2pd answers without the network
@@ -55,8 +54,6 @@ export GOMAXPROCS=1 GOGC=400
 exec "$@"
 """
 
-# A socket's path is part of a multiaddress, and has at most 104 bytes.
-_SOCKET_PARENT = re.compile(r"[\w/.-]{1,32}", re.ASCII)
 _NO_ANSWER = "p2pd does not answer"
 _ADDRESS_ERRORS = (MultiaddrError, ValueError, LookupError)
 # The binary forms of "/p2p" and "/p2p-circuit". p2pd refuses hivemind's encoding of a peer id.
@@ -144,7 +141,7 @@ class Daemon:
             raise ConfigError(f"announced addresses need their port, got {', '.join(announce)}")
 
         listen = claim_ports(listen)
-        socket_folder = _make_socket_folder()
+        socket_folder = make_socket_folder("decentra-p2p-")
         is_router = bool(listen) and may_route
         p2p = await _start_p2pd(
             key_file, listen, announced, socket_folder, relay_limits, is_router=is_router
@@ -345,14 +342,6 @@ class Daemon:
                 writer.transport.abort()
                 raise
             return response, Stream(reader, writer)
-
-
-def _make_socket_folder() -> Path:
-    """Uses the folder for temporary files, unless p2pd could not name a socket there."""
-    parent = tempfile.gettempdir()
-    if not _SOCKET_PARENT.fullmatch(parent):
-        parent = "/tmp"
-    return Path(tempfile.mkdtemp(prefix="decentra-p2p-", dir=parent))
 
 
 async def _start_p2pd(
