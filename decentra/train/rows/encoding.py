@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from decentra.config.sft import SFT_MAX_LENGTH
-from decentra.data.normalize import ChatMessage, DataRow, UnusableRow
+from decentra.data.chats import ChatMessage, UnusableRow
+from decentra.data.normalize import DataRow
 from decentra.errors import ConfigError
 from decentra.models.hf.pretrained import load_generation_config
 from decentra.models.hf.tokenizer import check_growth, decode

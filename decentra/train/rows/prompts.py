@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
 from decentra.config.prompt_format import PromptFormat
-from decentra.data.normalize import DataRow, UnusableRow
+from decentra.data.chats import UnusableRow
+from decentra.data.normalize import DataRow
 from decentra.errors import ConfigError
 from decentra.hub.limits import run_with_limits
 from decentra.models.hf.tokenizer import TEMPLATE_CPU_S, TEMPLATE_MEMORY_BYTES, Chat

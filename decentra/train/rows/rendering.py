@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from itertools import product
 from typing import TYPE_CHECKING, Any
 
-from decentra.data.normalize import ChatMessage, UnusableRow
+from decentra.data.chats import ChatMessage, UnusableRow
 from decentra.ids import digest_of
 from decentra.models.hf.tokenizer import Chat, check_growth
 from decentra.runtime.devices import is_out_of_memory
