@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from typing import Any
 
 _ROLES = {
@@ -23,6 +24,8 @@ _CONTENT_KEYS = ("content", "value", "parts")
 _REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
 _CONVERTED_KEYS = ("role", "from", "tool_calls", "function_call", *_CONTENT_KEYS, *_REASONING_KEYS)
 KNOWN_KEYS = {*_CONVERTED_KEYS, "name", "tool_call_id", "weight"}
+_KNOWN_ROLES = {*_ROLES, *_ROLES.values(), *_CALL_ROLES}
+_MESSAGES_AS_TEXT = re.compile(r"""\s*\[\s*\{\s*["'](role|content|from|value)["']""")
 
 ChatMessage = dict[str, Any]
 
@@ -45,12 +48,43 @@ def parse_json(value: Any) -> Any:
     return json.loads(value) if isinstance(value, str) else value
 
 
-def to_messages(value: Any, column: str) -> list[ChatMessage]:
-    """Returns a column's messages. A string is the assistant's in a completion, else the user's."""
-    if isinstance(value, str):
-        role = "assistant" if column == "completion" else "user"
-        value = [{"role": role, "content": value}]
-    return [normalize_message(message) for message in value]
+def is_chat(value: Any) -> bool:
+    """Returns whether a value is a message or a list of messages, and not some other object."""
+    first = value[0] if isinstance(value, list) and value else value
+    if not isinstance(first, dict):
+        return False
+    role = str(first.get("role") or first.get("from")).lower()
+    has_content = any(key in first for key in (*_CONTENT_KEYS, "tool_calls", "function_call"))
+    return role in _KNOWN_ROLES and has_content
+
+
+def parse_if_chat(value: Any) -> Any:
+    """Returns the messages that a cell holds as JSON text, and any other value as it is.
+
+    Raises:
+        UnusableRow: The cell has messages in Python's notation, as pandas writes them to CSV.
+    """
+    if not isinstance(value, str) or not _MESSAGES_AS_TEXT.match(value):
+        return value
+    try:
+        parsed = json.loads(value)
+    except (ValueError, RecursionError):
+        if "'role': " in value and "'content': " in value:
+            raise UnusableRow("messages in Python's notation; save the table as .jsonl") from None
+        return value
+    return parsed if is_chat(parsed) else value
+
+
+def to_messages(value: Any, role: str) -> list[ChatMessage]:
+    """Returns the messages in a cell. Any other value becomes one message with this role."""
+    if not is_chat(value):
+        return [{"role": role, "content": to_text(value)}]
+    return normalize_chat(value if isinstance(value, list) else [value])
+
+
+def normalize_chat(messages: Any) -> list[ChatMessage]:
+    """Applies `normalize_message` to a list of messages."""
+    return [normalize_message(message) for message in messages]
 
 
 def normalize_message(raw: Any) -> ChatMessage:

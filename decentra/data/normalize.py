@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection
+import os
+import re
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from decentra.config import ColumnMap
+from decentra.data import preferences
 from decentra.data.chats import (
     KNOWN_KEYS,
     ChatMessage,
     UnusableRow,
+    is_chat,
     is_empty,
+    normalize_chat,
     normalize_message,
     normalize_tools,
+    parse_if_chat,
     parse_json,
     to_messages,
     to_text,
@@ -25,6 +31,9 @@ EXPECTED_COLUMNS = "messages, conversations, prompt and completion, instruction 
 _MEDIA_COLUMNS = ("images", "image", "videos", "video", "audio")
 _CHAT_COLUMNS = ("messages", "conversations", "contents")  # OpenAI's, ShareGPT's and Gemini's
 _SYSTEM_COLUMNS = ("system", "system_prompt", "systemInstruction", "system_instruction")
+_QUESTION_COLUMNS = ("prompt", "instruction", "question", "query")
+_CONTEXT_COLUMNS = ("input", "context")
+PAIR_PROMPT_COLUMNS = (*_QUESTION_COLUMNS, *_CONTEXT_COLUMNS, *_CHAT_COLUMNS)
 KNOWN_COLUMNS = (
     *_CHAT_COLUMNS,
     *_SYSTEM_COLUMNS,
@@ -32,8 +41,12 @@ KNOWN_COLUMNS = (
     *("instruction", "input", "context", "output", "response", "history"),
     *("tools", "functions", "chat_template_kwargs"),
 )
+_FLAG_VALUES = ("", "true", "false", "0", "1")
+CLASS_COLUMN = re.compile(r"label|class|category|intent|topic|sentiment", re.IGNORECASE)
+# In a transcript such as those of HH-RLHF, or else in any text, the prompt ends here.
+_IMPLICIT_PROMPT = re.compile(r".*\nAssistant:|.*\S(?=\s)", re.DOTALL)
 
-RowFormat = Literal["chat", "alpaca", "completion", "text"]
+RowFormat = Literal["pair", "chat", "alpaca", "completion", "text"]
 
 
 @dataclass(frozen=True)
@@ -65,6 +78,12 @@ class DataRow:
             return prompt
         return next((turn.get("content", "") for turn in prompt if turn["role"] == "user"), "")
 
+    @property
+    def answer(self) -> str:
+        """Its completion, or its last message. Empty if it has neither."""
+        answer = self.values.get("messages") or self.values.get("completion", "")
+        return answer if isinstance(answer, str) else answer[-1].get("content", "")
+
 
 def find_column(names: Collection[str], wanted: str) -> str | None:
     """Returns the column that a user means. Case counts only where it tells two apart."""
@@ -75,6 +94,8 @@ def find_column(names: Collection[str], wanted: str) -> str | None:
 
 def find_format(columns: Collection[str]) -> RowFormat | None:
     """Returns the format of a row with these columns, or None if it has no known one."""
+    if preferences.find_pair(columns):
+        return "pair"
     if any(column in columns for column in _CHAT_COLUMNS):
         return "chat"
     if "instruction" in columns and ("output" in columns or "response" in columns):
@@ -84,27 +105,55 @@ def find_format(columns: Collection[str]) -> RowFormat | None:
     return "text" if "text" in columns else None
 
 
-def normalize_row(raw: Any, origin: str, columns: ColumnMap | None = None) -> DataRow:
+def find_non_votes(sample: Sequence[dict[str, Any]], columns: ColumnMap | None) -> set[str]:
+    """Returns the columns that are named like feedback, but hold classes or scores.
+
+    Args:
+        sample: The first raw rows of a table.
+        columns: As for `normalize_row`.
+    """
+    names = {name for raw in sample for name in raw if preferences.is_feedback_name(name)}
+    non_votes = set()
+    for name in names:
+        values = []
+        answers = []
+        for raw in sample:
+            answer = normalize_row(raw, "", columns, non_votes=names).answer
+            if answer and not is_empty(raw.get(name)):
+                values.append(raw[name])
+                answers.append(answer)
+        if values and not preferences.holds_votes(values, answers):
+            non_votes.add(name)
+    return non_votes
+
+
+def normalize_row(
+    raw: Any, origin: str, columns: ColumnMap | None = None, non_votes: Collection[str] = ()
+) -> DataRow:
     """Returns a raw row in a format of TRL, or with the reason why it has none.
 
     Args:
         raw: Any value that a file holds as a row.
         origin: Its file and line.
         columns: What its columns mean. Default: what they do in the known formats.
+        non_votes: From `find_non_votes`.
     """
     try:
         unused = {column: value for column, value in raw.items() if not is_empty(value)}
         if columns is None:
-            values = _take_values(unused, find_format(raw))
+            values, notes = _take_known(unused, list(raw))
         else:
             values = _take_mapped(unused, columns)
+            notes = _describe_mapped_answer(list(raw), columns)
+        is_classification = columns is not None and CLASS_COLUMN.search(columns.answer or "")
+        if "text" not in values and not is_classification:
+            notes += _check_feedback(values, unused, non_votes)
         as_json = json.dumps(values, ensure_ascii=False, default=str)
     except UnusableRow as error:
         return DataRow(origin, skip_reason=str(error))
     except (TypeError, ValueError, LookupError, AttributeError, RecursionError):
         return DataRow(origin, skip_reason="damaged")
 
-    notes = []
     if unused:
         notes.append(f"unused columns: {', '.join(sorted(unused)):.500}")
     unknown_keys = {key for message in values.get("messages", []) for key in message} - KNOWN_KEYS
@@ -116,24 +165,146 @@ def normalize_row(raw: Any, origin: str, columns: ColumnMap | None = None) -> Da
     return DataRow(origin, json.loads(encodable), notes=notes)
 
 
-def _take_values(raw: dict[str, Any], row_format: RowFormat | None) -> dict[str, Any]:
-    """Like all functions named `_take`, it removes from `raw` the columns that it uses."""
+def _check_feedback(
+    values: dict[str, Any], unused: dict[str, Any], non_votes: Collection[str]
+) -> list[str]:
+    """Feedback may be a column, a key of an object such as `metadata`, or a key of an answer."""
+    objects = [cell for cell in unused.values() if isinstance(cell, dict)]
+    answers = [turn for turn in values.get("messages", []) if turn["role"] == "assistant"]
+    notes = preferences.check_feedback(unused, non_votes)
+    for cells in objects + answers:
+        # No sample has shown whether a number in here is a vote.
+        numbers = [key for key, value in cells.items() if type(value) in (int, float)]
+        notes += preferences.check_feedback(cells, numbers)
+    return list(dict.fromkeys(notes))
+
+
+def _describe_mapped_answer(names: list[str], columns: ColumnMap) -> list[str]:
+    """Returns a note if `--columns` picks one of several answers."""
+    answer = find_column(names, columns.names[-1])
+    if answer is None:
+        return []
+    if answer in preferences.find_candidates(names):
+        return [f"preference data: '{answer}' is used even where another answer is better"]
+    good_answer = preferences.find_good_answer(names)
+    if good_answer and preferences.is_bad_answer(answer):
+        return [f"preference data: --columns names the worse answer, and not '{good_answer}'"]
+    if answer == good_answer and any(map(preferences.is_bad_answer, names)):
+        return [_describe_pair(answer)]
+    return []
+
+
+def _describe_pair(chosen: str) -> str:
+    return f"preference data: only the answer in '{chosen}' is used; {preferences.DPO_ADVICE}"
+
+
+def _take_known(raw: dict[str, Any], names: list[str]) -> tuple[dict[str, Any], list[str]]:
+    """Returns the values of a row with these columns, and notes.
+
+    Like all functions named `_take`, it removes from `raw` the columns that it uses.
+    """
     if any(column in raw for column in _MEDIA_COLUMNS):
         raise UnusableRow("pictures or sound")
+    pair = preferences.find_pair(names)
+    other_format = find_format([name for name in names if name not in (pair or ())])
+    if pair is not None:
+        # Beside an answer, `accepted` and `rejected` may also be feedback.
+        are_flags = all(str(raw.get(name, "")).lower() in _FLAG_VALUES for name in pair)
+        if other_format is None or not are_flags:
+            return _take_pair(raw, pair), [_describe_pair(pair.chosen)]
+    return _take_values(raw, other_format), []
+
+
+def _take_values(raw: dict[str, Any], row_format: RowFormat | None) -> dict[str, Any]:
     if row_format is None:
         raise UnusableRow("no known columns")
     if row_format == "chat":
-        return _take_chat(raw, messages=parse_json(_take_required(raw, *_CHAT_COLUMNS)))
+        messages = parse_json(_take_required(raw, *_CHAT_COLUMNS))
+        return _take_chat(raw, messages=normalize_chat(messages))
     if row_format == "alpaca":
         return _take_chat(raw, messages=_take_alpaca(raw))
     if row_format == "completion":
-        prompt = _take_required(raw, "prompt")
-        completion = _take_required(raw, "completion")
-        if isinstance(prompt, list) or isinstance(completion, list):
-            return _take_chat(raw, prompt=prompt, completion=completion)
+        prompt = parse_if_chat(_take_required(raw, "prompt"))
+        completion = parse_if_chat(_take_required(raw, "completion"))
+        if is_chat(prompt) or is_chat(completion):
+            prompt = to_messages(prompt, "user")
+            return _take_chat(raw, prompt=prompt, completion=to_messages(completion, "assistant"))
         return {"prompt": to_text(prompt), "completion": to_text(completion)}
     text = _take_required(raw, "text")
-    return _take_chat(raw, messages=text) if isinstance(text, list) else {"text": to_text(text)}
+    if is_chat(text):
+        return _take_chat(raw, messages=to_messages(text, "user"))
+    return {"text": to_text(text)}
+
+
+def _take_pair(raw: dict[str, Any], pair: preferences.AnswerPair) -> dict[str, Any]:
+    """Returns the prompt with the chosen answer. TRL's plain texts stay plain, as in its DPO."""
+    chosen = parse_if_chat(_take_required(raw, pair.chosen))
+    rejected = raw.pop(pair.rejected, "")
+    prompt_columns = raw.keys() & {*PAIR_PROMPT_COLUMNS, *_SYSTEM_COLUMNS, "history"}
+    if not is_chat(chosen) and not prompt_columns:
+        return _split_implicit_prompt(to_text(chosen), to_text(rejected))
+    if not is_chat(chosen) and prompt_columns == {"prompt"}:
+        prompt = parse_if_chat(raw["prompt"])
+        if isinstance(prompt, str):
+            completion = to_text(chosen)
+            if to_text(rejected).startswith(prompt):  # both answers repeat the prompt
+                completion = completion.removeprefix(prompt) or completion
+            return {"prompt": raw.pop("prompt"), "completion": completion}
+    return _take_exchange(raw, _take_pair_prompt(raw), to_messages(chosen, "assistant"))
+
+
+def _split_implicit_prompt(chosen: str, rejected: str) -> dict[str, Any]:
+    common_start = os.path.commonprefix([chosen[:-1], rejected])  # noqa: RUF071  # not paths
+    prompt = _IMPLICIT_PROMPT.match(common_start)
+    if prompt is None:
+        raise UnusableRow("no prompt; expected that column, or two answers that begin with it")
+    return {"prompt": prompt[0], "completion": chosen[prompt.end() :]}
+
+
+def _take_pair_prompt(raw: dict[str, Any]) -> list[ChatMessage]:
+    """Returns the turns before a pair of answers; none if the prompt is implicit."""
+    if isinstance(raw.get("input"), dict) and "messages" in raw["input"]:  # OpenAI's form
+        raw |= raw.pop("input")
+    parts = [_take(raw, *_QUESTION_COLUMNS), _take(raw, *_CONTEXT_COLUMNS)]
+    parts = [part for part in parts if part is not None]
+    if parts:
+        return _take_history(raw) + _join_prompt(parts)
+    chat = _take(raw, *_CHAT_COLUMNS)
+    return [] if chat is None else _until_last_question(normalize_chat(parse_json(chat)))
+
+
+def _join_prompt(cells: list[Any]) -> list[ChatMessage]:
+    """Returns the messages in these cells, and then one with the other cells as paragraphs."""
+    messages = []
+    paragraphs = []
+    for cell in map(parse_if_chat, cells):
+        if is_chat(cell):
+            messages += to_messages(cell, "user")
+        else:
+            paragraphs.append(_cell_text(cell))
+    if paragraphs:
+        messages.append({"role": "user", "content": "\n\n".join(paragraphs)})
+    return messages
+
+
+def _until_last_question(chat: list[ChatMessage]) -> list[ChatMessage]:
+    """Returns a chat without the answers at its end."""
+    ends = [index + 1 for index, turn in enumerate(chat) if turn["role"] != "assistant"]
+    return chat[: max(ends, default=0)]
+
+
+def _take_exchange(
+    raw: dict[str, Any], prompt: list[ChatMessage], answer: list[ChatMessage]
+) -> dict[str, Any]:
+    """Returns a prompt and its completion. An answer that is a whole chat brings its own prompt."""
+    if answer[0]["role"] != "assistant":
+        system = [turn for turn in prompt if turn["role"] == "system"]
+        chat = answer if answer[0]["role"] == "system" else system + answer
+        prompt = _until_last_question(chat)
+        answer = chat[len(prompt) :]
+    if not prompt or not answer:
+        raise UnusableRow("no prompt or no answer of the assistant")
+    return _take_chat(raw, prompt=prompt, completion=answer)
 
 
 def _take_mapped(raw: dict[str, Any], columns: ColumnMap) -> dict[str, Any]:
@@ -143,16 +314,19 @@ def _take_mapped(raw: dict[str, Any], columns: ColumnMap) -> dict[str, Any]:
         return {"text": to_text(_take_required(cells, columns.text))}
     system = {"system": cells.get(columns.system or "")}
     if columns.messages is not None:
-        chat = _take_chat(raw, messages=parse_json(_take_required(cells, columns.messages)))
+        messages = parse_json(_take_required(cells, columns.messages))
+        chat = _take_chat(raw, messages=normalize_chat(messages))
         return chat | _take_chat(system, messages=chat["messages"])
 
     assert columns.answer is not None
-    paragraphs = [_cell_text(cells[name]) for name in columns.prompt if name in cells]
-    if not paragraphs:
+    prompt = _join_prompt([cells[name] for name in columns.prompt if name in cells])
+    if not prompt:
         raise UnusableRow(f"no {columns.prompt[0]}")
-    question = {"role": "user", "content": "\n\n".join(paragraphs)}
-    answer = {"role": "assistant", "content": _cell_text(_take_required(cells, columns.answer))}
-    return _take_chat(system, messages=[question, answer])
+    cell = parse_if_chat(_take_required(cells, columns.answer))
+    answer = to_messages(cell if is_chat(cell) else _cell_text(cell), "assistant")
+    if len(prompt) == len(answer) == 1:
+        return _take_chat(system, messages=prompt + answer)
+    return _take_exchange(system, prompt, answer)
 
 
 def _cell_text(value: Any) -> str:
@@ -173,13 +347,17 @@ def _take_required(raw: dict[str, Any], *columns: str) -> Any:
 
 def _take_alpaca(raw: dict[str, Any]) -> list[ChatMessage]:
     """Also reads Dolly's names, `context` and `response`, and earlier turns in `history`."""
-    question_parts = [_take(raw, "instruction"), _take(raw, "input", "context")]
+    question_parts = [_take(raw, "instruction"), _take(raw, *_CONTEXT_COLUMNS)]
     question = "\n\n".join(to_text(part) for part in question_parts if part is not None)
     answer = _take(raw, "output", "response")
     if not question or answer is None:
         raise UnusableRow("no instruction or no output")
+    return _take_history(raw) + to_messages(question, "user") + to_messages(answer, "assistant")
+
+
+def _take_history(raw: dict[str, Any]) -> list[ChatMessage]:
     messages = []
-    for pair in [*parse_json(raw.pop("history", [])), [question, answer]]:
+    for pair in parse_json(raw.pop("history", [])):
         if not isinstance(pair, list) or len(pair) != 2:
             raise UnusableRow("a history that is not pairs of a question and an answer")
         messages.append({"role": "user", "content": to_text(pair[0])})
@@ -187,9 +365,9 @@ def _take_alpaca(raw: dict[str, Any]) -> list[ChatMessage]:
     return messages
 
 
-def _take_chat(raw: dict[str, Any], **turns: Any) -> dict[str, Any]:
+def _take_chat(raw: dict[str, Any], **turns: list[ChatMessage]) -> dict[str, Any]:
     """Returns `messages`, or `prompt` and `completion`, with the columns that go with a chat."""
-    row: dict[str, Any] = {column: to_messages(value, column) for column, value in turns.items()}
+    row: dict[str, Any] = dict(turns)
     first_turns = row.get("prompt") or row["messages"]
     if first_turns[0]["role"] != "system" and (system := _take(raw, *_SYSTEM_COLUMNS)):
         content = system["parts"] if isinstance(system, dict) else system

@@ -8,11 +8,18 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice, pairwise
 from pathlib import Path
+from typing import Any
 
 from decentra.config import ColumnMap
 from decentra.data.columns import check_columns, is_self_explanatory
 from decentra.data.files import check_locations, is_saved_dataset, split_location, walk
-from decentra.data.normalize import EXPECTED_COLUMNS, DataRow, find_column, normalize_row
+from decentra.data.normalize import (
+    EXPECTED_COLUMNS,
+    DataRow,
+    find_column,
+    find_non_votes,
+    normalize_row,
+)
 from decentra.data.readers import is_plain_text, read_card, read_passages, read_raw_rows
 from decentra.data.report import RowReport, add_to_tally
 from decentra.data.splits import find_evaluation_files, mentions_evaluation
@@ -122,16 +129,20 @@ def _read_source(
         return
     raw_rows = read_raw_rows(path, split, report)
     sample = list(islice(raw_rows, NUM_SAMPLE_ROWS))
-    names = dict.fromkeys(name for _, raw in sample if isinstance(raw, dict) for name in raw)
-    if not names:
+    objects = [raw for _, raw in sample if isinstance(raw, dict)]
+    cells: dict[str, Any] = {}
+    for raw in objects:
+        cells |= {name: value for name, value in raw.items() if not cells.get(name)}
+    if not cells:
         raise DataError(f"{path}: no rows can be read; expected {EXPECTED_COLUMNS}")
-    is_unrelated = columns and not any(find_column(names, name) for name in columns.names)
-    if is_unrelated and is_self_explanatory(names):
+    is_unrelated = columns and not any(find_column(cells, name) for name in columns.names)
+    if is_unrelated and is_self_explanatory(cells):
         add_to_tally(report.notes, "a file has none of --columns, and is read as usual", str(path))
         columns = None
-    check_columns(str(path), names, columns)
+    check_columns(str(path), cells, columns)
+    non_votes = find_non_votes(objects, columns)
     for place, raw in chain(sample, raw_rows):
-        yield normalize_row(raw, f"{path}, {place}", columns)
+        yield normalize_row(raw, f"{path}, {place}", columns, non_votes)
 
 
 def _read_document(path: Path) -> Iterator[DataRow]:

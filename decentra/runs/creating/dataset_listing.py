@@ -23,11 +23,20 @@ from decentra.config.dataset import (
     is_folder_url,
     is_parquet_name,
 )
+from decentra.data import preferences
 from decentra.data.columns import check_columns
-from decentra.data.normalize import KNOWN_COLUMNS, find_column, find_format
+from decentra.data.normalize import (
+    KNOWN_COLUMNS,
+    PAIR_PROMPT_COLUMNS,
+    find_column,
+    find_format,
+    find_non_votes,
+)
 from decentra.data.parquet_worker import CACHE_BYTES, MAX_GROUP_BYTES
 from decentra.data.public import hub_folder_url
+from decentra.data.readers import decode_table
 from decentra.data.remote_file import RemoteFile, open_url
+from decentra.data.rows import NUM_SAMPLE_ROWS
 from decentra.data.splits import count_held_out_rows, find_evaluation_files
 from decentra.errors import ConfigError, DataError
 from decentra.hub.download import LISTING_TIMEOUT_S
@@ -115,7 +124,11 @@ def list_dataset(
             f"got {len(listing.names)}; choose another --dataset-config or --dataset-split"
         )
     footers = _read_footers(listing, columns, needs_text=needs_text)
-    unused_columns = sorted({name for footer in footers for name in footer.unused_columns})
+    non_votes = _read_non_votes(listing.folder_url, footers[0])
+    for name in sorted(non_votes):
+        for warning in preferences.describe_ignored_feedback(name):
+            activity.print_line(f"--dataset: {warning}")
+    unused_columns = sorted(non_votes.union(*(footer.unused_columns for footer in footers)))
     if unused_columns:
         activity.print_line(f"--dataset: unused columns: {', '.join(unused_columns)!r:.500}")
     if not _fits_memory(footers):
@@ -129,7 +142,7 @@ def list_dataset(
         "source": listing.source,
         "config": listing.config,
         "split": listing.split,
-        "columns": footers[0].columns,
+        "columns": [name for name in footers[0].columns if name not in non_votes],
         "column_map": footers[0].column_map,
         "is_shuffled": _fits_memory(footers),
         "num_held_out_rows": num_held_out_rows,
@@ -280,12 +293,46 @@ def _text_column(names: list[str], *, needs_text: bool) -> ColumnMap | None:
 
 def _choose_columns(url: str, names: list[str], column_map: ColumnMap | None) -> tuple[str, ...]:
     """Returns the columns that peers download."""
-    check_columns(url, names, column_map)
+    check_columns(url, dict.fromkeys(names), column_map)
     if column_map is not None:
         wanted = {find_column(names, name) for name in column_map.names}
+    elif pair := preferences.find_pair(names):
+        wanted = {*KNOWN_COLUMNS, *PAIR_PROMPT_COLUMNS, *pair}
     else:
         wanted = {"text"} if find_format(names) == "text" else set(KNOWN_COLUMNS)
+    wanted.update(_feedback_columns(names, column_map))
     return tuple(sorted(name for name in names if name in wanted))
+
+
+def _feedback_columns(names: Sequence[str], column_map: ColumnMap | None) -> set[str]:
+    """Returns the columns that are not trained on, and may rate the answers."""
+    if column_map is None:
+        is_text = find_format(names) == "text"
+        trained: set[str | None] = set(preferences.find_pair(names) or ())
+    else:
+        is_text = column_map.text is not None
+        trained = {find_column(names, name) for name in column_map.names}
+    return set() if is_text else set(filter(preferences.is_feedback_name, names)) - trained
+
+
+def _read_non_votes(folder_url: str, footer: _Footer) -> set[str]:
+    """Returns the feedback columns that hold classes or scores, judging by a file's first rows."""
+    from pyarrow import ArrowException
+    from pyarrow.parquet import ParquetFile
+
+    feedback = _feedback_columns(footer.columns, footer.column_map)
+    if not feedback:
+        return set()
+    url = folder_url + footer.name
+    with RemoteFile(url, None) as remote:
+        try:
+            batches = ParquetFile(remote, pre_buffer=False).iter_batches(
+                NUM_SAMPLE_ROWS, columns=footer.columns, use_threads=False
+            )
+            sample = list(decode_table(next(batches)))
+        except (ArrowException, OSError) as error:
+            raise DataError(f"{url}: cannot be read as Parquet: {error!r:.200}") from None
+    return feedback & find_non_votes(sample, footer.column_map)
 
 
 def _decoded_bytes(group: Any, columns: tuple[str, ...]) -> int:

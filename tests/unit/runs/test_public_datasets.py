@@ -112,6 +112,24 @@ def test_labels_are_named_mixed_and_held_out_evenly(server: FileServer, is_sorte
             assert len(answers) >= 7
 
 
+@pytest.mark.parametrize(
+    ("table", "answers"),
+    [
+        ({"chosen": ["a", "b", "c"], "rejected": ["x", "y", "z"]}, ["a", "b", "c"]),
+        ({"completion": ["a", "x", "c"], "label": [True, False, True]}, ["a", "c"]),
+        ({"completion": ["a", "b", "c"], "label": [0, 1, 2]}, ["a", "b", "c"]),
+    ],
+)
+def test_only_good_answers_are_read(
+    server: FileServer, table: dict[str, list[object]], answers: list[str]
+) -> None:
+    stored = datasets.Dataset.from_dict({"prompt": ["Who?"] * 3, **table})
+    stored.to_parquet(server.folder / "rated.parquet")
+    dataset = list_dataset([f"{server.url}rated.parquet"], None, None, needs_text=False)
+    with closing(DatasetReader(dataset, dataset.source)) as reader:
+        assert sorted(row.answer for row in reader.read_all(range(3)) if row.values) == answers
+
+
 @given(st.integers(1, 200), st.integers(0, 64), st.integers(1, 64), st.booleans())
 def test_each_stored_row_has_one_number(
     num_trained: int, num_held_out: int, num_places: int, is_shuffled: bool
