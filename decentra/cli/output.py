@@ -11,8 +11,12 @@ from decentra.errors import DecentraError, ExitCode, without_escapes, without_in
 
 
 def print_json(value: Mapping[str, Any]) -> None:
-    """Prints a command's result as one line of JSON. It must be the last line of stdout."""
-    print(json.dumps(value, sort_keys=True), flush=True)
+    """Prints a command's result as one line of JSON. It must be the last line of stdout.
+
+    JSON has no NaN and no infinities, so these become null.
+    """
+    finite = json.loads(json.dumps(value, sort_keys=True), parse_constant=lambda _name: None)
+    print(json.dumps(finite), flush=True)
 
 
 def print_note(message: str) -> None:
