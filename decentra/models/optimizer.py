@@ -58,13 +58,22 @@ def make_optimizer(
         lr=arguments["learning_rate"],
         betas=(arguments["adam_beta1"], arguments["adam_beta2"]),
         eps=arguments["adam_epsilon"],
-        fused=not arguments.get("fp16"),  # a fused step calls its hooks even after an overflow
+        fused=True,
     )
     if is_orthogonal:
         optimizer.register_step_post_hook(BlockOrthogonalizer(list(matrices)))
     # This hook runs before the swarm's, whose exchange reuses the memory of the gradients.
     optimizer.register_step_post_hook(lambda *_: optimizer.zero_grad())
     return optimizer
+
+
+def has_overflowed(optimizer: torch.optim.Optimizer) -> bool:
+    """Returns, inside a step hook, whether this step is skipped because its gradients overflowed.
+
+    A `GradScaler` does not call other optimizers then. It does call a fused one, and with that its
+    hooks, and tells it through this attribute to change nothing.
+    """
+    return bool(getattr(optimizer, "found_inf", False))
 
 
 class BlockOrthogonalizer:
@@ -85,6 +94,8 @@ class BlockOrthogonalizer:
 
     @torch.no_grad()
     def __call__(self, optimizer: torch.optim.Optimizer, *_step_arguments: object) -> None:
+        if has_overflowed(optimizer):
+            return
         self._num_steps += 1
         blocks_by_shape = defaultdict[torch.Size, list[_RowBlock]](list)
         turn = self._num_steps % PERIOD_STEPS

@@ -124,6 +124,8 @@ class SwarmCallback(TrainerCallback):
     ) -> None:
         swarm = self.swarm
         assert swarm is not None
+        if getattr(kwargs["optimizer"], "step_was_skipped", False):  # then no hook was called
+            swarm.skip_step()
         control.should_training_stop |= swarm.is_over
         is_last_step = control.should_training_stop and not swarm.is_over
         if length_of(kwargs["train_dataloader"]) is not None:  # a stream has no epochs

@@ -8,6 +8,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from decentra.errors import TrainingError
+
+# Each overflow halves the loss scale, which begins at 2**16. Far below 1, no scale will help.
+MAX_SKIPPED_STEPS = 32
+
 
 class TokenCounter:
     """A forward pre-hook that counts what a model is given to learn from.
@@ -54,6 +59,7 @@ class StepCounter:
     Attributes:
         num_steps: Optimizer steps so far.
         num_tokens: The tokens of these steps.
+        num_skipped_steps: The steps that have overflowed since the last one that counted.
         hook: Counts the tokens of the current step.
         expected_batch_size: Set with Opacus, where the size of a sampled batch is private. Every
             step then counts this size.
@@ -62,6 +68,7 @@ class StepCounter:
     def __init__(self, expected_batch_size: float | None) -> None:
         self.num_steps = 0
         self.num_tokens = 0
+        self.num_skipped_steps = 0
         self.hook = TokenCounter()
         self.expected_batch_size = expected_batch_size
 
@@ -77,5 +84,21 @@ class StepCounter:
         elif num_tokens is None:
             num_tokens = max(1, self.hook.num_tokens * num_ranks)
         self.num_steps += 1
+        self.num_skipped_steps = 0
         self.num_tokens += int(num_tokens)
         self.hook.num_tokens = 0
+
+    def skip_step(self) -> None:
+        """Forgets the tokens of a step that has overflowed.
+
+        Raises:
+            TrainingError: Too many steps in a row have overflowed.
+        """
+        self.hook.num_tokens = 0
+        self.num_skipped_steps += 1
+        if self.num_skipped_steps >= MAX_SKIPPED_STEPS:
+            raise TrainingError(
+                f"the gradients of {self.num_skipped_steps} steps in a row were not finite, so "
+                "this peer learns nothing. The model seems to overflow in fp16: train in bf16 or "
+                "fp32, for example with the option --sft bf16=true or --device cpu"
+            )

@@ -20,12 +20,13 @@ from torch.optim import Optimizer
 from decentra.config import Settings, merge_settings
 from decentra.config.peer import SidecarOptions
 from decentra.config.prompt_format import PromptFormat
-from decentra.errors import ConfigError, DecentraError, ExitCode
+from decentra.errors import ConfigError, DecentraError, ExitCode, TrainingError
 from decentra.ids import STATISTICS
 from decentra.ipc.messages import StepReport, StopCalled
 from decentra.ipc.sidecar import DEFAULT_NAME, EXIT_TIMEOUT_S, launch_sidecar
 from decentra.ipc.sidecar_channel import SidecarChannel
 from decentra.models.hf.quantization import keep_differentiable
+from decentra.models.optimizer import has_overflowed
 from decentra.models.sharing.sharding import is_sharded
 from decentra.models.sharing.shared import SharedModel, shared_tensors
 from decentra.monitoring.progress_bar import format_bar
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
 Batch = TypeVar("Batch")
 
 DEFAULT_STOP_REASON = "it was asked to stop"
+MAX_BATCHES_PER_STEP = 2048  # more than a loop accumulates
 
 
 class Swarm:
@@ -247,6 +249,11 @@ class Swarm:
         return self._session.seed
 
     @property
+    def num_steps(self) -> int:
+        """The optimizer steps that this object has counted. Skipped steps are not among them."""
+        return self._counter.num_steps
+
+    @property
     def next_step(self) -> int:
         """The number of this peer's next step, from 0. Known after `join`.
 
@@ -395,6 +402,8 @@ class Swarm:
                 "give Swarm the optimizer, or call swarm.step()",
                 stacklevel=2,
             )
+        if self._counter.num_skipped_steps and not self.num_steps:
+            warnings.warn("this peer trained nothing: all its steps overflowed", stacklevel=2)
         leaves_early = session.stop is not None or not self._waits_for_others
         if leaves_early and self._sliced_steps is not None:
             return  # it has asked for no last weights, and the sidecar has said what follows
@@ -428,6 +437,9 @@ class Swarm:
             loader: Any iterable. `set_epoch` of a `DistributedSampler` is called for you.
             num_steps: End after this many optimizer steps, whatever the run does. Default: after
                 one epoch, or after the run's epochs, with one step for each batch.
+
+        Raises:
+            TrainingError: The loop makes no steps, so it would never end.
         """
         if self.is_over and self._counter.num_steps:
             warnings.warn(f"no further batches are trained on: {self.reason}", stacklevel=2)
@@ -443,6 +455,7 @@ class Swarm:
             last_step = self._sliced_steps
         num_earlier = 0 if self._counter.num_steps else self.next_step
         epoch, num_skipped = divmod(num_earlier, num_batches) if num_batches else (0, 0)
+        num_idle_batches = 0
         while True:
             sampler: Any = getattr(loader, "sampler", None)
             if hasattr(sampler, "set_epoch"):
@@ -454,7 +467,15 @@ class Swarm:
                 is_empty = False
                 if num_batches:
                     self.update_stats(epochs=epoch + index / num_batches)
+                steps_before = self.num_steps
                 yield batch
+                num_idle_batches = num_idle_batches + 1 if self.num_steps == steps_before else 0
+                if last_step is not None and num_idle_batches > MAX_BATCHES_PER_STEP:
+                    raise TrainingError(
+                        f"{MAX_BATCHES_PER_STEP} batches led to no optimizer step. If gradients "
+                        "overflow in fp16, train in bf16 or fp32. Otherwise give Swarm the "
+                        "optimizer, or call swarm.step()"
+                    )
                 if last_step is not None and self._counter.num_steps >= last_step:
                     return
             if last_step is None or is_empty:
@@ -480,6 +501,21 @@ class Swarm:
                 "leave out swarm.step(), or that optimizer"
             )
         self._after_step(num_tokens)
+
+    def skip_step(self) -> None:
+        """Notes a step that a `GradScaler` has skipped. It does not count as trained.
+
+        Call it instead of `step`, on every rank. `Swarm` calls it for a fused optimizer that it
+        was given, and `SwarmCallback` for any.
+
+        Raises:
+            TrainingError: Too many steps in a row were skipped.
+        """
+        if self._session.ending is not None:
+            return
+        self._counter.skip_step()
+        self._wait_for_step()
+        self._model.overwrites.remember()
 
     def wait_for_shard(self, cursor: ShardCursor) -> bool:
         """Keeps a cursor supplied with shards of the run's public dataset, from this call on.
@@ -638,6 +674,9 @@ class Swarm:
                 "Swarm(..., total_steps=N), or loop over swarm.batches(loader, num_steps=N)"
             )
         if self._model.optimizer is not None:
+            if has_overflowed(self._model.optimizer):
+                self.skip_step()
+                return
             self.log({"learning_rate": self._model.optimizer.param_groups[0].get("lr") or 0.0})
         self._counter.count_step(self._session.channel.ranks.num_ranks, num_tokens)
         if self._steps_per_epoch is not None:

@@ -251,12 +251,13 @@ class SwarmTrainer(SFTTrainer):
         return self._rows_of_slices(swarm, seed)
 
     def _rows_of_slices(self, swarm: Swarm, seed: int) -> Iterator[Row]:
-        """Yields the rows of each step that the run asks for, also if it goes back or skips."""
+        """Yields the rows of each step that the run asks for, also if it goes back or skips.
+
+        A step that overflows in fp16 does not count, so its rows come again, with a lower scale.
+        """
         expected_step = None
-        while self.state.global_step < self._own_steps or swarm.is_inside_slice:
-            # A step that fp16 has skipped does not count, and is tried with the next rows.
-            is_retry = self.accelerator.optimizer_step_was_skipped
-            if swarm.next_step != expected_step and not is_retry:
+        while swarm.num_steps < self._own_steps or swarm.is_inside_slice:
+            if swarm.next_step != expected_step:
                 rows = shuffled_rows(self.train_dataset, seed, swarm.next_step * self.rows_per_step)
                 self.lr_scheduler.refresh()
             expected_step = swarm.next_step + 1

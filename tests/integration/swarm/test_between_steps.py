@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from decentra.deltas.fragments.flatten import flatten, slot_views
+from decentra.errors import TrainingError
 from decentra.ids import FragmentId, experts_of
 from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.runs.run_dir import RunDir
@@ -367,6 +368,31 @@ async def test_steps_through_a_grad_scaler_are_counted(tmp_path: Path) -> None:
         assert snapshot.taken.num_steps > 0
         assert snapshot.num_tokens == 2 * snapshot.taken.num_steps
         assert not snapshot.is_replaced
+
+
+@pytest.mark.parametrize("is_fused", [True, False])
+@in_event_loop
+async def test_overflows_do_not_count_and_endless_ones_end_the_loop(
+    tmp_path: Path, is_fused: bool
+) -> None:
+    model = one_weight()
+    optimizer = torch.optim.AdamW(model.parameters(), fused=is_fused)
+    scaler = torch.amp.GradScaler("cpu")
+
+    async with paired(model, layout_of(model, tmp_path), optimizer) as pair:
+
+        def train(inputs: list[float]) -> None:
+            for value in pair.loop.batches(inputs, num_steps=20):
+                scaler.scale(model(torch.tensor([value]))).backward()
+                scaler.step(optimizer)
+                scaler.update()
+                optimizer.zero_grad()
+
+        await in_thread(train, [torch.inf, torch.inf, 1.0])
+        assert optimizer.state[model.weight]["step"] == pair.loop.num_steps == 20
+        with pytest.raises(TrainingError, match="overflow in fp16"):
+            await in_thread(train, [torch.inf])
+        assert pair.loop.num_steps == 20
 
 
 @in_event_loop

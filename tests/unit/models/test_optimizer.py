@@ -81,3 +81,16 @@ def test_frozen_experts_do_not_change_and_have_no_state() -> None:
     for name, projection in projections.items():
         assert bool(optimizer.state.get(projection.weight)) == (name in own), name
         assert projection.read().equal(before[name]) == (name not in own), name
+
+
+def test_a_step_that_overflows_changes_no_weight() -> None:
+    model = torch.nn.ModuleDict({"layers": torch.nn.Sequential(torch.nn.Linear(64, 64))})
+    weights = model["layers"][0].weight
+    initial_weights = weights.detach().clone()
+    optimizer = make_optimizer(model, ARGUMENTS, is_orthogonal=True)
+    scaler = torch.amp.GradScaler("cpu")
+    for _ in range(PERIOD_STEPS):
+        scaler.scale(torch.inf * weights.sum()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    assert weights.equal(initial_weights)
