@@ -121,6 +121,6 @@ def train(invite: str, name: str) -> None:
 
 if __name__ == "__main__":
     if sys.argv[1] == "create":
-        decentra.Swarm.create(sys.argv[2], make_model(), peers=2, rounds=10)
+        decentra.Swarm.create(sys.argv[2], make_model(), mode="sync", peers=2, rounds=10)
     else:
         train(invite=sys.argv[1], name=sys.argv[2])

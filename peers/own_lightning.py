@@ -97,6 +97,6 @@ def train(invite: str, size: str) -> None:
 
 if __name__ == "__main__":
     if sys.argv[1] == "create":
-        decentra.Swarm.create(sys.argv[2], Adder(), inner_steps=20)
+        decentra.Swarm.create(sys.argv[2], Adder(), mode="async", inner_steps=20)
     else:
         train(invite=sys.argv[1], size=sys.argv[2])

@@ -98,6 +98,6 @@ def train(invite: str, style: str) -> None:
 
 if __name__ == "__main__":
     if sys.argv[1] == "create":
-        decentra.Swarm.create(sys.argv[2], make_model(), peers=2, rounds=30)
+        decentra.Swarm.create(sys.argv[2], make_model(), mode="sync", peers=2, rounds=30)
     else:
         train(invite=sys.argv[1], style=sys.argv[2])

@@ -72,6 +72,6 @@ def train(invite: str, half: str) -> None:
 
 if __name__ == "__main__":
     if sys.argv[1] == "create":
-        decentra.Swarm.create(sys.argv[2], HeightMap(), peers=2, rounds=75)
+        decentra.Swarm.create(sys.argv[2], HeightMap(), mode="sync", peers=2, rounds=75)
     else:
         train(invite=sys.argv[1], half=sys.argv[2])

@@ -46,7 +46,7 @@ def main() -> None:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
     with TemporaryDirectory() as run:
-        decentra.Swarm.create(run, model, rounds=100)
+        decentra.Swarm.create(run, model, mode="sync", rounds=100)
         report = decentra.simulate(
             run,
             model,

@@ -10,7 +10,8 @@ from decentra.config import Manifest, parse_settings
 from decentra.runs.creating.recipe import create_run
 from decentra.runs.run_dir import RunDir
 
-ENDLESS = "stop.rounds=1000000"  # tiny models use up the default budget within minutes
+# For async runs: tiny models use up the default budget within minutes.
+ENDLESS = "stop.rounds=1000000"
 
 
 def scratch_run(

@@ -82,7 +82,7 @@ class OrderHandler:
             )
         point = ResumePoint(state.num_rounds, state.num_tokens, self.wall_clock())
         await self.submit(log.Resumed(point))
-        if state.manifest.has_slices:
+        if state.manifest.is_sync:
             return self._describe_next_rounds()
         return f"the run goes on after round {point.num_rounds}; peers join with the same invite"
 
@@ -105,7 +105,7 @@ class OrderHandler:
         return f"the deltas of {participant.name} count in full from the open round on"
 
     def _find_participant(self, name: str) -> log.Participant:
-        if not self.state.manifest.has_slices:
+        if not self.state.manifest.is_sync:
             raise Refused("this order names the peers of a run with epochs, and this run has none")
         for participant in self.state.participants.values():
             if skeleton(participant.name) == skeleton(name):
@@ -115,7 +115,7 @@ class OrderHandler:
 
     async def _roll_back(self, argument: str) -> str:
         state = self.state
-        if not state.manifest.has_slices:
+        if not state.manifest.is_sync:
             self._check_not_over()
         if not argument.isdecimal() or len(argument) > log.MAX_NUMBER_DIGITS:
             raise Refused(f"expected the number of an entry, got {argument[:40]!r}")
@@ -131,10 +131,10 @@ class OrderHandler:
             )
         # Only now, so that a refused order leaves a finished run as it is.
         has_effect = any(weights[key] != now.weights for key, now in state.fragment_states.items())
-        if state.manifest.has_slices and has_effect:
+        if state.manifest.is_sync and has_effect:
             await self._resume()
         await self.submit(log.Rollback(tuple(sorted(weights.items())), "the organiser went back"))
-        if state.manifest.has_slices:
+        if state.manifest.is_sync:
             return self._describe_next_rounds()
         return "the budget does not go back; after its end, 'decentra resume' adds it again"
 

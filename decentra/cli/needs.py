@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from decentra.config import Manifest, RunKind, bytes_per_s
+from decentra.config.manifest import MODE_DESCRIPTIONS
 from decentra.devices.forecast import (
     default_workload,
     describe_memory,
@@ -50,7 +51,7 @@ def describe_model(manifest: Manifest, base: str | None = None) -> str:
 def describe_needs(manifest: Manifest) -> dict[str, str]:
     """Returns the rows of the table of what a peer and the host need."""
     forecast = forecast_resources(manifest)
-    rows = {"budget": describe_budget(manifest)}
+    rows = {"mode": MODE_DESCRIPTIONS[manifest.mode], "budget": describe_budget(manifest)}
     if manifest.kind is not RunKind.CUSTOM:
         rows["this machine"] = describe_fit(manifest)
         rows["memory"] = _describe_memory(manifest)
@@ -87,7 +88,7 @@ def describe_budget(manifest: Manifest) -> str:
     text = ", or ".join(limits) or "until 'decentra stop'"
     if (stop.peers or 1) > 1:
         text += f"; the run waits for {stop.peers} peers at its start (init --peers)"
-    elif manifest.has_slices and stop.peers is None:
+    elif manifest.is_sync and stop.peers is None:
         text += f"; the run waits for the names of 'host --invite', or else {DEFAULT_PEERS} peers"
     return text
 
@@ -99,7 +100,7 @@ def describe_host_uplink(manifest: Manifest) -> str:
     rounds = manifest.rounds
     update_bytes = forecast["host_up_bytes_per_round"]
     text = f"{format_bytes(update_bytes)} a round to each peer"
-    if manifest.has_slices:
+    if manifest.is_sync:
         text += f", {format_bytes(forecast['total_down_bytes'])} to each in the whole run"
     elif rounds.min_interval_s:
         mbit_per_s = 8 * num_peers * update_bytes / rounds.min_interval_s / 1e6
@@ -172,7 +173,7 @@ def _lower_precisions(manifest: Manifest) -> list[int]:
 
 def _describe_rounds(manifest: Manifest) -> str:
     stop = manifest.stop
-    if manifest.has_slices:
+    if manifest.is_sync:
         text = (
             f"each takes 1/{stop.num_slices} of every peer's steps, and waits for the slowest; "
             "an absent peer is awaited until the organiser excuses it"

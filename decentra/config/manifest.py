@@ -16,6 +16,7 @@ from pydantic import Field, PrivateAttr, model_validator
 from decentra.config.dataset import DatasetSpec, is_pinned_hub_name
 from decentra.config.expert_groups import even_shares, fixed_groups, movable_groups
 from decentra.config.sections import (
+    MAX_SLICES,
     AdmissionSpec,
     CodecName,
     CodecSpec,
@@ -42,8 +43,14 @@ ADAPTER = "adapter/adapter_config.json"  # a run has this file if its peers trai
 DEFAULT_EXPERTS_PER_PEER = 4  # if shares are not fixed
 FAST_UPLINK = "20mbit"  # from this speed on, the default codec is dense
 
+Mode = Literal["sync", "async"]
 _Library = Annotated[str, Field(pattern=r"^[a-z_-]{1,40}$")]
 _Version = Annotated[str, Field(pattern=r"^[0-9][0-9A-Za-z.+]{0,63}$")]
+
+MODE_DESCRIPTIONS: dict[Mode, str] = {
+    "sync": "sync: each round waits for every peer, so the peers should be online together",
+    "async": "async: rounds go on without absent peers, so the peers may come and go",
+}
 
 
 class RunKind(StrEnum):
@@ -61,7 +68,7 @@ class RunKind(StrEnum):
 class Manifest(FrozenConfig):
     """The frozen rules of a run. Their digest is the run's id."""
 
-    format: Literal[4] = 4  # that of 0.2.0, and the first that later versions must read
+    format: Literal[5] = 5  # that of 0.2.0, and the first that later versions must read
     nonce: int = Field(
         0,
         ge=0,
@@ -80,6 +87,11 @@ class Manifest(FrozenConfig):
         0, ge=0, lt=1 << 63, description="for the initial weights and the order of rows"
     )
     kind: RunKind = Field(RunKind.RECIPE, description="how peers train")
+    mode: Mode = Field(
+        "async",
+        description="sync: each round waits for all peers; async: it takes the deltas that have "
+        "come. See --mode",
+    )
     model: ModelSpec = ModelSpec()
     dataset: DatasetSpec | None = Field(None, description="the public dataset that peers read")
     rounds: RoundSpec = RoundSpec()
@@ -126,19 +138,34 @@ class Manifest(FrozenConfig):
                 f"hub: expected owner/name@commit with 40 hex digits, got {self.hub!r:.80}"
             )
         check_shared_arguments(self.sft or {})
-        if self.dataset is not None and self.stop.epochs is not None:
-            raise ValueError(
-                "epochs are passes over a peer's own rows; "
-                "a public dataset needs --set stop.tokens=N or stop.rounds=N instead"
-            )
+        if self.is_sync:
+            self._check_sync()
+        else:
+            self._check_async()
         if self.kind is RunKind.CUSTOM and self.inner != InnerSpec():
             raise ValueError("inner.optimizer: the peers of this run bring their own; leave it out")
-        codecs = (self.codec_name, self.codec.updates or "")
-        if self.has_slices and any(name.startswith("topk") for name in codecs):
-            raise ValueError("codec: a run with epochs needs a dense one, such as int2 or int4")
         if self.model.layout is not None:  # the experts are unknown before `decentra init`
             self._check_experts()
         return self
+
+    def _check_sync(self) -> None:
+        if self.dataset is not None:
+            raise ValueError(describe_wrong_mode("a public dataset", self.mode))
+        if self.stop.tokens is not None:
+            raise ValueError(describe_wrong_mode("stop.tokens", self.mode))
+        for name in (self.codec_name, self.codec.updates or ""):
+            if name.startswith("topk"):
+                raise ValueError(describe_wrong_mode(f"the sparse codec {name}", self.mode))
+        if self.stop.epochs is None:
+            raise ValueError("stop.epochs: a sync run needs a number of epochs")
+        if self.stop.num_slices > MAX_SLICES:
+            raise ValueError(describe_wrong_mode(f"stop.rounds above {MAX_SLICES}", self.mode))
+
+    def _check_async(self) -> None:
+        if self.stop.epochs is not None:
+            raise ValueError(describe_wrong_mode("--epochs (stop.epochs)", self.mode))
+        if self.stop.patience_s is not None:
+            raise ValueError(describe_wrong_mode("--patience (stop.patience_s)", self.mode))
 
     def _check_experts(self) -> None:
         is_dense = self.kind is RunKind.RECIPE and not self.has_experts
@@ -224,9 +251,9 @@ class Manifest(FrozenConfig):
     # ------------------------------------------------------------ training
 
     @property
-    def has_slices(self) -> bool:
+    def is_sync(self) -> bool:
         """Whether each round takes a slice of every peer's rows, see `protocol.roster`."""
-        return self.stop.epochs is not None
+        return self.mode == "sync"
 
     @property
     def codec_name(self) -> CodecName:
@@ -239,7 +266,7 @@ class Manifest(FrozenConfig):
         if self.codec.name is not None:
             return self.codec.name
         is_slow = bytes_per_s(self.rounds.up) < bytes_per_s(FAST_UPLINK)
-        return "topk256" if is_slow and not self.has_slices else "int2"
+        return "topk256" if is_slow and not self.is_sync else "int2"
 
     @property
     def has_pretraining_loss(self) -> bool:
@@ -295,6 +322,15 @@ class Manifest(FrozenConfig):
         """
         split = fixed_groups if self.placement.has_fixed_shares else movable_groups
         return tuple(split(self.model.num_experts, self.placement, max_size=self.experts_per_peer))
+
+
+def describe_wrong_mode(setting: str, mode: Mode) -> str:
+    """Returns the error message for a setting that a run of this mode does not have."""
+    other = "async" if mode == "sync" else "sync"
+    return (
+        f"{setting} is only for {other} runs, and this run is {mode}. "
+        f'Leave it out, or choose --mode {other} (in Swarm.create: mode="{other}")'
+    )
 
 
 def _check_printable(key: str, value: Any) -> None:

@@ -13,9 +13,10 @@ from typing import Any, TypeVar, get_args
 from pydantic import BaseModel, ValidationError
 
 from decentra.config.manifest import Manifest
-from decentra.errors import ConfigError
+from decentra.errors import ConfigError, VersionMismatch
 
 MAX_MANIFEST_BYTES = 1 << 20
+MANIFEST_FORMAT = Manifest.model_fields["format"].default
 
 ConfigT = TypeVar("ConfigT", bound=BaseModel)
 Settings = Mapping[str, Any]  # some keys of a configuration, in nested tables as in its TOML file
@@ -108,6 +109,7 @@ def manifest_from_bytes(data: bytes, where: str = "manifest") -> Manifest:
 
     Raises:
         ConfigError: The data is too long, or is not a valid manifest.
+        VersionMismatch: It has another format.
     """
     if len(data) > MAX_MANIFEST_BYTES:
         raise ConfigError(
@@ -119,6 +121,13 @@ def manifest_from_bytes(data: bytes, where: str = "manifest") -> Manifest:
         raise ConfigError(f"{where}: not JSON: {error}") from None
     if not isinstance(raw, dict):
         raise ConfigError(f"{where}: expected a JSON object, got {type(raw).__name__}")
+    found_format = raw.get("format", MANIFEST_FORMAT)
+    if found_format != MANIFEST_FORMAT:
+        raise VersionMismatch(
+            f"{where}: expected format {MANIFEST_FORMAT}, got {found_format!r:.20}, so another "
+            "version of decentra made this run. Pull its model with that version, and begin a new "
+            "run with 'decentra init NEW --model FOLDER'"
+        )
     return parse_config(Manifest, raw, where).written_as(data)
 
 

@@ -118,18 +118,18 @@ class RoundSpec(FrozenConfig):
         5,
         ge=1,
         le=100_000,
-        description="without epochs: inner steps between two outer steps (H in DiLoCo)",
+        description="async: inner steps between two outer steps (H in DiLoCo)",
     )
     up: str = Field("10mbit", description="a typical peer's uplink; packets use at most half of it")
     min_interval_s: float | None = Field(
         None,
         ge=0,
-        description="without epochs: minimum time between rounds; default: from the uplink",
+        description="async: minimum time between rounds; default: from the uplink",
     )
     straggler_timeout_s: float = Field(
         60.0,
         gt=0,
-        description="without epochs: maximum time that a reducer waits for missing deltas",
+        description="async: maximum time that a reducer waits for missing deltas",
     )
     heartbeat_s: float = Field(
         5.0, gt=0, description="time between two reports of a peer to the host"
@@ -146,7 +146,7 @@ class RoundSpec(FrozenConfig):
     )
     overlap: bool = Field(
         True,
-        description="without epochs: keep training during a round. If peers wait for it instead, "
+        description="async: keep training during a round. If peers wait for it instead, "
         "one that joins or is late can slow down ten or more rounds",
     )
 
@@ -238,7 +238,7 @@ class PlacementSpec(FrozenConfig):
     adoption_timeout_s: float = Field(
         120.0,
         gt=0,
-        description="an expert that no peer has trained for this long moves to another peer",
+        description="async: an expert that no peer has trained for this long moves to another peer",
     )
     frozen_experts: tuple[int, ...] = Field(
         (),
@@ -271,36 +271,24 @@ class StopSpec(FrozenConfig):
         None,
         ge=1e-3,
         le=1e5,
-        description="passes of each peer over its own rows, of which each round takes a slice",
+        description="sync: passes of each peer over its own rows; each round takes a slice of them",
     )
-    rounds: int | None = Field(
-        None, ge=1, description="committed rounds; with epochs, the slices (see --rounds)"
-    )
-    tokens: int | None = Field(None, ge=1, description="tokens that all peers trained on")
+    rounds: int | None = Field(None, ge=1, description="the number of rounds (see --rounds)")
+    tokens: int | None = Field(None, ge=1, description="async: tokens that all peers trained on")
     date: float | None = Field(None, description="Unix time in seconds")
     peers: int | None = Field(
         None,
         ge=1,
         le=4096,
         description="nothing is merged before this many trainers have come; "
-        "default with epochs: the invited names, or else 2",
+        "default in a sync run: the invited names, or else 2",
     )
     patience_s: float | None = Field(
         None,
         gt=0,
         le=1e8,
-        description="with epochs: excuse a peer that is disconnected this long; default: never",
+        description="sync: excuse a peer that is disconnected this long; default: never",
     )
-
-    @model_validator(mode="after")
-    def _check(self) -> StopSpec:
-        if self.epochs is None and self.has_budget and self.patience_s is not None:
-            raise ValueError("patience_s: only a run with epochs waits for its peers; leave it out")
-        if self.epochs is not None and self.tokens is not None:
-            raise ValueError("expected either epochs or tokens; leave one of them out")
-        if self.epochs is not None and self.num_slices > MAX_SLICES:
-            raise ValueError(f"rounds: expected at most {MAX_SLICES} in a run with epochs")
-        return self
 
     @property
     def has_budget(self) -> bool:

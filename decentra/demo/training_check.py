@@ -61,7 +61,8 @@ SETTINGS = (
     "sft.warmup_steps=1",
     "sft.learning_rate=0.003",
     "rounds.up=1gbit",
-    "stop.epochs=1",  # so that both peers make the same steps, however slowly the device starts
+    "mode=sync",  # so that both peers make the same steps, however slowly the device starts
+    "stop.epochs=1",
 )
 TEXT_BYTES = 20_000
 LIBRARIES = ("decentra", "torch", "transformers")

@@ -386,7 +386,7 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
         "host_disk_bytes": FLOAT_BYTES * num_on_host_disk + manifest.file_bytes,
         **_round_traffic(manifest, workload.num_experts),
     }
-    if manifest.has_slices:
+    if manifest.is_sync:
         figures |= _total_traffic(manifest, workload.num_experts)
     elif manifest.rounds.min_interval_s:
         up_bytes = figures["up_bytes_per_round"]
@@ -425,7 +425,7 @@ def with_round_defaults(manifest: Manifest, layout: Layout) -> Manifest:
     longest_round_s = max(min_interval_s, round(last_round_bytes / up_bytes_per_s, 1))
     return _with_rounds(
         manifest,
-        min_interval_s=min_interval_s if rounds.overlap and not manifest.has_slices else 0.0,
+        min_interval_s=min_interval_s if rounds.overlap and not manifest.is_sync else 0.0,
         straggler_timeout_s=max(rounds.straggler_timeout_s, longest_round_s),
     )
 

@@ -62,10 +62,10 @@ def parse_names(text: str | None) -> tuple[str, ...]:
 def describe_roster(guests: Guests, state: RunState) -> str:
     """Names the peers that a run will await once these guests are invited; "" if none."""
     stop = state.manifest.stop
-    if state.is_stopping or (state.may_merge and not state.manifest.has_slices):
+    if state.is_stopping or (state.may_merge and not state.manifest.is_sync):
         return ""
     order = "\n    decentra excuse RUN_DIR"
-    if not state.manifest.has_slices:
+    if not state.manifest.is_sync:
         return f"The run begins when {stop.peers} trainers have come. To begin with fewer:{order}"
 
     new_names = _new_names(guests, state)
@@ -83,7 +83,7 @@ def describe_roster(guests: Guests, state: RunState) -> str:
 def roster_warnings(guests: Guests, state: RunState) -> list[str]:
     """Returns what about these guests does not fit the run."""
     manifest = state.manifest
-    warnings = [TRUST_IS_UNUSED] if guests.is_trusted and manifest.has_slices else []
+    warnings = [TRUST_IS_UNUSED] if guests.is_trusted and manifest.is_sync else []
     if not guests.names or state.num_rounds:
         return warnings
     num_names = len(roster.expected(state)) + len(_new_names(guests, state))
@@ -99,7 +99,7 @@ def roster_warnings(guests: Guests, state: RunState) -> list[str]:
         )
     num_peers = manifest.stop.peers
     if num_peers is not None and num_peers != num_names:
-        num_awaited = max(num_names, num_peers) if manifest.has_slices else num_peers
+        num_awaited = max(num_names, num_peers) if manifest.is_sync else num_peers
         warnings.append(
             f"{invited}, but the run was made with --peers {num_peers}. It waits for {num_awaited}."
         )

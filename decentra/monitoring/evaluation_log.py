@@ -109,7 +109,7 @@ class EvaluationLog:
     def _follow_rollbacks(self, trainers: Sequence[PeerRecord]) -> bool:
         """Forgets the rounds of slices that were taken back. Returns whether any had records."""
         state = self._coordinator.state
-        if not (state.manifest.has_slices and state.number):
+        if not (state.manifest.is_sync and state.number):
             return False
         rounds = [closed.weights for closed in state.closed_rounds]
         are_same = [old == new for old, new in zip(self._rounds, rounds, strict=False)]

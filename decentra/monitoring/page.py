@@ -28,6 +28,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from decentra.averaging.service import Service
+from decentra.config.manifest import MODE_DESCRIPTIONS
 from decentra.errors import PortTaken
 from decentra.monitoring.evaluation_log import EvaluationLog
 from decentra.monitoring.metrics import Curve, RunCurves, metric_names, run_curves
@@ -243,6 +244,7 @@ def public_status(status: RunReport) -> dict[str, Any]:
         "num_tokens": status["num_tokens"],
         "reason": "" if status["is_over"] else status["waits_for"],
         "is_over": status["is_over"],
+        "mode": f"Mode {MODE_DESCRIPTIONS[status['mode']]}.",
         "traffic": status["traffic"],
         "shares": describe_shares(status),
         "num_experts": len(status["tokens_per_expert"]),

@@ -13,6 +13,7 @@ from statistics import median
 from typing import TypedDict
 
 from decentra.config import Manifest
+from decentra.config.manifest import Mode
 from decentra.ids import (
     Digest,
     FragmentId,
@@ -104,6 +105,7 @@ class RunReport(TypedDict):
     schema: int
     run: RunId
     name: str
+    mode: Mode
     is_stopping: bool
     is_over: bool
     reason: str  # why the run stops
@@ -181,6 +183,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         schema=SCHEMA_VERSION,
         run=manifest.run_id(),
         name=manifest.name,
+        mode=manifest.mode,
         is_stopping=swarm.is_stopping,
         is_over=swarm.is_over,
         reason=swarm.reason,
@@ -241,7 +244,7 @@ def _shown_peers(run: RunStatus) -> list[PeerView]:
             peers.append(
                 PeerView(member.peer, name, member.role, is_live=False, experts=member.experts)
             )
-    if run.state.manifest.has_slices:  # only the host reduces
+    if run.state.manifest.is_sync:  # only the host reduces
         peers = [replace(peer, is_trusted=peer.peer == run.state.host) for peer in peers]
     return sorted(peers, key=lambda peer: (peer.role, peer.name))
 
@@ -264,7 +267,7 @@ def _peer_reports(run: RunStatus, coverage: Mapping[str, float]) -> list[PeerRep
     participating = {peer for peer, commit in contributions if commit > last_old_commit}
     clipped = dict(run.diagnostics.clipped)
     evaluations = {evaluation.peer: evaluation for evaluation in run.diagnostics.evaluations}
-    unenrolled = 0.0 if run.state.manifest.has_slices else None
+    unenrolled = 0.0 if run.state.manifest.is_sync else None
     return [
         _peer_report(
             peer,
@@ -462,7 +465,7 @@ def describe_clipping(peers: Sequence[PeerReport], state: RunState) -> str:
     advice = (
         "In a new run, outer.max_weight raises the bound, and outer.clipping=false clips nothing."
     )
-    if state.manifest.has_slices:
+    if state.manifest.is_sync:
         advice = "If you do not trust it, 'decentra revoke' shuts it out."
     return (
         f"Recent deltas were clipped: {', '.join(clipped[:MAX_NAMED_PEERS])}. "

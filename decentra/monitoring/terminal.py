@@ -9,6 +9,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from decentra.config.manifest import MODE_DESCRIPTIONS
 from decentra.ids import DENSE, ROUTER, experts_of, format_experts, short
 from decentra.monitoring.metrics import format_metric, metric_names
 from decentra.monitoring.progress_bar import format_bar
@@ -46,6 +47,7 @@ def _header(status: RunReport) -> Text:
         waits_for = status["waits_for"].replace(": decentra ", ":\n    decentra ")
         text.append(f"\n{waits_for[:1].upper()}{waits_for[1:]}", "" if status["awaited"] else "dim")
     text.append(f"\nrun {status['run'][:12]}: {format_count(status['num_tokens'])} tokens", "dim")
+    text.append(f"\nmode {MODE_DESCRIPTIONS[status['mode']]}", "dim")
     peers = status["peers"]
     coverage = {peer["name"]: peer["coverage"] for peer in peers if peer["coverage"] is not None}
     if coverage and status["num_rounds"]:

@@ -161,7 +161,7 @@ class Agent:
         if self.trainer_sync is None:
             return None
         events = self.ports.events
-        sender_class = SliceSender if self.manifest.has_slices else DeltaSender
+        sender_class = SliceSender if self.manifest.is_sync else DeltaSender
         return sender_class(
             process=self.hello.process,
             session=self.session,

@@ -45,7 +45,7 @@ def first_limit(manifest: Manifest) -> Magnitude | None:
 
 def limit_of(manifest: Manifest, fragment_state: FragmentState) -> Magnitude | None:
     """Returns the limit on the update that starts from these weights; None if there is none."""
-    if not manifest.outer.clipping or manifest.has_slices:  # `outer.slices` limits each delta
+    if not manifest.outer.clipping or manifest.is_sync:  # `outer.slices` limits each delta
         return None
     return fragment_state.limit or first_limit(manifest)
 
@@ -66,7 +66,7 @@ def next_limit(
             experts. Without them such a trainer could raise its own limit round by round.
     """
     limit = limit_of(manifest, fragment_state)
-    if not manifest.outer.clipping or manifest.has_slices or not update.rms:
+    if not manifest.outer.clipping or manifest.is_sync or not update.rms:
         return limit
     rms = HEADROOM * update.rms
     peak = HEADROOM * update.peak

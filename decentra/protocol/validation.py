@@ -34,7 +34,7 @@ def update_counts(state: RunState, peers: Mapping[PeerId, PeerView], report: Upd
     if not starts_from_newest_weights(state, report) or not state.is_trusted(report.reducer):
         return False
     senders = report.included
-    if state.manifest.has_slices:
+    if state.manifest.is_sync:
         is_complete = {delta.peer for delta in senders} == roster.senders(state, report.fragment)
         if not is_complete or report.reducer != state.host:
             return False
@@ -92,7 +92,7 @@ def delta_counts(
         and is_for_this_term(state, delta_id)
         and is_open(state, fragment, delta_id, newest)
         and has_deltas_left(newest)
-        and (delta_id.round == state.open_round or not state.manifest.has_slices)
+        and (delta_id.round == state.open_round or not state.manifest.is_sync)
     )
 
 

@@ -37,7 +37,7 @@ class CoverageReport(TypedDict):
 
 def report_coverage(state: RunState, num_rounds: int | None = None) -> CoverageReport:
     """Reports on the weights after `num_rounds` rounds; by default on the newest."""
-    if not state.manifest.has_slices:
+    if not state.manifest.is_sync:
         return CoverageReport(coverage={}, coverage_warnings=[], unfinished="")
     num_rounds = len(state.closed_rounds[:num_rounds])
     slices = {name: roster.kept_slices(state, name)[:num_rounds] for name in _trainers(state)}

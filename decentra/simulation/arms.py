@@ -128,7 +128,7 @@ def _train_together(
         optimizer=experiment.optimizer,
     )
     swarm.run()
-    return swarm.costs, swarm.coverage() if experiment.manifest.has_slices else {}
+    return swarm.costs, swarm.coverage() if experiment.manifest.is_sync else {}
 
 
 def _train_on_one_machine(experiment: Experiment, learner: Learner) -> Costs:
@@ -180,7 +180,7 @@ def check_arms(arms: Collection[str], num_seeds: int) -> None:
 def check_budget(manifest: Manifest) -> None:
     """Raises ConfigError unless the run's budget says how many rounds it has."""
     stop = manifest.stop
-    if not manifest.has_slices and (stop.rounds is None or stop.tokens is not None):
+    if not manifest.is_sync and (stop.rounds is None or stop.tokens is not None):
         raise ConfigError(
             f"expected a run with a budget of epochs or rounds, and '{manifest.name}' has another; "
             "create one with 'init --rounds N', or with Swarm.create(..., rounds=N)"
@@ -189,7 +189,7 @@ def check_budget(manifest: Manifest) -> None:
 
 def count_steps(manifest: Manifest, num_peers: int, steps_of_epochs: int) -> int:
     """Returns the steps of a machine that stands for some peers, under the run's budget."""
-    if manifest.has_slices:
+    if manifest.is_sync:
         return steps_of_epochs
     return num_peers * manifest.stop.num_slices * manifest.rounds.inner_steps
 

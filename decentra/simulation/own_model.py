@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import ConcatDataset, DataLoader, Dataset
 
-from decentra.deltas.outer.optimizers import OuterOptimizer, check_fits_budget
+from decentra.deltas.outer.optimizers import OuterOptimizer, check_fits_mode
 from decentra.errors import ConfigError
 from decentra.ids import digest_of
 from decentra.runs.run_dir import RunDir
@@ -82,12 +82,12 @@ def simulate(
     check_budget(manifest)
     if outer_optimizer is not None:
         kind = type(outer_optimizer)
-        check_fits_budget(kind, kind.__name__, manifest)
+        check_fits_mode(kind, kind.__name__, manifest)
     _check_data(train, test)
-    if epochs is not None and not (manifest.has_slices and 0 < epochs < math.inf):
+    if epochs is not None and not (manifest.is_sync and 0 < epochs < math.inf):
         raise ConfigError(
             f"epochs={epochs}: expected a positive number, and a run from "
-            "Swarm.create(..., rounds=N)"
+            'Swarm.create(..., mode="sync")'
         )
     num_epochs = epochs or manifest.stop.epochs or 1
 

@@ -279,7 +279,7 @@ class SimulatedSwarm:
             manifest=manifest,
             fragment=fragment,
             optimizer=self._optimizer,
-            bounds=self._describe_slices() if manifest.has_slices else history.clipper,
+            bounds=self._describe_slices() if manifest.is_sync else history.clipper,
             limit=limits.limit_of(manifest, history.logged),
             residual=history.residual,
             state_SN=history.state_SN,

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from decentra.config import Settings, merge_settings
+from decentra.config.manifest import Mode
 from decentra.config.peer import SidecarOptions
 from decentra.config.prompt_format import PromptFormat
 from decentra.errors import ConfigError, DecentraError, ExitCode, TrainingError
@@ -162,6 +163,7 @@ class Swarm:
         folder: str | Path,
         model: nn.Module,
         *,
+        mode: Mode | None = None,
         peers: int | None = None,
         rounds: int | None = None,
         inner_steps: int | None = None,
@@ -175,12 +177,13 @@ class Swarm:
         Args:
             folder: The new run's folder.
             model: Its weights are the run's first weights.
+            mode: With "sync", each round waits for a slice of every peer's steps. Choose it if the
+                peers have different data. With "async" nobody waits, and the model forgets the data
+                of a peer that finishes early. Default: "sync" if `rounds` is given, else "async".
             peers: Nothing is merged before so many peers have come.
-            rounds: Makes a run with epochs: each peer's steps are cut into so many slices, and each
-                round waits for all peers. Give it if they have different data. Without it nobody
-                waits, and the model forgets the data of a peer that finishes early.
-            inner_steps: Without `rounds`, the steps between two exchanges. Default: 50, or 5 for
-                an adapter on a frozen model.
+            rounds: The number of rounds. Default: 20 in a sync run, and no limit in an async one.
+            inner_steps: In an async run, the steps between two rounds. Default: 50, or 5 for an
+                adapter on a frozen model.
             parameters: The parameters to share. Default: all that have `requires_grad`.
             experts: The name of the modules that hold a mixture's experts, such as "experts". Each
                 peer then trains only some of them.
@@ -199,16 +202,17 @@ class Swarm:
         if not isinstance(settings or {}, Mapping):
             example = {"codec": {"name": "int4"}}
             raise ConfigError(f"settings: expected tables such as {example}, got {settings!r}")
-        stop = {} if peers is None else {"peers": peers}
-        if rounds is not None:
-            stop |= {"epochs": 1, "rounds": rounds}
+        stop = {"peers": peers, "rounds": rounds}
+        options: dict[str, Any] = {} if mode is None else {"mode": mode}
+        options["stop"] = {key: value for key, value in stop.items() if value is not None}
         create_custom_run(
             Path(folder),
             model,
             parameters=parameters,
             experts=experts,
+            default_mode="async" if rounds is None else "sync",
             inner_steps=inner_steps,
-            settings=merge_settings({"stop": stop}, settings or {}),
+            settings=merge_settings(options, settings or {}),
             files=collect_model_files(model, tokenizer),
         )
 

@@ -38,7 +38,7 @@ def make_trainer(
         DataError: The data cannot be read, or no row is usable.
     """
     run = fetch_run(invite, trust_tokenizer=peer.trust_tokenizer)
-    if run.manifest.has_slices and "num_train_epochs" in peer.sft and swarm_options is not None:
+    if run.manifest.is_sync and "num_train_epochs" in peer.sft and swarm_options is not None:
         raise ConfigError(
             f"num_train_epochs: all peers make the run's {run.manifest.stop.epochs:g} epochs; "
             "leave it out, or try your machine with --max-steps"

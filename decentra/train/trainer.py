@@ -106,7 +106,7 @@ class SwarmTrainer(SFTTrainer):
         if stream is None:
             step_size = self.step_size_for(len(self.train_dataset))
             num_steps = math.ceil(len(self.train_dataset) / self.rows_per_step)
-            if swarm_options is not None and self.manifest.has_slices:
+            if swarm_options is not None and self.manifest.is_sync:
                 step_size = step_size.filling_slices(self.manifest.stop)
                 self._adopt(step_size)
                 num_steps = step_size.steps_per_epoch
@@ -117,7 +117,7 @@ class SwarmTrainer(SFTTrainer):
         self._own_steps = math.inf  # it leaves at the end of the slice that has the last of them
         self.swarm_callback = None
         if swarm_options is not None:
-            if self.manifest.has_slices:
+            if self.manifest.is_sync:
                 self._own_steps = self.args.max_steps
                 self.args.max_steps = ENDLESS_STEPS
             self.swarm_callback = SwarmCallback(
@@ -246,7 +246,7 @@ class SwarmTrainer(SFTTrainer):
         if self.stream is not None:
             return self.stream(swarm)
         seed = swarm.seed if self.args.data_seed is None else self.args.data_seed
-        if not self.manifest.has_slices:  # a peer that starts again reads in another order
+        if not self.manifest.is_sync:  # a peer that starts again reads in another order
             return shuffled_rows(self.train_dataset, seed + swarm.num_rounds, first_row=0)
         return self._rows_of_slices(swarm, seed)
 

@@ -20,7 +20,7 @@ from decentra.deltas.outer.optimizers import OuterOptimizer, PeerDelta
 class Median(OuterOptimizer):
     """Moves each weight by the median of the peers' deltas, whatever their rows."""
 
-    needs_epochs = True  # it ignores the weights of the deltas
+    is_sync_only = True  # it ignores the weights of the deltas
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
         sorted_Pn = torch.stack([delta.values() for delta in deltas]).sort(dim=0).values

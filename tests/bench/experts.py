@@ -158,7 +158,15 @@ def measure_facts(model: str, folder: Path, num_steps: int) -> dict[str, Any]:
     run = folder / "run"
     options = ["--bits", "4", "--min-peers", str(len(PEERS)), "--max-steps", str(num_steps)]
     with hosted_run(
-        run, "--model", model, "--set", ENDLESS, "--sft", "per_device_train_batch_size=4"
+        run,
+        "--model",
+        model,
+        "--mode",
+        "async",
+        "--set",
+        ENDLESS,
+        "--sft",
+        "per_device_train_batch_size=4",
     ):
         report_progress("four peers load the model and train")
         peers = train(run, data, *options, sample_s=5.0)
@@ -222,7 +230,15 @@ def measure_full_weights(model: str, folder: Path, num_experts: int) -> dict[str
     text = folder / "text.txt"
     text.write_text(Path(json.__file__).read_text())
     run = folder / "full"
-    init_options = ["--full", "--set", ENDLESS, "--sft", f"max_length={STEP_TOKENS}"]
+    init_options = [
+        "--full",
+        "--mode",
+        "async",
+        "--set",
+        ENDLESS,
+        "--sft",
+        f"max_length={STEP_TOKENS}",
+    ]
     init_options += ["--set", "rounds.inner_steps=2", "--set", "rounds.min_interval_s=0"]
     join_options = ["--bits", "4", "--num-experts", str(num_experts), "--max-steps", "5"]
     join_options += ["--sft", "per_device_train_batch_size=1"]

@@ -75,6 +75,7 @@ def adapter_run(name: str) -> Manifest:
     weights = adapter_weights(build_adapted_meta_model(config, adapter))
     draft = Manifest(
         name="needs",
+        mode="sync",
         model={"is_pretrained": True, "has_new_adapter": True},
         placement={"num_shares": defaults.NUM_SHARES},
         files={ADAPTER: ()},

@@ -98,7 +98,9 @@ def _wait_until_acquainted(cluster: LocalCluster, peers: Sequence[Command]) -> N
 def measure_spread(root: Path, num_peers: int = 8) -> Spread:
     """Kills all peers but a trainer, and later the host, and starts those peers again."""
     with _cluster(root) as cluster:
-        run = cluster.init("rounds.inner_steps=1", "rounds.min_interval_s=1")
+        run = cluster.init(
+            "rounds.overlap=false", "rounds.inner_steps=1", "rounds.min_interval_s=1"
+        )
         host = cluster.host(run).start()
         invite = cluster.invite_of(host)
         anna = cluster.peer("join", invite, "anna").start()
@@ -148,7 +150,9 @@ def measure_spread(root: Path, num_peers: int = 8) -> Spread:
 def pull_without_last_update(root: Path) -> bool:
     """Returns whether `pull` gives a peer's weights although its log has gone further."""
     with _cluster(root) as cluster:
-        run = cluster.init("rounds.inner_steps=1", "rounds.min_interval_s=1")
+        run = cluster.init(
+            "rounds.overlap=false", "rounds.inner_steps=1", "rounds.min_interval_s=1"
+        )
         host = cluster.host(run).start()
         invite = cluster.invite_of(host)
         anna = cluster.peer("join", invite, "anna").start()

@@ -151,7 +151,9 @@ def measure_real_swarm(model: str, bits_by_desk: Sequence[int], folder: Path) ->
 
 def compute_idle_share() -> Result:
     """Counts transfers only, without latency and the time for coding."""
-    rules = Manifest(name="idle", rounds={"up": "20mbit"}, stop={"epochs": 3, "peers": 3})
+    rules = Manifest(
+        name="idle", mode="sync", rounds={"up": "20mbit"}, stop={"epochs": 3, "peers": 3}
+    )
     rank = default_rank(LLAMA_8B, (), rules)
     adapter = make_lora_config(build_meta_model(LLAMA_8B), rank, with_dense=True)
     weights = adapter_weights(build_adapted_meta_model(LLAMA_8B, adapter))

@@ -7,6 +7,7 @@ import io
 import json
 import sys
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from decentra.cli.main import run
@@ -47,12 +48,12 @@ class CommandResult:
         return line
 
 
-def decentra(*args: str) -> CommandResult:
+def decentra(*args: str | Path) -> CommandResult:
     """Runs one command to its end."""
     out = io.StringIO()
     err = io.StringIO()
     original_argv = sys.argv
-    sys.argv = ["decentra", *args]
+    sys.argv = ["decentra", *map(str, args)]
     try:
         with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
             code = run()

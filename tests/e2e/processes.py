@@ -40,8 +40,7 @@ POLL_S = 0.1
 STATUS_POLL_S = 0.3  # each query opens a connection, which takes CPU time from the swarm
 NUM_TAIL_LINES = 25
 
-# A model of 30 thousand parameters. Its trainers wait for each round, so the protocol sets the
-# pace of a test. In the tests of the demo, the README and pretrained models, they train on.
+# A model of 30 thousand parameters.
 TINY = (
     "model.config.hidden_size=32",
     "model.config.num_hidden_layers=2",
@@ -56,12 +55,14 @@ TINY = (
     "sft.warmup_steps=5",
     "sft.learning_rate=0.005",
     "placement.experts_per_peer=2",
-    "rounds.inner_steps=5",
-    "rounds.overlap=false",
     "rounds.heartbeat_s=1",
     "rounds.lease_s=4",
-    "rounds.straggler_timeout_s=8",
 )
+# Budgets that no test uses up. Each mode keeps its defaults, apart from shorter waits.
+MODES = {
+    "async": (ENDLESS, "rounds.min_interval_s=0", "rounds.straggler_timeout_s=8"),
+    "sync": ("mode=sync", "stop.epochs=20", "stop.rounds=2000"),
+}
 
 
 @dataclass
@@ -299,12 +300,10 @@ class LocalCluster:
 
     # Short commands, which run inside the test's process
 
-    def init(self, *settings: str) -> RunDir:
+    def init(self, *settings: str, mode: str = "async") -> RunDir:
         """Creates a run that trains the tiny model from scratch."""
-        if not any(setting.startswith("stop.") for setting in settings):
-            settings += (ENDLESS,)
         name = f'name="{self.root.name[:40]}"'
-        run, _ = scratch_run(self.root / "run", [name, *TINY, *settings])
+        run, _ = scratch_run(self.root / "run", [name, *TINY, *MODES[mode], *settings])
         return run
 
     def run(self, *args: str | Path) -> dict[str, Any]:

@@ -23,6 +23,8 @@ def test_status_history_and_the_peer_agree(init_options: tuple[str, ...], tmp_pa
     with LocalCluster(tmp_path) as cluster:
         run = RunDir(tmp_path / "run")
         settings = (
+            "--mode",
+            "async",
             "--set",
             "rounds.min_interval_s=0",
             "--set",

@@ -75,7 +75,7 @@ def losses_of_trl_alone(
 def test_two_peers_teach_one_model_their_chats(tmp_path: Path) -> None:
     """The pulled model answers in its own template, and ends with its own EOS token."""
     with LocalCluster(tmp_path) as cluster:
-        settings = repeat_option("--set", ["stop.rounds=100", "outer.lr=1"])
+        settings = repeat_option("--set", ["mode=async", "stop.rounds=100", "outer.lr=1"])
         settings += repeat_option("--set", ["rounds.min_interval_s=0", "rounds.inner_steps=5"])
         host = start_host(cluster, "--sft", "learning_rate=4e-4", *settings)
         invite = cluster.invite_of(host)
@@ -112,7 +112,7 @@ def test_a_peer_has_exactly_the_losses_of_trl_until_its_first_round(tmp_path: Pa
     }
     sft_options = repeat_option("--sft", [f"{key}={value}" for key, value in settings.items()])
     with LocalCluster(tmp_path) as cluster:
-        host = start_host(cluster, "--set", "stop.rounds=10")
+        host = start_host(cluster, "--mode", "async", "--rounds", "10")
         invite = cluster.invite_of(host)
         peer = cluster.command("anna", "join", invite, "--data", str(data), *sft_options, "--json")
         result = peer.start().wait_for_success(120)

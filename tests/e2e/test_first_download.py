@@ -23,7 +23,8 @@ def test_the_first_peer_and_a_later_one_receive_only_updates(tmp_path: Path) -> 
     data = write_jsonl(tmp_path / "chats.jsonl", [chat("dog?", "lazy")] * 8)
     with LocalCluster(tmp_path) as cluster:
         run = RunDir(tmp_path / "run")
-        cluster.run("init", run.root, "--model", base, "--lora-rank", "128", "--set", ENDLESS)
+        options = ["--lora-rank", "128", "--mode", "async", "--set", ENDLESS]
+        cluster.run("init", run.root, "--model", base, *options)
         weights_bytes = run.manifest().model.size.trainable_bytes
         invite = cluster.invite_of(cluster.host(run).start())
         for name in ("anna", "ben"):

@@ -20,7 +20,13 @@ from tests.unit.pretrained import pretrained
 pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(900)]
 
 PEER = Path(__file__).parent / "preference_peer.py"
-SETTINGS = (ENDLESS, "rounds.min_interval_s=0", "rounds.inner_steps=3", "rounds.overlap=false")
+SETTINGS = (
+    "mode=async",
+    ENDLESS,
+    "rounds.min_interval_s=0",
+    "rounds.inner_steps=3",
+    "rounds.overlap=false",
+)
 START_DEADLINE_S = 300.0
 
 

@@ -16,7 +16,7 @@ from tests.bench.machines_rows import measure, rows_trained
 from tests.bench.machines_sharding import TORCHRUN
 from tests.e2e.chats import chat
 from tests.e2e.command_line import repeat_option
-from tests.e2e.processes import TINY, LocalCluster
+from tests.e2e.processes import MODES, TINY, LocalCluster
 from tests.public_data import ROW_MARK, numbered_text, serve_files, write_parquet
 from tests.recording_peer import recorded_batches, recording
 from tests.unit.pretrained import pretrained
@@ -24,6 +24,7 @@ from tests.unit.pretrained import pretrained
 pytestmark = [pytest.mark.trial, pytest.mark.timeout(900)]
 
 DEADLINE_S = 400.0
+SCRATCH = (*TINY, *MODES["async"])
 
 
 def host_run(cluster: LocalCluster, url: str, *options: str | Path) -> str:
@@ -52,7 +53,7 @@ def assert_passes(rows: Sequence[int], num_training_rows: int) -> None:
 def test_a_peer_that_joins_again_goes_on_where_it_was(tmp_path: Path) -> None:
     write_parquet(tmp_path / "files", [{"text": numbered_text(row)} for row in range(200)], 2)
     with serve_files(tmp_path / "files") as server, LocalCluster(tmp_path) as cluster:
-        invite = host_run(cluster, server.url, *repeat_option("--set", TINY))
+        invite = host_run(cluster, server.url, *repeat_option("--set", SCRATCH))
         options = ["--dataset", server.url, "--max-steps", "15", "--through-host"]
         peer = cluster.peer("join", invite, "anna", *options)
         peer.module = recording(tmp_path / "record")
@@ -69,7 +70,7 @@ def test_a_peer_that_joins_again_goes_on_where_it_was(tmp_path: Path) -> None:
 def test_ctrl_c_ends_a_peer_whose_server_is_down(tmp_path: Path) -> None:
     write_parquet(tmp_path / "files", [{"text": numbered_text(row)} for row in range(6000)], 2, 20)
     with serve_files(tmp_path / "files") as server, LocalCluster(tmp_path) as cluster:
-        settings = [*TINY, "dataset.is_shuffled=false"]  # or else it has all rows from the start
+        settings = [*SCRATCH, "dataset.is_shuffled=false"]  # or else it has all rows from the start
         invite = host_run(cluster, server.url, *repeat_option("--set", settings))
         peer = cluster.peer("join", invite, "anna", "--dataset", server.url, "--through-host")
         peer.module = recording(tmp_path / "record")
@@ -115,7 +116,7 @@ def test_the_ranks_of_a_peer_split_its_rows(tmp_path: Path, is_finetuning: bool)
     rows = [chat(text, "yes") if is_finetuning else {"text": text} for text in texts]
     write_parquet(tmp_path / "files", rows)
     base = pretrained(tmp_path / "base")
-    settings = ["--model", str(base)] if is_finetuning else repeat_option("--set", TINY)
+    settings = ["--model", str(base)] if is_finetuning else repeat_option("--set", SCRATCH)
     record = tmp_path / "record"
     with serve_files(tmp_path / "files") as server, LocalCluster(tmp_path) as cluster:
         invite = host_run(cluster, server.url, *settings)

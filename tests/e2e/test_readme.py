@@ -74,7 +74,7 @@ def run_section(cluster: LocalCluster, page: str, title: str) -> None:
         verb = args[0]
         if verb == "host":
             host = start_host(cluster, args)
-            has_epochs = RunDir(Path(args[1])).manifest().has_slices
+            has_epochs = RunDir(Path(args[1])).manifest().is_sync
         elif verb == "join":
             trainer = start_trainer(cluster, args)
         else:

@@ -49,7 +49,7 @@ def start_host(cluster: LocalCluster, family: str, *init_options: str) -> Comman
     settings += repeat_option(
         "--set", [ENDLESS, "stop.peers=1"]
     )  # they may come one after the other
-    options = ["--model", str(base), "--peers", "2", *settings, *init_options]
+    options = ["--model", str(base), "--mode", "async", "--peers", "2", *settings, *init_options]
     result = decentra("init", str(run.root), *options)
     assert "A peer trains 2 of 4 experts" in result.out, result.err
     return cluster.host(run).start()

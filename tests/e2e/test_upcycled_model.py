@@ -18,6 +18,7 @@ from tests.unit.tokenizer import save_tokenizer
 
 SETTINGS = (
     "name=upcycled",
+    "mode=async",
     "sft.max_length=32",
     "placement.experts_per_peer=4",
     "rounds.inner_steps=5",

@@ -26,6 +26,7 @@ def with_epochs(layout: str = "dense", **stop: Any) -> dict[str, Any]:
     experts = [(f"layers.0.mlp.experts.{expert}.w", SHAPE) for expert in range(3)]
     shapes = {"dense": dense, "movable": dense + experts, "owned": experts}
     return {
+        "mode": "sync",
         "shapes": shapes[layout],
         "model": {"num_experts": 1 if layout == "dense" else len(experts)},
         "placement": {"num_shares": 2, "experts_per_peer": None} if layout == "owned" else {},

@@ -67,7 +67,7 @@ class Faults:
     async def inject(self) -> None:
         """Injects one random fault."""
         machine = self.world.machines[self.rng.choice(self.peers)]
-        is_about_slices = self.world.manifest.has_slices and self.rng.random() < 0.4
+        is_about_slices = self.world.manifest.is_sync and self.rng.random() < 0.4
         fault = self.rng.choice(FAULTS_WITH_EPOCHS if is_about_slices else FAULTS)
         self.world.recorder("world").emit(fault.__name__, machine=machine.peer)
         await fault(self, machine)

@@ -41,17 +41,21 @@ def model_shapes(embedding: tuple[int, int] = (6, 4)) -> Shapes:
     return [("embed.weight", embedding), *expert_shapes(2), ("norm.weight", (4,))]
 
 
-def small_run(shapes: Shapes | None = None, **sections: dict[str, Any]) -> SmallRun:
+def small_run(
+    shapes: Shapes | None = None, mode: str = "async", **sections: dict[str, Any]
+) -> SmallRun:
     """Returns a run whose first weights are zeros.
 
     Args:
         shapes: The model's parameters. The default is `model_shapes()`.
+        mode: The run's mode.
         sections: Values that replace or extend those in the sections of the manifest.
     """
     layout = build_layout(shapes or model_shapes())
     weights = {f.id: bytes(as_bytes(torch.zeros(f.num_elements))) for f in layout.fragments}
     values: dict[str, Any] = {
         "name": "small",
+        "mode": mode,
         "model": {"num_experts": 2},
         "placement": {"experts_per_peer": 1},
         "rounds": {

@@ -138,7 +138,7 @@ def test_the_final_weights_do_not_depend_on_speeds_and_links(layout: str) -> Non
 
 @on_virtual_time
 async def test_a_sparse_codec_is_refused() -> None:
-    with pytest.raises(ConfigError, match="needs a dense one"):
+    with pytest.raises(ConfigError, match="only for async runs"):
         hosted(codec={"name": "topk128"})
 
 

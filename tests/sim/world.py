@@ -449,7 +449,7 @@ class World:
 
     def _build_trainer(self, machine: Machine, max_steps: int | None) -> SimTrainer:
         build: Callable[..., SimTrainer] = SimTrainer
-        if self.manifest.has_slices:
+        if self.manifest.is_sync:
             trainers = [peer for peer, each in self.machines.items() if each.role is Role.TRAINER]
             index = trainers.index(machine.peer)
             data = Data(index, machine.total_steps, self.manifest.stop.num_slices)

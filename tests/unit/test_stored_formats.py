@@ -3,8 +3,9 @@
 Tags and the names of fields are the format on disk and on the wire, so a rename changes it. A new
 format gets examples of its own beside these.
 
-The folders `run` and `peer` are from three rounds of two real peers on a linear layer. They lack
-private keys and credentials, so they can be read and not continued.
+The folders `run` and `peer` are from three rounds of a real peer on a linear layer. They lack
+private keys and credentials, so they can be read and not continued. Until a format is released,
+`python -m tests.unit.test_stored_formats` writes its examples anew.
 """
 
 from __future__ import annotations
@@ -12,33 +13,51 @@ from __future__ import annotations
 import json
 import shutil
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import get_args
 
 import pytest
+import torch
 from safetensors.torch import load_file
 
+from decentra import SidecarOptions, Swarm
 from decentra.config import manifest_from_bytes
 from decentra.config.prompt_format import PromptFormat
 from decentra.deltas.compression.codec import CODECS
 from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.fragments.layout import build_layout
 from decentra.deltas.fragments.magnitude import Magnitude
+from decentra.errors import ExitCode
 from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.protocol import log
 from decentra.protocol.messages import DataSize, ResumePoint, Role, Term
 from decentra.protocol.shards import DealtShard
+from decentra.runs.run_dir import RunDir
 from decentra.storage.fragment_store import digest_of_weights
 from tests.digests import fake_digest
 from tests.e2e.in_process import decentra
 from tests.e2e.plain_loop import weights_digest
+from tests.e2e.processes import LocalCluster
 
 STORED = Path(__file__).parent / "stored"
 DENSE = FragmentId("dense/0")
 ANNA = PeerId("anna")
 FRAGMENT = build_layout([("up.weight", (8, 128)), ("norm.weight", (8,))])[DENSE]
 STORED_CODECS = ("int8", "int4", "int2", "topk256")
-# Both training loops ended with these weights.
-TRAINED_DIGEST = "2f59830bc8529cc8614a4229464922b903098704386ce385c47ea76fe2e1938f"
+PUBLIC_FILES = (
+    "*/manifest.json",
+    "peer/blobs/*",
+    "peer/files/*",
+    "peer/layout",
+    "peer/run-public-key",
+    "peer/state",
+    "run/initial_checkpoint/*",
+    "run/host/blobs/*",
+    "run/host/evaluations.log",
+    "run/host/log.db",
+    "run/host/run.public",
+    "run/host/state",
+)
 
 LIMIT = Magnitude(0.01, 0.02)
 RIGHTS = log.Rights("invite", is_personal=True)
@@ -89,12 +108,12 @@ def test_the_stored_log_is_read_and_written_byte_for_byte() -> None:
 
 
 def test_the_stored_manifest_keeps_its_bytes_and_so_its_run_id() -> None:
-    stored = (STORED / "manifest.json").read_bytes()
+    stored = (STORED / "run" / "manifest.json").read_bytes()
     assert manifest_from_bytes(stored).to_bytes() == stored
 
 
 def test_a_manifest_from_before_a_setting_existed_keeps_its_run_id() -> None:
-    fields = json.loads((STORED / "manifest.json").read_bytes())
+    fields = json.loads((STORED / "run" / "manifest.json").read_bytes())
     del fields["outer"]["max_weight"]
     written = json.dumps(fields).encode()
     manifest = manifest_from_bytes(written)
@@ -115,4 +134,50 @@ def test_a_stored_folder_gives_the_model_that_was_trained(name: str, tmp_path: P
     folder = shutil.copytree(STORED / name, tmp_path / name)
     result = decentra("pull", str(folder), str(tmp_path / "model"))
     assert result.code == 0, result.err
-    assert weights_digest(load_file(tmp_path / "model" / "model.safetensors")) == TRAINED_DIGEST
+    pulled = load_file(tmp_path / "model" / "model.safetensors")
+    assert weights_digest(pulled) == (STORED / "trained.txt").read_text()
+
+
+@pytest.mark.parametrize(("command", "name"), [("host", "run"), ("pull", "run"), ("pull", "peer")])
+def test_a_folder_of_another_format_is_refused(command: str, name: str, tmp_path: Path) -> None:
+    folder = shutil.copytree(STORED / name, tmp_path / name)
+    manifest = folder / "manifest.json"
+    manifest.write_text(json.dumps(json.loads(manifest.read_text()) | {"format": 4}))
+    target = [tmp_path / "model"] if command == "pull" else []
+    decentra(command, folder, *target).refused(ExitCode.VERSION, "another version of decentra")
+
+
+def train_example(root: Path) -> str:
+    """Makes the folders `run` and `peer`, and returns the digest of the loop's last weights."""
+    model = torch.nn.Linear(16, 8)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    Swarm.create(root / "run", model, mode="sync", rounds=3, peers=1)
+    with LocalCluster(root) as cluster:
+        host = cluster.host(RunDir(root / "run")).start()
+        sidecar = SidecarOptions(dir=root / "peer", through_host=True)
+        with Swarm(cluster.invite_of(host), model, optimizer, name=ANNA, sidecar=sidecar) as swarm:
+            cluster.wait_for("the run's files", lambda: len(list(root.glob("peer/files/*"))) == 2)
+            for x_BD in swarm.batches(list(torch.randn(12, 4, 16))):
+                model(x_BD).square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        host.interrupt()
+    return weights_digest(model.state_dict())
+
+
+def write_examples() -> None:
+    (STORED / "log.txt").write_bytes(b"".join(line + b"\n" for line in log_lines()))
+    with TemporaryDirectory() as temporary:
+        root = Path(temporary)
+        (STORED / "trained.txt").write_text(train_example(root))
+        for name in ("run", "peer"):
+            shutil.rmtree(STORED / name)
+        for pattern in PUBLIC_FILES:
+            for path in root.glob(pattern):
+                target = STORED / path.relative_to(root)
+                target.parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(path, target)
+
+
+if __name__ == "__main__":
+    write_examples()

@@ -36,25 +36,30 @@ def init(
             "or a name on the Hugging Face Hub. Without one, the run trains from scratch"
         ),
     ] = None,
+    mode: Annotated[
+        Literal["sync", "async"] | None,
+        typer.Option(
+            help="sync: each round waits for every peer, so that all their rows count. async: "
+            "rounds go on without absent peers. Default: sync to fine-tune on the peers' own data, "
+            "else async"
+        ),
+    ] = None,
     epochs: Annotated[
         float | None,
-        typer.Option(
-            help="the budget: passes of each peer over its own rows. Default: 3 with --model, "
-            "else 1000 rounds; --set stop.rounds=N or stop.tokens=N gives other budgets"
-        ),
+        typer.Option(help="sync: the passes of each peer over its own rows; default: 3"),
     ] = None,
     rounds: Annotated[
         int | None,
         typer.Option(
             min=1,
-            help="with epochs, the slices that they are cut into; default: 80 for an "
-            "adapter, and else 20",
+            help="the number of synchronisation rounds. Default in a sync run: 80 for an adapter, "
+            "else 20. In an async run: 1000, unless you --set stop.tokens=N",
         ),
     ] = None,
     patience: Annotated[
         float | None,
         typer.Option(
-            help="with epochs: go on without a peer that is disconnected for this many seconds, "
+            help="sync: go on without a peer that is disconnected for this many seconds, "
             "if most are present; default: wait until you excuse it"
         ),
     ] = None,
@@ -63,7 +68,7 @@ def init(
         typer.Option(
             min=1,
             help="how many peers you expect. The run waits for them at its start "
-            "(with epochs: the invited names, or 2), and "
+            "(sync: the invited names, or 2), and "
             "an MoE's experts are split between them (default: 4); "
             "from scratch, this chooses the batch size",
         ),
@@ -169,7 +174,9 @@ def init(
     options = _dataset_settings(dataset, dataset_config, dataset_split, columns, model is not None)
     if upload is not None:
         options["rounds"] = {"up": upload}
-    stop = {"epochs": epochs, "patience_s": patience}
+    if mode is not None:
+        options["mode"] = mode
+    stop = {"epochs": epochs, "rounds": rounds, "patience_s": patience}
     options["stop"] = {key: value for key, value in stop.items() if value is not None}
     lora = None
     if lora_rank is not None or lora_targets is not None:
@@ -181,7 +188,6 @@ def init(
         is_full=full,
         lora=lora,
         sharing=Sharing(peers, num_experts, shared, placement),
-        rounds=rounds,
         config_file=config,
         tokenizer=tokenizer,
         chat_template=None if chat_template is None else _read_chat_template(chat_template),
@@ -233,6 +239,7 @@ def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
         "ok": True,
         "run": manifest.run_id(),
         "dir": str(run_dir),
+        "mode": manifest.mode,
         "num_parameters": size.trainable_dense + size.trainable_experts,
         "num_experts": manifest.model.num_experts,
         "experts_per_peer": manifest.experts_per_peer,
@@ -242,6 +249,7 @@ def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
 
 def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None:
     from decentra.cli.needs import describe_budget, describe_fit, describe_model
+    from decentra.config.manifest import MODE_DESCRIPTIONS
     from decentra.devices.forecast import lr_warning
     from decentra.runs.run_dir import RunDir
 
@@ -249,6 +257,7 @@ def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None
     print(describe_model(manifest, model))
     if manifest.dataset is not None:
         print(f"dataset {manifest.dataset.describe()}")
+    print(f"mode {MODE_DESCRIPTIONS[manifest.mode]}")
     print(f"budget: {describe_budget(manifest)}")
     print(f"this machine {describe_fit(manifest)}")
     warning = lr_warning(manifest)

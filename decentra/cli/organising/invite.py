@@ -96,7 +96,7 @@ def invite(
         for token in guests.tokens(expiry_after(days))
     ]
     invites = _sign(run_dir, tokens, bootstrap or (), service or ())
-    if RunDir(run_dir).manifest().has_slices:
+    if RunDir(run_dir).manifest().is_sync:
         if trusted:
             print_note(TRUST_IS_UNUSED)
         if names and role in (None, "trainer"):

@@ -132,7 +132,7 @@ def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = F
     if fragment.module == STATISTICS:
         return EXACT_CODEC
     codec = manifest.codec_name
-    if is_last and manifest.has_slices and codec != EXACT_CODEC:
+    if is_last and manifest.is_sync and codec != EXACT_CODEC:
         return FINE_CODEC
     if is_last and codec in COARSE_CODECS:
         return DENSE_CODEC

@@ -54,11 +54,11 @@ class OuterOptimizer(FrozenConfig):
     Attributes:
         lr: The run's `outer.lr`.
         num_state_vectors: S, such as 1 for a momentum.
-        needs_epochs: It ignores `PeerDelta.weight`, so only a run with epochs bounds its deltas.
+        is_sync_only: It ignores `PeerDelta.weight`, so only a run with epochs bounds its deltas.
     """
 
     num_state_vectors: ClassVar[int] = 0
-    needs_epochs: ClassVar[bool] = False
+    is_sync_only: ClassVar[bool] = False
 
     lr: float = 1.0
 
@@ -97,7 +97,7 @@ class AdaptiveSum(OuterOptimizer):
     whole of a common way. Here unrelated deltas count in full, and equal ones `lr` times together.
     """
 
-    needs_epochs = True
+    is_sync_only = True
 
     lr: float = 2.0
 
@@ -154,7 +154,7 @@ class Orthogonal(OuterOptimizer):
 class OrthogonalSum(Orthogonal):
     """`Orthogonal` for runs with epochs. It takes the sum, at the length of a mean."""
 
-    needs_epochs = True
+    is_sync_only = True
 
     def _combine(self, part: Fragment, deltas: Sequence[PeerDelta]) -> Tensor:
         largest = max(delta.weight for delta in deltas)
@@ -186,16 +186,16 @@ def outer_optimizer_of(manifest: Manifest) -> OuterOptimizer:
     """
     outer = manifest.outer
     kind = BUILT_IN.get(outer.optimizer) or _load_installed(outer.optimizer)
-    check_fits_budget(kind, outer.optimizer, manifest)
+    check_fits_mode(kind, outer.optimizer, manifest)
     rate = {} if outer.lr is None else {"lr": outer.lr}
     return parse_config(kind, {**outer.options, **rate}, f"outer.optimizer={outer.optimizer}")
 
 
-def check_fits_budget(kind: type[OuterOptimizer], name: str, manifest: Manifest) -> None:
+def check_fits_mode(kind: type[OuterOptimizer], name: str, manifest: Manifest) -> None:
     """Raises ConfigError if the run's clipping would not bound the steps of this optimizer."""
-    if kind.needs_epochs and not manifest.has_slices:
+    if kind.is_sync_only and not manifest.is_sync:
         raise ConfigError(
-            f"outer.optimizer={name} is for runs with epochs; give this run epochs, "
+            f"outer.optimizer={name} is only for sync runs; choose --mode sync, "
             "or take mean, nesterov or orthogonal"
         )
 

@@ -180,6 +180,7 @@ function showRun(run) {
   element("bar").value = run.progress ?? 0;
   setText("time-left", run.time_left);
   setText("waits", run.reason.charAt(0).toUpperCase() + run.reason.slice(1));
+  setText("mode", run.mode);
   setText("traffic", run.traffic);
   setText("shares", run.shares);
   setText("warning", run.warning);

@@ -84,15 +84,15 @@ def merge_all(jobs: Sequence[MergeJob], blobs: BlobStore) -> list[MergeResult]:
 
 def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
     fragment = job.round.fragment
-    has_slices = job.round.manifest.has_slices
+    is_sync = job.round.manifest.is_sync
     deltas = {}
     damaged = []
     for peer, received in job.deltas.items():
         try:
-            deltas[peer] = _decode(peer, received, fragment, min_tokens=int(not has_slices))
+            deltas[peer] = _decode(peer, received, fragment, min_tokens=int(not is_sync))
         except RejectedPayload:
             damaged.append(peer)
-    if has_slices:  # the round closes only with a delta of every peer
+    if is_sync:  # the round closes only with a delta of every peer
         deltas |= {peer: _empty_delta(fragment) for peer in damaged}
     if not deltas:
         return MergeResult(damaged)
@@ -124,7 +124,7 @@ def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
         step_fraction=update.step_fraction,
     )
     state = _store(blobs, result.state_SN.numpy().tobytes())
-    return MergeResult(() if has_slices else damaged, report, update.packet, state)
+    return MergeResult(() if is_sync else damaged, report, update.packet, state)
 
 
 def _store(blobs: BlobStore, blob: bytes) -> Digest:

@@ -126,7 +126,7 @@ class Reducer:
 
     def _trainers_to_await(self, fragment: FragmentId) -> list[PeerId]:
         state = self._view.state
-        if state.manifest.has_slices:
+        if state.manifest.is_sync:
             # By name, so that the rounding of their sum does not depend on the peers' keys.
             return sorted(roster.senders(state, fragment), key=lambda p: state.members[p].name)
         return self._view.trainers(fragment, among=self._view.plan.current_trainers)
@@ -152,7 +152,7 @@ class Reducer:
         due = []
         later = []
         for fragment, trainers in self._awaited_trainers().items():
-            if self._view.state.manifest.has_slices:
+            if self._view.state.manifest.is_sync:
                 due += [fragment] if trainers else []
                 continue
             ahead = self._inboxes.trainers_ahead(fragment)
@@ -251,7 +251,7 @@ class Reducer:
         inbox = self._inboxes.of(fragment)
         awaited = self._trainers_to_await(fragment)
         bounds: SliceRound | Clipper
-        if manifest.has_slices:
+        if manifest.is_sync:
             deltas = {peer: inbox.deltas[peer] for peer in awaited}
             bounds = _describe_round(view.state, awaited)
         else:

@@ -121,7 +121,7 @@ class DeltaPusher:
         if loop_time() < receipt.expires_at:
             self.changed.set_at(receipt.expires_at)
             return None
-        if state.manifest.has_slices:  # its round may be open for days
+        if state.manifest.is_sync:  # its round may be open for days
             is_awaited = self._view.peer(self._view.me).name in self._view.swarm.clock.awaited
             return outgoing if is_awaited else None
         self._avoid(reducer)

@@ -121,12 +121,12 @@ class DeltaTracker:
         """
         assert self.delta is None, "only one delta of a fragment is in flight at a time"
         tokens = self._new_tokens(progress, is_last=is_last)
-        if not any(tokens) and not self.manifest.has_slices:  # a round also takes empty slices
+        if not any(tokens) and not self.manifest.is_sync:  # a round also takes empty slices
             self.num_steps = progress.num_steps
             self.is_complete = True
             return None
         codec = codec_of_deltas(self.fragment, self.manifest, is_last=is_last)
-        if codec in COARSE_CODECS and not self.manifest.has_slices:
+        if codec in COARSE_CODECS and not self.manifest.is_sync:
             # The next delta has the rest of the progress, and claims the other half.
             tokens = tuple(-(-num_tokens // 2) for num_tokens in tokens)
 

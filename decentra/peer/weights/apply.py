@@ -101,7 +101,7 @@ class BatchResult:
     disk_error: OSError | None = None
 
 
-def apply_batch(jobs: Sequence[ApplyJob], has_slices: bool = False) -> BatchResult:
+def apply_batch(jobs: Sequence[ApplyJob], is_sync: bool = False) -> BatchResult:
     """Applies one change to each of some fragments, and writes the due checkpoints. Blocks.
 
     Errors are returned and not raised, because the stores before them have changed already.
@@ -115,7 +115,7 @@ def apply_batch(jobs: Sequence[ApplyJob], has_slices: bool = False) -> BatchResu
         except OSError as error:
             result.disk_error = error
             return result
-    result.applied = [_checkpoint_if_due(applied, has_slices) for applied in result.applied]
+    result.applied = [_checkpoint_if_due(applied, is_sync) for applied in result.applied]
     return result
 
 
@@ -199,10 +199,10 @@ def _shift_live(live: LiveFragment, change: PendingChange, difference_N: Tensor)
         live.memory.put("shift", change.fragment, difference_N)
 
 
-def _checkpoint_if_due(applied: AppliedChange, has_slices: bool) -> AppliedChange:
+def _checkpoint_if_due(applied: AppliedChange, is_sync: bool) -> AppliedChange:
     store = applied.store
     is_due = store.needs_checkpoint
-    if has_slices and applied.change.update is not None:
+    if is_sync and applied.change.update is not None:
         state = applied.change.fragment_state
         is_due = (state.round or state.num_updates) % ROUNDS_PER_CHECKPOINT == 0
     if not is_due:

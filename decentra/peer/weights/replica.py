@@ -115,7 +115,7 @@ class Replica:
         """See `Heartbeat`."""
         digests = self.weights.digests()
         stuck = self.fetcher.stuck_fragments()
-        if stuck and self._state.manifest.has_slices:
+        if stuck and self._state.manifest.is_sync:
             digests = self._newest_round_until(self._state.number)
             stuck = list(digests) or stuck
         return tuple((fragment, digests.get(fragment, NO_DIGEST)) for fragment in stuck)
@@ -144,7 +144,7 @@ class Replica:
         """Returns the weights on disk for a rollback to entry `number`, or None while loading."""
         if not self.has_weights:
             return None
-        if self._state.manifest.has_slices:
+        if self._state.manifest.is_sync:
             return self._newest_round_until(number)
         return self._stored_until(number)
 
@@ -213,7 +213,7 @@ class Replica:
         """With a dense module a round is counted when it is complete, and else when it opens."""
         number = self._state.num_rounds
         has_dense_module = log.has_dense_module(self._state.fragment_states)
-        is_known = number in self._entry_of_round and not self._state.manifest.has_slices
+        is_known = number in self._entry_of_round and not self._state.manifest.is_sync
         is_complete = has_dense_module and is_known
         if not is_complete or isinstance(entry, log.Rollback):
             self._entry_of_round[number] = self._state.number
@@ -321,7 +321,7 @@ class Replica:
         async with self.weights.lock:
             # The backlog may have changed during the wait for the trainer and the lock.
             jobs = [self._job_for(item) for item in batch if self.backlog.is_next(item.change)]
-            result = await self._ports.compute(apply_batch, jobs, self._state.manifest.has_slices)
+            result = await self._ports.compute(apply_batch, jobs, self._state.manifest.is_sync)
             for applied in result.applied:
                 self._accept(applied)
             if self._trainer_sync is not None:

@@ -107,7 +107,7 @@ class Clock:
         if state.may_merge or state.is_stopping:
             return 0
         num_known = len(self.membership.active_trainers())
-        if state.manifest.has_slices:
+        if state.manifest.is_sync:
             num_known = len(state.participants)
         has_names = any(participant.invite for participant in state.participants.values())
         num_expected = state.manifest.stop.peers or (0 if has_names else DEFAULT_PEERS)

@@ -273,7 +273,7 @@ class Coordinator:
         state = self.state
         known = set(map(names.skeleton, state.participants))
         entries: list[log.Entry] = []
-        for name, invite in order.invited if state.manifest.has_slices else ():
+        for name, invite in order.invited if state.manifest.is_sync else ():
             member = state.member_named(name)
             if names.skeleton(name) not in known:
                 entries.append(log.Participant(member.name if member else name, invite))
@@ -304,7 +304,7 @@ class Coordinator:
     def _commit_updates(self, now: float) -> list[Effect]:
         state = self.state
         reports = [report for _, report in sorted(self._reports.items()) if self._counts(report)]
-        if self._reports and state.manifest.has_slices:
+        if self._reports and state.manifest.is_sync:
             others = state.fragment_states.keys() - {report.fragment for report in reports}
             if not reports or any(roster.senders(state, fragment) for fragment in others):
                 return []

@@ -55,7 +55,7 @@ class Ending:
             self._past_date_since = now
 
         # Slices whose weights the host cannot get are rolled back, and trained again.
-        if state.progress == 1 and not (state.manifest.has_slices and self._must_wait_for_host()):
+        if state.progress == 1 and not (state.manifest.is_sync and self._must_wait_for_host()):
             return log.Stopping(BUDGET_USED)
         if self._past_date_since is not None and now >= self._past_date_since + DATE_GRACE_S:
             return log.Stopping("the run's last day is over")
@@ -79,7 +79,7 @@ class Ending:
             self._stopping_since = now
         wait_s = max(LAST_STEP_S, 2 * state.manifest.rounds.straggler_timeout_s)
         deadline = self._stopping_since + wait_s
-        trainers = [] if state.manifest.has_slices else self.membership.active_trainers()
+        trainers = [] if state.manifest.is_sync else self.membership.active_trainers()
         if now < deadline and any(self._may_send(trainer.peer) for trainer in trainers):
             return None
         if self._must_wait_for_host():

@@ -51,7 +51,7 @@ class ExpertPlacer:
         """
         state = self.membership.state
         manifest = state.manifest
-        if state.is_stopping or manifest.placement.has_fixed_shares or manifest.has_slices:
+        if state.is_stopping or manifest.placement.has_fixed_shares or manifest.is_sync:
             return []
         trainers = [record for record in self.membership.present_trainers() if not record.is_done]
         orphans = self._orphans(trainers)

@@ -38,7 +38,7 @@ class Recovery:
                 changed.append((fragment, weights))
         if state.is_over or not changed:
             return None
-        if not state.manifest.has_slices:
+        if not state.manifest.is_sync:
             return replace(rollback, weights=tuple(changed))
         number = state.round_of(dict(rollback.weights))
         return None if number is None else replace(rollback, round=number, keeps_progress=False)

@@ -11,6 +11,7 @@ from pathlib import Path
 from torch import Tensor, nn
 
 from decentra.config import Manifest, ModelSize, RunKind, Settings, merge_settings, parse_config
+from decentra.config.manifest import Mode
 from decentra.deltas.fragments.flatten import flatten
 from decentra.deltas.fragments.layout import module_of_custom_parameter
 from decentra.errors import ConfigError
@@ -21,7 +22,7 @@ from decentra.models.hf.pretrained import count_parameters
 from decentra.models.sharing.shared import frozen_samples, shared_tensors
 from decentra.runs.creating import defaults
 from decentra.runs.creating.initial_checkpoint import InitialWeights, new_run, write_run
-from decentra.runs.creating.rules import parse_early_rules, read_rules, warn_of_unused_rules
+from decentra.runs.creating.rules import parse_early_rules, read_rules, with_mode
 
 
 def create_custom_run(
@@ -31,6 +32,7 @@ def create_custom_run(
     files: Mapping[str, bytes | Path],
     parameters: Iterable[Tensor] | None = None,
     experts: str | None = None,
+    default_mode: Mode = "async",
     inner_steps: int | None = None,
     settings: Settings | None = None,
 ) -> Manifest:
@@ -42,6 +44,7 @@ def create_custom_run(
         files: The files that peers get with the model, by name.
         parameters: The parameters that peers share; default: those that require a gradient.
         experts: The name of the modules that hold a mixture's experts.
+        default_mode: The mode if the settings name none.
         inner_steps: The optimizer steps between two rounds.
         settings: Keys of the manifest, over those of the folder's run.toml and the defaults.
 
@@ -64,7 +67,7 @@ def create_custom_run(
     options = {} if inner_steps is None else {"rounds": {"inner_steps": inner_steps}}
     is_adapter = 2 * weights.num_parameters < count_parameters(model)
     chosen = read_rules(run, None, options, settings or {})
-    warn_of_unused_rules(chosen)
+    chosen = with_mode(chosen, default_mode, default_epochs=1)
     early = parse_early_rules(chosen)
     rules = merge_settings(
         defaults.adapter(weights.num_parameters, early) if is_adapter else defaults.ALL_WEIGHTS,

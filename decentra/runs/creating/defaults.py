@@ -29,8 +29,8 @@ MAX_UPLOAD_S = 5.0  # of a dense delta of an adapter
 
 # ---------------------------------------------------------------- the budget
 
-EPOCHS = 3  # for a pretrained model on the peers' own rows
-ROUNDS = 1000  # from scratch, or on a public dataset
+EPOCHS = 3  # of a sync run
+ROUNDS = 1000  # of an async run
 
 # ---------------------------------------------------------------- the inner loop
 
@@ -49,9 +49,9 @@ def finetuning(learning_rate: float) -> Settings:
     return {"learning_rate": learning_rate, "warmup_steps": WARMUP_STEPS}
 
 
-def adapter_lr(hidden_size: int, *, has_slices: bool = False) -> float:
+def adapter_lr(hidden_size: int, *, is_sync: bool = False) -> float:
     """Returns the learning rate of an adapter on a dense model."""
-    scale = SLICED_LR_SCALE if has_slices else ADAPTER_LR_SCALE
+    scale = SLICED_LR_SCALE if is_sync else ADAPTER_LR_SCALE
     return round(scale / hidden_size, 5)
 
 
@@ -72,8 +72,8 @@ def outer_optimizer(draft: Manifest, *, is_dense_adapter: bool = False) -> Setti
     if "optimizer" in draft.outer.model_fields_set:
         return {}
     if draft.is_from_scratch:
-        return {"optimizer": "orthogonal_sum" if draft.has_slices else "orthogonal"}
-    if draft.has_slices:
+        return {"optimizer": "orthogonal_sum" if draft.is_sync else "orthogonal"}
+    if draft.is_sync:
         return {"optimizer": "adaptive_sum"}
     # A rate of 2 adds up the progress of two peers. A dense adapter then learns a little faster,
     # and forgets three times as much (27 December 2026).
@@ -102,7 +102,7 @@ def adapter(num_parameters: int, rules: Manifest) -> Settings:
     for codec, bits in DENSE_CODEC_BITS.items():
         if num_parameters * bits / 8 <= MAX_UPLOAD_S * bytes_per_s(rules.rounds.up):
             return merge_settings(common, {"codec": {"name": codec}})
-    if rules.stop.epochs is not None:
+    if rules.is_sync:
         return merge_settings(common, {"codec": {"name": "int2"}})
     return merge_settings(common, {"codec": {"name": "topk128", "updates": "topk256"}})
 

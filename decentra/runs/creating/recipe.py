@@ -53,7 +53,7 @@ from decentra.runs.creating.initial_model import (
     read_model_config,
 )
 from decentra.runs.creating.initial_weights import adapter_weights, full_weights, sample_base_model
-from decentra.runs.creating.rules import parse_early_rules, read_rules, warn_of_unused_rules
+from decentra.runs.creating.rules import parse_early_rules, read_rules, with_mode
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runtime import libraries
 
@@ -103,7 +103,6 @@ def create_run(
     is_full: bool = False,
     lora: Lora | None = None,
     sharing: Sharing | None = None,
-    rounds: int | None = None,
     config_file: Path | None = None,
     tokenizer: str | Path | None = None,
     chat_template: str | None = None,
@@ -120,7 +119,6 @@ def create_run(
         is_full: Train the weights of a pretrained model instead of an adapter.
         lora: The adapter's rank and targets.
         sharing: The expected peers, and their shares of a mixture.
-        rounds: With epochs, the slices that they are cut into. Otherwise the budget.
         config_file: From scratch: a config.json of transformers; default: a tiny Qwen3-MoE.
         tokenizer: From scratch: a tokenizer.json, or a model to take it from; default: bytes.
         chat_template: A Jinja template that replaces the tokenizer's.
@@ -151,11 +149,11 @@ def create_run(
     if model is not None or config_file is not None:  # it replaces the shape in a run.toml
         changes = settings.get("model", {}).get("config", {})
         chosen["model"] = {**chosen["model"], "config": changes}
+    has_own_rows = model is not None and chosen.get("dataset") is None
+    chosen = with_mode(chosen, "sync" if has_own_rows else "async", defaults.EPOCHS)
+    if not parse_early_rules(chosen).stop.has_budget:
+        chosen = merge_settings({"stop": {"rounds": defaults.ROUNDS}}, chosen)
     early = parse_early_rules(chosen)
-    chosen = merge_settings({"stop": _default_budget(early, model is not None)}, chosen)
-    if rounds is not None:
-        chosen = merge_settings(chosen, {"stop": {"rounds": rounds}})
-    warn_of_unused_rules(chosen)
 
     trained = None if model is None else open_adapter(model)
     if trained is not None:
@@ -180,10 +178,9 @@ def create_run(
             "model": {"is_pretrained": True, "has_new_adapter": is_adapter and trained is None},
             "hub": initial.hub if is_adapter else None,
         }
-    early = parse_early_rules(chosen)
     lora = lora or Lora()
     # Without a common adapter, the peer with the most rows crowds out the topics of the others.
-    prefers_dense = is_adapter and trained is None and not lora.targets and early.has_slices
+    prefers_dense = is_adapter and trained is None and not lora.targets and early.is_sync
     sharing = _complete_sharing(sharing, initial, trained, prefers_dense=prefers_dense)
     if sharing.placement == "owned" and sharing.num_peers is not None:
         shares = {"placement": {"num_shares": sharing.num_peers}}
@@ -209,20 +206,12 @@ def create_run(
         if trained is not None:
             usual["sft"]["learning_rate"] /= max(1.0, trained.relative_scale)
         merged = merge_settings(usual, chosen, computed)
-        if early.has_slices:
+        if early.is_sync:
             merged["stop"] = {"rounds": DEFAULT_SLICES, **merged["stop"]}
         merged["sft"] = limit_length(initial.config, merged["sft"], SFT_MAX_LENGTH)
         draft = parse_config(Manifest, merged, "init")
         _warn_of_few_experts(draft, weights.num_experts, sharing)
         return write_run(run, draft, weights, size, initial.files)
-
-
-def _default_budget(rules: Manifest, is_pretrained: bool) -> Settings:
-    stop = rules.stop
-    has_own_rows = is_pretrained and rules.dataset is None
-    if rules.has_slices or (has_own_rows and not stop.has_budget):
-        return {"epochs": defaults.EPOCHS}
-    return {} if stop.has_budget else {"rounds": defaults.ROUNDS}
 
 
 # ---------------------------------------------------------------- experts
@@ -301,7 +290,7 @@ def default_rank(config: PreTrainedConfig, targets: tuple[str, ...], rules: Mani
         targets: See `Lora`.
         rules: What the organiser chose.
     """
-    if not rules.has_slices:
+    if not rules.is_sync:
         return defaults.LORA_RANK
     meta_model = pretrained.build_meta_model(config)
     if why_experts_stay_fused(meta_model) is None:
@@ -394,16 +383,16 @@ def _defaults(
         lr = defaults.ALL_WEIGHTS_LR
     elif sharing.placement is None:
         outer_loop = defaults.adapter(weights.num_parameters, rules)
-        lr = defaults.adapter_lr(size.hidden_size, has_slices=rules.has_slices)
+        lr = defaults.adapter_lr(size.hidden_size, is_sync=rules.is_sync)
     else:
         outer_loop = defaults.EXPERT_ADAPTERS
         share = sharing.num_experts / weights.num_experts if sharing.num_experts else 1 / num_shares
         # An adapter on attention sees every token.
         seen_share = 1.0 if trains_dense else min(1.0, share)
-        is_like_dense = trains_dense and rules.has_slices
+        is_like_dense = trains_dense and rules.is_sync
         scale = defaults.SLICED_LR_SCALE if is_like_dense else defaults.ADAPTER_LR_SCALE
         lr = defaults.expert_adapter_lr(size.hidden_size, seen_share, rank, scale)
-    if is_adapter and rules.has_slices:
+    if is_adapter and rules.is_sync:
         outer_loop = defaults.SLICED_ADAPTER
     sft = dict(defaults.finetuning(lr))
     if sharing.placement is not None and (is_adapter or not trains_dense):

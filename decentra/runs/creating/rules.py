@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 import tomli_w
 
 from decentra.config import Manifest, ModelSpec, Settings, merge_settings, parse_config, read_toml
+from decentra.config.manifest import Mode, describe_wrong_mode
 from decentra.errors import ConfigError
 from decentra.runs.run_dir import RunDir
 
@@ -18,7 +18,14 @@ _TOML_HEADER = (
     "To change them make another run: --from this file.\n\n"
 )
 _COMPUTED_KEYS = ("nonce", "kind", "initial_checkpoint", "files", "file_sizes", "hub", "libraries")
-_KEYS_WITHOUT_SLICES = ("inner_steps", "overlap", "min_interval_s")
+_EARLY_KEYS = ("name", "mode", "seed", "model", "sft", "stop", "dataset", "rounds", "codec")
+_ASYNC_KEYS = (
+    ("rounds", "inner_steps"),
+    ("rounds", "overlap"),
+    ("rounds", "min_interval_s"),
+    ("rounds", "straggler_timeout_s"),
+    ("placement", "adoption_timeout_s"),
+)
 _COMPUTED_MODEL_KEYS = ("layout", "num_experts", "is_pretrained", "has_new_adapter", "size")
 
 
@@ -63,19 +70,25 @@ def _drop_settings_of_replaced_optimizer(written: dict[str, Any], overrides: Set
 
 def parse_early_rules(chosen: Settings) -> Manifest:
     """Returns a manifest with only those rules that are needed before the defaults are known."""
-    keys = chosen.keys() & {"name", "seed", "model", "sft", "stop", "dataset", "rounds", "codec"}
+    keys = chosen.keys() & _EARLY_KEYS
     return parse_config(Manifest, {key: chosen[key] for key in keys}, "init")
 
 
-def warn_of_unused_rules(chosen: Settings) -> None:
-    """Warns of settings that the organiser chose, and that a run with epochs does not have."""
-    unused = [key for key in _KEYS_WITHOUT_SLICES if key in chosen.get("rounds", {})]
-    if unused and parse_early_rules(chosen).has_slices:
-        warnings.warn(
-            f"rounds.{unused[0]} has no effect in a run with epochs, whose rounds wait for a slice "
-            "of every peer; --rounds sets their number",
-            stacklevel=3,
-        )
+def with_mode(chosen: Settings, default_mode: Mode, default_epochs: float) -> dict[str, Any]:
+    """Returns the organiser's settings with a mode, and with epochs if that mode is sync.
+
+    Raises:
+        ConfigError: A setting does not fit the mode.
+    """
+    rules = merge_settings({"mode": default_mode}, chosen)
+    if rules["mode"] != "sync":
+        return rules
+    rules = merge_settings({"stop": {"epochs": default_epochs}}, rules)
+    parse_early_rules(rules)  # the tables below may be malformed
+    for table, key in _ASYNC_KEYS:
+        if key in rules.get(table, {}):
+            raise ConfigError(f"init: {describe_wrong_mode(f'{table}.{key}', 'sync')}")
+    return rules
 
 
 def to_toml(manifest: Manifest) -> str:
@@ -83,8 +96,8 @@ def to_toml(manifest: Manifest) -> str:
     rules = manifest.model_dump(mode="json", exclude=set(_COMPUTED_KEYS))
     for key in _COMPUTED_MODEL_KEYS:
         del rules["model"][key]
-    for key in _KEYS_WITHOUT_SLICES if manifest.has_slices else ():
-        del rules["rounds"][key]
+    for table, key in _ASYNC_KEYS if manifest.is_sync else ():
+        del rules[table][key]
     if manifest.model.num_experts == 1:
         del rules["placement"]
     if not manifest.is_from_scratch:

@@ -17,9 +17,9 @@ def test_an_unknown_key_gets_a_suggestion(tmp_path: Path, offline: RunDir) -> No
     result = decentra("init", run_dir, "--set", "rounds.inner_step=3")
     result.refused(USAGE, "unknown key 'rounds.inner_step'", "did you mean 'inner_steps'")
 
-    (tmp_path / "run.toml").write_text('name = "x"\n[modle]\nhidden_size = 8\n')
+    (tmp_path / "run.toml").write_text('name = "x"\n[modell]\nhidden_size = 8\n')
     result = decentra("init", run_dir, "--from", tmp_path / "run.toml")
-    result.refused(USAGE, "unknown key 'modle'", "did you mean 'model'")
+    result.refused(USAGE, "unknown key 'modell'", "did you mean 'model'")
     assert not run_dir.exists()
 
     (tmp_path / "peer.toml").write_text('nmae = "x"\n')

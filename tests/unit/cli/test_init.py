@@ -64,11 +64,11 @@ def test_a_toml_with_a_byte_order_mark_is_read(encoding: str, tmp_path: Path) ->
     assert init(tmp_path / "run", "--from", str(source)).name == "Zo\u00eb"
 
 
-def test_a_run_with_epochs_gets_a_dense_codec_on_any_link(tmp_path: Path) -> None:
-    slow = ("--upload", "8kbit", "--epochs", "2")
+def test_a_sync_run_gets_a_dense_codec_on_any_link(tmp_path: Path) -> None:
+    slow = ("--upload", "8kbit", "--mode", "sync")
     assert init(tmp_path / "scratch", *slow).codec_name == "int2"
 
-    rules = Manifest(name="large", stop=StopSpec(epochs=3))
+    rules = Manifest(name="large", mode="sync", stop=StopSpec(epochs=3))
     assert defaults.adapter(42_000_000, rules)["codec"] == {"name": "int2"}
 
 

@@ -39,6 +39,7 @@ def delta_of(row: int, num_steps: int = 5) -> torch.Tensor:
 def job_with(deltas: list[torch.Tensor], **stop: int) -> MergeJob:
     settings = {
         "name": "m",
+        "mode": "sync" if "epochs" in stop else "async",
         "stop": stop,
         "sft": {"learning_rate": LR},
         "codec": {"name": "fp32"},

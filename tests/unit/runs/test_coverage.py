@@ -40,7 +40,7 @@ from tests.unit.protocol.coordinating import (
 )
 
 STOP = StopSpec(epochs=3, rounds=4)
-RULES = manifest().model_copy(update={"stop": STOP})
+RULES = manifest().model_copy(update={"mode": "sync", "stop": STOP})
 
 
 class SlicedRun:
@@ -147,7 +147,9 @@ def test_long_slices_are_named_until_the_first_round() -> None:
 
 
 def test_a_peer_whose_experts_were_reset_is_not_covered() -> None:
-    coordinator, _ = started(with_shares(4, 2).model_copy(update={"stop": STOP}), "anna", "ben")
+    coordinator, _ = started(
+        with_shares(4, 2).model_copy(update={"mode": "sync", "stop": STOP}), "anna", "ben"
+    )
     state = coordinator.state
     for name in ("anna", "ben"):
         state.apply(state.number + 1, log.Participant(name))
@@ -203,7 +205,9 @@ def test_the_host_says_whom_it_awaits_and_what_does_not_fit() -> None:
     assert not roster_warnings(guests, RunState(RULES))
     assert not describe_roster(guests, RunState(manifest()))
 
-    state = RunState(with_shares(8, 4).model_copy(update={"stop": StopSpec(epochs=1, peers=3)}))
+    state = RunState(
+        with_shares(8, 4).model_copy(update={"mode": "sync", "stop": StopSpec(epochs=1, peers=3)})
+    )
     assert "anna, ben, 1 trainer of any name" in describe_roster(guests, state)
     trust, shares, peers = roster_warnings(replace(guests, is_trusted=True), state)
     assert "no effect" in trust

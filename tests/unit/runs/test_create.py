@@ -173,5 +173,6 @@ def test_choices_that_do_not_fit_are_refused(
 def test_the_rank_for_a_7b_model_follows_its_transfers(
     uplink: str, stop: dict[str, int], rank: int
 ) -> None:
-    rules = Manifest(name="rank", rounds={"up": uplink}, stop=stop)
+    mode = "sync" if "epochs" in stop else "async"
+    rules = Manifest(name="rank", mode=mode, rounds={"up": uplink}, stop=stop)
     assert default_rank(LlamaConfig(), (), rules) == rank

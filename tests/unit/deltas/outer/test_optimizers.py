@@ -92,7 +92,7 @@ def test_the_example_adds_an_optimizer_from_outside(
     [
         ("outer.optimizer=os", "expected one of mean"),
         ("outer.optimizer=os:system", "outer.optimizer"),
-        ("outer.optimizer=adaptive_sum", "with epochs"),
+        ("outer.optimizer=adaptive_sum", "--mode sync"),
         ("outer.options.momentum=0.5", "momentum"),
         ("outer.options.lr=0.5", "outer.lr"),
         ("inner.optimizer=orthogonal_adamw", "bring their own"),

@@ -36,7 +36,7 @@ BEN_N = vector(NUM_ELEMENTS, seed=2)
 def make_manifest(codec_name: str = "fp32", **outer: object) -> Manifest:
     settings = {"name": "test", "outer": outer, "codec": {"name": codec_name}}
     if str(outer.get("optimizer")).endswith(("_sum", "median")):
-        settings["stop"] = {"epochs": 1}
+        settings |= {"mode": "sync", "stop": {"epochs": 1}}
     return parse_config(Manifest, settings, "test")
 
 
