@@ -7,8 +7,9 @@ signed for the certificate of the server that it reached.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -17,6 +18,7 @@ import grpc
 from decentra.averaging import rpc
 from decentra.averaging.error_mapping import client_errors
 from decentra.averaging.frames import parse_service_frame
+from decentra.averaging.proxy_pipes import proxied_addresses
 from decentra.averaging.tls import TLS_NAME, fetch_certificate, fingerprint_of
 from decentra.errors import (
     ConfigError,
@@ -45,14 +47,14 @@ from decentra.runtime.transport.streams import accepts_connections
 # Longer than the service's own deadline, whose error can name the reason for the delay.
 UNARY_CALL_S = rpc.WRITE_S + timing.CALL_S
 STREAMING_CALL_S = 6 * timing.CALL_S
-DIRECT_PROBE_S = 1.5 * timing.RETRY_S  # for a direct address, if a relay can be tried instead
+DIRECT_PROBE_S = 1.5 * timing.RETRY_S  # for a direct address, before a relay or a proxy is tried
 
 
 class Pipes(Protocol):
-    """Leads to a service that has no open port. `gossip.service_pipe` implements it."""
+    """Leads to a service that cannot be dialled; see `gossip.service_pipe` and `proxy_pipes`."""
 
-    async def socket_to(self, relayed: str) -> Path:
-        """Returns a Unix socket whose connections lead to a relayed address."""
+    async def socket_to(self, address: str, /) -> Path:
+        """Returns a Unix socket whose connections lead to the address."""
         ...
 
     async def close(self) -> None:
@@ -115,6 +117,7 @@ async def open_channel(
     trust: TrustChain,
     wall: Callable[[], float],
     pipes: Pipes | None,
+    proxy_pipes: Pipes,
     term: Term,
 ) -> PinnedChannel:
     """Connects to the first address at which the run's service answers.
@@ -126,6 +129,7 @@ async def open_channel(
         trust: The run that the service has to prove it belongs to.
         wall: Returns this machine's Unix time.
         pipes: Leads to relayed addresses.
+        proxy_pipes: Leads through the HTTP proxy, if one is set and the direct way fails or stalls.
         term: The highest known term. Hosts that it has replaced are passed over.
 
     Raises:
@@ -139,14 +143,40 @@ async def open_channel(
         raise ConfigError(
             "no address of an averaging service is known; give one, or an invite that has one"
         )
-    errors: list[DecentraError] = []
     has_relay = any(map(is_relayed, addresses))
+
+    async def connect_directly(address: str) -> PinnedChannel | None:
+        if is_relayed(address):
+            if pipes is None:
+                raise Unreachable(f"this client cannot use the relayed address {address[:200]!r}")
+            return await _connect(address, trust, wall, await pipes.socket_to(address))
+        # Most direct addresses of such a host are those of its home network, and stay silent.
+        if has_relay and not await accepts_connections(*split_address(address), DIRECT_PROBE_S):
+            return None
+        return await _connect(address, trust, wall, pipe=None)
+
+    async def connect_through_proxy(address: str) -> PinnedChannel:
+        return await _connect(address, trust, wall, await proxy_pipes.socket_to(address))
+
+    open_directly = partial(_open_first, addresses, connect_directly, term)
+    proxied = proxied_addresses(addresses)
+    if not proxied:
+        return await open_directly()
+    return await _race(open_directly, partial(_open_first, proxied, connect_through_proxy, term))
+
+
+async def _open_first(
+    addresses: Sequence[str],
+    connect: Callable[[str], Awaitable[PinnedChannel | None]],
+    term: Term,
+) -> PinnedChannel:
+    """Tries the addresses in order. `connect` returns None for one that is not worth an error."""
+    errors: list[DecentraError] = []
     for address in addresses:
         try:
-            # Most direct addresses of such a host are those of its home network, and stay silent.
-            if has_relay and not await _is_worth_trying(address):
+            pinned = await connect(address)
+            if pinned is None:
                 continue
-            pinned = await _connect(address, trust, wall, pipes)
             if pinned.certificate.host >= term.host:
                 return pinned
             await pinned.channel.close()
@@ -157,20 +187,52 @@ async def open_channel(
     raise (specific_errors or errors)[0]
 
 
-async def _is_worth_trying(address: str) -> bool:
-    if is_relayed(address):
-        return True
-    return await accepts_connections(*split_address(address), DIRECT_PROBE_S)
+async def _race(
+    open_directly: Callable[[], Awaitable[PinnedChannel]],
+    open_through_proxy: Callable[[], Awaitable[PinnedChannel]],
+) -> PinnedChannel:
+    """Returns the first channel that opens. The direct way has a head start, as in RFC 8305.
+
+    It also goes on while the proxy is asked, so no proxy can keep a client from its host.
+    """
+    direct = asyncio.ensure_future(open_directly())
+    attempts = [direct]
+    winner = None
+    try:
+        await asyncio.wait(attempts, timeout=DIRECT_PROBE_S)
+        if not _has_succeeded(direct):
+            attempts.append(asyncio.ensure_future(open_through_proxy()))
+        pending = set(attempts)
+        while pending and winner is None:
+            _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            winner = next(filter(_has_succeeded, attempts), None)
+    finally:
+        await _abandon([attempt for attempt in attempts if attempt is not winner])
+    if winner is not None:
+        return winner.result()
+
+    direct_error, proxy_error = (attempt.exception() for attempt in attempts)
+    for error in (direct_error, proxy_error):
+        if error is not None and not isinstance(error, Unreachable):
+            raise error
+    raise Unreachable(f"{proxy_error}. Without the proxy, {direct_error}")
+
+
+def _has_succeeded(attempt: asyncio.Future[PinnedChannel]) -> bool:
+    return attempt.done() and not attempt.cancelled() and attempt.exception() is None
+
+
+async def _abandon(attempts: Sequence[asyncio.Future[PinnedChannel]]) -> None:
+    for attempt in attempts:
+        attempt.cancel()
+    for result in await asyncio.gather(*attempts, return_exceptions=True):
+        if isinstance(result, PinnedChannel):
+            await result.channel.close()
 
 
 async def _connect(
-    address: str, trust: TrustChain, wall: Callable[[], float], pipes: Pipes | None
+    address: str, trust: TrustChain, wall: Callable[[], float], pipe: Path | None
 ) -> PinnedChannel:
-    pipe = None
-    if is_relayed(address):
-        if pipes is None:
-            raise Unreachable(f"this client cannot use the relayed address {address[:200]!r}")
-        pipe = await pipes.socket_to(address)
     pem = await fetch_certificate(address, timing.CALL_S, pipe)
     target = address if pipe is None else f"unix:{pipe}"
     options = [*rpc.CLIENT_OPTIONS, ("grpc.ssl_target_name_override", TLS_NAME)]

@@ -15,6 +15,7 @@ from decentra.averaging import rpc
 from decentra.averaging.channel import PinnedChannel, Pipes, open_channel
 from decentra.averaging.error_mapping import client_errors, error_of_finished_call
 from decentra.averaging.frames import pack_frames, parse_service_frame
+from decentra.averaging.proxy_pipes import ProxyPipes
 from decentra.config import Manifest
 from decentra.errors import (
     DecentraError,
@@ -195,6 +196,7 @@ class AveragingClient:
         self._key = key
         self._token = token
         self._pipes = pipes
+        self._proxy_pipes = ProxyPipes()
         self._wall = wall
         self._term = NO_TERM
         self._ownership = b"" if key is None else sign_statement(key, trust.run_id, Ownership())
@@ -351,6 +353,7 @@ class AveragingClient:
         try:
             await self.close_channel()
         finally:
+            await self._proxy_pipes.close()
             if self._pipes is not None:
                 await self._pipes.close()
 
@@ -382,7 +385,7 @@ class AveragingClient:
 
     async def _open_channel(self) -> PinnedChannel:
         pinned = await open_channel(
-            self.addresses, self._trust, self._wall, self._pipes, self._term
+            self.addresses, self._trust, self._wall, self._pipes, self._proxy_pipes, self._term
         )
         # This address is tried first next time, because a dead one costs its whole deadline.
         others = [address for address in self.addresses if address != pinned.address]

@@ -76,7 +76,7 @@ CLIENT_OPTIONS = [
     *_COMMON_OPTIONS,
     ("grpc.max_receive_message_length", limits.MAX_SERVICE_MESSAGE_BYTES),
     ("grpc.default_authority", TLS_NAME),
-    ("grpc.enable_http_proxy", 0),
+    ("grpc.enable_http_proxy", 0),  # see `proxy_pipes`
     ("grpc.enable_retries", 0),
     # A new channel starts without the backoff of an old one.
     ("grpc.use_local_subchannel_pool", 1),

@@ -35,10 +35,13 @@ async def examine(
     async with network.probe_node() as (node, node_finding):
         findings.append(node_finding)
         if invite is None:
-            return findings
+            return findings + await network.check_proxy((), is_needed=False)
         node_findings = await network.check_nodes(invite, node)
 
     service_findings, manifest = await network.check_service(invite)
+    if own_host is None:
+        is_silent = any(finding.level is Level.UNREACHABLE for finding in service_findings)
+        findings += await network.check_proxy(invite.services, is_needed=is_silent)
     if manifest is not None:
         findings += network.beside_working_service(node_findings) + service_findings
         if own_host is not None:

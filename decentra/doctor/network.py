@@ -40,6 +40,7 @@ _ASK_ABOUT_HOST = (
 _ASK_ABOUT_PORT = "ask the organiser whether that port leads to the bootstrap node"
 _ASK_ABOUT_RELAY = "ask whoever runs the relay whether 'decentra bootstrap' runs there"
 _ASK_ABOUT_RELAYED_HOST = "the relay answers, so the host is down or offline; ask the organiser"
+_ASK_ABOUT_PROXY = "if the host runs, check HTTPS_PROXY, or ask the proxy's administrator"
 _DO_NOT_JOIN = (
     "do not join; this may be another service or another version, "
     "so ask the organiser over another channel"
@@ -248,6 +249,43 @@ async def check_service(
     findings.append(Finding("averaging service", Level.OK, detail))
     findings.append(check_clock(channel.clock_offset_s))
     return findings, manifest
+
+
+async def check_proxy(services: Sequence[str], *, is_needed: bool) -> list[Finding]:
+    """Asks the HTTP proxy for a tunnel to the service.
+
+    Args:
+        services: The service's addresses. Without any, the proxy is only named.
+        is_needed: The service did not answer. Otherwise a proxy that fails is no problem.
+
+    Returns:
+        One finding with the proxy's answer, or none if no proxy is set.
+    """
+    from decentra.averaging.proxy_pipes import check_tunnel, proxied_addresses
+    from decentra.runtime.transport.http_proxy import HttpProxy, has_proxy
+
+    if not has_proxy():
+        return []
+    try:
+        proxy = HttpProxy.from_environment()
+    except Unreachable as error:
+        return [Finding("proxy", Level.WARN, str(error), "correct HTTPS_PROXY, or unset it")]
+    addresses = proxied_addresses(services)
+    if not addresses:
+        reason = "NO_PROXY lists the host" if services else "that takes an invite"
+        return [Finding("proxy", Level.OK, f"{proxy} was not asked, because {reason}")]
+
+    errors = []
+    for address in addresses:
+        try:
+            await check_tunnel(address)
+        except DecentraError as error:
+            errors.append(error)
+        else:
+            return [Finding("proxy", Level.OK, f"{proxy} accepts CONNECT {address}")]
+    if is_needed:
+        return [failure("proxy", errors[0], _ASK_ABOUT_PROXY)]
+    return [Finding("proxy", Level.OK, f"not needed, as the host answers without it; {errors[0]}")]
 
 
 def _fix_for_service_error(error: DecentraError, services: Sequence[str]) -> str:

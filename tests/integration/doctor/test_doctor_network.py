@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import ssl
 import time
 from collections.abc import AsyncIterator, Coroutine
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -14,7 +13,6 @@ from typing import Any, TypeVar
 import pytest
 import torch
 
-from decentra.averaging.tls import TLS_NAME, create_tls
 from decentra.cli.doctor import state_dir_to_check
 from decentra.config import Manifest, PeerConfig
 from decentra.doctor import network
@@ -29,6 +27,7 @@ from decentra.protocol.auth.keys import Keypair, save_key
 from decentra.runs.peer_state import state_dir
 from decentra.runs.run_dir import expiry_after
 from tests.e2e.in_process import decentra
+from tests.integration.averaging.interception import man_in_the_middle
 from tests.runs import scratch_run
 
 torch.set_num_threads(1)
@@ -100,53 +99,11 @@ def without_peer_id(multiaddress: str) -> str:
     return multiaddress.split("/p2p/")[0]
 
 
-def intercepting_contexts(folder: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """Returns a server context with a new certificate, and a client context that trusts anyone."""
-    tls = create_tls()
-    pem_file = folder / "middle.pem"
-    pem_file.write_bytes(tls.key_pem + tls.certificate_pem)
-    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    server_context.load_cert_chain(pem_file)
-    server_context.set_alpn_protocols(["h2"])
+def test_a_run_is_healthy_and_then_unreachable_when_its_host_is_gone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("https_proxy", "")
 
-    client_context = ssl.create_default_context()
-    client_context.check_hostname = False
-    client_context.verify_mode = ssl.CERT_NONE
-    client_context.set_alpn_protocols(["h2"])
-    return server_context, client_context
-
-
-@asynccontextmanager
-async def man_in_the_middle(service: str, folder: Path) -> AsyncIterator[str]:
-    """Terminates TLS with its own certificate, and forwards every byte to the real service."""
-    server_context, client_context = intercepting_contexts(folder)
-    host, port = service.split(":")
-    tasks: list[asyncio.Task[None]] = []
-
-    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with suppress(OSError):
-            while chunk := await reader.read(65536):
-                writer.write(chunk)
-        writer.transport.abort()
-
-    async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        service_reader, service_writer = await asyncio.open_connection(
-            host, int(port), ssl=client_context, server_hostname=TLS_NAME
-        )
-        tasks.append(asyncio.create_task(forward(reader, service_writer)))
-        tasks.append(asyncio.create_task(forward(service_reader, writer)))
-
-    server = await asyncio.start_server(accept, "127.0.0.1", 0, ssl=server_context)
-    try:
-        yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-    finally:
-        server.close()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def test_a_run_is_healthy_and_then_unreachable_when_its_host_is_gone(tmp_path: Path) -> None:
     async def scenario() -> tuple[Invite, list[Finding], list[Finding]]:
         async with bootstrap_node(tmp_path) as bootstrap:
             async with serve_run(tmp_path, bootstrap=bootstrap) as served:
