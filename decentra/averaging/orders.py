@@ -97,6 +97,11 @@ class OrderHandler:
             listed.append("the peers that have not come")
         if not listed:
             return "no awaited peer is absent; to go on without a slow one, give its name"
+        if self.state.manifest.is_sync and not roster.expected(self.state):
+            return (
+                f"all are excused now ({', '.join(listed):.500}), so no round closes until one of "
+                "them starts 'decentra join' again, or a new peer joins"
+            )
         return f"rounds go on without {', '.join(listed)}, until they connect again"
 
     async def _allow(self, name: str) -> str:

@@ -8,7 +8,7 @@
 | transfers in both directions | `links`, `request_handler` |
 | weights that follow the log | `replica`, `backlog`, `fetcher`, `weight_table`, `apply`, ... |
 | the log from other peers | `log_gossip`, `neighbours`, `directory` |
-| this peer's deltas | `delta_sender`, `delta_schedule`, `delta_tracker`, `delta_pusher` |
+| this peer's deltas | `sender`, `delta_encoder`, `delta_tracker`, `delta_pusher` |
 | reducing, and the host's check | `reducer`, `inboxes`, `merge`, `update_checker` |
 
 The thread of the event loop owns all state. Blocking work runs in a worker thread, as a job that

@@ -29,13 +29,15 @@ from decentra.peer.network.neighbours import Neighbours
 from decentra.peer.network.routes import RouteWatch
 from decentra.peer.network.session import ServiceSession
 from decentra.peer.ports import Ports
+from decentra.peer.reducing.async_inboxes import AsyncInboxes
 from decentra.peer.reducing.inboxes import Inboxes
 from decentra.peer.reducing.reducer import Reducer
+from decentra.peer.reducing.sync_inboxes import SyncInboxes
 from decentra.peer.reducing.update_checker import UpdateChecker
 from decentra.peer.request_handler import RequestHandler
 from decentra.peer.sending.delta_pusher import DeltaPusher
 from decentra.peer.sending.delta_sender import DeltaSender
-from decentra.peer.sending.departure import Departure
+from decentra.peer.sending.sender import Sender
 from decentra.peer.sending.shard_reporter import report_shards
 from decentra.peer.sending.slice_sender import SliceSender
 from decentra.peer.share_notices import ShareNotices
@@ -126,7 +128,7 @@ class Agent:
             self.trainer_sync = TrainerSync(trainer, manifest, weights, ports)
         self.replica = Replica(self.session, weights, self.links, ports, self.trainer_sync)
 
-        self.inboxes = Inboxes(self.view)
+        self.inboxes = self._build_inboxes()
         self._checker = UpdateChecker(self.session, self.replica, ports)
         self._reducer = Reducer(
             view=self.view,
@@ -157,7 +159,12 @@ class Agent:
             describe_self=partial(self.heartbeats.describe, hello),
         )
 
-    def _build_sender(self) -> DeltaSender | SliceSender | None:
+    def _build_inboxes(self) -> Inboxes:
+        if self.manifest.is_sync:
+            return SyncInboxes(self.session, self.ports)
+        return AsyncInboxes(self.view)
+
+    def _build_sender(self) -> Sender | None:
         if self.trainer_sync is None:
             return None
         events = self.ports.events
@@ -263,7 +270,7 @@ class Agent:
             trainer = self.trainer_sync.trainer
             offer = self._disk_watch.watching(partial(self.sender.step, group))
             tasks.append(run_steps("offer", offer, self.sender.wakeup, events))
-            tasks.append(self._leave_when_done(trainer, self.sender))
+            tasks.append(self._leave_when_done(self.sender))
             if self.manifest.dataset is not None:
                 tasks.append(report_shards(self.manifest.dataset, trainer, self.session))
         return tasks
@@ -280,7 +287,6 @@ class Agent:
         has_progressed = await self.replica.step(fetches)
         if self.sender is not None:
             self.sender.pace_trainer()
-        if isinstance(self.sender, SliceSender):
             self.sender.wakeup.set()  # the trainer may have got its first weights, or other experts
 
         swarm = self.view.swarm
@@ -292,21 +298,8 @@ class Agent:
             self.leave(swarm.reason)
         return has_progressed
 
-    async def _leave_when_done(
-        self, trainer: TrainerProxy, sender: DeltaSender | SliceSender
-    ) -> None:
-        if isinstance(sender, SliceSender):
-            self.leave(await sender.wait_for_departure())
-            return
-        departure = Departure(
-            session=self.session,
-            replica=self.replica,
-            trainer=trainer,
-            sender=sender,
-            events=self.ports.events,
-            lease_s=self.manifest.rounds.lease_s,
-        )
-        self.leave(await departure.wait())
+    async def _leave_when_done(self, sender: Sender) -> None:
+        self.leave(await sender.wait_for_departure())
 
     # ------------------------------------------------------------ messages of the service
 
@@ -393,7 +386,7 @@ class Agent:
             self._checker.resend()
             self._announce_other_name(message)
             self._announce_shares()
-        has_stopped_training = isinstance(self.sender, DeltaSender) and self.view.swarm.is_stopping
+        has_stopped_training = self.sender is not None and self.sender.has_ended_loop
         if has_stopped_training and message.resumed != self.view.swarm.resumed:
             self.leave("the run has ended and was resumed; join again to train on")
         self._announce_wait(message.clock)
@@ -406,7 +399,10 @@ class Agent:
         is_waiting = self.sender is not None and self.name not in clock.awaited
         if is_waiting and clock.is_notable and wait != self._announced_wait:
             self._announced_wait = wait
-            self.ports.events.emit("waiting", reason=clock.waits_for)
+            reason = clock.waits_for
+            if self.name in clock.delivered:
+                reason += ". The host has stored your slice, so this round does not need you"
+            self.ports.events.emit("waiting", reason=reason)
 
     def _announce_other_name(self, message: SwarmView) -> None:
         for peer in message.peers:

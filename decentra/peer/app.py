@@ -20,7 +20,6 @@ from decentra.peer.metrics import report_metrics
 from decentra.peer.network.routes import RouteWatch
 from decentra.peer.ports import Ports
 from decentra.peer.run_files import keep_run_files
-from decentra.peer.sending.slice_sender import SliceSender
 from decentra.peer.tasks import report_failure
 from decentra.peer.weights.trainer_sync import TrainerSync
 from decentra.protocol import timing
@@ -311,7 +310,7 @@ def _summarise(agent: Agent, invite: Invite, root: Path, elapsed_s: float) -> di
         "experts": list(view.peer(view.me).experts),
         "weights": agent.replica.weights.digests(),
         "state_dir": str(root),
-        "is_trial": isinstance(agent.sender, SliceSender) and agent.sender.activity == "trial",
+        "is_trial": agent.sender is not None and agent.sender.activity == "trial",
         "num_rounds": view.state.num_rounds,
         **report_coverage(view.state),
     }

@@ -114,7 +114,8 @@ class DeltaId:
         sequence_number: Grows with each delta that this process encodes.
         num_rollbacks: `log.FragmentState.num_rollbacks` of the trainer's committed weights.
         term_id: The `Term.id` of the log at the newest offer of the delta.
-        round: In a run with slices, the round that the delta is for; else 0.
+        round: In a sync run, the round that the delta is for; else 0.
+        start: In a sync run, the `log.digest_of_all` of the weights that its slice began with.
     """
 
     process: Label
@@ -122,6 +123,7 @@ class DeltaId:
     num_rollbacks: Count = 0
     term_id: Label = ""
     round: Count = 0
+    start: Digest = NO_DIGEST
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,7 +296,7 @@ class Heartbeat:
         stuck_weights: The fragments whose newest weights no source has given it, each with the
             digest of those that it has instead. Only the host's matter.
         data_size: With it, a trainer enrols in a run with slices.
-        delivered: The trainers whose deltas for the open round it has. Only the host's matter.
+        delivered: The trainers whose slices of the open round it stores. Only the host's matter.
     """
 
     TAG: ClassVar[str] = "heartbeat"
@@ -384,6 +386,7 @@ class ClockView:
         progress: The fraction of the budget that is done; None if the run has no budget.
         time_left_s: An estimate of the time until the end; None while there is none.
         awaited: The names of those that have yet to deliver their slice of the open round.
+        delivered: The names of those whose slices the host has stored.
         waits_for: A sentence that says whom the run waits for, and since when; or empty.
         is_held_up: An awaited peer is absent, so the wait may not end by itself.
         is_notable: The run is held up, or the round has lasted a minute.
@@ -392,6 +395,7 @@ class ClockView:
     progress: Fraction | None = None
     time_left_s: Seconds | None = None
     awaited: Many[Label] = ()
+    delivered: Many[Label] = ()
     waits_for: Text = ""
     is_held_up: bool = False
     is_notable: bool = False

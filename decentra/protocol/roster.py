@@ -9,7 +9,7 @@ All of this follows from the log. `tests/unit/protocol/test_slices_toy.py` searc
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from statistics import fmean, median_high
 
 from decentra.config import OuterSpec
@@ -33,18 +33,34 @@ def expected(state: RunState) -> list[log.Participant]:
     return [participant for participant in unexcused if not is_dismissed(state, participant)]
 
 
+def awaited(state: RunState, delivered: Collection[PeerId]) -> list[log.Participant]:
+    """Returns the participants whose slices the open round lacks, if these peers have delivered."""
+    if state.open_round is None:
+        return []
+    names = {state.members[peer].name for peer in delivered if peer in state.members}
+    return [each for each in expected(state) if each.name not in names or not each.data_size]
+
+
+def is_complete(state: RunState, delivered: Collection[PeerId]) -> bool:
+    """Returns whether the open round can close with the slices of these peers."""
+    is_open = state.open_round is not None and state.may_merge
+    return is_open and bool(expected(state)) and not awaited(state, delivered)
+
+
+def is_whole_slice(state: RunState, peer: PeerId, fragments: Collection[FragmentId]) -> bool:
+    """Returns whether these fragments include all that a member trains."""
+    member = state.members.get(peer)
+    if member is None or not fragments:
+        return False
+    others = (fragment for fragment in state.fragment_states if fragment not in fragments)
+    return not any(is_trained(module_of_fragment(other), member.experts) for other in others)
+
+
 def senders(state: RunState, fragment: FragmentId) -> set[PeerId]:
-    """Returns the senders of a fragment's update; none while the round cannot close."""
-    if state.open_round is None or not state.may_merge:
-        return set()
-    peers = set()
-    for participant in expected(state):
-        member = state.member_named(participant.name)
-        if member is None or participant.data_size is None:
-            return set()
-        if is_trained(module_of_fragment(fragment), member.experts):
-            peers.add(member.peer)
-    return peers
+    """Returns the members whose deltas make up a fragment's update in the open round."""
+    members = filter(None, (state.member_named(each.name) for each in expected(state)))
+    module = module_of_fragment(fragment)
+    return {member.peer for member in members if is_trained(module, member.experts)}
 
 
 def counted_fractions(state: RunState) -> dict[str, float]:

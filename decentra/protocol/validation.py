@@ -35,8 +35,8 @@ def update_counts(state: RunState, peers: Mapping[PeerId, PeerView], report: Upd
         return False
     senders = report.included
     if state.manifest.is_sync:
-        is_complete = {delta.peer for delta in senders} == roster.senders(state, report.fragment)
-        if not is_complete or report.reducer != state.host:
+        fits_roster = {delta.peer for delta in senders} == roster.senders(state, report.fragment)
+        if not fits_roster or report.reducer != state.host:
             return False
     return all(delta_counts(state, peers, report.fragment, d.peer, d.delta_id) for d in senders)
 
@@ -86,14 +86,21 @@ def delta_counts(
         delta_id: Identifies it.
     """
     newest = state.newest_delta(sender, fragment)
+    if not may_train(state, sender, fragment) or not is_open(state, fragment, delta_id, newest):
+        return False
+    if state.manifest.is_sync:
+        return is_for_next_round(state, delta_id)
     return (
-        may_train(state, sender, fragment)
-        and is_from_newest_process(peers.get(sender), delta_id)
+        is_from_newest_process(peers.get(sender), delta_id)
         and is_for_this_term(state, delta_id)
-        and is_open(state, fragment, delta_id, newest)
         and has_deltas_left(newest)
-        and (delta_id.round == state.open_round or not state.manifest.is_sync)
     )
+
+
+def is_for_next_round(state: RunState, delta_id: DeltaId) -> bool:
+    """Returns whether a slice continues the last closed round, whatever its process and term."""
+    num_closed = len(state.closed_rounds)
+    return delta_id.round == num_closed + 1 and delta_id.start == state.weights_of_round(num_closed)
 
 
 def has_deltas_left(newest: log.MergedDelta | None) -> bool:

@@ -75,9 +75,9 @@ class MemoryDisk:
                 self._write(needs_room=False)
                 self.files.pop(name, None)
 
-    def replace(self, name: str, data: bytes) -> None:
+    def replace(self, name: str, *parts: Buffer) -> None:
         self._write()
-        self.files[name] = data
+        self.files[name] = b"".join(parts)
 
     def delete(self, name: str) -> None:
         self.files.pop(name, None)

@@ -9,7 +9,7 @@ import pytest
 from decentra.averaging import service
 from decentra.deltas.fragments import layout
 from decentra.deltas.fragments.vectors import FLOAT_BYTES
-from decentra.peer.reducing import inboxes, reducer
+from decentra.peer.reducing import async_inboxes, reducer
 from decentra.protocol.messages import Counters, Heartbeat
 from tests.sim.clock import run
 from tests.sim.invariants import check_equal_weights
@@ -66,7 +66,7 @@ def test_trainers_that_join_during_a_round_get_into_step(
 ) -> None:
     """A round is three transfers in a row: to the reducers, to the host, and back to all."""
     monkeypatch.setattr(layout, "MIN_ELEMENTS", 1)
-    monkeypatch.setattr(inboxes, "SMALL_PACKET_BYTES", 0)
+    monkeypatch.setattr(async_inboxes, "SMALL_PACKET_BYTES", 0)
     world = World(
         latency_s=0.025,
         step_s=0.1,

@@ -11,8 +11,7 @@ from decentra.peer.network.links import Traffic
 from decentra.peer.network.routes import RouteWatch
 from decentra.peer.network.session import ServiceSession
 from decentra.peer.reducing.inboxes import Inboxes
-from decentra.peer.sending.delta_sender import DeltaSender
-from decentra.peer.sending.slice_sender import SliceSender
+from decentra.peer.sending.sender import Sender
 from decentra.peer.weights.replica import Replica
 from decentra.protocol.bounds import clamp_count, clamp_rate, loss_or_none
 from decentra.protocol.messages import Counters, Heartbeat, Hello, PeerView
@@ -31,7 +30,7 @@ class HeartbeatSender:
         replica: Replica,
         traffic: Traffic,
         trainer: TrainerProxy | None,
-        sender: DeltaSender | SliceSender | None,
+        sender: Sender | None,
         inboxes: Inboxes,
         disk_watch: DiskWatch,
         routes: RouteWatch | None = None,
@@ -56,7 +55,7 @@ class HeartbeatSender:
             is_done=self._sender is not None and self._sender.has_sent_all,
             failed_peers=tuple(sorted(filter(view.state.is_trusted, failed_peers))),
             stuck_weights=self._replica.stuck_weights() if view.is_host else (),
-            data_size=self._sender.data_size if isinstance(self._sender, SliceSender) else None,
+            data_size=None if self._sender is None else self._sender.data_size,
             delivered=self._inboxes.delivered(),
         )
         self._session.send(heartbeat)
@@ -120,14 +119,7 @@ class HeartbeatSender:
             return "disk full; its work waits"
         if not self._replica.position:
             return "fetching weights"
-        if self._sender is None:
-            state = "storing"
-        elif self._sender.has_sent_all:
-            state = "done"
-        elif isinstance(self._sender, SliceSender):
-            state = self._sender.activity
-        else:
-            state = "training"
+        state = "storing" if self._sender is None else self._sender.activity
         if not self._session.is_open:
             state += "; the host is away, rounds wait"
         return state

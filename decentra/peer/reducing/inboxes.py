@@ -1,218 +1,76 @@
-"""A reducer's bookkeeping: the deltas that wait, and when to merge them. No I/O, no clock.
+"""What a reducer needs from a run's mode: where deltas wait, and which of them a round takes.
 
-Times are seconds of the event loop.
+`SyncInboxes` and `AsyncInboxes` implement it. Times are seconds of the event loop.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Collection, Mapping, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
-from decentra.config import Manifest
-from decentra.deltas.outer.clipping import MIN_VOTERS
-from decentra.ids import FragmentId, PeerId, is_trained, module_of_fragment
-from decentra.peer.reducing.merge import ReceivedDelta
+from decentra.deltas.fragments.layout import Fragment
+from decentra.deltas.outer.clipping import Clipper
+from decentra.deltas.outer.round import SliceRound
+from decentra.ids import FragmentId, PeerId
+from decentra.peer.reducing.merge import MergeJob, ReceivedDelta
 from decentra.peer.tasks import Signal
 from decentra.peer.view import RunView
 from decentra.protocol import log, validation
-from decentra.protocol.messages import DeltaId
 from decentra.protocol.requests import DeltaHeader
-from decentra.protocol.stragglers import StragglerPolicy
-
-SMALL_PACKET_BYTES = 1 << 18  # a smaller packet costs less than the messages about it
 
 
-class DeltaInbox:
-    """The deltas of one fragment that wait for a merge.
+@dataclass(frozen=True)
+class RoundDeltas:
+    """The deltas of one fragment's round, by sender. `Round` describes the other fields."""
 
-    Attributes:
-        deltas: The newest delta of each sender.
-        start: The entry that gave the fragment its weights when the round began.
-    """
-
-    def __init__(self, manifest: Manifest, start: int) -> None:
-        self.deltas: dict[PeerId, ReceivedDelta] = {}
-        self.start = start
-        self._manifest = manifest
-        self._stragglers = StragglerPolicy[PeerId](manifest.rounds.straggler_timeout_s)
-        self._allowed_at: dict[PeerId, float] = {}  # when each sender may cause its next round
-        # The trainers that the newest merge waited for. The turn may change before its entry.
-        self._awaited: Collection[PeerId] = ()
-
-    def add(self, sender: PeerId, delta: ReceivedDelta) -> None:
-        """Keeps a delta in place of its sender's previous one."""
-        self.deltas[sender] = delta
-        self._stragglers.record_arrival(sender, delta.arrived_at)
-
-    def forget_peer(self, peer: PeerId) -> None:
-        """Drops all that is known about a peer."""
-        self.deltas.pop(peer, None)
-        self._allowed_at.pop(peer, None)
-        self._stragglers.forget(peer)
-
-    def end_round(self, start: int, now: float) -> None:
-        """Notes that the fragment has moved."""
-        self.start = start
-        if not self.deltas:  # another peer reduces the fragment
-            self._stragglers = StragglerPolicy(self._manifest.rounds.straggler_timeout_s)
-            return
-        self._stragglers.close_round(self._awaited, self._arrival_times(), now)
-        self.deltas = {peer: delta for peer, delta in self.deltas.items() if delta.packet}
-
-    def allowed_at(self, sender: PeerId) -> float:
-        """Returns the time before which a sender's delta is not merged."""
-        return self._allowed_at.get(sender, -math.inf)
-
-    def select(self, awaited: Collection[PeerId], now: float) -> dict[PeerId, ReceivedDelta]:
-        """Returns the deltas for a merge that has waited for these trainers.
-
-        A sender has one delta in each `rounds.min_interval_s`, and its last ones without a pause.
-        """
-        self._awaited = awaited
-        interval_s = self._manifest.rounds.min_interval_s or 0.0
-        oldest_credit_at = now - validation.MAX_LAST_DELTAS * interval_s
-        selected = {}
-        for peer, delta in sorted(self.deltas.items()):
-            if delta.packet and self.allowed_at(peer) <= now:
-                selected[peer] = delta
-                self._allowed_at[peer] = max(self.allowed_at(peer), oldest_credit_at) + interval_s
-        return selected
-
-    def due_at(self, awaited: Collection[PeerId], ahead: Collection[PeerId] = ()) -> float:
-        """Returns when to merge, if no further delta arrives.
-
-        Args:
-            awaited: The fragment's trainers.
-            ahead: See `Inboxes.trainers_ahead`. They still count in what a minority is.
-        """
-        senders = [peer for peer, delta in self.deltas.items() if delta.packet]
-        if not senders:
-            return math.inf
-        first_at = min(self.deltas[peer].arrived_at for peer in senders)
-        arrived = self._arrival_times()
-        expected = [peer for peer in awaited if peer not in ahead]
-        is_complete = self._stragglers.is_enough(expected, arrived, first_at)
-        cut_off_at = first_at if is_complete else self._stragglers.deadline(expected, arrived)
-        due_at = max(cut_off_at, self._minority_due_at(awaited))
-        return max(due_at, min(map(self.allowed_at, senders)))
-
-    def _arrival_times(self) -> dict[PeerId, float]:
-        return {peer: delta.arrived_at for peer, delta in self.deltas.items()}
-
-    def _minority_due_at(self, awaited: Collection[PeerId]) -> float:
-        """Returns when fewer than half of the trainers may have a round, or 0 if half have come.
-
-        A forged delta takes no time to make. If the others were not waited for because they seem
-        slow, its sender would outweigh them by the number of its rounds.
-        """
-        num_arrived = len(self.deltas.keys() & set(awaited))
-        is_bounded = self._manifest.outer.clipping and len(awaited) >= MIN_VOTERS
-        if not is_bounded or 2 * num_arrived >= len(awaited):
-            return 0.0
-        return self._stragglers.round_began_at + self._manifest.rounds.straggler_timeout_s
+    deltas: Mapping[PeerId, ReceivedDelta]
+    bounds: SliceRound | Clipper
+    active_fraction: float = 1.0
 
 
-class Inboxes:
+class Inboxes(ABC):
     """Keeps the deltas that trainers bring, for as long as they may count.
 
     Attributes:
-        delta_arrived: Is set when a delta arrives.
-        small_delta_at: When the newest small delta arrived.
+        changed: Is set when a fragment may have become due.
     """
 
     def __init__(self, view: RunView) -> None:
-        self.delta_arrived = Signal()
-        self.small_delta_at = -math.inf
+        self.changed = Signal()
         self._view = view
-        self._inboxes: dict[FragmentId, DeltaInbox] = {}
-        # For each trainer, all deltas in the newest update with its own.
-        self._merged_with: dict[PeerId, Mapping[PeerId, DeltaId]] = {}
 
-    def of(self, fragment: FragmentId) -> DeltaInbox:
-        """Returns a fragment's inbox."""
-        if fragment not in self._inboxes:
-            state = self._view.state
-            start = state.fragment_states[fragment].entry
-            self._inboxes[fragment] = DeltaInbox(state.manifest, start)
-        return self._inboxes[fragment]
-
+    @abstractmethod
     def receive(self, sender: PeerId, header: DeltaHeader, packet: bytes, now: float) -> bool:
-        """Puts a delta into the inbox of its fragment, and returns whether it counts as yet."""
-        if packet and not self._counts(sender, header):
-            return False
-        self.of(header.fragment).add(sender, ReceivedDelta(header, packet, now))
-        if len(packet) < SMALL_PACKET_BYTES:
-            self.small_delta_at = now
-        self.delta_arrived.set()
-        return True
+        """Takes a delta, and returns whether it counts as yet."""
 
-    def trainers_ahead(self, fragment: FragmentId) -> set[PeerId]:
-        """Returns the trainers whose delta for this round is in an earlier update of the fragment.
+    @abstractmethod
+    async def due(self, fragments: Sequence[FragmentId], now: float) -> list[FragmentId]:
+        """Returns which of these fragments to merge now, the most urgent first.
 
-        A trainer's deltas can be in time at one reducer and late at another. Without overlap, it
-        then waits for the other trainers at the second. If they waited for it at the first, they
-        would take turns with it from then on. So a fragment follows the rounds of the others.
+        Raises:
+            OSError: The disk is full.
         """
-        state = self._view.state
-        if state.manifest.rounds.overlap:
-            return set()
-        waiting = self.of(fragment).deltas
-        same_round: dict[PeerId, DeltaId] = {}
-        for sender, delta in waiting.items():
-            offered = delta.header.delta_id
-            merged = self._merged_with.get(sender, {})
-            if merged.get(sender) == DeltaId(offered.process, offered.sequence_number):
-                same_round |= merged
-        ahead = set()
-        for peer in same_round.keys() - waiting.keys():
-            newest = state.newest_delta(peer, fragment)
-            # Only the newest counts: a hostile sender could offer an old id in every round.
-            if newest and DeltaId(newest.process, newest.sequence_number) == same_round[peer]:
-                ahead.add(peer)
-        return ahead
+
+    @abstractmethod
+    def select(self, fragment: Fragment, now: float) -> RoundDeltas:
+        """Returns the deltas for a merge. There may be none if the run has changed since `due`."""
+
+    @abstractmethod
+    def end_merge(self, job: MergeJob, damaged: Sequence[PeerId]) -> None:
+        """Takes back what `select` has lent to a job, and drops the deltas that were damaged."""
+
+    @abstractmethod
+    def follow(self, entries: Sequence[log.Entry], now: float) -> None:
+        """Drops from memory the deltas that these new entries have merged or made void."""
+
+    @abstractmethod
+    def forget_peer(self, peer: PeerId) -> None:
+        """Frees the memory for a peer that left long ago."""
 
     def delivered(self) -> tuple[PeerId, ...]:
-        """Returns the trainers whose slice of the open round is here, with all its fragments."""
-        state = self._view.state
-        if not self._view.is_host or state.open_round is None:
-            return ()
-        members = filter(None, map(state.member_named, state.participants))
-        return tuple(member.peer for member in members if self._has_slice_of(member))
-
-    def _has_slice_of(self, member: log.Member) -> bool:
-        sequence_numbers = set()
-        for fragment in self._view.state.fragment_states:
-            if is_trained(module_of_fragment(fragment), member.experts):
-                delta = self.of(fragment).deltas.get(member.peer)
-                if delta is None or not self._counts(member.peer, delta.header):
-                    return False
-                sequence_numbers.add(delta.header.delta_id.sequence_number)
-        return len(sequence_numbers) == 1
-
-    def forget_peer(self, peer: PeerId) -> None:
-        """Drops all that is known about a peer that left long ago."""
-        self._merged_with.pop(peer, None)
-        for inbox in self._inboxes.values():
-            inbox.forget_peer(peer)
-
-    def follow(self, entries: Sequence[log.Entry], now: float) -> None:
-        """Ends the rounds of the fragments that these new entries have moved."""
-        for entry in entries:
-            for _, deltas in log.updates_in(entry):
-                merged = {each.peer: DeltaId(each.process, each.sequence_number) for each in deltas}
-                self._merged_with |= dict.fromkeys(merged, merged)
-        for fragment, inbox in self._inboxes.items():
-            start = self._view.state.fragment_states[fragment].entry
-            if start != inbox.start:
-                inbox.end_round(start, now)
-                self.drop_stale(fragment)
-
-    def drop_stale(self, fragment: FragmentId) -> None:
-        """Drops the deltas that are merged or void. A trainer offers any other one again."""
-        deltas = self.of(fragment).deltas
-        for sender, delta in list(deltas.items()):
-            if delta.packet and not self._counts(sender, delta.header):
-                del deltas[sender]
+        """Returns the trainers whose slices of the open round are stored."""
+        return ()
 
     def _counts(self, sender: PeerId, header: DeltaHeader) -> bool:
         view = self._view

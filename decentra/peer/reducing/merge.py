@@ -124,7 +124,7 @@ def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
         step_fraction=update.step_fraction,
     )
     state = _store(blobs, result.state_SN.numpy().tobytes())
-    return MergeResult(() if is_sync else damaged, report, update.packet, state)
+    return MergeResult(damaged, report, update.packet, state)
 
 
 def _store(blobs: BlobStore, blob: bytes) -> Digest:

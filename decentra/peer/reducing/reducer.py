@@ -5,38 +5,33 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
 from torch import Tensor
 
 from decentra.deltas.compression.packet import max_packet_bytes
-from decentra.deltas.outer.clipping import Clipper
 from decentra.deltas.outer.encoding import FINE_CODEC
 from decentra.deltas.outer.optimizers import OuterOptimizer, outer_optimizer_of
-from decentra.deltas.outer.round import Round, SliceRound
+from decentra.deltas.outer.round import Round
 from decentra.errors import DecentraError
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.peer.network.links import Links
 from decentra.peer.ports import Ports
-from decentra.peer.reducing.inboxes import SMALL_PACKET_BYTES, Inboxes
+from decentra.peer.reducing.inboxes import Inboxes
 from decentra.peer.reducing.merge import MergeJob, MergeResult, merge_all
 from decentra.peer.reducing.update_checker import UpdateChecker
 from decentra.peer.tasks import Signal, loop_time
 from decentra.peer.view import RunView
 from decentra.peer.weights.replica import Replica
-from decentra.protocol import limits, roster, timing, validation
+from decentra.protocol import limits, validation
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import UpdateReport
 from decentra.protocol.requests import GetBlob, PutUpdates
-from decentra.protocol.run_state import RunState
 from decentra.storage.files import BlobStore
 
 MAX_BATCH_ELEMENTS = 1 << 22  # fragments are merged together up to this size
-
-AwaitedTrainers = Mapping[FragmentId, Sequence[PeerId]]
 
 
 @dataclass(frozen=True)
@@ -64,14 +59,13 @@ class Reducer:
         links: Links,
         ports: Ports,
     ) -> None:
-        self.wakeup = Signal(replica.changed, inboxes.delta_arrived)
+        self.wakeup = Signal(replica.changed, inboxes.changed)
         self._view = view
         self._replica = replica
         self._inboxes = inboxes
         self._checker = checker
         self._links = links
         self._ports = ports
-        self._clippers: dict[FragmentId, Clipper] = {}
         self._proposals: dict[FragmentId, _Proposal] = {}
         self._pinned_residuals: set[Digest] = set()
         self._has_pinned_states = False
@@ -87,19 +81,19 @@ class Reducer:
             fragments = tuple(self._view.state.manifest.initial_checkpoint)
             await self._ports.compute(self._checker.optimizer_states.pin, fragments)
             self._has_pinned_states = True
-        if not self._view.state.is_trusted(self._view.me) or not self._view.state.may_merge:
+        if not self._view.state.is_trusted(self._view.me):
             return False
         await self._pin_residuals()
-        batch = self._next_batch(loop_time())
+        due = await self._inboxes.due(self._unmerged_fragments(), loop_time())
+        batch = self._first_batch(due)
         if not batch:
             return False
         starts = [self._view.state.fragment_states[fragment] for fragment in batch]
         residuals = [await self._residual_of(start) for start in starts]
         states = [await self._optimizer_state_of(start) for start in starts]
-        has_all_slices = self._has_all_slices()  # the roster may have changed meanwhile
         jobs = []
         for start, residual, state_SN in zip(starts, residuals, states, strict=True):
-            if start == self._view.state.fragment_states[start.fragment] and has_all_slices:
+            if start == self._view.state.fragment_states[start.fragment]:
                 jobs.append(self._job_for(start.fragment, residual, state_SN))
         await self._propose(await self._merge(jobs))
         return True
@@ -111,31 +105,17 @@ class Reducer:
 
     # ------------------------------------------------------------ when
 
-    def _awaited_trainers(self) -> AwaitedTrainers:
-        """Returns the fragments that need an update from this peer, and whose deltas to expect."""
+    def _unmerged_fragments(self) -> list[FragmentId]:
+        """Returns the fragments that need an update from this peer."""
         view = self._view
-        awaited = {}
-        for fragment in view.fragments_to_reduce() if view.is_current else ():
+        if not view.is_current or not view.state.may_merge:
+            return []
+        fragments = []
+        for fragment in view.fragments_to_reduce():
             lacks_weights = view.is_host and not self._replica.is_newest(fragment)
-            if lacks_weights or self._is_proposed(fragment):
-                continue
-            self._inboxes.drop_stale(fragment)
-            if self._inboxes.of(fragment).deltas:
-                awaited[fragment] = self._trainers_to_await(fragment)
-        return awaited
-
-    def _trainers_to_await(self, fragment: FragmentId) -> list[PeerId]:
-        state = self._view.state
-        if state.manifest.is_sync:
-            # By name, so that the rounding of their sum does not depend on the peers' keys.
-            return sorted(roster.senders(state, fragment), key=lambda p: state.members[p].name)
-        return self._view.trainers(fragment, among=self._view.plan.current_trainers)
-
-    def _has_all_slices(self) -> bool:
-        """A run without slices has an empty roster."""
-        state = self._view.state
-        delivered = {state.members[peer].name for peer in self._inboxes.delivered()}
-        return all(participant.name in delivered for participant in roster.expected(state))
+            if not lacks_weights and not self._is_proposed(fragment):
+                fragments.append(fragment)
+        return fragments
 
     def _is_proposed(self, fragment: FragmentId) -> bool:
         """Returns whether the host has an update of this peer that is going to count."""
@@ -145,31 +125,7 @@ class Reducer:
             return False
         return validation.update_counts(view.state, view.peers, proposal.report)
 
-    def _next_batch(self, now: float) -> list[FragmentId]:
-        """Returns the fragments to merge now. If there are none, it sets the time to look again."""
-        if not self._has_all_slices():
-            return []
-        due = []
-        later = []
-        for fragment, trainers in self._awaited_trainers().items():
-            if self._view.state.manifest.is_sync:
-                due += [fragment] if trainers else []
-                continue
-            ahead = self._inboxes.trainers_ahead(fragment)
-            due_at = self._inboxes.of(fragment).due_at(trainers, ahead)
-            if due_at <= now:
-                due.append(fragment)
-            else:
-                later.append(due_at)
-        if due and later:
-            linger_until = self._linger_until(due)
-            if now < linger_until:
-                later.append(linger_until)
-                due = []
-        self.wakeup.set_at(min(later, default=math.inf))
-
-        # The longest waiting come first, or a slow peer would merge the same ones again and again.
-        due.sort(key=lambda fragment: self._inboxes.of(fragment).start)
+    def _first_batch(self, due: Sequence[FragmentId]) -> list[FragmentId]:
         batch: list[FragmentId] = []
         num_elements = 0
         for fragment in due:
@@ -178,23 +134,6 @@ class Reducer:
                 break
             batch.append(fragment)
         return batch
-
-    def _linger_until(self, due: Sequence[FragmentId]) -> float:
-        """Returns the time until which complete fragments wait for the incomplete ones.
-
-        Each entry costs every peer a message. With turns it costs the most, and a turn ends only
-        with the other fragments anyway.
-        """
-        until = self._inboxes.small_delta_at + timing.LINGER_S
-        if not self._view.plan.current_trainers:
-            return until
-        completed_at = []
-        for fragment in due:
-            deltas = self._inboxes.of(fragment).deltas.values()
-            if any(len(delta.packet) >= SMALL_PACKET_BYTES for delta in deltas):
-                return until
-            completed_at.append(max(delta.arrived_at for delta in deltas))
-        return max(until, min(completed_at) + timing.TICK_S)
 
     # ------------------------------------------------------------ what earlier rounds left
 
@@ -247,47 +186,27 @@ class Reducer:
         manifest = view.state.manifest
         fragment_state = view.state.fragment_states[fragment]
         layout = self._replica.weights.layout[fragment]
-        self._inboxes.drop_stale(fragment)
-        inbox = self._inboxes.of(fragment)
-        awaited = self._trainers_to_await(fragment)
-        bounds: SliceRound | Clipper
-        if manifest.is_sync:
-            deltas = {peer: inbox.deltas[peer] for peer in awaited}
-            bounds = _describe_round(view.state, awaited)
-        else:
-            ahead = self._inboxes.trainers_ahead(fragment)
-            deltas = inbox.select([peer for peer in awaited if peer not in ahead], loop_time())
-            bounds = self._clippers.pop(fragment, Clipper(layout, manifest.outer.max_weight))
-            # At the end, the votes of those that have left bound a late delta.
-            if not view.state.is_stopping:
-                bounds.keep_only({*view.trainers(fragment), *deltas})
-        active_fraction = 1.0
-        if view.plan.current_trainers:
-            active_fraction = min(1.0, len(deltas) / max(1, len(view.trainers(fragment))))
+        selected = self._inboxes.select(layout, loop_time())
         current = Round(
             manifest=manifest,
             fragment=layout,
             optimizer=self._optimizer,
-            bounds=bounds,
+            bounds=selected.bounds,
             limit=limits.limit_of(manifest, fragment_state),
-            active_fraction=active_fraction,
+            active_fraction=selected.active_fraction,
             residual=residual,
             state_SN=state_SN,
         )
-        return MergeJob(current, fragment_state.entry, view.me, deltas)
+        return MergeJob(current, fragment_state.entry, view.me, selected.deltas)
 
     async def _merge(self, jobs: Sequence[MergeJob]) -> list[MergeResult]:
+        damaged: list[Sequence[PeerId]] = [()] * len(jobs)
         try:
             results = await self._ports.compute(merge_all, jobs, self._ports.blobs)
+            damaged = [result.damaged for result in results]
         finally:
-            for job in jobs:
-                if isinstance(job.round.bounds, Clipper):
-                    self._clippers[job.round.fragment.id] = job.round.bounds
-        for job, result in zip(jobs, results, strict=True):
-            waiting = self._inboxes.of(job.round.fragment.id).deltas
-            for sender in result.damaged:
-                if waiting.get(sender) is job.deltas[sender]:
-                    del waiting[sender]
+            for job, senders in zip(jobs, damaged, strict=True):
+                self._inboxes.end_merge(job, senders)
         return results
 
     async def _propose(self, results: Sequence[MergeResult]) -> None:
@@ -309,21 +228,6 @@ class Reducer:
             await self._links.upload(view.host, PutUpdates(reports), packets)
         for report in reports:
             self._proposals[report.fragment] = _Proposal(report, host_process)
-
-
-def _describe_round(state: RunState, senders: Sequence[PeerId]) -> SliceRound:
-    number = len(state.closed_rounds) + 1
-    counted = roster.counted_fractions(state)
-    steps = {}
-    unbounded = set()
-    for peer in senders:
-        participant = state.participants[state.members[peer].name]
-        assert participant.data_size is not None
-        declared = participant.data_size.steps_of(number, state.manifest.stop.num_slices)
-        steps[peer] = counted[participant.name] * len(declared)
-        if participant.is_unbounded:
-            unbounded.add(peer)
-    return SliceRound(steps, unbounded, state.progress or 0.0, number == state.last_round)
 
 
 def _repin(blobs: BlobStore, new: Sequence[Digest], old: Sequence[Digest]) -> None:

@@ -29,21 +29,18 @@ class DeltaEncoder:
     trainer_sync: TrainerSync
     ports: Ports
 
-    async def encode(
-        self, fragments: Sequence[FragmentId], is_last: Callable[[], bool], for_round: int = 0
-    ) -> bool:
+    async def encode(self, fragments: Sequence[FragmentId], is_last: Callable[[], bool]) -> bool:
         """Encodes a batch.
 
         Args:
             fragments: They have no delta in flight.
             is_last: Says at the time of the snapshot whether no further delta follows.
-            for_round: See `DeltaId.round`.
 
         Returns:
             False if the live weights were unusable, and the trainer has got the run's instead.
         """
         number = self.delta_id.sequence_number + 1
-        self.delta_id = replace(self.delta_id, sequence_number=number, round=for_round)
+        self.delta_id = replace(self.delta_id, sequence_number=number)
 
         async def use_snapshot(is_replaced: bool) -> bool:
             try:

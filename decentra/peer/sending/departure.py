@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from decentra.ipc.trainer_proxy import TrainerProxy
 from decentra.peer.network.session import ServiceSession
-from decentra.peer.sending.delta_sender import DeltaSender
+from decentra.peer.sending.sender import Sender
 from decentra.peer.tasks import loop_time
 from decentra.peer.weights.replica import Replica
 from decentra.protocol import timing
@@ -27,22 +27,16 @@ ABSENT_HOST_S = timing.DIAL_S  # how long a peer that wants to leave waits for a
 
 @dataclass(frozen=True)
 class Departure:
-    """Watches a trainer's peer until it may leave.
-
-    Attributes:
-        lease_s: The time after which the service takes a silent peer for gone.
-    """
+    """Watches a trainer's peer until it may leave."""
 
     session: ServiceSession
     replica: Replica
     trainer: TrainerProxy
-    sender: DeltaSender
+    sender: Sender
     events: EventSink
-    lease_s: float
 
     async def wait(self) -> str:
         """Returns the reason for leaving, once it is time."""
-        await self.sender.is_done.wait()
         previous_situation = (0.0, 0)
         unchanged_since = 0.0
         announced = ""
@@ -91,7 +85,7 @@ class Departure:
         if is_end_near or not is_last or not self.replica.is_up_to_date:
             return timing.EXPIRY_S  # if the log does not grow
         if unfinished:
-            return self.lease_s  # they are absent, and may come back
+            return state.manifest.rounds.lease_s  # they are absent, and may come back
         return POLL_S
 
     def _reason(self) -> str:

@@ -1,4 +1,4 @@
-"""A trainer's side of a run with slices: it trains the open round's slice, and offers one delta.
+"""A trainer's side of a sync run: it trains the open round's slice, and offers one delta.
 
 The trainer stands still except in a slice. A slice belongs to the weights that it began with. If
 the run leaves those weights without merging it, for whatever reason, it is dropped.
@@ -9,16 +9,11 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, replace
 
+from decentra.ids import Digest
 from decentra.ipc.messages import Pace
-from decentra.peer.network.session import ServiceSession
-from decentra.peer.ports import Ports
-from decentra.peer.sending.delta_encoder import DeltaEncoder
-from decentra.peer.sending.delta_pusher import DeltaPusher
-from decentra.peer.tasks import Signal
-from decentra.peer.weights.replica import Replica
-from decentra.peer.weights.trainer_sync import TrainerSync
+from decentra.peer.sending.sender import Sender
 from decentra.protocol import log
-from decentra.protocol.messages import DataSize, DeltaId
+from decentra.protocol.messages import DataSize
 
 
 @dataclass
@@ -27,50 +22,26 @@ class _Slice:
 
     Attributes:
         round: Its round.
-        start: The weights and the experts that it began with.
+        weights: The `log.digest_of_all` of the weights that it began with.
+        start: The states of the fragments at that time, and those that it trains.
         steps: Its steps, among those of all this peer's epochs.
         step_limit: The trainer's count of its own steps at the end of the slice.
         is_encoded: Its delta is on offer, or merged.
     """
 
     round: int
+    weights: Digest
     start: object
     steps: range
     step_limit: int
     is_encoded: bool = False
 
 
-class SliceSender:
-    """The task that gives the trainer its slices, and has their deltas delivered.
+class SliceSender(Sender):
+    """Gives the trainer its slices, and has their deltas delivered."""
 
-    It takes the arguments of `DeltaSender`.
-
-    Attributes:
-        wakeup: Is set when `step` may have work.
-        has_sent_all: Always False, since only the end of the run ends the slices.
-    """
-
-    has_sent_all = False
-
-    def __init__(
-        self,
-        *,
-        process: str,
-        session: ServiceSession,
-        replica: Replica,
-        trainer_sync: TrainerSync,
-        pusher: DeltaPusher,
-        ports: Ports,
-    ) -> None:
-        self.pusher = pusher
-        self.wakeup = Signal(session.changed, replica.progressed, pusher.changed)
-        self._session = session
-        self._view = session.view
-        self._replica = replica
-        self._trainer_sync = trainer_sync
-        self._trainer = trainer_sync.trainer
-        self._events = ports.events
-        self._encoder = DeltaEncoder(DeltaId(process, 0), replica.weights, trainer_sync, ports)
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self._slice: _Slice | None = None
         self._is_trial: bool | None = None  # None until the run's round is known
         self._declared: DataSize | None = None
@@ -86,7 +57,6 @@ class SliceSender:
 
     @property
     def activity(self) -> str:
-        """The trainer's state, for people."""
         if self._is_trial:
             return "trial"
         if self._participant.is_excused:
@@ -102,7 +72,7 @@ class SliceSender:
             has_begun = is_alone or bool(state.closed_rounds)
             self._is_trial = self._trainer.totals.has_own_end and not has_begun
             if self._is_trial:
-                self._events.emit("trial")
+                self.ports.events.emit("trial")
         current = self._slice
         pace = Pace(
             view.swarm.clock, view.state.manifest.stop.epochs, num_rounds=view.state.num_rounds
@@ -123,18 +93,17 @@ class SliceSender:
         self.pace_trainer()
         if self.data_size != self._declared:
             self._declared = self.data_size
-            self._session.is_heartbeat_due.set()
+            self.session.is_heartbeat_due.set()
         current = self._slice
         if current is None or not self._is_open(current):
             return await self._begin_next()
         if not current.is_encoded:
             return await self._encode_if_trained(current)
-        if self._session.is_open:
-            self.pusher.push(self._trainer_sync.trackers, pushes)
+        if self.session.is_open:
+            self.pusher.push(self.trainer_sync.trackers, pushes)
         return False
 
     async def wait_for_departure(self) -> str:
-        """Returns the reason for leaving, if the trainer wants to before the end of the run."""
         while not self._trainer.is_finished or self._trainer.waits_for_others:
             await self.wakeup.next().wait()
         if self._is_trial:
@@ -147,10 +116,10 @@ class SliceSender:
         return self._view.state.participants.get(name, log.Participant(name))
 
     def _start(self) -> object:
-        return dict(self._view.state.fragment_states), frozenset(self._trainer_sync.trackers)
+        return dict(self._view.state.fragment_states), frozenset(self.trainer_sync.trackers)
 
     def _is_open(self, current: _Slice) -> bool:
-        trackers = self._trainer_sync.trackers.values()
+        trackers = self.trainer_sync.trackers.values()
         if current.is_encoded and any(tracker.delta is None for tracker in trackers):
             return False  # it was merged, although a new term may have lost that entry
         return current.round == self._view.state.open_round and current.start == self._start()
@@ -164,24 +133,26 @@ class SliceSender:
             return False
         if participant.is_excused:
             reason = "is excused, so the rounds go on without it; start it again to take part"
-            self._events.emit("waiting", reason=reason)
+            self.ports.events.emit("waiting", reason=reason)
             return False
-        if self._trainer.is_paused or not self._replica.is_up_to_date:
+        if self._trainer.is_paused or not self.replica.is_up_to_date:
             return False
 
+        weights = state.weights_of_round(number - 1)
         start = self._start()
         await self._drop_unmerged()
         await self._trainer.settle()
         steps = size.steps_of(number, state.manifest.stop.num_slices)
-        self._slice = _Slice(number, start, steps, self._trainer.totals.num_steps + len(steps))
+        step_limit = self._trainer.totals.num_steps + len(steps)
+        self._slice = _Slice(number, weights, start, steps, step_limit)
         return True
 
     async def _drop_unmerged(self) -> None:
-        trackers = self._trainer_sync.trackers
+        trackers = self.trainer_sync.trackers
         is_on_offer = any(tracker.delta is not None for tracker in trackers.values())
         if self._slice is not None and (is_on_offer or not self._slice.is_encoded):
             await self._trainer.settle()  # its last step counts among the dropped ones
-            await self._trainer_sync.discard_progress(list(trackers))
+            await self.trainer_sync.discard_progress(list(trackers))
 
     async def _encode_if_trained(self, current: _Slice) -> bool:
         """A loop that has ended by itself delivers what it has, and then empty slices."""
@@ -191,8 +162,10 @@ class SliceSender:
             return False
         self.pusher.trained_fraction = 1 - num_missing / max(1, len(current.steps))
         is_last = current.round == self._view.state.last_round
-        fragments = list(self._trainer_sync.trackers)
-        while not await self._encoder.encode(fragments, lambda: is_last, current.round):
+        fragments = list(self.trainer_sync.trackers)
+        encoder = self._encoder
+        encoder.delta_id = replace(encoder.delta_id, round=current.round, start=current.weights)
+        while not await encoder.encode(fragments, lambda: is_last):
             self.pusher.trained_fraction = 0.0
         current.is_encoded = True
         return True

@@ -90,6 +90,7 @@ class Clock:
             progress=self.state.progress,
             time_left_s=self._time_left_s(),
             awaited=tuple(participant.name for participant in awaited),
+            delivered=tuple(self.state.members[peer].name for peer in self._delivered()),
             waits_for=self._describe_wait(awaited, now),
             is_held_up=is_held_up,
             is_notable=is_held_up or (bool(awaited) and self._waited_minutes(now) > 0),
@@ -114,13 +115,14 @@ class Clock:
         return max(0, num_expected - num_known)
 
     def _awaited(self) -> list[log.Participant]:
+        return roster.awaited(self.state, self._delivered())
+
+    def _delivered(self) -> list[PeerId]:
         state = self.state
-        if state.open_round is None:
-            return []
         host = self.membership.peers.get(state.host)
-        peers = host.delivered if host and host.position >= state.last_move else ()
-        delivered = {state.members[peer].name for peer in peers if peer in state.members}
-        return [each for each in roster.expected(state) if each.name not in delivered]
+        if host is None or not host.delivered or host.position < state.last_move:
+            return []
+        return [peer for peer in host.delivered if peer in state.members]
 
     def _record_of(self, participant: log.Participant) -> PeerRecord | None:
         member = self.state.member_named(participant.name)

@@ -22,7 +22,8 @@ Each fragment moves as soon as the host has stored an update. With slices, all m
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Set
 from dataclasses import dataclass, replace
 
 from decentra.config import Manifest
@@ -177,9 +178,7 @@ class Coordinator:
         self.membership.renew_lease(peer, now)
         match message:
             case Heartbeat():
-                enrolment = self.clock.enrol(peer, message.data_size)
-                self.membership.on_heartbeat(peer, message)
-                return self._write(enrolment, now)
+                return self._on_heartbeat(peer, message, now)
             case ShardReport():
                 return self._on_shard_report(peer, message, now)
             case UpdateReport() if peer == self.state.host:
@@ -243,6 +242,14 @@ class Coordinator:
         self.membership.on_hello(hello, now)
         return effects + self._rebalance_experts(now)
 
+    def _on_heartbeat(self, peer: PeerId, heartbeat: Heartbeat, now: float) -> list[Effect]:
+        enrolment = self.clock.enrol(peer, heartbeat.data_size)
+        delivered_before = set(self.peers[peer].delivered)
+        self.membership.on_heartbeat(peer, heartbeat)
+        # A stored slice may be merged in a later term, which has never heard of its trainer.
+        newly_delivered = set(self.peers[peer].delivered) - delivered_before
+        return self._write(enrolment, now) + self._declare_formats(newly_delivered, now)
+
     def _on_goodbye(self, peer: PeerId, goodbye: Goodbye, now: float) -> list[Effect]:
         if peer not in self.peers:
             return []
@@ -304,10 +311,8 @@ class Coordinator:
     def _commit_updates(self, now: float) -> list[Effect]:
         state = self.state
         reports = [report for _, report in sorted(self._reports.items()) if self._counts(report)]
-        if self._reports and state.manifest.is_sync:
-            others = state.fragment_states.keys() - {report.fragment for report in reports}
-            if not reports or any(roster.senders(state, fragment) for fragment in others):
-                return []
+        if state.manifest.is_sync and not roster.is_complete(state, self._slices_in(reports)):
+            return []
         self._reports.clear()
         if not reports or state.is_over or not state.may_merge:
             return []
@@ -316,7 +321,7 @@ class Coordinator:
         trained_experts = {expert for trainer in trainers for expert in trainer.experts}
         entry = build_commit(state, reports, trained_experts)
         rounds_before = state.num_rounds
-        effects = self._declare_formats(entry, now)
+        effects = self._declare_formats({sender.peer for sender in entry.senders}, now)
         effects += self._write(entry, now)
         effects += self._write_all(self.placer.rebalance_for_round(), now)
         self.clipping.record(entry)
@@ -325,13 +330,22 @@ class Coordinator:
             self.scheduler.on_round_end()
         return effects
 
-    def _declare_formats(self, commit: log.Commit, now: float) -> list[Effect]:
-        """Logs the new formats of a commit's senders. Heartbeats alone cannot grow the log."""
-        senders = {sender.peer for sender in commit.senders} & self.state.members.keys()
+    def _slices_in(self, reports: Iterable[UpdateReport]) -> list[PeerId]:
+        """Returns the peers that have their whole slices in these updates."""
+        fragments = defaultdict(set)
+        for report in reports:
+            for delta in report.included:
+                fragments[delta.peer].add(report.fragment)
+        return [
+            peer for peer in fragments if roster.is_whole_slice(self.state, peer, fragments[peer])
+        ]
+
+    def _declare_formats(self, peers: Set[PeerId], now: float) -> list[Effect]:
+        """Logs the new formats of peers with new deltas. Heartbeats alone cannot grow the log."""
         effects = []
-        for trainer in self.admitted_trainers():
+        for trainer in filter(None, map(self.peers.get, sorted(peers))):
             reported = trainer.counters.stats.prompt_format
-            if reported is None or trainer.peer not in senders:
+            if reported is None or trainer.peer not in self.state.members:
                 continue
             if reported != self.state.members[trainer.peer].prompt_format:
                 effects += self._write(log.Declared(trainer.peer, reported), now)
@@ -376,4 +390,5 @@ class Coordinator:
 
     def waits_for(self, now: float) -> str:
         """Returns a sentence for people that says what the run is doing, or what it waits for."""
-        return describe_wait(self.recovery, self.views.clock, max(0.0, now - self._committed_at))
+        round_age_s = max(0.0, now - self._committed_at)
+        return describe_wait(self.recovery, self.views.clock, round_age_s)

@@ -8,7 +8,8 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from decentra.ids import PeerId
-from decentra.protocol import log
+from decentra.protocol import log, roster
+from decentra.protocol.coordination.membership import Membership
 from decentra.protocol.coordination.recovery import Recovery
 from decentra.protocol.messages import ClockView
 from decentra.protocol.names import MAX_LISTED_PEERS, list_peers
@@ -61,14 +62,18 @@ def describe_wait(recovery: Recovery, clock: ClockView, round_age_s: float) -> s
     if state.is_stopping:
         awaited = list_peers(unfinished) or "the host to get the last weights"
         return f"the run is ending; waits for {awaited}"
+    host = membership.peers.get(state.host)
+    if host is not None and state.host in host.failed_peers:
+        return "the host's disk is full; rounds go on when it has room"
     if clock.waits_for:
-        are_all_training = not clock.is_held_up and len(clock.awaited) >= len(trainers)
-        if are_all_training or not trainers:
-            return clock.waits_for
-        # Without names, the order excuses all that are absent.
-        names = () if clock.is_held_up else clock.awaited[:MAX_LISTED_PEERS]
-        command = shlex.join(["decentra", "excuse", "RUN_DIR", *names])
-        return f"{clock.waits_for}; to go on without their rows: {command}"
+        return clock.waits_for + _advise_to_excuse(membership, clock)
+    if state.open_round is not None and roster.expected(state):
+        return f"round {state.open_round} has all its slices, and the host merges them"
+    if state.open_round is not None:
+        return (
+            f"round {state.open_round} has no peers, because all are excused or revoked. It goes "
+            "on when an excused peer starts 'decentra join' again, or a new one joins"
+        )
     if not trainers:
         return "no peer trains"
     if not any(trainer.has_weights for trainer in trainers):
@@ -78,3 +83,17 @@ def describe_wait(recovery: Recovery, clock: ClockView, round_age_s: float) -> s
     if state.num_commits:
         return f"peers train; the newest round was {round_age_s:.0f} s ago"
     return "peers train"
+
+
+def _advise_to_excuse(membership: Membership, clock: ClockView) -> str:
+    """Returns the order that ends a wait, unless it would leave the round without peers."""
+    # Without names, the order excuses all that are absent.
+    names = () if clock.is_held_up else clock.awaited
+    remaining = {trainer.name for trainer in membership.present_trainers()}
+    if membership.state.manifest.is_sync:
+        remaining &= {each.name for each in roster.expected(membership.state) if each.data_size}
+    remaining -= set(names)
+    if not remaining or len(names) > MAX_LISTED_PEERS:
+        return ""
+    command = shlex.join(["decentra", "excuse", "RUN_DIR", *names])
+    return f"; to go on without their rows: {command}"

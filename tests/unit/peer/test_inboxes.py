@@ -10,7 +10,7 @@ import pytest
 from decentra.config import Manifest, parse_config
 from decentra.deltas.compression.packet import encode_packet
 from decentra.ids import FragmentId, PeerId
-from decentra.peer.reducing.inboxes import DeltaInbox, Inboxes
+from decentra.peer.reducing.async_inboxes import AsyncInboxes, DeltaInbox
 from decentra.peer.reducing.merge import MergeResult, ReceivedDelta, merge_all
 from decentra.peer.view import RunView
 from decentra.protocol.auth.credentials import TrustChain
@@ -92,7 +92,7 @@ def trainers_ahead(coordinator: Coordinator, effects: list[Effect]) -> set[PeerI
     rules = coordinator.state.manifest
     view = RunView(HOST, SignedLog(rules, TrustChain(rules.run_id(), bytes(32))))
     view.signed_log.state = coordinator.state
-    inboxes = Inboxes(view)
+    inboxes = AsyncInboxes(view)
     inboxes.follow(entries_in(effects), now=0)
     inboxes.of(DENSE).add(ANNA, received(b"packet"))
     return inboxes.trainers_ahead(DENSE)

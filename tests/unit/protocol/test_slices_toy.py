@@ -1,7 +1,8 @@
 """Searches all small histories of the rule "round k takes slice k of each member", as a toy.
 
-Weights are the list of what was trained into them. Messages are late, repeated or lost. Each rule
-is switched off once, and some history then has to break.
+Weights are the list of what was trained into them. Messages are late, repeated or lost, and the
+host's disk keeps outdated slices. Each rule is switched off once, and some history then has to
+break.
 """
 
 from __future__ import annotations
@@ -17,8 +18,8 @@ NUM_ROUNDS = 2
 RULES = (
     "all members are awaited",
     "a delivery has all fragments",
-    "a delta names its round",
-    "a rollback or a new term voids deltas",
+    "a slice names the weights that it began with",
+    "a slice is stored before it is delivered",
     "a missed slice leaves the live weights",
     "a rollback takes the coverage back",
     "a slice follows from the log",
@@ -35,9 +36,15 @@ Round = tuple[tuple[Work, ...], ...]  # for each fragment
 Weights = tuple[Round, ...]
 
 
+class Delta(NamedTuple):
+    peer: int
+    fragment: int
+    start: Weights
+    works: tuple[Work, ...]
+
+
 class Trainer(NamedTuple):
     weights: Weights = ()
-    era: int = 0  # the rollbacks and terms that it has seen
     unmerged: tuple[Work, ...] = ()
     has_trained: bool = False
     num_slices: int = 0
@@ -47,14 +54,32 @@ class Run(NamedTuple):
     faults_left: int
     weights: Weights = ()
     coverage: tuple[frozenset[int], ...] = ()  # who is reported to be in each round
-    era: int = 0
     excused: frozenset[int] = frozenset()
     ever_excused: frozenset[int] = frozenset()
     trainers: tuple[Trainer, ...] = (Trainer(), Trainer())
-    inbox: frozenset[tuple[int, int, tuple[Work, ...]]] = frozenset()  # peer, fragment, delta
+    memory: frozenset[Delta] = frozenset()
+    disk: frozenset[Delta] = frozenset()
+    released: frozenset[int] = frozenset()  # were told that the open round has their slices
 
     def with_trainer(self, peer: int, trainer: Trainer) -> Run:
         return self._replace(trainers=(*self.trainers[:peer], trainer, *self.trainers[peer + 1 :]))
+
+
+def counts(run: Run, delta: Delta, off: str) -> bool:
+    if off == "a slice names the weights that it began with":
+        return len(delta.start) == len(run.weights)
+    return delta.start == run.weights
+
+
+def whole_slices(run: Run, deltas: frozenset[Delta], off: str) -> frozenset[int]:
+    parts = {(delta.peer, delta.fragment) for delta in deltas if counts(run, delta, off)}
+    needs = any if off == "a delivery has all fragments" else all
+    return frozenset(peer for peer in PEERS if needs((peer, part) in parts for part in FRAGMENTS))
+
+
+def delivered(run: Run, off: str) -> frozenset[int]:
+    trusts_memory = off == "a slice is stored before it is delivered"
+    return whole_slices(run, run.disk | run.memory if trusts_memory else run.disk, off)
 
 
 def steps_of_peer(run: Run, peer: int, off: str) -> Iterator[Run]:
@@ -69,36 +94,40 @@ def steps_of_peer(run: Run, peer: int, off: str) -> Iterator[Run]:
         )
         yield run.with_trainer(peer, trained)
 
-    is_same_round = len(trainer.weights) == len(run.weights) or off == "a delta names its round"
-    is_same_era = trainer.era == run.era or off == "a rollback or a new term voids deltas"
-    if trainer.has_trained and is_same_round and is_same_era:
-        for fragment in FRAGMENTS:
-            yield run._replace(inbox=run.inbox | {(peer, fragment, trainer.unmerged)})
+    for fragment in FRAGMENTS if trainer.has_trained else ():
+        delta = Delta(peer, fragment, trainer.weights, trainer.unmerged)
+        if counts(run, delta, off) and delta not in run.disk:
+            yield run._replace(memory=run.memory | {delta})
 
-    if trainer.weights == run.weights:
-        yield run.with_trainer(peer, trainer._replace(era=run.era))
-    else:
+    if trainer.weights != run.weights:
         merged = {work for fragments in run.weights for work in fragments[0]}
         missed = tuple(work for work in trainer.unmerged if work not in merged)
         kept = missed if off == "a missed slice leaves the live weights" else ()
-        yield run.with_trainer(peer, Trainer(run.weights, run.era, kept, False, trainer.num_slices))
+        yield run.with_trainer(peer, Trainer(run.weights, kept, False, trainer.num_slices))
     yield run._replace(excused=run.excused - {peer})  # it joins the open round
 
 
-def close_round(run: Run, off: str) -> Iterator[Run]:
-    deltas = {(peer, fragment): delta for peer, fragment, delta in run.inbox}
+def steps_of_host(run: Run, off: str) -> Iterator[Run]:
+    for peer in whole_slices(run, run.memory, off):
+        new = frozenset(delta for delta in run.memory if delta.peer == peer)
+        others = {delta for delta in run.disk if delta.peer != peer}
+        yield run._replace(memory=run.memory - new, disk=new | others)
+
     members = set(PEERS) - run.excused
-    needs = any if off == "a delivery has all fragments" else all
-    delivered = {peer for peer in members if needs((peer, part) in deltas for part in FRAGMENTS)}
-    is_complete = delivered == members or off == "all members are awaited"
-    if not (delivered and is_complete and len(run.weights) < NUM_ROUNDS):
+    senders = whole_slices(run, run.disk, off) & members
+    is_complete = senders == members or off == "all members are awaited"
+    if not (senders and is_complete and len(run.weights) < NUM_ROUNDS):
         return
+    deltas = sorted(delta for delta in run.disk if delta.peer in senders)
     update = tuple(
-        tuple(work for peer in sorted(delivered) for work in deltas.get((peer, fragment), ()))
+        tuple(work for delta in deltas if delta.fragment == fragment for work in delta.works)
         for fragment in FRAGMENTS
     )
-    coverage = (*run.coverage, frozenset(delivered))
-    yield run._replace(weights=(*run.weights, update), coverage=coverage, inbox=frozenset())
+    yield moved_to(run, (*run.weights, update))._replace(coverage=(*run.coverage, senders))
+
+
+def moved_to(run: Run, weights: Weights) -> Run:
+    return run._replace(weights=weights, memory=frozenset(), released=frozenset())
 
 
 def faults(run: Run, off: str) -> Iterator[Run]:
@@ -106,19 +135,17 @@ def faults(run: Run, off: str) -> Iterator[Run]:
         return
     run = run._replace(faults_left=run.faults_left - 1)
     for peer in PEERS:
-        yield run.with_trainer(peer, Trainer(run.weights, run.era))  # a restart
+        yield run.with_trainer(peer, Trainer(run.weights))  # a restart
         yield run._replace(excused=run.excused | {peer}, ever_excused=run.ever_excused | {peer})
-    for number in range(len(run.weights) + 1):  # a rollback, or a new term from any round
+    yield run._replace(memory=frozenset())  # the host restarts
+    for number in range(len(run.weights)):  # a rollback, or a new term that lacks rounds
         kept = None if off == "a rollback takes the coverage back" else number
-        yield run._replace(
-            weights=run.weights[:number],
-            coverage=run.coverage[:kept],
-            era=run.era + 1,
-            inbox=frozenset(),
-        )
+        yield moved_to(run, run.weights[:number])._replace(coverage=run.coverage[:kept])
 
 
-def find_violation(run: Run) -> str | None:
+def find_violation(run: Run, off: str) -> str | None:
+    if not run.released <= delivered(run, off):
+        return "a peer that was released is awaited again"
     if len(run.coverage) != len(run.weights):
         return "the coverage has other rounds than the weights"
     for number, reported in enumerate(run.coverage):
@@ -134,11 +161,12 @@ def search(max_faults: int, off: str = "") -> str | None:
     """Returns what breaks, if anything does."""
     frontier = [Run(max_faults)]
     seen = set(frontier)
-    for run in frontier:
-        if violation := find_violation(run):
+    for reached in frontier:
+        if violation := find_violation(reached, off):
             return violation
+        run = reached._replace(released=delivered(reached, off))
         steps = {after for peer in PEERS for after in steps_of_peer(run, peer, off)}
-        steps = steps.union(close_round(run, off)) - {run}
+        steps = steps.union(steps_of_host(run, off)) - {run}
         if not steps and len(run.weights) < NUM_ROUNDS:
             return "the run is stuck"
         new = steps.union(faults(run, off)) - seen

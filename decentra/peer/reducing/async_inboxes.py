@@ -1,0 +1,260 @@
+"""The deltas that wait at a reducer of an async run, and when to merge them. No I/O, no clock.
+
+Times are seconds of the event loop.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+
+from decentra.config import Manifest
+from decentra.deltas.fragments.layout import Fragment
+from decentra.deltas.outer.clipping import MIN_VOTERS, Clipper
+from decentra.ids import FragmentId, PeerId
+from decentra.peer.reducing.inboxes import Inboxes, RoundDeltas
+from decentra.peer.reducing.merge import MergeJob, ReceivedDelta
+from decentra.peer.view import RunView
+from decentra.protocol import log, timing, validation
+from decentra.protocol.messages import DeltaId
+from decentra.protocol.requests import DeltaHeader
+from decentra.protocol.stragglers import StragglerPolicy
+
+SMALL_PACKET_BYTES = 1 << 18  # a smaller packet costs less than the messages about it
+
+
+class DeltaInbox:
+    """The deltas of one fragment that wait for a merge.
+
+    Attributes:
+        deltas: The newest delta of each sender.
+        start: The entry that gave the fragment its weights when the round began.
+    """
+
+    def __init__(self, manifest: Manifest, start: int) -> None:
+        self.deltas: dict[PeerId, ReceivedDelta] = {}
+        self.start = start
+        self._manifest = manifest
+        self._stragglers = StragglerPolicy[PeerId](manifest.rounds.straggler_timeout_s)
+        self._allowed_at: dict[PeerId, float] = {}  # when each sender may cause its next round
+        # The trainers that the newest merge waited for. The turn may change before its entry.
+        self._awaited: Collection[PeerId] = ()
+
+    def add(self, sender: PeerId, delta: ReceivedDelta) -> None:
+        """Keeps a delta in place of its sender's previous one."""
+        self.deltas[sender] = delta
+        self._stragglers.record_arrival(sender, delta.arrived_at)
+
+    def forget_peer(self, peer: PeerId) -> None:
+        """Drops all that is known about a peer."""
+        self.deltas.pop(peer, None)
+        self._allowed_at.pop(peer, None)
+        self._stragglers.forget(peer)
+
+    def end_round(self, start: int, now: float) -> None:
+        """Notes that the fragment has moved."""
+        self.start = start
+        if not self.deltas:  # another peer reduces the fragment
+            self._stragglers = StragglerPolicy(self._manifest.rounds.straggler_timeout_s)
+            return
+        self._stragglers.close_round(self._awaited, self._arrival_times(), now)
+        self.deltas = {peer: delta for peer, delta in self.deltas.items() if delta.packet}
+
+    def allowed_at(self, sender: PeerId) -> float:
+        """Returns the time before which a sender's delta is not merged."""
+        return self._allowed_at.get(sender, -math.inf)
+
+    def select(self, awaited: Collection[PeerId], now: float) -> dict[PeerId, ReceivedDelta]:
+        """Returns the deltas for a merge that has waited for these trainers.
+
+        A sender has one delta in each `rounds.min_interval_s`, and its last ones without a pause.
+        """
+        self._awaited = awaited
+        interval_s = self._manifest.rounds.min_interval_s or 0.0
+        oldest_credit_at = now - validation.MAX_LAST_DELTAS * interval_s
+        selected = {}
+        for peer, delta in sorted(self.deltas.items()):
+            if delta.packet and self.allowed_at(peer) <= now:
+                selected[peer] = delta
+                self._allowed_at[peer] = max(self.allowed_at(peer), oldest_credit_at) + interval_s
+        return selected
+
+    def due_at(self, awaited: Collection[PeerId], ahead: Collection[PeerId] = ()) -> float:
+        """Returns when to merge, if no further delta arrives.
+
+        Args:
+            awaited: The fragment's trainers.
+            ahead: See `AsyncInboxes.trainers_ahead`. They still count in what a minority is.
+        """
+        senders = [peer for peer, delta in self.deltas.items() if delta.packet]
+        if not senders:
+            return math.inf
+        first_at = min(self.deltas[peer].arrived_at for peer in senders)
+        arrived = self._arrival_times()
+        expected = [peer for peer in awaited if peer not in ahead]
+        is_complete = self._stragglers.is_enough(expected, arrived, first_at)
+        cut_off_at = first_at if is_complete else self._stragglers.deadline(expected, arrived)
+        due_at = max(cut_off_at, self._minority_due_at(awaited))
+        return max(due_at, min(map(self.allowed_at, senders)))
+
+    def _arrival_times(self) -> dict[PeerId, float]:
+        return {peer: delta.arrived_at for peer, delta in self.deltas.items()}
+
+    def _minority_due_at(self, awaited: Collection[PeerId]) -> float:
+        """Returns when fewer than half of the trainers may have a round, or 0 if half have come.
+
+        A forged delta takes no time to make. If the others were not waited for because they seem
+        slow, its sender would outweigh them by the number of its rounds.
+        """
+        num_arrived = len(self.deltas.keys() & set(awaited))
+        is_bounded = self._manifest.outer.clipping and len(awaited) >= MIN_VOTERS
+        if not is_bounded or 2 * num_arrived >= len(awaited):
+            return 0.0
+        return self._stragglers.round_began_at + self._manifest.rounds.straggler_timeout_s
+
+
+class AsyncInboxes(Inboxes):
+    """Implements `Inboxes` for an async run, in which each fragment has rounds of its own."""
+
+    def __init__(self, view: RunView) -> None:
+        super().__init__(view)
+        self._small_delta_at = -math.inf  # when the newest small delta arrived
+        self._clippers: dict[FragmentId, Clipper] = {}
+        self._inboxes: dict[FragmentId, DeltaInbox] = {}
+        # For each trainer, all deltas in the newest update with its own.
+        self._merged_with: dict[PeerId, Mapping[PeerId, DeltaId]] = {}
+
+    def of(self, fragment: FragmentId) -> DeltaInbox:
+        """Returns a fragment's inbox."""
+        if fragment not in self._inboxes:
+            state = self._view.state
+            start = state.fragment_states[fragment].entry
+            self._inboxes[fragment] = DeltaInbox(state.manifest, start)
+        return self._inboxes[fragment]
+
+    def receive(self, sender: PeerId, header: DeltaHeader, packet: bytes, now: float) -> bool:
+        if packet and not self._counts(sender, header):
+            return False
+        self.of(header.fragment).add(sender, ReceivedDelta(header, packet, now))
+        if len(packet) < SMALL_PACKET_BYTES:
+            self._small_delta_at = now
+        self.changed.set()
+        return True
+
+    def trainers_ahead(self, fragment: FragmentId) -> set[PeerId]:
+        """Returns the trainers whose delta for this round is in an earlier update of the fragment.
+
+        A trainer's deltas can be in time at one reducer and late at another. Without overlap, it
+        then waits for the other trainers at the second. If they waited for it at the first, they
+        would take turns with it from then on. So a fragment follows the rounds of the others.
+        """
+        state = self._view.state
+        if state.manifest.rounds.overlap:
+            return set()
+        waiting = self.of(fragment).deltas
+        same_round: dict[PeerId, DeltaId] = {}
+        for sender, delta in waiting.items():
+            offered = delta.header.delta_id
+            merged = self._merged_with.get(sender, {})
+            if merged.get(sender) == DeltaId(offered.process, offered.sequence_number):
+                same_round |= merged
+        ahead = set()
+        for peer in same_round.keys() - waiting.keys():
+            newest = state.newest_delta(peer, fragment)
+            # Only the newest counts: a hostile sender could offer an old id in every round.
+            if newest and DeltaId(newest.process, newest.sequence_number) == same_round[peer]:
+                ahead.add(peer)
+        return ahead
+
+    async def due(self, fragments: Sequence[FragmentId], now: float) -> list[FragmentId]:
+        due = []
+        later = []
+        for fragment in fragments:
+            self._drop_stale(fragment)
+            inbox = self.of(fragment)
+            if not inbox.deltas:
+                continue
+            due_at = inbox.due_at(self._trainers_in_turn(fragment), self.trainers_ahead(fragment))
+            if due_at <= now:
+                due.append(fragment)
+            else:
+                later.append(due_at)
+        if due and later:
+            linger_until = self._linger_until(due)
+            if now < linger_until:
+                later.append(linger_until)
+                due = []
+        self.changed.set_at(min(later, default=math.inf))
+        # The longest waiting come first, or a slow peer would merge the same ones again and again.
+        return sorted(due, key=lambda fragment: self.of(fragment).start)
+
+    def _trainers_in_turn(self, fragment: FragmentId) -> list[PeerId]:
+        return self._view.trainers(fragment, among=self._view.plan.current_trainers)
+
+    def _linger_until(self, due: Sequence[FragmentId]) -> float:
+        """Returns the time until which complete fragments wait for the incomplete ones.
+
+        Each entry costs every peer a message. With turns it costs the most, and a turn ends only
+        with the other fragments anyway.
+        """
+        until = self._small_delta_at + timing.LINGER_S
+        if not self._view.plan.current_trainers:
+            return until
+        completed_at = []
+        for fragment in due:
+            deltas = self.of(fragment).deltas.values()
+            if any(len(delta.packet) >= SMALL_PACKET_BYTES for delta in deltas):
+                return until
+            completed_at.append(max(delta.arrived_at for delta in deltas))
+        return max(until, min(completed_at) + timing.TICK_S)
+
+    def select(self, fragment: Fragment, now: float) -> RoundDeltas:
+        view = self._view
+        self._drop_stale(fragment.id)
+        ahead = self.trainers_ahead(fragment.id)
+        awaited = [peer for peer in self._trainers_in_turn(fragment.id) if peer not in ahead]
+        deltas = self.of(fragment.id).select(awaited, now)
+
+        trainers = view.trainers(fragment.id)
+        new_clipper = Clipper(fragment, view.state.manifest.outer.max_weight)
+        clipper = self._clippers.pop(fragment.id, new_clipper)
+        # At the end, the votes of those that have left bound a late delta.
+        if not view.state.is_stopping:
+            clipper.keep_only({*trainers, *deltas})
+        active_fraction = 1.0
+        if view.plan.current_trainers:
+            active_fraction = min(1.0, len(deltas) / max(1, len(trainers)))
+        return RoundDeltas(deltas, clipper, active_fraction)
+
+    def end_merge(self, job: MergeJob, damaged: Sequence[PeerId]) -> None:
+        fragment = job.round.fragment.id
+        assert isinstance(job.round.bounds, Clipper)
+        self._clippers[fragment] = job.round.bounds
+        waiting = self.of(fragment).deltas
+        for sender in damaged:
+            if waiting.get(sender) is job.deltas[sender]:
+                del waiting[sender]
+
+    def forget_peer(self, peer: PeerId) -> None:
+        self._merged_with.pop(peer, None)
+        for inbox in self._inboxes.values():
+            inbox.forget_peer(peer)
+
+    def follow(self, entries: Sequence[log.Entry], now: float) -> None:
+        """Ends the rounds of the fragments that these new entries have moved."""
+        for entry in entries:
+            for _, deltas in log.updates_in(entry):
+                merged = {each.peer: DeltaId(each.process, each.sequence_number) for each in deltas}
+                self._merged_with |= dict.fromkeys(merged, merged)
+        for fragment, inbox in self._inboxes.items():
+            start = self._view.state.fragment_states[fragment].entry
+            if start != inbox.start:
+                inbox.end_round(start, now)
+                self._drop_stale(fragment)
+
+    def _drop_stale(self, fragment: FragmentId) -> None:
+        """Drops the deltas that are merged or void. A trainer offers any other one again."""
+        deltas = self.of(fragment).deltas
+        for sender, delta in list(deltas.items()):
+            if delta.packet and not self._counts(sender, delta.header):
+                del deltas[sender]
