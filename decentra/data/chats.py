@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
+from contextlib import suppress
 from typing import Any
 
 _ROLES = {
@@ -26,6 +27,16 @@ _CONVERTED_KEYS = ("role", "from", "tool_calls", "function_call", *_CONTENT_KEYS
 KNOWN_KEYS = {*_CONVERTED_KEYS, "name", "tool_call_id", "weight"}
 _KNOWN_ROLES = {*_ROLES, *_ROLES.values(), *_CALL_ROLES}
 _MESSAGES_AS_TEXT = re.compile(r"""\s*\[\s*\{\s*["'](role|content|from|value)["']""")
+_TEXT_PARTS = ("text", "input_text", "output_text")
+_MEDIA_PART = re.compile(
+    r"(input_)?(image|video|audio|file|inline)(_?(url|data|file))?|document", re.IGNORECASE
+)
+_OTHER_PART = re.compile(
+    r"(redacted_)?thinking|reasoning|refusal|(tool|function)[_-]?(use|call|result|response)",
+    re.IGNORECASE,
+)
+
+MEDIA_REASON = "pictures or sound; only text is trained on"
 
 ChatMessage = dict[str, Any]
 
@@ -43,9 +54,25 @@ def _first_value(raw: dict[str, Any], keys: tuple[str, ...]) -> Any:
     return next((raw[key] for key in keys if not is_empty(raw.get(key))), None)
 
 
-def parse_json(value: Any) -> Any:
-    """Parses a string and returns other values as they are, since tables hold objects as JSON."""
-    return json.loads(value) if isinstance(value, str) else value
+def parse_json(value: Any, name: str, expected: type) -> Any:
+    """Returns a list or an object, which tables and some APIs hold as JSON text.
+
+    Args:
+        value: The list, the object or its text. None stands for an empty one.
+        name: What to call it in the error.
+        expected: `list` or `dict`.
+
+    Raises:
+        UnusableRow: The value is something else.
+    """
+    if isinstance(value, str):
+        with suppress(ValueError):
+            value = json.loads(value)
+    if value is None:
+        return expected()
+    if not isinstance(value, expected):
+        raise UnusableRow(f"{name} is not a JSON {'list' if expected is list else 'object'}")
+    return value
 
 
 def is_chat(value: Any) -> bool:
@@ -53,6 +80,8 @@ def is_chat(value: Any) -> bool:
     first = value[0] if isinstance(value, list) and value else value
     if not isinstance(first, dict):
         return False
+    if isinstance(value, list) and {"role", "content"} <= first.keys():
+        return True
     role = str(first.get("role") or first.get("from")).lower()
     has_content = any(key in first for key in (*_CONTENT_KEYS, "tool_calls", "function_call"))
     return role in _KNOWN_ROLES and has_content
@@ -78,19 +107,29 @@ def parse_if_chat(value: Any) -> Any:
 def to_messages(value: Any, role: str) -> list[ChatMessage]:
     """Returns the messages in a cell. Any other value becomes one message with this role."""
     if not is_chat(value):
-        return [{"role": role, "content": to_text(value)}]
+        return [{"role": role, "content": _normalize_content(value, role)}]
     return normalize_chat(value if isinstance(value, list) else [value])
 
 
 def normalize_chat(messages: Any) -> list[ChatMessage]:
-    """Applies `normalize_message` to a list of messages."""
+    """Applies `normalize_message` to a list of messages, which may be JSON text."""
+    messages = parse_json(parse_if_chat(messages), "the chat", list)
+    if not messages:
+        raise UnusableRow("no messages")
     return [normalize_message(message) for message in messages]
 
 
 def normalize_message(raw: Any) -> ChatMessage:
     """Returns a message as chat templates read it, from the forms of OpenAI, ShareGPT or Gemini."""
-    role = (raw.get("role") or raw["from"]).lower()
+    role = _first_value(raw, ("role", "from")) if isinstance(raw, dict) else None
+    if not isinstance(role, str):
+        raise UnusableRow("a message without a role; expected an object with role and content")
+    role = role.lower()
     content = next((raw[key] for key in _CONTENT_KEYS if raw.get(key) is not None), None)
+    if content == []:
+        content = ""
+    elif isinstance(content, list) and ("parts" in raw or len(content) == 1) and role != "tool":
+        content = [{"text": part} if isinstance(part, str) else part for part in content]
     calls = raw.get("tool_calls") or raw.get("function_call")
     if role in _CALL_ROLES:
         role = "assistant"
@@ -105,53 +144,67 @@ def normalize_message(raw: Any) -> ChatMessage:
     fields["tool_calls"] = _normalize_calls(calls)
     fields = {key: value for key, value in fields.items() if value is not None}
     if not fields.keys() & {"content", "tool_calls", "reasoning_content"}:
-        raise UnusableRow("an empty message")
+        raise UnusableRow("an empty message; expected its text under 'content'")
     if "tool_calls" not in fields:
         fields.setdefault("content", "")
     return {"role": role, **fields}
 
 
 def _normalize_content(content: Any, role: str) -> str | None:
+    """Joins the parts of a message. Any other object or list becomes JSON."""
     if content is None or isinstance(content, str):
         return content
-    is_parts = isinstance(content, list) and all(map(_is_text_part, content))
-    if role == "tool" and not (is_parts and content):
-        return json.dumps(content, ensure_ascii=False)
-    if isinstance(content, list):
-        return _join_text_parts(content)
-    return to_text(content)
+    if isinstance(content, dict) and {"content_type", "parts"} <= content.keys():  # ChatGPT's form
+        return "".join(map(_part_text, parse_json(content["parts"], "'parts'", list)))
+    parts = content if isinstance(content, list) else [content]
+    part_types = set(map(_part_type, parts))
+    if role == "tool":
+        is_parts = isinstance(content, list) and part_types == {"text"}
+    else:
+        is_parts = any(part_types)
+    return "".join(map(_part_text, parts)) if is_parts else to_text(content)
 
 
-def _is_text_part(part: Any) -> bool:
-    return isinstance(part, dict) and "text" in part and part.get("type", "text") == "text"
+def _part_type(part: Any) -> str | None:
+    """Returns None for data, such as an entity with the keys `text` and `label`."""
+    if not isinstance(part, dict):
+        return None
+    keys = [key for key in part if part[key] is not None and key != "thoughtSignature"]
+    kind = str(keys[0] if len(keys) == 1 and "type" not in keys else part.get("type"))
+    if kind in _TEXT_PARTS:
+        return "text"
+    return kind if _MEDIA_PART.fullmatch(kind) or _OTHER_PART.fullmatch(kind) else None
 
 
-def _join_text_parts(content: list[Any]) -> str:
-    parts = [{"text": part} if isinstance(part, str) else part for part in content]
-    for part in parts:
-        kind = part.get("type") or ("text" if "text" in part else next(iter(part), "text"))
-        if kind.startswith(("image", "video", "audio", "input_audio", "inline", "file")):
-            raise UnusableRow("pictures or sound")
-        if kind not in ("text", "input_text", "output_text"):
-            raise UnusableRow(f"content of the type '{kind:.40}'; expected text")
-    return "".join(part["text"] for part in parts)
+def _part_text(part: Any) -> str:
+    if isinstance(part, str):
+        return part
+    kind = _part_type(part) or "unknown"
+    if _MEDIA_PART.fullmatch(kind):
+        raise UnusableRow(MEDIA_REASON)
+    if kind != "text":
+        raise UnusableRow(f"content of the type '{kind}'; expected text")
+    for key in ("text", "value", "content"):
+        if isinstance(part.get(key), str):
+            return str(part[key])
+    raise UnusableRow("a part of a message without text; expected a string under 'text'")
 
 
 def _normalize_calls(calls: Any) -> list[dict[str, Any]] | None:
     """Returns tool calls in the form of transformers, whose arguments are an object."""
     try:
-        calls = parse_json(calls) or []
+        calls = (json.loads(calls) if isinstance(calls, str) else calls) or []
         normalized = []
         for call in [calls] if isinstance(calls, dict) else calls:
             function = call.get("function") or call
             arguments = _first_value(function, ("arguments", "parameters", "args"))
             function = {
                 "name": function["name"].strip(),
-                "arguments": dict(parse_json(arguments or {})),
+                "arguments": parse_json(arguments or {}, "arguments", dict),
             }
             call_id = {"id": call["id"]} if call.get("id") else {}
             normalized.append(call_id | {"type": "function", "function": function})
-    except (TypeError, ValueError, LookupError, AttributeError):
+    except (UnusableRow, TypeError, ValueError, LookupError, AttributeError):
         raise UnusableRow("a tool call without a name and a JSON object of arguments") from None
     return normalized or None
 
@@ -159,14 +212,25 @@ def _normalize_calls(calls: Any) -> list[dict[str, Any]] | None:
 def normalize_tools(tools: Any) -> list[dict[str, Any]] | None:
     """Returns tools as templates expect them. ShareGPT lists bare functions instead."""
     normalized = []
-    for tool in map(parse_json, parse_json(tools or []) or []):
+    for listed in parse_json(tools, "'tools'", list):
+        tool = parse_json(listed, "a tool", dict)
         is_bare = "name" in tool and "function" not in tool
         normalized.append({"type": "function", "function": tool} if is_bare else tool)
     return normalized or None
 
 
 def to_text(value: Any) -> str:
-    """Returns a string or a number as text. Raises UnusableRow for other values."""
-    if not isinstance(value, str | int | float):
-        raise UnusableRow(f"a value of the type {type(value).__name__}; expected text")
-    return value if isinstance(value, str) else json.dumps(value)
+    """Returns a number, an object or a list as JSON, and any other value as its text.
+
+    Raises:
+        UnusableRow: It holds binary data.
+    """
+    # The datasets library stores a picture or a sound as such an object.
+    is_media = isinstance(value, dict) and value.keys() == {"bytes", "path"}
+    if is_media or isinstance(value, bytes):
+        raise UnusableRow(MEDIA_REASON)
+    if isinstance(value, int | float | dict | list):
+        return json.dumps(value, ensure_ascii=False, default=to_text)
+    if value is None:
+        raise UnusableRow("a null in a list; expected text")
+    return str(value)

@@ -13,6 +13,7 @@ from decentra.config import ColumnMap
 from decentra.data import preferences
 from decentra.data.chats import (
     KNOWN_KEYS,
+    MEDIA_REASON,
     ChatMessage,
     UnusableRow,
     is_chat,
@@ -28,7 +29,7 @@ from decentra.data.chats import (
 
 EXPECTED_COLUMNS = "messages, conversations, prompt and completion, instruction and output, or text"
 
-_MEDIA_COLUMNS = ("images", "image", "videos", "video", "audio")
+_MEDIA_COLUMN = re.compile(r"(image|img|video|audio)(_?(path|file))?s?", re.IGNORECASE)
 _CHAT_COLUMNS = ("messages", "conversations", "contents")  # OpenAI's, ShareGPT's and Gemini's
 _SYSTEM_COLUMNS = ("system", "system_prompt", "systemInstruction", "system_instruction")
 _QUESTION_COLUMNS = ("prompt", "instruction", "question", "query")
@@ -139,7 +140,7 @@ def normalize_row(
         non_votes: From `find_non_votes`.
     """
     try:
-        unused = {column: value for column, value in raw.items() if not is_empty(value)}
+        unused = _filled_cells(raw, columns)
         if columns is None:
             values, notes = _take_known(unused, list(raw))
         else:
@@ -151,8 +152,8 @@ def normalize_row(
         as_json = json.dumps(values, ensure_ascii=False, default=str)
     except UnusableRow as error:
         return DataRow(origin, skip_reason=str(error))
-    except (TypeError, ValueError, LookupError, AttributeError, RecursionError):
-        return DataRow(origin, skip_reason="damaged")
+    except RecursionError:
+        return DataRow(origin, skip_reason="its lists or objects are nested too deeply")
 
     if unused:
         notes.append(f"unused columns: {', '.join(sorted(unused)):.500}")
@@ -163,6 +164,24 @@ def normalize_row(
     if encodable != as_json:
         notes.append("half of a surrogate pair is replaced by '?'")
     return DataRow(origin, json.loads(encodable), notes=notes)
+
+
+def _filled_cells(raw: Any, columns: ColumnMap | None) -> dict[str, Any]:
+    """As an answer, an empty list or object is a value: it says that nothing was found."""
+    if raw is None:
+        raise UnusableRow("the line is not valid JSON, or in CSV has too few or too many cells")
+    if not isinstance(raw, dict):
+        raise UnusableRow('the row is not an object, such as {"messages": [...]}')
+    answers: list[str | None] = ["output", "response"]
+    if columns is not None:
+        answers = [columns.answer and find_column(raw, columns.answer)]
+    elif isinstance(raw.get("prompt"), str):
+        answers.append("completion")
+    return {
+        name: value
+        for name, value in raw.items()
+        if not is_empty(value) or (name in answers and value in ([], {}))
+    }
 
 
 def _check_feedback(
@@ -203,8 +222,8 @@ def _take_known(raw: dict[str, Any], names: list[str]) -> tuple[dict[str, Any], 
 
     Like all functions named `_take`, it removes from `raw` the columns that it uses.
     """
-    if any(column in raw for column in _MEDIA_COLUMNS):
-        raise UnusableRow("pictures or sound")
+    if any(map(_MEDIA_COLUMN.fullmatch, raw)):
+        raise UnusableRow(MEDIA_REASON)
     pair = preferences.find_pair(names)
     other_format = find_format([name for name in names if name not in (pair or ())])
     if pair is not None:
@@ -212,14 +231,21 @@ def _take_known(raw: dict[str, Any], names: list[str]) -> tuple[dict[str, Any], 
         are_flags = all(str(raw.get(name, "")).lower() in _FLAG_VALUES for name in pair)
         if other_format is None or not are_flags:
             return _take_pair(raw, pair), [_describe_pair(pair.chosen)]
-    return _take_values(raw, other_format), []
+    notes = []
+    match raw.get("output"):
+        case [str(), str()]:  # LLaMA-Factory once stored pairs in this way
+            notes.append(
+                "the two texts in 'output' become one JSON list; if one is a worse answer, "
+                "save them as chosen and rejected"
+            )
+    return _take_values(raw, other_format), notes
 
 
 def _take_values(raw: dict[str, Any], row_format: RowFormat | None) -> dict[str, Any]:
     if row_format is None:
-        raise UnusableRow("no known columns")
+        raise UnusableRow(f"no known columns; expected {EXPECTED_COLUMNS}")
     if row_format == "chat":
-        messages = parse_json(_take_required(raw, *_CHAT_COLUMNS))
+        messages = _take_required(raw, *_CHAT_COLUMNS)
         return _take_chat(raw, messages=normalize_chat(messages))
     if row_format == "alpaca":
         return _take_chat(raw, messages=_take_alpaca(raw))
@@ -233,7 +259,13 @@ def _take_values(raw: dict[str, Any], row_format: RowFormat | None) -> dict[str,
     text = _take_required(raw, "text")
     if is_chat(text):
         return _take_chat(raw, messages=to_messages(text, "user"))
-    return {"text": to_text(text)}
+    return _to_document(text)
+
+
+def _to_document(value: Any) -> dict[str, Any]:
+    if isinstance(value, dict | list):
+        raise UnusableRow("the text is a list or an object; expected a string")
+    return {"text": to_text(value)}
 
 
 def _take_pair(raw: dict[str, Any], pair: preferences.AnswerPair) -> dict[str, Any]:
@@ -264,13 +296,13 @@ def _split_implicit_prompt(chosen: str, rejected: str) -> dict[str, Any]:
 def _take_pair_prompt(raw: dict[str, Any]) -> list[ChatMessage]:
     """Returns the turns before a pair of answers; none if the prompt is implicit."""
     if isinstance(raw.get("input"), dict) and "messages" in raw["input"]:  # OpenAI's form
-        raw |= raw.pop("input")
+        raw |= _filled_cells(raw.pop("input"), None)
     parts = [_take(raw, *_QUESTION_COLUMNS), _take(raw, *_CONTEXT_COLUMNS)]
     parts = [part for part in parts if part is not None]
     if parts:
         return _take_history(raw) + _join_prompt(parts)
     chat = _take(raw, *_CHAT_COLUMNS)
-    return [] if chat is None else _until_last_question(normalize_chat(parse_json(chat)))
+    return [] if chat is None else _until_last_question(normalize_chat(chat))
 
 
 def _join_prompt(cells: list[Any]) -> list[ChatMessage]:
@@ -311,10 +343,10 @@ def _take_mapped(raw: dict[str, Any], columns: ColumnMap) -> dict[str, Any]:
     """A prompt and its answer become a chat."""
     cells = {name: raw.pop(found) for name in columns.names if (found := find_column(raw, name))}
     if columns.text is not None:
-        return {"text": to_text(_take_required(cells, columns.text))}
+        return _to_document(_take_required(cells, columns.text))
     system = {"system": cells.get(columns.system or "")}
     if columns.messages is not None:
-        messages = parse_json(_take_required(cells, columns.messages))
+        messages = _take_required(cells, columns.messages)
         chat = _take_chat(raw, messages=normalize_chat(messages))
         return chat | _take_chat(system, messages=chat["messages"])
 
@@ -331,7 +363,8 @@ def _take_mapped(raw: dict[str, Any], columns: ColumnMap) -> dict[str, Any]:
 
 def _cell_text(value: Any) -> str:
     """A cell may hold several labels."""
-    return ", ".join(map(to_text, value)) if isinstance(value, list) else to_text(value)
+    is_labels = isinstance(value, list) and all(isinstance(item, str | int) for item in value)
+    return ", ".join(map(to_text, value)) if is_labels and value else to_text(value)
 
 
 def _take(raw: dict[str, Any], *columns: str) -> Any:
@@ -357,7 +390,7 @@ def _take_alpaca(raw: dict[str, Any]) -> list[ChatMessage]:
 
 def _take_history(raw: dict[str, Any]) -> list[ChatMessage]:
     messages = []
-    for pair in parse_json(raw.pop("history", [])):
+    for pair in parse_json(raw.pop("history", []), "'history'", list):
         if not isinstance(pair, list) or len(pair) != 2:
             raise UnusableRow("a history that is not pairs of a question and an answer")
         messages.append({"role": "user", "content": to_text(pair[0])})
@@ -370,10 +403,11 @@ def _take_chat(raw: dict[str, Any], **turns: list[ChatMessage]) -> dict[str, Any
     row: dict[str, Any] = dict(turns)
     first_turns = row.get("prompt") or row["messages"]
     if first_turns[0]["role"] != "system" and (system := _take(raw, *_SYSTEM_COLUMNS)):
-        content = system["parts"] if isinstance(system, dict) else system
-        first_turns.insert(0, normalize_message({"role": "system", "content": content}))
+        is_message = isinstance(system, dict) and system.keys() & {"parts", "content"}
+        message = system if is_message else {"content": system}
+        first_turns.insert(0, normalize_message(message | {"role": "system"}))
     if tools := normalize_tools(_take(raw, "tools", "functions")):
         row["tools"] = tools
     if variables := _take(raw, "chat_template_kwargs"):
-        row["chat_template_kwargs"] = dict(parse_json(variables))
+        row["chat_template_kwargs"] = parse_json(variables, "'chat_template_kwargs'", dict)
     return row

@@ -1,4 +1,4 @@
-"""Streams the raw rows of a file or dataset. It caches nothing, and does not look into the rows.
+"""Streams the raw rows of a file or dataset. It caches nothing, and does not convert the rows.
 
 The datasets library reads what it has written, and the Hub. JSON and CSV go through Python's own
 parsers, because the library infers types: "007" becomes 7, "NA" nothing, and a date a timestamp.
@@ -20,6 +20,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from decentra.data.chats import is_chat
+from decentra.data.normalize import find_format
 from decentra.data.report import RowReport, add_to_tally
 from decentra.data.splits import choose_split
 from decentra.errors import DataError
@@ -31,6 +33,7 @@ BATCH_ROWS = 100
 _COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
 _NOT_TEXT = re.compile("[\0\udc80-\udcff]")  # "surrogateescape" maps undecodable bytes to these
 _JSON_SEPARATORS = " \t\n,[]"  # between the values of an array, or between lines
+_ROW_LIST_KEYS = ("data", "rows", "records", "items", "examples", "instances", "samples", "train")
 _CARD_WITH_CONFIGS = re.compile(rb"---\s.*^configs:", re.DOTALL | re.MULTILINE)
 
 # The place of each row, such as "line 7", and the row. A damaged one is None.
@@ -61,7 +64,7 @@ def read_raw_rows(path: Path, split: str | None, report: RowReport) -> RawRows:
         if path.is_dir():
             yield from _read_dataset(path, split, report)
         elif path.is_file():
-            yield from _READERS[_suffix(path)](path)
+            yield from _unwrap_rows(_READERS[_suffix(path)](path), path, report)
         else:  # reading a pipe would block
             raise DataError(f"{path}: not a regular file; save its contents to one first")
 
@@ -189,7 +192,44 @@ def _read_lines(path: Path, max_characters: int = -1) -> Iterator[str]:
             line_number += line.count("\n")
 
 
+def _unwrap_rows(rows: RawRows, path: Path, report: RowReport) -> RawRows:
+    """Returns the inner rows of a file that is one object, such as `{"data": [...]}`."""
+    first_rows = list(islice(rows, 2))
+    wrapper = first_rows[0][1] if len(first_rows) == 1 else None
+    key = _find_row_list(wrapper)
+    if wrapper is None or key is None:
+        return chain(first_rows, rows)
+    if unused_keys := sorted(wrapper.keys() - {key}):
+        note = f"unused keys beside '{key}': {', '.join(unused_keys):.500}"
+        add_to_tally(report.notes, note, str(path))
+    return (_json_row(number, value) for number, value in enumerate(wrapper[key], start=1))
+
+
+def _find_row_list(value: Any) -> str | None:
+    if not isinstance(value, dict) or find_format(value):
+        return None
+    lists = [key for key in _ROW_LIST_KEYS if isinstance(value.get(key), list)]
+    return lists[0] if len(lists) == 1 and not is_chat(value[lists[0]]) else None
+
+
+def _json_row(number: int, value: Any) -> tuple[str, Any]:
+    return f"row {number}", {"text": value} if isinstance(value, str) else value
+
+
+def _has_json_lines(path: Path) -> bool:
+    """Returns False for one array or for indented objects, which people also name .jsonl."""
+    pieces = filter(str.strip, _read_lines(path, PASSAGE_CHARACTERS))
+    start = next(pieces, "")
+    if not start.lstrip().startswith("["):
+        return start.strip() != "{"
+    line_end = next((piece for piece in chain([start], pieces) if piece.endswith("\n")), "")
+    return line_end.rstrip().endswith("]") and any(pieces)
+
+
 def _read_jsonl(path: Path) -> RawRows:
+    if not _has_json_lines(path):
+        yield from _read_json(path)
+        return
     for number, line in enumerate(_read_lines(path), start=1):
         if not line.strip():
             continue
@@ -214,7 +254,7 @@ def _read_json(path: Path) -> RawRows:
             except ValueError:
                 break
             num_rows += 1
-            yield f"row {num_rows}", {"text": value} if isinstance(value, str) else value
+            yield _json_row(num_rows, value)
             unparsed = unparsed[end:]
     if unparsed:
         raise ValueError(f"damaged after {num_rows} rows, at {unparsed[:40]!r}")

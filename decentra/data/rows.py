@@ -14,7 +14,6 @@ from decentra.config import ColumnMap
 from decentra.data.columns import check_columns, is_self_explanatory
 from decentra.data.files import check_locations, is_saved_dataset, split_location, walk
 from decentra.data.normalize import (
-    EXPECTED_COLUMNS,
     DataRow,
     find_column,
     find_non_votes,
@@ -134,7 +133,8 @@ def _read_source(
     for raw in objects:
         cells |= {name: value for name, value in raw.items() if not cells.get(name)}
     if not cells:
-        raise DataError(f"{path}: no rows can be read; expected {EXPECTED_COLUMNS}")
+        reasons = (f"{place}: {normalize_row(raw, place).skip_reason}" for place, raw in sample)
+        raise DataError(f"{path}: no rows can be read; {next(reasons, 'it has none')}")
     is_unrelated = columns and not any(find_column(cells, name) for name in columns.names)
     if is_unrelated and is_self_explanatory(cells):
         add_to_tally(report.notes, "a file has none of --columns, and is read as usual", str(path))

@@ -12,8 +12,12 @@ from typing import Any
 import datasets
 import pytest
 from datasets import Dataset, DatasetDict
+from hypothesis import given
+from hypothesis import strategies as st
 
-from decentra.data.normalize import normalize_row
+from decentra.config import ColumnMap
+from decentra.data.chats import KNOWN_KEYS, MEDIA_REASON
+from decentra.data.normalize import KNOWN_COLUMNS, normalize_row
 from decentra.data.readers import PASSAGE_CHARACTERS
 from decentra.data.report import RowReport
 from decentra.data.rows import read_rows, read_text
@@ -401,8 +405,8 @@ def test_late_rows_may_have_other_fields_than_the_first(
 
     report = report_of(tmp_path)
     assert "rows: 1012 read, 6 left out" in report
-    assert f"2 left out: pictures or sound ({path}, line 1004; {path}, line 1005)" in report
-    assert f"1 left out: damaged ({path}, line 1009)" in report
+    assert f"2 left out: {MEDIA_REASON} ({path}, line 1004; {path}, line 1005)" in report
+    assert f"too many cells ({path}, line 1009)" in report
     assert len(rows) == 1003 + 3
     assert rows[1001]["messages"] == [QUESTION, tool_call]
     assert rows[1001]["tools"] == [{"type": "function", "function": {"name": "add"}}]
@@ -430,6 +434,81 @@ def test_a_malformed_row_does_not_affect_the_others(
     path = write_jsonl(tmp_path / "a.jsonl", {"about": "the first line"}, good, malformed, good)
     assert len(read_dicts(path, tmp_path)) == 2, "a file that is given twice is read once"
     assert "4 read, 2 left out" in report_of(tmp_path)
+
+
+@pytest.mark.parametrize(
+    "answer", [{"who": WORD, "hives": None}, [{"text": "Marta", "label": "person"}], {}], ids=ascii
+)
+def test_an_answer_that_is_an_object_becomes_json(answer: Any) -> None:
+    rows = [
+        normalize_row({"instruction": "Who?", "output": answer}, ""),
+        normalize_row({"prompt": "Who?", "completion": answer}, ""),
+        normalize_row({"messages": [QUESTION, ANSWER | {"content": answer}]}, ""),
+        normalize_row({"q": "Who?", "a": answer}, "", ColumnMap(prompt=("q",), answer="a")),
+    ]
+    assert {row.answer for row in rows} == {json.dumps(answer, ensure_ascii=False)}
+
+
+@pytest.mark.parametrize("key", ["text", "value", "content"])
+def test_a_part_may_have_its_text_under_other_keys(key: str) -> None:
+    answer = {"role": "assistant", "content": [{"type": "text", key: "2"}]}
+    assert normalize_row({"messages": [QUESTION, answer]}, "").values == {"messages": CHAT}
+
+
+@pytest.mark.parametrize(
+    ("raw", "reason"),
+    [
+        (CHAT, "not an object"),
+        ({"messages": "Hello"}, "the chat is not a JSON list"),
+        ({"messages": repr(CHAT)}, "Python's notation"),
+        ({"messages": [{"speaker": "user", "text": "Hi"}]}, "with role and content"),
+        ({"messages": [{"role": "user", "text": "Hi"}]}, "under 'content'"),
+        ({"messages": [{"role": "user", "content": [{"type": "text"}]}]}, "under 'text'"),
+        ({"messages": CHAT, "tools": "add"}, "'tools' is not a JSON list"),
+        ({"messages": CHAT, "audios": ["a.wav"]}, MEDIA_REASON),
+        ({"instruction": "Draw.", "output": {"bytes": b"PNG"}}, MEDIA_REASON),
+    ],
+)
+def test_a_reason_says_what_was_expected(raw: Any, reason: str) -> None:
+    assert reason in str(normalize_row(raw, "").skip_reason)
+
+
+WORDS = st.sampled_from(["", "[]", "role", "user", "content", "parts", "type", "text", "messages"])
+JSON_VALUES = st.recursive(
+    st.none() | st.integers() | WORDS | st.sampled_from([QUESTION, ANSWER]),
+    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(WORDS, inner, max_size=3),
+    max_leaves=4,
+)
+
+
+@given(JSON_VALUES)
+def test_any_value_in_any_place_is_read_or_gets_a_reason(value: Any) -> None:
+    sound_rows: list[dict[str, Any]] = [
+        {"messages": CHAT},
+        {"prompt": "a", "completion": "b"},
+        {"instruction": "a", "output": "b"},
+        {"chosen": "a b", "rejected": "a c"},
+    ]
+    names = (*KNOWN_COLUMNS, "chosen", "rejected", "label")
+    raws = [sound | {name: value} for sound in sound_rows for name in names]
+    raws += [{"messages": [QUESTION, ANSWER | {key: value}]} for key in KNOWN_KEYS]
+    for raw in raws:
+        for columns in (None, ColumnMap(prompt=("prompt",), answer="completion")):
+            row = normalize_row(raw, "", columns)
+            assert bool(row.values) != bool(row.skip_reason)
+            assert isinstance(row.answer, str)
+
+
+@pytest.mark.parametrize("name", ["a.json", "a.jsonl"])
+@pytest.mark.parametrize("indent", [None, 2])
+def test_rows_may_be_one_array_or_inside_one_object(
+    name: str, indent: int | None, tmp_path: Path
+) -> None:
+    rows = [{"messages": CHAT}] * 3
+    for contents in (rows, {"version": 1, "data": rows}):
+        (tmp_path / name).write_text(json.dumps(contents, indent=indent) + "\n")
+        assert read_dicts(tmp_path) == rows
+    assert "unused keys beside 'data': version" in report_of(tmp_path)
 
 
 def test_each_row_has_its_own_format(tmp_path: Path) -> None:

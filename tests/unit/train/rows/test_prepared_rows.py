@@ -190,7 +190,7 @@ def test_rows_that_are_left_out_or_cut_are_named_by_line(run: Run, tmp_path: Pat
     assert "drops a tool call (a.jsonl, line 3)" in report
     assert "longer than 64 tokens, which --sft max_length=N changes (a.jsonl, line 5)" in report
     assert "no answer within 64 tokens" in report
-    assert "damaged (a.jsonl, line 9)" in report
+    assert 'not an object, such as {"messages": [...]} (a.jsonl, line 9)' in report
     assert len(prepared.train) == 2
     assert len(prepared.train[1]["input_ids"]) == 64
 
