@@ -99,6 +99,20 @@ class RunDir:
         data = Folder(self.initial_checkpoint).read(manifest.layout_digest) or b""
         return unpack_layout(data, manifest)
 
+    def read_initial_blob(self, digest: Digest) -> bytes:
+        """Returns a file that `decentra init` wrote.
+
+        Raises:
+            IntegrityError: It is missing or damaged.
+        """
+        blob = Folder(self.initial_checkpoint).read(digest)
+        if blob is None or digest_of(blob) != digest:
+            raise IntegrityError(
+                f"{self.initial_checkpoint / digest} is missing or damaged; "
+                "restore it from a copy, or create the run again"
+            )
+        return blob
+
     def addresses(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Returns the bootstrap and the service addresses of the host's last start.
 

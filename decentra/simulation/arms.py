@@ -17,13 +17,13 @@ from tqdm import tqdm
 
 from decentra.config import Manifest
 from decentra.deltas.outer.optimizers import OuterOptimizer
-from decentra.errors import ConfigError, IntegrityError
-from decentra.ids import Digest, digest_of, experts_of, peer_seed
+from decentra.errors import ConfigError
+from decentra.ids import digest_of, experts_of, peer_seed
 from decentra.runs.run_dir import RunDir
 from decentra.runtime import activity
 from decentra.simulation.report import ARMS, ArmResult, Metrics, SimulationReport
 from decentra.simulation.swarm import CommonModel, Costs, Learner, SimulatedSwarm, Weights
-from decentra.storage.files import BlobStore, Folder
+from decentra.storage.files import Folder
 from decentra.storage.fragment_store import decode_weights
 
 PROGRESS_INTERVAL_S = 2.0
@@ -198,16 +198,6 @@ def read_initial_weights(run: RunDir, manifest: Manifest) -> Weights:
     """Returns the weights that a run begins with. Raises IntegrityError for a damaged folder."""
     weights = {}
     for fragment in run.layout(manifest).fragments:
-        blob = read_initial_blob(run, manifest.initial_checkpoint[fragment.id])
+        blob = run.read_initial_blob(manifest.initial_checkpoint[fragment.id])
         weights[fragment.id] = decode_weights(fragment, blob)
     return weights
-
-
-def read_initial_blob(run: RunDir, digest: Digest) -> bytes:
-    """Returns a file that `decentra init` wrote. Raises IntegrityError for a damaged folder."""
-    blob = BlobStore(run.initial_checkpoint).read(digest)
-    if blob is None:
-        raise IntegrityError(
-            f"{run.initial_checkpoint / digest} is missing or damaged; create the run again"
-        )
-    return blob

@@ -9,7 +9,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import datasets
@@ -22,20 +21,18 @@ from trl import SFTConfig
 from decentra import __version__
 from decentra.config import ColumnMap, RunKind
 from decentra.errors import ConfigError, DataError
-from decentra.hub.auxiliary_files import files_to_fetch
 from decentra.models.hf.types import Model
 from decentra.runs.cache import run_state_dir
 from decentra.runs.loading import mapping_out_of_memory
 from decentra.runs.run_dir import RunDir
 from decentra.runtime import activity
-from decentra.runtime.system import create_private_dir
 from decentra.simulation import arms
 from decentra.simulation.report import EVERYBODY, Metrics, SimulationReport
 from decentra.simulation.swarm import CommonModel, Learner
 from decentra.tools.evaluation.rows import EvalRows, open_eval_rows, store_eval_rows
 from decentra.tools.evaluation.scores import Scores
 from decentra.tools.evaluation.scoring import score_rows
-from decentra.train.run import Run
+from decentra.train.run import Run, open_local_run
 from decentra.train.schedule import DEFAULT_SCHEDULER, Schedule
 from decentra.train.trainer import PretrainingTrainer, SwarmTrainer, shuffled_rows
 
@@ -113,16 +110,8 @@ def open_run(run_dir: Path) -> Iterator[Run]:
             "call decentra.simulate from Python"
         )
     arms.check_budget(manifest)
-    state_dir = run_state_dir(manifest.run_id())
-    create_private_dir(state_dir)
-    with TemporaryDirectory(dir=state_dir) as scratch:
-        folder = Path(scratch) / "model"
-        for name in files_to_fetch(manifest):
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            with (folder / name).open("wb") as file:
-                for digest in manifest.files[name]:
-                    file.write(arms.read_initial_blob(source, digest))
-        yield Run(folder, manifest, trust_tokenizer=True)  # nothing leaves this machine
+    with open_local_run(source, with_weights=True) as run:
+        yield run
 
 
 @contextmanager

@@ -7,10 +7,12 @@ import os
 import subprocess
 import sys
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from decentra.config import ColumnMap, Manifest, RunKind
@@ -18,6 +20,7 @@ from decentra.config.sft import SFT_BATCH_SIZE, SFT_MAX_LENGTH
 from decentra.devices.plan import DevicePlan, PlanRequest, Precision, Strategy, precision_of
 from decentra.devices.survey import read_machine
 from decentra.errors import ConfigError
+from decentra.hub.auxiliary_files import files_to_fetch, small_files_to_fetch
 from decentra.hub.download import download_weights, resolve_model
 from decentra.models.hf.architecture import limit_length
 from decentra.models.hf.pretrained import build_meta_model, load_model_config
@@ -27,7 +30,7 @@ from decentra.models.hf.tokenizer import (
     load_tokenizer,
 )
 from decentra.protocol.auth.invite import is_invite
-from decentra.runs.cache import cached_manifest, missing_files, model_folder
+from decentra.runs.cache import cached_manifest, missing_files, model_folder, run_state_dir
 from decentra.runs.loading import (
     add_run_adapter,
     has_own_precision,
@@ -37,11 +40,12 @@ from decentra.runs.loading import (
     plan_process,
     print_plan,
 )
-from decentra.runs.run_dir import read_invite
+from decentra.runs.run_dir import RunDir, read_invite
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runs.size_check import check_size, max_weights_bytes
 from decentra.runtime import activity, libraries
 from decentra.runtime.ranks import Ranks
+from decentra.runtime.system import create_private_dir
 from decentra.train.rows.encoding import RowEncoder, make_encoder
 from decentra.train.rows.inspection import count_max_tokens, is_prepared
 from decentra.train.rows.preparation import PreparedRows, prepare_rows
@@ -361,17 +365,48 @@ def fetch_run(invite: str | Path, *, trust_tokenizer: bool = False) -> Run:
         fetch_in_subprocess(invite)
         manifest = cached_manifest(run_id)
     assert manifest is not None
-    if manifest.kind is RunKind.CUSTOM:
-        raise ConfigError(
-            f"run '{manifest.name}' trains a model that its peers bring: "
-            "put decentra.Swarm(INVITE, model, optimizer) around your own loop"
-        )
+    _check_is_recipe(manifest)
     differences = libraries.describe_differences(manifest.libraries)
     if differences:
         warnings.warn(
             f"{differences}. Peers with other versions may train differently", stacklevel=1
         )
     return Run(model_folder(run_id), manifest, invite, trust_tokenizer)
+
+
+@contextmanager
+def open_local_run(source: RunDir, *, with_weights: bool) -> Iterator[Run]:
+    """Yields the run in an organiser's folder as a peer would fetch it. It needs no host.
+
+    Args:
+        source: The run's folder, which stays as it is.
+        with_weights: Also copy the frozen weights, which only `Run.model` needs.
+
+    Raises:
+        ConfigError: The folder holds no run, or one whose peers bring their own model.
+        IntegrityError: One of its files is missing or damaged.
+    """
+    manifest = source.manifest()
+    _check_is_recipe(manifest)
+    names = files_to_fetch(manifest) if with_weights else small_files_to_fetch(manifest)
+    state_dir = run_state_dir(manifest.run_id())
+    create_private_dir(state_dir)
+    with TemporaryDirectory(dir=state_dir) as scratch:
+        folder = Path(scratch) / "model"
+        for name in names:
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            with (folder / name).open("wb") as file:
+                for digest in manifest.files[name]:
+                    file.write(source.read_initial_blob(digest))
+        yield Run(folder, manifest, trust_tokenizer=True)  # nothing leaves this machine
+
+
+def _check_is_recipe(manifest: Manifest) -> None:
+    if manifest.kind is RunKind.CUSTOM:
+        raise ConfigError(
+            f"run '{manifest.name}' trains a model that its peers bring: "
+            "put decentra.Swarm(INVITE, model, optimizer) around your own loop"
+        )
 
 
 def fetch_in_subprocess(invite: str, *options: str) -> None:

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from decentra.cli.app import organiser_folder
 from decentra.cli.output import print_json
 from decentra.errors import without_escapes
 
 if TYPE_CHECKING:
     from decentra.config import ColumnMap
+    from decentra.train.rows.encoding import TokenSequence
+    from decentra.train.run import Run
 
 MAX_SHOWN_TOKENS = 2048
 
@@ -24,24 +29,23 @@ def show_rows(
     trust_tokenizer: bool,
     as_json: bool,
 ) -> None:
-    """Prints the first usable row with its trained parts, and the counts of all rows.
+    """Prints the first usable row with its trained parts, and then counts all rows.
 
     Args:
-        invite: The invite, or a file with it.
+        invite: The invite, a file with it, or the organiser's folder, which needs no host.
         data: As for `decentra join`.
         columns: What its columns mean.
         sft: The peer's own arguments of `SFTConfig`.
         trust_tokenizer: Use the run's tokenizer and chat template even if the Hub's differ.
         as_json: Print one JSON object.
     """
-    from decentra.train import fetch_run
     from decentra.train.rows.inspection import decode_parts
+    from decentra.train.rows.preparation import prepare_rows
 
-    run = fetch_run(invite, trust_tokenizer=trust_tokenizer)
-    prepared = run.prepare_rows(data, sft, columns)
-    row = prepared.example
-    num_tokens = len(row["input_ids"])
-    parts = decode_parts(run.tokenizer(), row, MAX_SHOWN_TOKENS)
+    with _open_run(invite, trust_tokenizer=trust_tokenizer) as run:
+        encoder = run.row_encoder(sft)
+        on_example = None if as_json else partial(_print_row, run)
+        prepared = prepare_rows(data, encoder, run.folder, columns, on_example)
     report = prepared.report
     num_held_out = len(prepared.held_out or ())
     if as_json:
@@ -51,13 +55,33 @@ def show_rows(
             "num_train": len(prepared.train),
             "num_held_out": num_held_out,
         }
+        num_tokens = len(prepared.example["input_ids"])
+        parts = decode_parts(encoder.tokenizer, prepared.example, MAX_SHOWN_TOKENS)
         shown = {"num_tokens": num_tokens, "parts": [asdict(part) for part in parts]}
         print_json({"ok": True, "row": shown} | asdict(report) | counts)
         return
 
+    print(report)
+    print(f"sequences: {len(prepared.train)} to train on, {num_held_out} held out")
+
+
+def _open_run(source: str, *, trust_tokenizer: bool) -> AbstractContextManager[Run]:
+    from decentra.runs.run_dir import RunDir
+    from decentra.train.run import fetch_run, open_local_run
+
+    root = organiser_folder(source)
+    if root is not None and RunDir(root).initial_checkpoint.is_dir():
+        return open_local_run(RunDir(root), with_weights=False)
+    return nullcontext(fetch_run(source, trust_tokenizer=trust_tokenizer))
+
+
+def _print_row(run: Run, row: TokenSequence) -> None:
+    from decentra.train.rows.inspection import decode_parts
+
+    num_tokens = len(row["input_ids"])
+    parts = decode_parts(run.tokenizer(), row, MAX_SHOWN_TOKENS)
     text = "".join(f"[[{part.text}]]" if part.is_trained else part.text for part in parts)
     if num_tokens > MAX_SHOWN_TOKENS:
         text += " ..."
     print(f"The first usable row has {num_tokens} tokens. The model learns what is in [[ ]]:\n")
-    print(f"{without_escapes(text)}\n\n{report}")
-    print(f"sequences: {len(prepared.train)} to train on, {num_held_out} held out")
+    print(f"{without_escapes(text)}\n", flush=True)

@@ -11,7 +11,7 @@ import json
 import mmap
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
@@ -67,7 +67,11 @@ class PreparedRows:
 
 
 def prepare_rows(
-    data: Sequence[str | Path], encoder: RowEncoder, folder: Path, columns: ColumnMap | None = None
+    data: Sequence[str | Path],
+    encoder: RowEncoder,
+    folder: Path,
+    columns: ColumnMap | None = None,
+    on_example: Callable[[TokenSequence], None] | None = None,
 ) -> PreparedRows:
     """Prepares a peer's data, and shows the progress on stderr.
 
@@ -76,6 +80,7 @@ def prepare_rows(
         encoder: Has the run's tokenizer and settings.
         folder: Any folder on the disk that is to hold the tokens.
         columns: As for `read_rows`.
+        on_example: Is called with the first usable row, before the rest of the data is read.
 
     Raises:
         DataError: The data cannot be read, or no row is usable.
@@ -90,6 +95,8 @@ def prepare_rows(
     if first is None:
         raise DataError(f"no row can be trained on; {report}")
     example = next(pack([first], encoder))
+    if on_example is not None:
+        on_example(example)
     sequences = store_sequences(pack(chain([first], usable), encoder), folder)
 
     min_training_rows = MIN_TRAINING_ROWS
