@@ -11,7 +11,14 @@ import shlex
 import sys
 
 from decentra.cli import environment
-from decentra.errors import ConfigError, DataError, DecentraError, UnclearColumns, is_disk_full
+from decentra.errors import (
+    ConfigError,
+    DataError,
+    DecentraError,
+    UnclearColumns,
+    is_disk_full,
+    without_invites,
+)
 from decentra.runtime import interrupts
 from decentra.runtime.triton import hide_unusable_triton
 
@@ -71,8 +78,7 @@ def run() -> int:
 def _as_expected_error(error: Exception) -> DecentraError | OSError | None:
     """Returns the error to show to the user, or None for a bug, which deserves a traceback."""
     if isinstance(error, UnclearColumns):
-        command = shlex.join(["decentra", *sys.argv[1:], "--columns", error.suggestion])
-        return DataError(f"{error}:\n{command}")
+        return DataError(_with_corrected_command(error))
     if isinstance(error, DecentraError):
         return error
     if is_disk_full(error):
@@ -90,6 +96,18 @@ def _as_expected_error(error: Exception) -> DecentraError | OSError | None:
     if hasattr(error, "format_message"):
         return ConfigError(f"{error.format_message().rstrip('.')}; see 'decentra --help'")
     return None
+
+
+def _with_corrected_command(error: UnclearColumns) -> str:
+    """Returns the message, and the user's command with the suggested `--columns`."""
+    words = ["decentra", *sys.argv[1:]]
+    end_of_options = words.index("--") if "--" in words else len(words)
+    words[end_of_options:end_of_options] = ["--columns", error.suggestion]
+    command = shlex.join(words)
+    # An error shows neither invites nor unprintable characters, so such a command would not run.
+    if without_invites(command) != command or not command.isprintable():
+        return f"{error}\nAdd this option to your command, and run it again."
+    return f"{error}:\n{command}"
 
 
 if __name__ == "__main__":

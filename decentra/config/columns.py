@@ -9,20 +9,31 @@ from pydantic import Field, model_validator
 
 from decentra.config.sections import FrozenConfig
 
-ColumnName = Annotated[str, Field(min_length=1, max_length=200)]
+MAX_NAME_LENGTH = 200
+MAX_PROMPT_COLUMNS = 16
 
-_BEFORE_NEXT_ROLE = re.compile(r",(?=\s*\w+\s*=)")  # a column's name may have a comma too
+ColumnName = Annotated[str, Field(min_length=1, max_length=MAX_NAME_LENGTH)]
+
+# A column's name may have commas and equals signs too, as in "mood (0=sad, 1=glad)".
+_BEFORE_NEXT_ROLE = re.compile(r",(?=\s*(?:prompt|answer|messages|system|text)\s*=)")
 _EXPECTED = (
     "expected prompt=COLUMN,answer=COLUMN or messages=COLUMN, both with an optional "
     "system=COLUMN; or text=COLUMN"
 )
 
 
+def can_be_named(column: str) -> bool:
+    """Returns whether the text of `--columns` can hold this name."""
+    return 0 < len(column) <= MAX_NAME_LENGTH and not _BEFORE_NEXT_ROLE.search(column)
+
+
 class ColumnMap(FrozenConfig):
     """The columns to train on. It also parses a text such as "prompt=Question,answer=Answer"."""
 
     prompt: tuple[ColumnName, ...] = Field(
-        (), max_length=16, description="what the user asks; several columns become paragraphs"
+        (),
+        max_length=MAX_PROMPT_COLUMNS,
+        description="what the user asks; several columns become paragraphs",
     )
     answer: ColumnName | None = Field(None, description="what the model learns to answer")
     messages: ColumnName | None = Field(None, description="a whole chat")

@@ -8,14 +8,17 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from decentra.config import ColumnMap
+from decentra.config.columns import MAX_PROMPT_COLUMNS, can_be_named
 from decentra.data import preferences
-from decentra.data.chats import is_chat
+from decentra.data.chats import UnusableRow, is_chat, parse_if_chat
 from decentra.data.normalize import (
     CLASS_COLUMN,
     EXPECTED_COLUMNS,
+    KNOWN_COLUMNS,
     PAIR_PROMPT_COLUMNS,
     find_column,
     find_format,
+    printable_name,
 )
 from decentra.errors import DataError, UnclearColumns
 
@@ -29,15 +32,24 @@ _LABEL = re.compile(f"{CLASS_COLUMN.pattern}|target", re.I)  # also as an id
 # These only order a suggestion, which the user has to confirm.
 _LIKELY_PROMPT = re.compile(r"question|prompt|query|instruction|input|^text|sentence", re.I)
 _LIKELY_ANSWER = re.compile(r"answer|response|reply|output|completion", re.I)
+_LIKELY_SYSTEM = re.compile(r"sys(tem)?([ _]?(prompt|message|instruction))?", re.I)
+_LIKELY_CONTEXT = re.compile(
+    r"(.*[ _])?(context|passage|input|instruction|question|choice|option)s?|"
+    r"premise|hypothesis|(sentence|question|text)[ _]?[12ab]|title|subject|body|document|schema",
+    re.IGNORECASE,
+)
 
 
-def check_columns(source: str, cells: Mapping[str, Any], columns: ColumnMap | None) -> None:
+def check_columns(
+    source: str, cells: Mapping[str, Any], columns: ColumnMap | None, *, needs_text: bool = False
+) -> None:
     """Checks that rows with these columns can be read without a guess.
 
     Args:
         source: The file or dataset, for the error.
         cells: A value of each of its columns, or None where that is not known.
         columns: What the user says that they mean.
+        needs_text: The model has no chat template, so only `text=` is worth suggesting.
 
     Raises:
         DataError: It lacks one of `columns`, or it does not say which answers are good.
@@ -50,7 +62,7 @@ def check_columns(source: str, cells: Mapping[str, Any], columns: ColumnMap | No
         if missing:
             raise DataError(f"{found}; expected {', '.join(missing)}")
         return
-    if is_self_explanatory(cells):
+    if _is_self_explanatory(cells):
         return
     if rivals := _find_rival_answers(cells):
         raise DataError(
@@ -59,20 +71,33 @@ def check_columns(source: str, cells: Mapping[str, Any], columns: ColumnMap | No
             "also reads. For other data, add --columns with the roles prompt and answer"
         )
 
-    candidates = [name for name in names if name == "source" or _without_metadata([name])]
-    suggestion = _suggest(candidates or list(names))
-    if find_format(names) != "text":
-        problem = f"expected {EXPECTED_COLUMNS}. Say what they mean, such as"
-    else:
+    roles = _guess_text(cells) if needs_text else _guess_roles(cells)
+    if not roles:
+        raise DataError(f"{found}; expected a row for each example, with {EXPECTED_COLUMNS}")
+    suggestion = ",".join(f"{role}={printable_name(name)}" for role, name in roles)
+    if needs_text:
+        problem = "this model reads only plain text. Name its column, such as"
+    elif find_format(names) == "text":
         problem = "to learn the text alone, add --columns text=text; to learn answers,"
+    else:
+        problem = f"expected {EXPECTED_COLUMNS}. Say what they mean, such as"
     raise UnclearColumns(f"{found}; {problem} --columns {shlex.quote(suggestion)}", suggestion)
 
 
-def is_self_explanatory(cells: Mapping[str, Any]) -> bool:
+def is_unrelated(cells: Mapping[str, Any], columns: ColumnMap) -> bool:
+    """Returns whether a table has a known format, and `columns` must be meant for another one."""
+    is_present = [find_column(cells, name) is not None for name in columns.names]
+    if all(is_present) or not _is_self_explanatory(cells):
+        return False
+    known = {*KNOWN_COLUMNS, *(preferences.find_pair(cells) or ())}
+    return not any(is_present) or known.issuperset(_without_metadata(cells))
+
+
+def _is_self_explanatory(cells: Mapping[str, Any]) -> bool:
     """Returns whether these columns are a known format that leaves out no possible answer."""
     names = list(cells)
     if pair := preferences.find_pair(names):
-        has_prompt = is_chat(cells[pair.chosen]) or cells.keys() & PAIR_PROMPT_COLUMNS
+        has_prompt = _holds_chat(cells[pair.chosen]) or cells.keys() & PAIR_PROMPT_COLUMNS
         # Any column but the pair and its scores might be the prompt.
         others = _without_metadata(names)
         is_implicit = all(pair.chosen in name or pair.rejected in name for name in others)
@@ -102,17 +127,59 @@ def _find_rival_answers(cells: Mapping[str, Any]) -> list[str]:
     return [name for name in plurals if name not in texts and name not in bad_answers]
 
 
-def _suggest(names: Sequence[str]) -> str:
-    if len(names) == 1:
-        return f"text={names[0]}"
+def _holds_chat(cell: Any) -> bool:
+    try:
+        return is_chat(parse_if_chat(cell))
+    except UnusableRow:  # its row reports the reason
+        return True
+
+
+def _content_columns(cells: Mapping[str, Any]) -> list[str]:
+    """Returns the columns that are worth suggesting, and that `--columns` can name."""
+    names = [name for name in cells if can_be_named(printable_name(name))]
+    return [name for name in names if name == "source" or _without_metadata([name])] or names
+
+
+def _guess_text(cells: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Like `_guess_roles`, for a document. It takes `text`, or else the longest string."""
+    names = [name for name in _content_columns(cells) if not preferences.is_bad_answer(name)]
+    texts = [name for name in names if not isinstance(cells[name], list | dict)]
+    if not texts:
+        return []
+    longest = max(texts, key=lambda name: len(str(cells[name])))
+    return [("text", "text" if "text" in texts else longest)]
+
+
+def _guess_roles(cells: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Returns pairs of a role and its column; none if the rows do not look like examples."""
+    names = _content_columns(cells)
+    if is_chat(cells):  # each row is only one message
+        return []
+    system = list(filter(_LIKELY_SYSTEM.fullmatch, names))[:1]
+    roles = [("system", name) for name in system]
+    names = [name for name in names if name not in system]
+    harmless = [name for name in names if not preferences.is_bad_answer(name)]
+
+    chats = [name for name in harmless if _holds_chat(cells[name])]
+    has_answer = preferences.find_good_answer(names) or any(map(_LIKELY_ANSWER.search, harmless))
+    if len(chats) == 1 and (not has_answer or harmless == chats):
+        return [*roles, ("messages", chats[0])]
+    if len(harmless) < 2:
+        return _guess_text(cells)
+    if not chats and all(isinstance(cells[name], list | dict) for name in names):
+        return []  # the file has a list for each column or split
+
     answer = _guess_answer(names)
-    others = [name for name in names if name != answer and not preferences.is_bad_answer(name)]
-    prompt = next(filter(_LIKELY_PROMPT.search, others), (others or names)[0])
-    return f"prompt={prompt},answer={answer}"
+    others = [name for name in harmless if name != answer]
+    likely = [*filter(_LIKELY_PROMPT.search, others), *filter(_LIKELY_CONTEXT.fullmatch, others)]
+    question = (likely or others)[0]
+    prompts = [name for name in others if name == question or _LIKELY_CONTEXT.fullmatch(name)]
+    roles += [("prompt", name) for name in prompts[:MAX_PROMPT_COLUMNS]]
+    return [*roles, ("answer", answer)]
 
 
 def _guess_answer(names: Sequence[str]) -> str:
-    harmless = [name for name in names if not preferences.is_bad_answer(name)] or names
+    harmless = [name for name in names if not preferences.is_bad_answer(name)]
     good_answer = preferences.find_good_answer(names)
     # Without a bad answer beside it, a column such as `correct` rates another one.
     if good_answer and (harmless != names or not preferences.is_feedback_name(good_answer)):

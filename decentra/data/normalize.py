@@ -90,7 +90,14 @@ def find_column(names: Collection[str], wanted: str) -> str | None:
     """Returns the column that a user means. Case counts only where it tells two apart."""
     if wanted in names:
         return wanted
-    return next((name for name in names if name.strip().lower() == wanted.lower()), None)
+    wanted = printable_name(wanted).lower()
+    return next((name for name in names if printable_name(name).lower() == wanted), None)
+
+
+def printable_name(name: str) -> str:
+    """Returns a column's name on one line, with spaces for characters that cannot be copied."""
+    printable = "".join(character if character.isprintable() else " " for character in name)
+    return " ".join(printable.split())
 
 
 def find_format(columns: Collection[str]) -> RowFormat | None:

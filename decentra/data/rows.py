@@ -11,18 +11,17 @@ from pathlib import Path
 from typing import Any
 
 from decentra.config import ColumnMap
-from decentra.data.columns import check_columns, is_self_explanatory
+from decentra.data.columns import check_columns, is_unrelated
 from decentra.data.files import check_locations, is_saved_dataset, split_location, walk
 from decentra.data.normalize import (
     DataRow,
-    find_column,
     find_non_votes,
     normalize_row,
 )
 from decentra.data.readers import is_plain_text, read_card, read_passages, read_raw_rows
 from decentra.data.report import RowReport, add_to_tally
 from decentra.data.splits import find_evaluation_files, mentions_evaluation
-from decentra.errors import DataError, UnclearColumns
+from decentra.errors import DataError
 from decentra.runtime import activity
 
 NUM_SAMPLE_ROWS = 100  # one of them has to have known columns
@@ -30,7 +29,11 @@ _SPREADSHEET_SUFFIXES = (".xlsx", ".xls", ".ods", ".numbers")
 
 
 def read_rows(
-    locations: Sequence[str | Path], report: RowReport, columns: ColumnMap | None = None
+    locations: Sequence[str | Path],
+    report: RowReport,
+    columns: ColumnMap | None = None,
+    *,
+    needs_text: bool = False,
 ) -> Iterator[DataRow]:
     """Yields all rows, also the unusable ones. A file that is named twice is read once.
 
@@ -38,7 +41,8 @@ def read_rows(
         locations: Files, folders, datasets from `save_to_disk`, or names on the Hugging Face Hub.
             `NAME:SPLIT` chooses a split of a dataset.
         report: Gets the files and splits that are not read.
-        columns: What the columns mean. A file that has none of them needs a known format.
+        columns: What the columns mean. A file that lacks them needs a known format.
+        needs_text: The model has no chat template, so an error suggests a column of plain text.
 
     Raises:
         DataError: A location cannot be read, or has no rows of a known format.
@@ -47,7 +51,7 @@ def read_rows(
     sources: dict[tuple[Path, str | None], Path] = {}  # the user's spelling of each real path
     for path, split in map(split_location, locations):
         if path.is_dir() and not is_saved_dataset(path):
-            files = _keep_usable(_find_split(path, split, report), report, columns)
+            files = _keep_usable(_find_split(path, split, report), report, columns, needs_text)
             if not files:
                 raise DataError(f"{path}: nothing to learn from was found; {report}")
             sources |= {(file.resolve(), None): file for file in files}
@@ -62,7 +66,7 @@ def read_rows(
             f"save the table as .csv, .tsv or .jsonl with these columns; {report}"
         )
     for (_, split), path in sources.items():
-        yield from _read_source(path, split, report, columns)
+        yield from _read_source(path, split, report, columns, needs_text)
 
 
 def _find_split(folder: Path, split: str | None, report: RowReport) -> Iterator[Path]:
@@ -85,17 +89,19 @@ def _find_split(folder: Path, split: str | None, report: RowReport) -> Iterator[
             yield path
 
 
-def _keep_usable(paths: Iterator[Path], report: RowReport, columns: ColumnMap | None) -> list[Path]:
+def _keep_usable(
+    paths: Iterator[Path], report: RowReport, columns: ColumnMap | None, needs_text: bool
+) -> list[Path]:
     """Returns a folder's files of rows, or its plain texts if it has none."""
     row_files: list[Path] = []
     text_files: list[Path] = []
     table_error: DataError | None = None
     for path in paths:
         try:
-            next(_read_source(path, None, RowReport(), columns))
+            next(_read_source(path, None, RowReport(), columns, needs_text))
         except DataError as error:
             add_to_tally(report.unread, str(error).removeprefix(f"{path}: "), str(path))
-            if _is_table(path, error):
+            if _is_table(path):
                 table_error = table_error or error
         else:
             (text_files if is_plain_text(path) else row_files).append(path)
@@ -108,17 +114,19 @@ def _keep_usable(paths: Iterator[Path], report: RowReport, columns: ColumnMap | 
     return row_files
 
 
-def _is_table(path: Path, error: DataError) -> bool:
+def _is_table(path: Path) -> bool:
     """Returns whether an unusable file was meant as rows. A single JSON value may be settings."""
     if path.suffix != ".json":
         return path.suffix in _SPREADSHEET_SUFFIXES or (path.is_file() and not is_plain_text(path))
-    if not isinstance(error, UnclearColumns):
+    try:
+        first_rows = list(islice(read_raw_rows(path, None, RowReport()), 2))
+    except DataError:
         return False
-    return len(list(islice(read_raw_rows(path, None, RowReport()), 2))) > 1
+    return sum(isinstance(raw, dict) for _, raw in first_rows) > 1
 
 
 def _read_source(
-    path: Path, split: str | None, report: RowReport, columns: ColumnMap | None
+    path: Path, split: str | None, report: RowReport, columns: ColumnMap | None, needs_text: bool
 ) -> Iterator[DataRow]:
     """Yields at least one row, or raises DataError."""
     if path.suffix in _SPREADSHEET_SUFFIXES:
@@ -135,11 +143,12 @@ def _read_source(
     if not cells:
         reasons = (f"{place}: {normalize_row(raw, place).skip_reason}" for place, raw in sample)
         raise DataError(f"{path}: no rows can be read; {next(reasons, 'it has none')}")
-    is_unrelated = columns and not any(find_column(cells, name) for name in columns.names)
-    if is_unrelated and is_self_explanatory(cells):
-        add_to_tally(report.notes, "a file has none of --columns, and is read as usual", str(path))
+    if columns is not None and is_unrelated(cells, columns):
+        add_to_tally(
+            report.notes, "--columns does not fit a file, which is read as usual", str(path)
+        )
         columns = None
-    check_columns(str(path), cells, columns)
+    check_columns(str(path), cells, columns, needs_text=needs_text)
     non_votes = find_non_votes(objects, columns)
     for place, raw in chain(sample, raw_rows):
         yield normalize_row(raw, f"{path}, {place}", columns, non_votes)

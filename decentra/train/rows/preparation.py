@@ -87,7 +87,7 @@ def prepare_rows(
         IntegrityError: The template or the tokenizer exceeds the limits.
     """
     report = RowReport()
-    rows = read_rows(data, report, columns)
+    rows = read_rows(data, report, columns, needs_text=not encoder.tokenizer.chat_template)
     formats: Counter[PromptFormat] = Counter()
     encoded = count_formats(encode_rows(rows, encoder, folder), formats)
     usable = keep_usable(encoded, report)

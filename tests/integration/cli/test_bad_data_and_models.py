@@ -35,6 +35,7 @@ def test_unusable_data_is_named(name: str, words: str, hosted: HostedRun, tmp_pa
     result = join(hosted.invite, tmp_path / "peer", "--data", tmp_path / name)
     result.refused(USAGE, str(tmp_path / name), words)
     assert result.json["kind"] == "DataError"
+    assert "decentra join" not in result.err, "a command without its invite would not run"
 
 
 def test_skipped_files_are_reported_and_a_partial_last_round_counts(

@@ -102,3 +102,17 @@ def test_class_labels_become_their_names(name: str, tmp_path: Path) -> None:
 def test_a_wrong_map_shows_the_right_forms(text: str) -> None:
     with pytest.raises(ConfigError, match="expected prompt=COLUMN,answer=COLUMN"):
         parse_columns(text)
+
+
+@pytest.mark.parametrize(
+    "contents",
+    [
+        '{"faq": [{"q": "Who?", "a": "Marta"}]}',
+        '{"question": {"0": "Who?"}, "answer": {"0": "Marta"}}',
+        '[{"role": "user", "content": "Who?"}, {"role": "assistant", "content": "Marta"}]',
+    ],
+)
+def test_nothing_is_suggested_where_rows_are_not_examples(contents: str, tmp_path: Path) -> None:
+    (tmp_path / "a.json").write_text(contents)
+    with pytest.raises(DataError, match="expected a row for each example"):
+        read_turns(tmp_path / "a.json", None)
