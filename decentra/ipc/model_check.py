@@ -15,6 +15,7 @@ MAX_NAMED_TENSORS = 5  # in an error message
 MIN_EQUAL_FRACTION = 0.9
 # Squared error over squared values. It is 0.01 to 0.02 in 4 bits, and 2 for another model.
 MAX_QUANTIZATION_ERROR = 0.1
+FP16_UNDERFLOW_ERROR = 1e-12  # the squared error of a sample that is too small for fp16
 OTHER_ADAPTER = (
     "this run's LoRA adapter has another rank, alpha or layers than yours: "
     "decentra.train.fetch_run(INVITE).adapted(model) puts it on your model"
@@ -66,6 +67,7 @@ def _check_base_model(ours: Mapping[str, str], theirs: Mapping[str, str]) -> Non
         raise ConfigError(OTHER_ADAPTER)
     num_compared = 0
     differing = []
+    unrelated = []
     for name, their_sample in theirs.items():
         our_sample = ours.get(name, "")
         if name == LORA_SCALE or len(_digits(our_sample)) != len(_digits(their_sample)):
@@ -73,6 +75,8 @@ def _check_base_model(ours: Mapping[str, str], theirs: Mapping[str, str]) -> Non
         num_compared += 1
         if not _is_same_matrix(our_sample, their_sample):
             differing.append(name)
+            if _is_unrelated_matrix(our_sample, their_sample):
+                unrelated.append(name)
     if len(differing) > (1 - MIN_EQUAL_FRACTION) * num_compared:
         raise ManifestMismatch(
             "another base model's",
@@ -80,6 +84,23 @@ def _check_base_model(ours: Mapping[str, str], theirs: Mapping[str, str]) -> Non
             tuple(differing[:MAX_NAMED_TENSORS]),
             what="the part of the model that is frozen",
         )
+    if unrelated:
+        raise ConfigError(
+            f"these frozen weights are not the run's: {', '.join(unrelated[:MAX_NAMED_TENSORS])}. "
+            "A layer that the checkpoint lacks is random in each process. Load the organiser's "
+            "weights for it, or create a run that trains it"
+        )
+
+
+def _is_unrelated_matrix(our_sample: str, their_sample: str) -> bool:
+    """Returns whether two samples differ by more than any rounding explains."""
+    ours = _values(our_sample)
+    theirs = _values(their_sample)
+    # One quantized matrix among hundreds may be far off. At worst its values round to zero.
+    is_quantized = APPROXIMATE_MARK in our_sample + their_sample
+    tolerance = 1.0 if is_quantized else MAX_QUANTIZATION_ERROR
+    squared_norm = torch.maximum(ours.square().sum(), theirs.square().sum())
+    return bool((ours - theirs).square().sum() > tolerance * squared_norm + FP16_UNDERFLOW_ERROR)
 
 
 def _is_same_matrix(our_sample: str, their_sample: str) -> bool:

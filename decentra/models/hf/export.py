@@ -105,6 +105,44 @@ def list_saved_tensors(
     return exported, frozen
 
 
+def check_base_is_loaded(model: nn.Module, frozen: Mapping[str, Tensor]) -> None:
+    """Checks that a PEFT adapter does not depend on random layers, which no export would have.
+
+    Args:
+        model: Any model. Only an adapter on a model of `from_pretrained` can fail.
+        frozen: The matrices that peers do not share, by name.
+
+    Raises:
+        ConfigError: The base model's checkpoint lacks one of them.
+    """
+    adapted = _unwrap(model)
+    is_loaded = transformers_internals.is_from_checkpoint
+    if not _is_peft_model(adapted) or not any(map(is_loaded, frozen.values())):
+        return
+    base = adapted.get_base_model()
+    # `resize_token_embeddings` copies a loaded head into a new parameter.
+    head = base.get_output_embeddings() if hasattr(base, "get_output_embeddings") else None
+    head_weight = getattr(head, "weight", None)
+    adapter_ids = {
+        id(parameter)
+        for name, parameter in adapted.named_parameters()
+        if adapted.peft_config.keys() & name.split(".")
+    }
+    random_names = []
+    for name, matrix in sorted(frozen.items()):
+        # Quantizing, sharding and offloading replace a parameter, which hides its origin.
+        is_replaced = type(matrix) is not nn.Parameter or matrix.is_meta or matrix is head_weight
+        if not (id(matrix) in adapter_ids or is_replaced or is_loaded(matrix)):
+            random_names.append(name.removeprefix("base_model.model."))
+    if random_names:
+        raise ConfigError(
+            f"these frozen weights are not from the checkpoint: {', '.join(random_names):.300}. "
+            "Each load draws other values, so the adapter would work only in this process. Add "
+            "their modules to the adapter's modules_to_save, or save the base model with "
+            "save_pretrained and have all peers load that copy"
+        )
+
+
 def collect_model_files(
     model: nn.Module, tokenizer: PreTrainedTokenizerBase | None = None
 ) -> dict[str, bytes]:

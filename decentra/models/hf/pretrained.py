@@ -406,7 +406,7 @@ def load_model(source: Path | str, **arguments: Any) -> PreTrainedModel:
         **arguments: For `from_pretrained`, such as those of `precision_arguments`.
 
     Raises:
-        ConfigError: transformers cannot load it.
+        ConfigError: transformers cannot load it, or its checkpoint lacks a matrix.
         IntegrityError: Its files do not pass the sanitiser, or config.json is of a larger model.
     """
     config = load_model_config(source)
@@ -425,16 +425,24 @@ def load_model(source: Path | str, **arguments: Any) -> PreTrainedModel:
     small_files = {name: sanitiser.read(folder, name) for name in names}
     with sanitiser.view(small_files, shards) as view:
         try:
-            model: PreTrainedModel = _model_class(config).from_pretrained(
+            loaded, loading_info = _model_class(config).from_pretrained(
                 view,
                 config=config,
                 use_safetensors=True,
+                output_loading_info=True,
                 trust_remote_code=False,
                 **arguments,
             )
         except (OSError, ValueError, KeyError, ImportError, RuntimeError) as error:
             reason = str(error).strip()[:500]
             raise ConfigError(f"{source}: transformers cannot load this model: {reason}") from None
+    model: PreTrainedModel = loaded
+    matrices = {name for name, parameter in model.named_parameters() if parameter.ndim > 1}
+    if missing := sorted(matrices.intersection(loading_info["missing_keys"])):
+        raise ConfigError(
+            f"{source} lacks the weights {', '.join(missing):.300}, which would be random in each "
+            "process; choose a complete checkpoint of a language model"
+        )
     model.name_or_path = _display_name(source)
     model.config.name_or_path = model.name_or_path
     return model

@@ -35,6 +35,11 @@ def mark_initialised(parts: Iterable[Any], *, is_initialised: bool) -> None:
         part._is_hf_initialized = is_initialised
 
 
+def is_from_checkpoint(parameter: Tensor) -> bool:
+    """Returns whether `from_pretrained` has loaded a parameter. It tells only its own caller."""
+    return getattr(parameter, "_is_hf_initialized", False)
+
+
 def record_conversions(model: Any, transforms: list[Any]) -> None:
     """Notes how a checkpoint's names were converted, so that saving reverts exactly that."""
     model._weight_conversions = transforms

@@ -34,7 +34,7 @@ from decentra.models.sharing.staging import copy_to_host, to_device
 from decentra.runtime.ranks import Ranks
 
 # Samples of frozen matrices reveal a trainer with another base model.
-NUM_SAMPLED_MATRICES = 16
+MAX_SAMPLED_MATRICES = 4096  # only mixtures have more
 NUM_SAMPLED_ROWS = 16  # sampled of each
 
 # Samples of trained tensors reveal a loaded checkpoint.
@@ -315,7 +315,7 @@ def _check_shareable(name: str, tensor: Tensor, *, may_be_empty: bool) -> None:
 def frozen_matrices(
     model: nn.Module, shared: Mapping[str, SharedTensor]
 ) -> dict[str, tuple[Any, Tensor]]:
-    """Picks some matrices that peers do not share, the same ones in every precision.
+    """Lists the matrices that peers do not share, in the same shuffled order in every precision.
 
     Returns:
         Each matrix's module and parameter, by the parameter's name.
@@ -323,11 +323,13 @@ def frozen_matrices(
     shared_ids = {id(tensor.tensor) for tensor in shared.values()}
     matrices = {}
     for path, owner in model.named_modules():
+        if "original_module" in path.split("."):  # PEFT uses its copy from `modules_to_save`
+            continue
         for key, parameter in owner.named_parameters(recurse=False):
             if id(parameter) not in shared_ids and parameter.ndim > 1 and parameter.numel():
                 matrices[_tensor_name(path, key)] = (owner, parameter)
     shuffled_names = sorted(matrices, key=lambda name: zlib.crc32(name.encode()))
-    return {name: matrices[name] for name in shuffled_names[:NUM_SAMPLED_MATRICES]}
+    return {name: matrices[name] for name in shuffled_names[:MAX_SAMPLED_MATRICES]}
 
 
 @torch.no_grad()

@@ -17,9 +17,9 @@ from decentra.deltas.fragments.layout import module_of_custom_parameter
 from decentra.errors import ConfigError
 from decentra.hub.sanitiser import EXPORTED_TENSORS_FILE
 from decentra.ids import DENSE, STATISTICS, ModuleId
-from decentra.models.hf.export import list_saved_tensors
+from decentra.models.hf.export import check_base_is_loaded, list_saved_tensors
 from decentra.models.hf.pretrained import count_parameters
-from decentra.models.sharing.shared import frozen_samples, shared_tensors
+from decentra.models.sharing.shared import frozen_matrices, frozen_samples, shared_tensors
 from decentra.runs.creating import defaults
 from decentra.runs.creating.initial_checkpoint import InitialWeights, new_run, write_run
 from decentra.runs.creating.rules import parse_early_rules, read_rules, with_mode
@@ -52,6 +52,8 @@ def create_custom_run(
         ConfigError: The folder holds a run, or the arguments do not fit the model.
     """
     shared = shared_tensors(model, parameters)
+    frozen = {name: matrix for name, (_, matrix) in frozen_matrices(model, shared).items()}
+    check_base_is_loaded(model, frozen)
     tensors = {name: entry.tensor for name, entry in shared.items()}
     modules = {name: entry.module for name, entry in shared.items()}
     saved_names, others = list_saved_tensors(model, tensors)

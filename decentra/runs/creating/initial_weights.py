@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
     from decentra.models.hf.types import Model
 
+NUM_CHECKPOINT_SAMPLES = 16  # each may take a request to the Hub
+
 
 def full_weights(
     config: PreTrainedConfig, read: ReadTensor, *, trains_dense: bool = True
@@ -79,7 +81,8 @@ def sample_base_model(adapted: Model, folder: Path, hub: str | None) -> dict[str
         hub: Its `name@commit` on the Hub, or None.
     """
     adapted_names = {}  # by the name in the checkpoint
-    for name in frozen_matrices(adapted, shared_tensors(adapted, may_be_empty=True)):
+    matrices = frozen_matrices(adapted, shared_tensors(adapted, may_be_empty=True))
+    for name in list(matrices)[:NUM_CHECKPOINT_SAMPLES]:
         plain_name = name.removeprefix("base_model.model.").replace(".base_layer.", ".")
         adapted_names[plain_name] = name
     first_rows = read_first_rows(folder, hub, list(adapted_names), NUM_SAMPLED_ROWS)

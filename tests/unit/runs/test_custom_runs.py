@@ -17,6 +17,9 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 import decentra
 from decentra.deltas.fragments.layout import unwrapped_name
 from decentra.errors import ConfigError
+from decentra.ipc.model_check import check_parameters
+from decentra.models.hf.pretrained import load_model, precision_arguments
+from decentra.models.sharing.shared import frozen_samples, shared_tensors
 from decentra.runs.run_dir import RunDir
 from tests.unit.pretrained import pretrained
 from tests.unit.runs.without_host import export, initial_state
@@ -96,6 +99,52 @@ def test_prefix_tuning_with_a_projection_is_refused(tmp_path: Path) -> None:
     model = peft.get_peft_model(base, config)
     with pytest.raises(ConfigError, match="without a projection"):
         custom_run(tmp_path, model)
+
+
+# ---------------------------------------------------------------- random frozen layers
+
+
+def check_as_peer(model: nn.Module, run: RunDir) -> None:
+    shared = shared_tensors(model)
+    shapes = {name: entry.shape for name, entry in shared.items()}
+    check_parameters(shapes, frozen_samples(model, shared), run.layout(run.manifest()))
+
+
+def test_a_layer_that_the_checkpoint_lacks_has_to_be_trained(tmp_path: Path) -> None:
+    config = transformers.BertConfig(vocab_size=60, hidden_size=24, intermediate_size=24)
+    transformers.BertForMaskedLM(config).save_pretrained(tmp_path / "source")
+
+    def load(*modules_to_save: str) -> nn.Module:
+        base = AutoModelForSequenceClassification.from_pretrained(tmp_path / "source")
+        adapter = peft.LoraConfig(task_type="SEQ_CLS", modules_to_save=list(modules_to_save))
+        return peft.get_peft_model(base, adapter)
+
+    with pytest.raises(ConfigError, match=r": bert\.pooler\.dense\.weight\. .*modules_to_save"):
+        custom_run(tmp_path, load())
+    check_as_peer(load("pooler"), custom_run(tmp_path, load("pooler")))
+
+
+@pytest.mark.parametrize("bits", [16, 4])
+def test_a_converted_base_with_more_tokens_is_not_taken_for_random(
+    bits: int, tmp_path: Path
+) -> None:
+    base = load_model(pretrained(tmp_path / "source"), **precision_arguments(bits))
+    base.resize_token_embeddings(base.config.vocab_size + 1, mean_resizing=False)
+    base = peft.prepare_model_for_kbit_training(base)
+    model = peft.get_peft_model(base, peft.LoraConfig(task_type="CAUSAL_LM"))
+    check_as_peer(model, custom_run(tmp_path, model))
+
+
+def test_a_peer_with_any_one_other_frozen_layer_is_refused(tmp_path: Path) -> None:
+    torch.manual_seed(0)
+    frozen = [nn.Linear(16, 16).requires_grad_(False) for _ in range(40)]
+    head = nn.Linear(16, 2)
+    run = custom_run(tmp_path, nn.Sequential(*frozen, head))
+    for index in range(len(frozen)):
+        model = nn.Sequential(*frozen, head)
+        model[index] = nn.Linear(16, 16).requires_grad_(False)
+        with pytest.raises(ConfigError, match=rf": {index}\.weight"):
+            check_as_peer(model, run)
 
 
 # ---------------------------------------------------------------- other architectures

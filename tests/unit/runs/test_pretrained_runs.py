@@ -175,6 +175,15 @@ def test_the_base_model_is_recognised_at_every_precision(
         check_against_layout(wrong_model, layout)
 
 
+def test_a_checkpoint_without_its_head_is_refused(tmp_path: Path) -> None:
+    source = pretrained(tmp_path / "source")
+    model = AutoModelForCausalLM.from_pretrained(source)
+    model.config.tie_word_embeddings = False
+    model.base_model.save_pretrained(source)
+    with pytest.raises(ConfigError, match=r"lacks the weights lm_head\.weight"):
+        load_model(source)
+
+
 def test_a_base_model_with_offloaded_layers_is_recognised_by_the_others(tmp_path: Path) -> None:
     source = pretrained(tmp_path / "source")
     run_dir = finetuning_run(tmp_path, source)
