@@ -49,7 +49,7 @@ def train(invite: str, data: str, callback: decentra.SwarmCallback, **own: Any) 
         processing_class=run.tokenizer(),
         callbacks=[callback],
     )
-    trainer.train()
+    callback.train(trainer)  # unlike `trainer.train()`, it follows an excuse or a rollback
     return trainer
 
 

@@ -5,11 +5,12 @@
     python peers/own_lightning.py INVITE small    # a peer
     python peers/own_lightning.py INVITE large    # another one
 
-Copy `LightningSwarmCallback` into your own script. Needs `pip install lightning`.
+Copy `LightningSwarmCallback` and `SwarmLoader` into your own script. Needs `pip install lightning`.
 """
 
 import math
 import sys
+from collections.abc import Iterator
 from typing import Any
 
 import lightning
@@ -19,6 +20,7 @@ from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader, TensorDataset
 
 import decentra
+from decentra.errors import ConfigError
 
 NUM_EPOCHS = 30
 SMALLEST_NUMBER = {"small": 0.0, "large": 1.0}
@@ -39,7 +41,16 @@ class LightningSwarmCallback(lightning.Callback):
         total_steps = int(num_steps) if 0 < num_steps < math.inf else None
         options = {"total_steps": total_steps} | self.options
         self.swarm = decentra.Swarm(self.invite, pl_module, optimizer, **options)
+        self.batches_per_step = trainer.accumulate_grad_batches
         self.swarm.join()
+
+    def on_train_batch_start(self, trainer: lightning.Trainer, *_: Any) -> None:
+        was_interrupted = self.swarm.next_step != self.swarm.num_steps
+        if was_interrupted and not isinstance(trainer.train_dataloader, SwarmLoader):
+            raise ConfigError(
+                f"the run goes on at this peer's step {self.swarm.next_step}. To train on its "
+                "rows, write trainer.fit(module, SwarmLoader(callback, loader))"
+            )
 
     def on_train_batch_end(self, trainer: lightning.Trainer, *_: Any) -> None:
         trainer.should_stop |= self.swarm.is_over
@@ -49,6 +60,24 @@ class LightningSwarmCallback(lightning.Callback):
 
     def on_exception(self, *_: Any) -> None:  # also called for Ctrl-C
         self.swarm.leave()
+
+
+class SwarmLoader:
+    """Yields the batches that a synchronous run needs next, also after an interruption.
+
+    With several devices, give the loader a `DistributedSampler` yourself.
+    """
+
+    def __init__(self, callback: LightningSwarmCallback, loader: DataLoader) -> None:
+        self.callback = callback
+        self.loader = loader
+
+    def __len__(self) -> int:
+        return len(self.loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        callback = self.callback
+        yield from callback.swarm.batches(self.loader, batches_per_step=callback.batches_per_step)
 
 
 class Adder(lightning.LightningModule):
@@ -81,15 +110,17 @@ def rms_error(module: Adder, size: str) -> float:
 
 def train(invite: str, size: str) -> None:
     module = Adder()
+    callback = LightningSwarmCallback(invite, name=size)
     trainer = lightning.Trainer(
         max_epochs=NUM_EPOCHS,
         accelerator="cpu",
-        callbacks=[LightningSwarmCallback(invite, name=size)],
+        callbacks=[callback],
         logger=False,
         enable_checkpointing=False,
         enable_progress_bar=False,
     )
-    trainer.fit(module, DataLoader(make_dataset(size), batch_size=32, shuffle=True))
+    loader = DataLoader(make_dataset(size), batch_size=32, shuffle=True)
+    trainer.fit(module, SwarmLoader(callback, loader))
 
     errors = [f"{rms_error(module, other):.3f} for {other} numbers" for other in SMALLEST_NUMBER]
     print(f"{size}: wrong by {', '.join(errors)}")

@@ -9,7 +9,6 @@ Only the lines that mention the swarm are specific to decentra. The fonts come w
 """
 
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import matplotlib
@@ -54,11 +53,6 @@ def sample_batch(glyphs: Tensor, batch_size: int = 64) -> tuple[Tensor, Tensor]:
     return pictures + 0.3 * torch.randn_like(pictures), labels
 
 
-def endless_batches(glyphs: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-    while True:
-        yield sample_batch(glyphs)
-
-
 def make_model() -> nn.Module:
     return nn.Sequential(
         nn.Conv2d(1, 16, 3, stride=2),
@@ -82,10 +76,11 @@ def accuracy(model: nn.Module, style: str) -> float:
 def train(invite: str, style: str) -> None:
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
-    loader = endless_batches(draw_glyphs(style))
+    glyphs = draw_glyphs(style)
 
     with decentra.Swarm(invite, model, optimizer, name=style) as swarm:
-        for pictures, labels in swarm.batches(loader, NUM_STEPS):
+        for _ in swarm.batches(range(NUM_STEPS)):  # or any DataLoader
+            pictures, labels = sample_batch(glyphs)
             loss = cross_entropy(model(pictures), labels)
             loss.backward()
             swarm.loss = loss.item()  # for `decentra status` and `decentra history`

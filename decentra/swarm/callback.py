@@ -11,22 +11,29 @@ from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-import torch
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
+from decentra.errors import ConfigError
 from decentra.runtime import activity
+from decentra.swarm.batches import sampler_owner
 from decentra.swarm.counting import length_of
+from decentra.swarm.resuming import resume_rows, resume_schedule, steps_per_epoch
 from decentra.swarm.swarm import DEFAULT_STOP_REASON, Swarm
 
 if TYPE_CHECKING:
+    from transformers import Trainer
+
     from decentra.models.hf.types import Model
 
-NUM_SEEDS = 1 << 64  # that torch accepts
 # A run counts these itself. The learning rate comes from the optimizer, after every step.
 _BOOKKEEPING = re.compile(
     r"epoch|learning_rate|total_flos|train_loss|(eval_|train_)?(num_tokens|runtime)"
     r"|.*_(samples|steps)_per_second|eval_model_preparation_time"
 )
+
+
+class _RunMoved(ConfigError):
+    """The run needs another step of this peer than the one that its `Trainer` is about to make."""
 
 
 @dataclass(frozen=True)
@@ -57,9 +64,12 @@ class SwarmCallback(TrainerCallback):
     Training stops when the run is over. The last evaluation and the last checkpoint have the run's
     weights. With `load_best_model_at_end`, the trainer ends with its own best checkpoint instead.
 
+    In a synchronous run, a restarted trainer goes on with the rows and the learning rate of the
+    run's step, with or without a checkpoint. `train` also follows an excuse or a rollback.
+
     With `do_eval` and no `eval_strategy`, the trainer evaluates the run's weights now and then, and
-    `decentra status` shows their progress. Peers draw their data in different orders, and sample
-    different completions, unless the script sets a seed.
+    `decentra status` shows their progress. Peers draw their data in different orders, unless the
+    script sets a seed.
 
     Args:
         invite: The invite that `decentra host` printed, or a file with it.
@@ -81,6 +91,25 @@ class SwarmCallback(TrainerCallback):
         self._evaluation = ExitStack()  # while it is open, the model holds the run's weights
         self._evaluated_weights: Literal["first", "newest", "last"] | None = None
         self._has_tried_base = False
+        self._first_step: int | None = None  # in the run, if this callback has placed the trainer
+
+    def train(self, trainer: Trainer, **arguments: Any) -> Any:
+        """Calls `trainer.train`, and again whenever the run moves this peer to another step.
+
+        That happens in a synchronous run after an excuse, a rollback or the loss of the sidecar.
+
+        Args:
+            trainer: It has this callback.
+            **arguments: Those of `trainer.train`. Only the first call resumes from a checkpoint.
+
+        Returns:
+            The result of the last call.
+        """
+        while True:
+            try:
+                return trainer.train(**arguments)
+            except _RunMoved:
+                arguments.pop("resume_from_checkpoint", None)
 
     def stop(self, reason: str = DEFAULT_STOP_REASON) -> None:
         """Ends the training as `Swarm.stop` does. It may be called before the training begins."""
@@ -110,14 +139,26 @@ class SwarmCallback(TrainerCallback):
             self.swarm.join()
         else:
             _join_and_evaluate_base(self.swarm, self.evaluator, has_trained=has_trained)
-        if options["total_steps"] and self.swarm.next_step > state.global_step:
-            warnings.warn(
-                f"the run goes on at this peer's step {self.swarm.next_step}, and the Trainer at "
-                f"step {state.global_step}, so it repeats rows and never reaches its last ones; "
-                "resume_from_checkpoint avoids that",
-                stacklevel=2,
-            )
-        _vary_randomness(args, kwargs["train_dataloader"], self.swarm.seed)
+        loader = kwargs["train_dataloader"]
+        begins_anew = not self.swarm.is_sync and args.save_strategy == "no"
+        _vary_order(args, loader, self.swarm.seed + (self.swarm.num_rounds if begins_anew else 0))
+
+        self._first_step = None
+        if self.swarm.is_sync and options["total_steps"] and not self.swarm.is_over:
+            self._first_step = self.swarm.next_step
+            step = self._first_step % state.max_steps  # `decentra resume` adds a budget
+            try:
+                resume_rows(step, args, state, loader, self.swarm.seed)
+            except ConfigError:
+                self.swarm.leave()
+                raise
+            resume_schedule(step, state, kwargs["lr_scheduler"])
+
+    def on_step_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        if self.swarm is not None:
+            self._check_step(self.swarm)
 
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -126,9 +167,12 @@ class SwarmCallback(TrainerCallback):
         assert swarm is not None
         if getattr(kwargs["optimizer"], "step_was_skipped", False):  # then no hook was called
             swarm.skip_step()
+        self._check_step(swarm)  # a trainer at its last step would otherwise end
         control.should_training_stop |= swarm.is_over
         is_last_step = control.should_training_stop and not swarm.is_over
         if length_of(kwargs["train_dataloader"]) is not None:  # a stream has no epochs
+            if self._first_step is not None:  # the Trainer does not know of the skipped rows
+                state.epoch = state.global_step / steps_per_epoch(args, kwargs["train_dataloader"])
             swarm.update_stats(epochs=state.epoch)
         if swarm.result and args.do_eval and state.global_step == state.max_steps:
             swarm.finish()  # the last round of slices has closed inside this step
@@ -187,6 +231,19 @@ class SwarmCallback(TrainerCallback):
         else:
             self.swarm.finish()
 
+    def _check_step(self, swarm: Swarm) -> None:
+        """A `Trainer` reads ahead and counts its epochs, so it can be moved only as it begins."""
+        if self._first_step is None or swarm.is_over:
+            return
+        own_step = self._first_step + swarm.num_steps
+        if swarm.next_step != own_step:
+            swarm.leave()
+            raise _RunMoved(
+                f"the run now needs this peer's step {swarm.next_step}, and the Trainer is at step "
+                f"{own_step}. Start the script again, and it goes on there. To have that done "
+                "for you, write callback.train(trainer) instead of trainer.train()"
+            )
+
     def _prepare_evaluation(self, swarm: Swarm, model: Model) -> None:
         """Gives the model the weights to evaluate until `on_evaluate`, unless the run is over."""
         lacks_initial_loss = swarm.initial_held_out_loss is None and not self._has_tried_base
@@ -232,25 +289,21 @@ def _join_and_evaluate_base(swarm: Swarm, evaluator: Evaluator, *, has_trained: 
             evaluate_base()
 
 
-def _vary_randomness(args: TrainingArguments, loader: Any, peer_seed: int) -> None:
-    """Gives this peer its own order of the data and its own samples, unless the script has a seed.
+def _vary_order(args: TrainingArguments, loader: Any, peer_seed: int) -> None:
+    """Gives this peer its own order of the data, unless the script has a seed.
 
-    Seeds are shifted and not replaced, so those of a job's ranks stay equal or different.
+    It changes only the sampler that the `Trainer` has made. torch's generator is the script's own.
     """
     default_seed = next(field.default for field in fields(args) if field.name == "seed")
-    if args.seed != default_seed:
+    if args.seed != default_seed or args.data_seed is not None:
         return
-    torch.manual_seed((torch.initial_seed() + peer_seed) % NUM_SEEDS)  # for sampling and dropout
-    if args.data_seed is not None:
-        return
-    batch_sampler = getattr(loader, "batch_sampler", None)
-    batch_sampler = getattr(batch_sampler, "batch_sampler", batch_sampler)  # that of all ranks
-    sampler: Any = getattr(batch_sampler, "sampler", None)
+    sampler: Any = getattr(sampler_owner(loader), "sampler", None)
     generator = getattr(sampler, "generator", None)
     if hasattr(sampler, "initial_seed"):
         sampler.initial_seed += peer_seed
-    elif generator is not None:  # as in GRPOTrainer
-        generator.manual_seed((generator.initial_seed() + peer_seed) % NUM_SEEDS)
+    elif generator is not None and getattr(sampler, "seed", None) == args.seed:  # GRPOTrainer's
+        sampler.seed += peer_seed
+        generator.manual_seed(sampler.seed)
 
 
 @contextmanager

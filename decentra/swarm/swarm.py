@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, SupportsFloat, TypeVar
 
@@ -21,7 +20,7 @@ from decentra.config import Settings, merge_settings
 from decentra.config.manifest import Mode
 from decentra.config.peer import SidecarOptions
 from decentra.config.prompt_format import PromptFormat
-from decentra.errors import ConfigError, DecentraError, ExitCode, TrainingError
+from decentra.errors import ConfigError, DecentraError, ExitCode
 from decentra.ids import STATISTICS
 from decentra.ipc.messages import StepReport, StopCalled
 from decentra.ipc.sidecar import DEFAULT_NAME, EXIT_TIMEOUT_S, launch_sidecar
@@ -35,6 +34,7 @@ from decentra.protocol.bounds import clamp_count, clamp_rate, loss_or_none
 from decentra.protocol.evaluation import TrainingStats
 from decentra.protocol.shards import ShardCursor
 from decentra.runtime import activity
+from decentra.swarm.batches import BatchCursor, StepWatch, shuffling_seed
 from decentra.swarm.counting import StepCounter, length_of
 from decentra.swarm.evaluation import EvaluationSchedule, is_overfitting
 from decentra.swarm.logged_metrics import with_metrics
@@ -46,7 +46,6 @@ if TYPE_CHECKING:
 Batch = TypeVar("Batch")
 
 DEFAULT_STOP_REASON = "it was asked to stop"
-MAX_BATCHES_PER_STEP = 2048  # more than a loop accumulates
 
 
 class Swarm:
@@ -157,6 +156,7 @@ class Swarm:
         self._evaluations = EvaluationSchedule()
         self._waits_for_others = wait_for_others
         self._hooks = ExitStack()
+        self._batch_cursor = BatchCursor()
 
     @staticmethod
     def create(
@@ -251,6 +251,11 @@ class Swarm:
     def seed(self) -> int:
         """A seed for the order of the data that differs from peer to peer. Known after `join`."""
         return self._session.seed
+
+    @property
+    def is_sync(self) -> bool:
+        """Whether each round takes a slice of every peer's steps. Known after `join`."""
+        return self._session.pace.budget_epochs is not None
 
     @property
     def num_steps(self) -> int:
@@ -432,60 +437,50 @@ class Swarm:
 
     # Training.
 
-    def batches(self, loader: Iterable[Batch], num_steps: int | None = None) -> Iterator[Batch]:
+    def batches(
+        self, loader: Iterable[Batch], num_steps: int | None = None, *, batches_per_step: int = 1
+    ) -> Iterator[Batch]:
         """Yields the batches of `loader`, epoch after epoch.
 
-        In a run with epochs, a restarted or late peer skips a batch for each step before its slice.
+        In a synchronous run they are those of `next_step`, also after a restart, an excuse or a
+        rollback. For that, a shuffling `DataLoader` takes its orders from `seed`, or from the seed
+        of its own generator. Any other loader has to repeat its orders by itself.
 
         Args:
             loader: Any iterable. `set_epoch` of a `DistributedSampler` is called for you.
             num_steps: End after this many optimizer steps, whatever the run does. Default: after
-                one epoch, or after the run's epochs, with one step for each batch.
+                the epochs of a synchronous run, or after one if `Swarm` was given `total_steps`
+                or the run is asynchronous.
+            batches_per_step: The batches whose gradients the loop accumulates for a step.
 
         Raises:
+            ConfigError: The batches that the run asks for cannot be found.
             TrainingError: The loop makes no steps, so it would never end.
         """
-        if self.is_over and self._counter.num_steps:
+        if batches_per_step < 1:
+            raise ConfigError(f"expected batches_per_step from 1 on, got {batches_per_step}")
+        if self.is_over and self.num_steps:
             warnings.warn(f"no further batches are trained on: {self.reason}", stacklevel=2)
-        last_step = None if num_steps is None else self._counter.num_steps + num_steps
-        num_batches = length_of(loader)
-        self._total_steps = self._total_steps or num_steps or None
-        if self._total_steps is None:
-            self._steps_per_epoch = self._steps_per_epoch or num_batches or None
-        num_rows = length_of(getattr(loader, "dataset", None))
-        self.update_stats(num_rows=self.stats.num_rows or num_rows)
+        self._declare_loader(loader, num_steps, batches_per_step)
         self._wait_for_step()
-        if num_steps is None and self._total_steps is None:
-            last_step = self._sliced_steps
-        num_earlier = 0 if self._counter.num_steps else self.next_step
-        epoch, num_skipped = divmod(num_earlier, num_batches) if num_batches else (0, 0)
-        num_idle_batches = 0
-        while True:
-            sampler: Any = getattr(loader, "sampler", None)
-            if hasattr(sampler, "set_epoch"):
-                sampler.set_epoch(epoch)
-            is_empty = True
-            for index, batch in islice(enumerate(loader, start=1), num_skipped, None):
-                if self.is_over:
-                    return
-                is_empty = False
-                if num_batches:
-                    self.update_stats(epochs=epoch + index / num_batches)
-                steps_before = self.num_steps
-                yield batch
-                num_idle_batches = num_idle_batches + 1 if self.num_steps == steps_before else 0
-                if last_step is not None and num_idle_batches > MAX_BATCHES_PER_STEP:
-                    raise TrainingError(
-                        f"{MAX_BATCHES_PER_STEP} batches led to no optimizer step. If gradients "
-                        "overflow in fp16, train in bf16 or fp32. Otherwise give Swarm the "
-                        "optimizer, or call swarm.step()"
-                    )
-                if last_step is not None and self._counter.num_steps >= last_step:
-                    return
-            if last_step is None or is_empty:
+
+        max_steps = math.inf if num_steps is None else self.num_steps + num_steps
+        end_of_budget = math.inf
+        if self._total_steps is None and self._sliced_steps is not None:
+            end_of_budget = (self.next_step // self._sliced_steps + 1) * self._sliced_steps
+        repeats = min(max_steps, end_of_budget) < math.inf
+
+        watch = StepWatch(batches_per_step)
+        for batch in self._follow_run(loader, batches_per_step, repeats=repeats):
+            steps_before = self.num_steps
+            yield batch
+            if self.num_steps >= max_steps or self.next_step >= end_of_budget:
                 return
-            epoch += 1
-            num_skipped = 0
+            watch.count_batch(has_stepped=self.num_steps > steps_before)
+            if repeats:
+                watch.check_progress()
+            if self.is_sync and not self.is_over:
+                watch.check_accumulation(has_skipped_batches=self.next_step != self.num_steps)
 
     def step(self, num_tokens: int | None = None) -> None:
         """Counts an optimizer step and exchanges weights, if `Swarm` was given no optimizer.
@@ -644,7 +639,43 @@ class Swarm:
 
     @property
     def _lacks_total(self) -> bool:
-        return self._session.pace.budget_epochs is not None and self._sliced_steps is None
+        return self.is_sync and self._sliced_steps is None
+
+    def _declare_loader(self, loader: object, num_steps: int | None, batches_per_step: int) -> None:
+        self._total_steps = self._total_steps or num_steps or None
+        num_batches = length_of(loader)
+        if self._total_steps is None and num_batches:
+            self._steps_per_epoch = self._steps_per_epoch or num_batches / batches_per_step
+        num_rows = length_of(getattr(loader, "dataset", None))
+        self.update_stats(num_rows=self.stats.num_rows or num_rows)
+
+    def _follow_run(
+        self, loader: Iterable[Batch], batches_per_step: int, *, repeats: bool
+    ) -> Iterator[Batch]:
+        """Yields the batches of `next_step` until the training is over, or else for one pass."""
+        cursor = self._batch_cursor if self.is_sync else BatchCursor()
+        cursor.open(loader)
+        seed = None
+        is_private = self._counter.expected_batch_size is not None  # Opacus' batches are secret
+        if self.is_sync and not is_private:
+            seed = shuffling_seed(loader, self.seed, self._session.channel.ranks.rank)
+        num_batches = length_of(loader)
+
+        while not self.is_over:
+            if cursor.step_offset != self._session.pace.step_offset:
+                cursor.step_offset = self._session.pace.step_offset
+                cursor.seek(self.next_step * batches_per_step)
+            is_empty = True
+            for batch in cursor.rest_of_pass(seed):
+                is_empty = False
+                if num_batches:
+                    self.update_stats(epochs=cursor.epoch + cursor.index / num_batches)
+                yield batch
+                if self.is_over or cursor.step_offset != self._session.pace.step_offset:
+                    break
+            else:
+                if is_empty or not repeats:
+                    return
 
     def _wait_for_step(self) -> None:
         """A loop that has not said its total yet may still do so in `batches`."""

@@ -35,7 +35,6 @@ class RecordingCallback(decentra.SwarmCallback):
         super().on_train_begin(args, state, control, **kwargs)
         self.beginning = {
             "first_policy": probe(kwargs["model"]),
-            "first_random": torch.rand(()).item(),
             "first_order": list(kwargs["train_dataloader"].batch_sampler),
         }
 

@@ -76,7 +76,6 @@ def test_a_late_peer_gets_the_runs_policy_and_keeps_the_base_as_its_reference(
     assert anna["trains_a"]
     # With the same data and default seeds, they would otherwise sample the same completions.
     assert anna["first_order"] != ben["first_order"]
-    assert anna["first_random"] != ben["first_random"]
     if example == "dpo":
         assert anna["first_log"]["loss"] == pytest.approx(math.log(2), abs=1e-3)
         assert ben["first_log"]["loss"] < 0.9 * math.log(2), "he begins with what she has learnt"

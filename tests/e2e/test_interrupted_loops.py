@@ -1,0 +1,111 @@
+"""An own Trainer and the Lightning example are interrupted in a real synchronous run."""
+
+from __future__ import annotations
+
+import runpy
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+from transformers import Trainer, TrainingArguments
+
+from decentra import Swarm, SwarmCallback
+from decentra.errors import ConfigError
+from decentra.runs.run_dir import RunDir
+from tests.e2e.command_line import REPOSITORY
+from tests.e2e.processes import LocalCluster
+
+pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(400)]
+
+NUM_ROWS = 12  # in two epochs of three rounds, one row in each step
+BOTH_EPOCHS = sorted(2 * list(range(NUM_ROWS)))
+
+
+class Line(nn.Module):
+    def __init__(self, on_row: Callable[[int], None] = print) -> None:
+        super().__init__()
+        self.layer = nn.Linear(1, 64)
+        self.on_row = on_row
+
+    def forward(self, number: Tensor) -> dict[str, Tensor]:
+        self.on_row(int(number))
+        return {"loss": self.layer(number[:, None] / NUM_ROWS).square().mean()}
+
+
+@pytest.fixture
+def invite(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    Swarm.create(tmp_path / "run", Line(), rounds=6, peers=1)
+    with LocalCluster(tmp_path) as cluster:
+        yield cluster.invite_of(cluster.host(RunDir(tmp_path / "run")).start())
+
+
+def kill_sidecar() -> None:
+    for child in psutil.Process().children():
+        if child.status() != psutil.STATUS_ZOMBIE and "--attach" in child.cmdline():
+            child.kill()
+            child.wait()
+
+
+@pytest.mark.filterwarnings("ignore:the process that exchanges weights was killed")
+def test_a_trainer_is_refused_when_the_run_moves_and_the_advised_line_follows_it(
+    invite: str, tmp_path: Path
+) -> None:
+    callback = SwarmCallback(invite)
+    rows_by_step: dict[int, int] = {}
+    fatal_steps = {6, 18}
+
+    def on_row(row: int) -> None:
+        step = callback.swarm.next_step
+        assert rows_by_step.setdefault(step, row) == row
+        assert torch.initial_seed() == args.seed
+        if step in fatal_steps:
+            fatal_steps.remove(step)
+            kill_sidecar()
+
+    args = TrainingArguments(
+        str(tmp_path), num_train_epochs=2, per_device_train_batch_size=1, use_cpu=True
+    )
+    rows = [{"number": number} for number in range(NUM_ROWS)]
+    with pytest.raises(ConfigError, match=r"step 4.*callback.train\(trainer\)"):
+        Trainer(Line(on_row), args, train_dataset=rows, callbacks=[callback]).train()
+    callback.train(Trainer(Line(on_row), args, train_dataset=rows, callbacks=[callback]))
+    assert sorted(rows_by_step.values()) == BOTH_EPOCHS
+    assert list(callback.swarm.result["coverage"].values()) == [1]
+
+
+def test_the_lightning_example_goes_on_with_its_rows(invite: str) -> None:
+    lightning = pytest.importorskip("lightning")
+    example = runpy.run_path(str(REPOSITORY / "peers" / "own_lightning.py"))
+    callback = example["LightningSwarmCallback"](invite)
+    rows_by_step: dict[int, int] = {}
+
+    class Module(Line, lightning.LightningModule):
+        def training_step(self, batch: Tensor) -> Tensor:
+            return self(batch)["loss"]
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return torch.optim.SGD(self.parameters(), lr=0.01)
+
+    def fit(loader: Any, fatal_step: int | None = None) -> None:
+        def on_row(row: int) -> None:
+            assert rows_by_step.setdefault(callback.swarm.next_step, row) == row
+            if callback.swarm.next_step == fatal_step:
+                raise InterruptedError
+
+        options = {"accelerator": "cpu", "logger": False, "enable_checkpointing": False}
+        lightning.Trainer(max_epochs=2, callbacks=[callback], **options).fit(Module(on_row), loader)
+
+    loader = DataLoader(range(NUM_ROWS), shuffle=True)
+    with pytest.raises(InterruptedError):
+        fit(example["SwarmLoader"](callback, loader), fatal_step=6)
+    with pytest.raises(ConfigError, match="SwarmLoader"):
+        fit(loader)
+    fit(example["SwarmLoader"](callback, loader))
+    assert sorted(rows_by_step.values()) == BOTH_EPOCHS
+    assert list(callback.swarm.result["coverage"].values()) == [1]
