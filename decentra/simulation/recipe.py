@@ -32,9 +32,10 @@ from decentra.simulation.swarm import CommonModel, Learner
 from decentra.tools.evaluation.rows import EvalRows, open_eval_rows, store_eval_rows
 from decentra.tools.evaluation.scores import Scores
 from decentra.tools.evaluation.scoring import score_rows
+from decentra.train.rows.order import shuffled_rows
 from decentra.train.run import Run, open_local_run
 from decentra.train.schedule import DEFAULT_SCHEDULER, Schedule
-from decentra.train.trainer import PretrainingTrainer, SwarmTrainer, shuffled_rows
+from decentra.train.trainer import PretrainingTrainer, SwarmTrainer
 
 
 @dataclass(frozen=True)
@@ -184,7 +185,9 @@ def _make_learner(
     size = trainer.step_size_for(len(own_rows)).filling_slices(trainer.manifest.stop)
     steps_of_epochs = math.ceil(args.num_train_epochs * size.steps_per_epoch)
     num_steps = arms.count_steps(trainer.manifest, len(peers), steps_of_epochs)
-    batches = trainer.collate(shuffled_rows(own_rows, seed, first_row=0), size.micro_batch_size)
+    rows_per_epoch = size.steps_per_epoch * size.num_micro_batches * size.micro_batch_size
+    stream = shuffled_rows(own_rows, seed, first_row=0, rows_per_epoch=rows_per_epoch)
+    batches = trainer.collate(stream, size.micro_batch_size)
     schedule = Schedule(args.to_dict() | {"learning_rate": size.learning_rate})
     trainer.optimizer = None
     optimizer = AcceleratedOptimizer(trainer.create_optimizer(), scaler=trainer.accelerator.scaler)

@@ -10,11 +10,10 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from itertools import count, islice
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 from torch import Tensor, nn
 from transformers import PreTrainedTokenizerBase
 from trl import SFTConfig, SFTTrainer
@@ -32,6 +31,7 @@ from decentra.swarm.callback import SwarmCallback
 from decentra.swarm.swarm import Swarm
 from decentra.train.evaluation import make_evaluator
 from decentra.train.expert_tokens import ExpertTokensCallback
+from decentra.train.rows.order import shuffled_rows
 from decentra.train.run import Run
 from decentra.train.schedule import ProgressScheduler
 from decentra.train.step_size import MIN_EPOCH_STEPS, StepSize
@@ -255,10 +255,13 @@ class SwarmTrainer(SFTTrainer):
 
         A step that overflows in fp16 does not count, so its rows come again, with a lower scale.
         """
+        assert self.steps_per_epoch is not None, "it has rows of its own"
+        rows_per_epoch = self.steps_per_epoch * self.rows_per_step
         expected_step = None
         while swarm.num_steps < self._own_steps or swarm.is_inside_slice:
             if swarm.next_step != expected_step:
-                rows = shuffled_rows(self.train_dataset, seed, swarm.next_step * self.rows_per_step)
+                first_row = swarm.next_step * self.rows_per_step
+                rows = shuffled_rows(self.train_dataset, seed, first_row, rows_per_epoch)
                 self.lr_scheduler.refresh()
             expected_step = swarm.next_step + 1
             yield from islice(rows, self.rows_per_step)
@@ -279,22 +282,6 @@ class PretrainingTrainer(SwarmTrainer):
             router_aux_loss_coef=self.args.router_aux_loss_coef,
         )
         return cross_entropy.detach() + (total - total.detach())
-
-
-def shuffled_rows(rows: Dataset, seed: int, first_row: int) -> Iterator[Row]:
-    """Yields the rows of a dataset without end, in a new order in each pass.
-
-    Args:
-        rows: A `datasets.Dataset`.
-        seed: Decides the orders.
-        first_row: How many rows of the endless sequence to skip.
-    """
-    first_pass, num_skipped = divmod(first_row, len(rows))
-    for pass_number in count(first_pass):
-        order = np.random.default_rng([seed, pass_number]).permutation(len(rows))
-        for index in order[num_skipped:]:
-            yield rows[int(index)]
-        num_skipped = 0
 
 
 def _train_in_fp32(model: nn.Module) -> None:

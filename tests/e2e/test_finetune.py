@@ -12,11 +12,12 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from trl import SFTConfig, SFTTrainer
 
 from decentra.runs.run_dir import RunDir
-from decentra.train.trainer import shuffled_rows
+from decentra.train.rows.order import shuffled_rows
 from tests.e2e.chats import chat, write_jsonl
 from tests.e2e.command_line import repeat_option
 from tests.e2e.processes import Command, LocalCluster
 from tests.unit.pretrained import pretrained
+from tests.unit.runs.without_host import fetch
 
 pytestmark = pytest.mark.slow
 
@@ -118,7 +119,9 @@ def test_a_peer_has_exactly_the_losses_of_trl_until_its_first_round(tmp_path: Pa
         result = peer.start().wait_for_success(120)
         host.interrupt()
 
-    ordered = list(islice(shuffled_rows(rows, seed=7, first_row=0), len(rows)))
+    prepared = fetch(RunDir(tmp_path / "run")).prepare_rows([data], {}).train
+    stream = shuffled_rows(prepared.add_column("number", range(len(rows))), seed=7, first_row=0)
+    ordered = [rows[row["number"]] for row in islice(stream, len(rows))]
     expected_losses = losses_of_trl_alone(tmp_path / BASE_FOLDER, ordered, settings)
     assert result["losses"] == expected_losses
     assert len(set(expected_losses)) == 5

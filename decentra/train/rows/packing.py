@@ -1,8 +1,13 @@
-"""Packs a stream of encoded rows into the sequences that a model trains on. No I/O."""
+"""Packs encoded rows into the sequences that a model trains on. No I/O.
+
+`pack` takes a stream as it comes. A peer's own rows must keep their places when its data changes,
+so they are cut into *pieces* that depend on one row alone, and these are packed in a fixed order.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, groupby
 from typing import TypeVar
 
 from decentra.train.rows.encoding import EncodedRow, RowEncoder, TokenSequence
@@ -22,6 +27,70 @@ def pack(rows: Iterable[EncodedRow], encoder: RowEncoder) -> Iterator[TokenSeque
         return (sequence for row in rows for sequence in row.sequences)
     sequences = _cut_text(rows, encoder.max_length, joins_documents=encoder.joins_documents)
     return _pack_best_fit(sequences, encoder.max_length) if encoder.is_packing else sequences
+
+
+def cut_into_pieces(rows: Iterable[EncodedRow], encoder: RowEncoder) -> Iterator[TokenSequence]:
+    """Yields chats and completions whole, and each document in windows of its own.
+
+    `is_packed` marks the pieces for `pack_pieces`, and `is_joined` those that it may cut again.
+    """
+    length = encoder.max_length
+    if length is None:
+        yield from pack(rows, encoder)
+        return
+    for is_text, alike_rows in groupby(rows, lambda row: row.is_text):
+        for piece in _cut_text(alike_rows, length, joins_documents=False):
+            is_joined = is_text and encoder.joins_documents and len(piece["labels"]) < length
+            yield piece | {"is_joined": is_joined, "is_packed": is_joined or encoder.is_packing}
+
+
+def pack_pieces(pieces: Iterable[TokenSequence], encoder: RowEncoder) -> Iterator[TokenSequence]:
+    """Packs pieces without changing their order. A sequence has the `key` of one of its pieces."""
+    assert encoder.max_length is not None
+    sequences = _join_pieces(pieces, encoder.max_length)
+    if encoder.is_packing:
+        sequences = _pack_next_fit(sequences, encoder.max_length)
+    return (sequence | {"is_packed": True} for sequence in sequences)
+
+
+def _join_pieces(pieces: Iterable[TokenSequence], length: int) -> Iterator[TokenSequence]:
+    tokens: list[int] = []
+    key = 0
+    for piece in pieces:
+        if not piece["is_joined"]:
+            yield piece
+            continue
+        tokens += piece["input_ids"]
+        key = piece["key"]
+        if len(tokens) >= length:
+            yield {"input_ids": tokens[:length], "labels": tokens[:length], "key": key}
+            del tokens[:length]
+    for window in _make_windows(tokens, length):
+        yield window | {"key": key}
+
+
+def _pack_next_fit(pieces: Iterable[TokenSequence], length: int) -> Iterator[TokenSequence]:
+    """Best fit would reorder the pieces. TRL does not pad packed sequences, so gaps are free."""
+    together: list[TokenSequence] = []
+    num_tokens = 0
+    for piece in pieces:
+        if num_tokens + len(piece["labels"]) > length:
+            yield _concatenate(together)
+            together = []
+            num_tokens = 0
+        together.append(piece)
+        num_tokens += len(piece["labels"])
+    if together:
+        yield _concatenate(together)
+
+
+def _concatenate(pieces: list[TokenSequence]) -> TokenSequence:
+    return {
+        "input_ids": list(chain.from_iterable(piece["input_ids"] for piece in pieces)),
+        "labels": list(chain.from_iterable(piece["labels"] for piece in pieces)),
+        "seq_lengths": [len(piece["labels"]) for piece in pieces],
+        "key": pieces[0]["key"],
+    }
 
 
 def _cut_text(

@@ -1,4 +1,4 @@
-"""Turns a peer's data into datasets of tokens: read, encode, pack, hold out.
+"""Turns a peer's data into datasets of tokens: read, encode, hold out, pack.
 
 The rows go in batches to child processes with limits of time and memory, so the trainer's process
 never runs a template on them. The tokens go to a file without a name. Other users cannot open it,
@@ -8,6 +8,7 @@ and it vanishes with this process, even with a killed one.
 from __future__ import annotations
 
 import json
+import math
 import mmap
 import time
 from collections import Counter
@@ -29,14 +30,15 @@ from decentra.data.rows import read_rows
 from decentra.data.splits import MIN_TRAINING_ROWS, count_held_out_rows
 from decentra.errors import DataError, IntegrityError
 from decentra.hub.limits import run_with_limits
-from decentra.ids import digest_of
 from decentra.models.hf import tokenizer as tokenizer_limits
 from decentra.runtime import activity
 from decentra.train.rows.encoding import EncodedRow, RowEncoder, TokenSequence
-from decentra.train.rows.packing import make_batches, pack
+from decentra.train.rows.order import key_of, read_column, spread_copies
+from decentra.train.rows.packing import cut_into_pieces, make_batches, pack, pack_pieces
 from decentra.train.rows.prompts import count_formats
 
 MIN_TRAINING_TOKENS = 8192  # stands for `MIN_TRAINING_ROWS` where rows are packed
+BOOKKEEPING_COLUMNS = ["key", "is_packed", "is_joined"]
 PROGRESS_INTERVAL_S = 5.0
 BATCH_TOKENS = 250_000
 BATCH_CHARACTERS = 500_000
@@ -52,7 +54,8 @@ class PreparedRows:
 
     Attributes:
         train: A `datasets.Dataset` with `input_ids` and `labels`, for a `trl.SFTTrainer` with
-            `skip_prepare_dataset`. With `packing` it also has `seq_lengths`.
+            `skip_prepare_dataset`. With `packing` it also has `seq_lengths`. `key` and
+            `is_packed` are for `order.shuffled_rows`.
         held_out: The same for evaluation. None if the data is too small to spare any.
         report: What was read, left out and cut.
         example: The first usable row before packing.
@@ -97,12 +100,15 @@ def prepare_rows(
     example = next(pack([first], encoder))
     if on_example is not None:
         on_example(example)
-    sequences = store_sequences(pack(chain([first], usable), encoder), folder)
+    pieces = store_sequences(cut_into_pieces(chain([first], usable), encoder), folder)
 
     min_training_rows = MIN_TRAINING_ROWS
     if encoder.max_length and (encoder.is_packing or (first.is_text and encoder.joins_documents)):
         min_training_rows = MIN_TRAINING_TOKENS // encoder.max_length
-    train, held_out = _hold_out(sequences, min_training_rows)
+    train, held_out = _hold_out(pieces, min_training_rows, encoder.max_length)
+    train = _pack_by_key(train, encoder, folder).remove_columns("is_joined")
+    if held_out is not None:
+        held_out = _pack_by_key(held_out, encoder, folder).remove_columns(BOOKKEEPING_COLUMNS)
     return PreparedRows(train, held_out, report, example, usual_format(formats))
 
 
@@ -117,7 +123,7 @@ def keep_usable(
             activity.print_line(f"preparing rows: {report.num_read} so far")
             printed_at = time.monotonic()
         for sequence in encoded.sequences:
-            sequence["key"] = _key_of(row.values)  # some templates put today's date in the tokens
+            sequence["key"] = key_of(row.values)  # some templates put today's date in the tokens
         if encoded.sequences:
             yield encoded
 
@@ -127,21 +133,37 @@ def add_to_report(report: RowReport, origin: str, row: EncodedRow) -> None:
     report.add(origin, skip_reason=row.skip_reason, cut_reason=row.cut_reason, notes=row.notes)
 
 
-def _key_of(contents: Any) -> int:
-    digest = digest_of(json.dumps(contents, sort_keys=True).encode())
-    return int(digest[:15], base=16)  # fits an int64
+def _hold_out(pieces: Any, min_training_rows: int, length: int | None) -> tuple[Any, Any]:
+    """Holds out the lowest keys, which one more row hardly changes, and trains on no copy."""
+    import pyarrow.compute
 
-
-def _hold_out(sequences: Any, min_training_rows: int) -> tuple[Any, Any]:
-    """Holds out the lowest keys, which are the same after a restart, and trains on no copy."""
-    keys = sequences.data.column("key").to_numpy()
-    sequences = sequences.remove_columns("key")
+    keys = read_column(pieces, "key")
     sorted_keys, first_indices = np.unique(keys, return_index=True)
-    num_held_out = count_held_out_rows(len(sorted_keys), min_training_rows)
+    num_tokens = pyarrow.compute.list_value_length(pieces.data.column("labels")).to_numpy()
+    sizes_in_rows = np.where(read_column(pieces, "is_packed"), num_tokens / (length or 1), 1.0)
+    rows_so_far = np.cumsum(sizes_in_rows[first_indices])
+    num_rows = count_held_out_rows(math.ceil(rows_so_far[-1]), min_training_rows)
+    num_held_out = np.searchsorted(rows_so_far, num_rows, side="right")
     if num_held_out == 0:
-        return sequences, None
+        return pieces, None
     training_indices = np.flatnonzero(keys >= sorted_keys[num_held_out])
-    return sequences.select(training_indices), sequences.select(first_indices[:num_held_out])
+    return pieces.select(training_indices), pieces.select(first_indices[:num_held_out])
+
+
+def _pack_by_key(pieces: Any, encoder: RowEncoder, folder: Path) -> Any:
+    """Packs in the order of the keys, so that the order of the files does not matter."""
+    from datasets import concatenate_datasets
+
+    is_packed = read_column(pieces, "is_packed")
+    if not is_packed.any():
+        return pieces
+    keys = spread_copies(read_column(pieces, "key"))
+    order = np.argsort(keys)
+    in_order = (pieces[int(index)] | {"key": int(keys[index])} for index in order[is_packed[order]])
+    packed = store_sequences(pack_pieces(in_order, encoder), folder)
+    if is_packed.all():
+        return packed
+    return concatenate_datasets([pieces.select(np.flatnonzero(~is_packed)), packed])
 
 
 def store_sequences(sequences: Iterable[TokenSequence], folder: Path) -> Any:
@@ -151,12 +173,20 @@ def store_sequences(sequences: Iterable[TokenSequence], folder: Path) -> Any:
 
     integers = pa.list_(pa.int32())
     schema = pa.schema(
-        {"input_ids": integers, "labels": integers, "seq_lengths": integers, "key": pa.int64()}
+        {
+            "input_ids": integers,
+            "labels": integers,
+            "seq_lengths": integers,
+            "key": pa.int64(),
+            "is_packed": pa.bool_(),
+            "is_joined": pa.bool_(),
+        }
     )
+    defaults = {"is_packed": False, "is_joined": False}
     with TemporaryFile(dir=folder) as file:
         with pa.ipc.new_stream(file, schema) as writer:
             for batch in make_batches(sequences, lambda row: len(row["labels"]), BATCH_TOKENS):
-                keyed = [{"key": _key_of(sequence["labels"])} | sequence for sequence in batch]
+                keyed = [defaults | {"key": key_of(row["labels"])} | row for row in batch]
                 writer.write_table(pa.Table.from_pylist(keyed, schema))
         file.flush()
         contents = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)

@@ -24,7 +24,13 @@ from decentra.runtime.ranks import Ranks
 from decentra.swarm.swarm import Swarm
 from decentra.train.rows.encoding import EncodedRow, TokenSequence
 from decentra.train.rows.packing import pack
-from decentra.train.rows.preparation import add_to_report, encode_rows, keep_usable, store_sequences
+from decentra.train.rows.preparation import (
+    BOOKKEEPING_COLUMNS,
+    add_to_report,
+    encode_rows,
+    keep_usable,
+    store_sequences,
+)
 from decentra.train.rows.prompts import count_formats
 from decentra.train.run import Run
 
@@ -94,7 +100,9 @@ class PublicRows:
         if len(sequences) == 0:
             return None
         stride = math.ceil(len(sequences) / MAX_HELD_OUT_ROWS)
-        return sequences.remove_columns("key").select(range(0, len(sequences), stride))
+        return sequences.remove_columns(BOOKKEEPING_COLUMNS).select(
+            range(0, len(sequences), stride)
+        )
 
 
 def _report_rows(rows: Iterable[tuple[str, EncodedRow]], num_rows: int) -> Iterator[EncodedRow]:

@@ -17,8 +17,8 @@ from decentra.runtime.devices import is_out_of_memory
 from decentra.train import Run
 from decentra.train.expert_tokens import ExpertTokensCallback
 from decentra.train.personalise import personalise
+from decentra.train.rows.order import shuffled_rows
 from decentra.train.step_size import MIN_EPOCH_STEPS
-from decentra.train.trainer import shuffled_rows
 from tests.trainers import ROWS, TOKENS, tiny_scratch_run, trainer_alone
 from tests.unit.mixtures import save_mixture
 from tests.unit.pretrained import pretrained
@@ -49,13 +49,18 @@ def trainable_weights(model: Any) -> Tensor:
     return torch.cat([each.detach().flatten() for each in model.parameters() if each.requires_grad])
 
 
-def test_rows_go_on_at_any_place_and_each_pass_has_all_of_them() -> None:
-    rows = range(30)
-    stream = list(islice(shuffled_rows(rows, seed=7, first_row=0), 90))
-    assert sorted(stream[:30]) == sorted(stream[30:60]) == list(rows)
-    assert stream[:30] != stream[30:60]
-    assert list(islice(shuffled_rows(rows, seed=7, first_row=41), 49)) == stream[41:]
-    assert list(islice(shuffled_rows(rows, seed=8, first_row=0), 90)) != stream
+def test_rows_go_on_at_any_place_and_each_epoch_has_all_of_them() -> None:
+    rows = Dataset.from_dict({"input_ids": [[number] for number in range(30)]})
+
+    def read(seed: int, first_row: int) -> list[int]:
+        stream = shuffled_rows(rows, seed, first_row, rows_per_epoch=32)
+        return [row["input_ids"][0] for row in islice(stream, 90 - first_row)]
+
+    numbers = read(seed=7, first_row=0)
+    assert sorted(numbers[:30]) == sorted(numbers[32:62]) == list(range(30))
+    assert numbers[:30] != numbers[32:62]
+    assert read(seed=7, first_row=41) == numbers[41:]
+    assert read(seed=8, first_row=0) != numbers
 
 
 def test_few_rows_repeat_within_an_epoch(runs: Runs) -> None:

@@ -22,6 +22,7 @@ from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
 from decentra.train import PreparedRows, Run
 from decentra.train.rows.encoding import IGNORED_LABEL, EncodedRow, RowEncoder
 from decentra.train.rows.inspection import decode_parts
+from decentra.train.rows.order import shuffled_rows
 from decentra.train.rows.preparation import prepare_rows
 from tests.unit.pretrained import pretrained
 from tests.unit.runs.without_host import fetch, finetuning_run
@@ -308,7 +309,7 @@ def test_a_text_file_is_one_document_however_long(tmp_path: Path) -> None:
     book = "The bees are well.\n" * (PASSAGE_CHARACTERS // 8)
     (tmp_path / "a.txt").write_text(book)
     (tmp_path / "b.txt").write_text("A note.")
-    encoder = marking_encoder(f"{BOS} $A", max_length=10_000)
+    encoder = marking_encoder(f"{BOS} $A", max_length=10_000, joins_documents=False)
     tokens = chain.from_iterable(prepare_rows([tmp_path], encoder, tmp_path).train["input_ids"])
     assert encoder.tokenizer.decode(list(tokens)) == f"{BOS}{book}{EOS}{BOS}A note.{EOS}"
 
@@ -363,3 +364,38 @@ def test_a_tenth_of_a_short_book_is_held_out(run: Run, tmp_path: Path) -> None:
     assert list(run.prepare_rows([tmp_path], {"max_length": 256}).held_out) == list(
         prepared.held_out
     )
+
+
+# ---------------------------------------------------------------- data that changes between starts
+
+
+@pytest.mark.parametrize("overrides", [{}, {"packing": True}], ids=str)
+@pytest.mark.parametrize("is_text", [False, True])
+def test_rows_keep_their_places_when_the_data_changes(
+    is_text: bool, overrides: dict[str, Any], run: Run, tmp_path: Path
+) -> None:
+    rows = numbered_chats(600)
+    if is_text:
+        rows = [{"text": f"{number}? " + "bee " * (2 + number % 9)} for number in range(600)]
+
+    def numbers_in(sequences: Any) -> set[str]:
+        return set(re.findall(r"\d+\?", " ".join(decode(run, sequences))))
+
+    def split(rows: list[Any]) -> list[set[str]]:
+        """Returns the rows in the first half of the second epoch, and the held-out ones."""
+        prepared = prepare(run, tmp_path, rows, max_length=128, **overrides)
+        stream = shuffled_rows(prepared.train, seed=7, first_row=len(prepared.train))
+        return [numbers_in(islice(stream, len(prepared.train) // 2)), numbers_in(prepared.held_out)]
+
+    before = split(rows[1:])
+    assert split(rows[:0:-1]) == before
+    for changed_rows in (rows, rows[2:], [rows[300], *rows[1:]]):
+        for old, new in zip(before, split(changed_rows), strict=True):
+            assert len(old & new) > 0.85 * len(old)  # a new shuffle would keep at most half
+
+
+def test_copies_of_a_row_are_spread_over_the_epoch(run: Run, tmp_path: Path) -> None:
+    train = prepare(run, tmp_path, numbered_chats(4) * 25).train
+    texts = decode(run, islice(shuffled_rows(train, seed=7, first_row=0), 100))
+    assert len(set(texts[:25])) == 4
+    assert texts.count(texts[0]) == 25
