@@ -62,8 +62,11 @@ def describe_needs(manifest: Manifest) -> dict[str, str]:
     late_bytes = forecast["late_download_bytes"]
     if late_bytes > download_bytes:
         download += f"; up to {format_bytes(late_bytes)} for a peer that joins after round 1"
+    disk = f"up to {format_bytes(forecast['disk_bytes'])}"
+    if forecast["optimizer_disk_bytes"]:
+        disk += f" ({format_bytes(forecast['optimizer_disk_bytes'])} of it for the optimizer)"
     return rows | {
-        "disk": f"up to {format_bytes(forecast['disk_bytes'])}{from_hub}",
+        "disk": f"{disk}{from_hub}",
         "first download": download,
         "rounds": _describe_rounds(manifest),
         "traffic": _describe_traffic(forecast),

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from decentra.config import CodecSpec, Manifest, ModelSize, bytes_per_s
+from decentra.config import CodecSpec, Manifest, ModelSize, RunKind, bytes_per_s
 from decentra.deltas.compression.codec import CODECS, SPARSE_CODECS
 from decentra.deltas.compression.packet import max_packet_bytes
 from decentra.deltas.fragments.layout import LARGE_MODEL_ELEMENTS, Fragment, Layout
@@ -39,6 +39,7 @@ DEVICE_CONTEXT_BYTES = 0.5e9  # an accelerator's runtime; not measured
 TRAINER_COPIES = 4.0  # the weights, their gradient and two moments
 SIDECAR_COPIES = 2.0  # the committed weights and the vectors that the trainer copies into
 DISK_COPIES = 5.0  # two checkpoints, the updates since, and one being written; measured 4.7
+OPTIMIZER_DISK_COPIES = 4.0  # two moments, in the saved file and in the one being written
 HOST_DISK_COPIES = DISK_COPIES + 5.0  # also the initial weights and four older checkpoints
 KEPT_ROUND_COPIES = 2.0  # a checkpoint, and updates of at most its size
 MAX_KEPT_ROUNDS = 8
@@ -357,6 +358,16 @@ def max_kept_rounds(manifest: Manifest) -> int:
     return max(1, min(MAX_KEPT_ROUNDS, int(KEPT_ROUNDS_BYTES / round_bytes)))
 
 
+def _optimizer_disk_bytes(manifest: Manifest, workload: Workload) -> int:
+    """Only the recipe saves its optimizer's state."""
+    if manifest.kind is RunKind.CUSTOM:
+        return 0
+    size = manifest.model.size
+    share = workload.num_experts / manifest.model.num_experts
+    num_trained = size.trainable_dense + share * size.trainable_experts
+    return round(FLOAT_BYTES * OPTIMIZER_DISK_COPIES * num_trained)
+
+
 def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> dict[str, float]:
     """Returns the bytes of memory, disk and traffic of a peer and of the host.
 
@@ -373,13 +384,15 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     optimizer = BUILT_IN.get(manifest.outer.optimizer)  # a peer may lack any other
     host_copies += MAX_STATES * (0 if optimizer is None else optimizer.num_state_vectors)
     num_on_host_disk = host_copies * num_trainable + num_mapped
-    files_bytes = manifest.file_bytes
+    optimizer_bytes = _optimizer_disk_bytes(manifest, workload)
+    files_bytes = manifest.file_bytes + optimizer_bytes
     if workload.place == "disk":
         files_bytes += round(_stacks_bytes(size, workload))
     initial_bytes = 0 if manifest.model.has_new_adapter else size.trainable_bytes
     figures = {
         "memory_bytes": peer_memory(manifest, workload).total_bytes,
         "disk_bytes": FLOAT_BYTES * (DISK_COPIES * num_trainable + num_mapped) + files_bytes,
+        "optimizer_disk_bytes": optimizer_bytes,
         "first_download_bytes": initial_bytes + manifest.file_bytes,
         "late_download_bytes": size.trainable_bytes + manifest.file_bytes,
         "host_memory_bytes": HOST_PROCESS_BYTES + FLOAT_BYTES * num_in_host_memory,

@@ -190,10 +190,11 @@ class ForeignTensors:
 
 @dataclass(frozen=True)
 class StartTraining:
-    """The model holds the run's weights. `seed` differs from peer to peer."""
+    """The model holds the run's weights. `Swarm` has properties for both fields."""
 
     TAG: ClassVar[str] = "start"
     seed: int
+    state_dir: str = ""
 
 
 @dataclass(frozen=True)

@@ -150,7 +150,7 @@ class TrainerProxy:
         self._channel = TrainerChannel(reader, writer, self._dispatch, on_gone)
         self._memory_fd = memory_fd
         self._hello = hello
-        self._seed = 0
+        self._start_message = messages.StartTraining(seed=0)
         self._step_limit: int | None = None
         self._pace = Pace()
         self._routed_tokens = hello.report.expert_tokens
@@ -188,18 +188,19 @@ class TrainerProxy:
         assert isinstance(hello, messages.TrainerHello)
         return cls(reader, writer, memory_fd=memory_fd, hello=hello, on_gone=on_gone)
 
-    def start(self, layout: Layout, seed: int) -> None:
+    def start(self, layout: Layout, seed: int, state_dir: str = "") -> None:
         """Maps the shared memory, and sends the trainer its layout.
 
         Args:
             layout: The run's layout.
             seed: See `Swarm.seed`.
+            state_dir: See `Swarm.state_dir`.
 
         Raises:
             ManifestMismatch: The trainer's model is not the run's.
         """
         check_parameters(self._hello.shapes, self._hello.frozen, layout)
-        self._seed = seed
+        self._start_message = messages.StartTraining(seed, state_dir)
         self.layout = layout
         self.memory = SharedMemory(self._memory_fd, layout)
         self.holds_steps = layout.is_large
@@ -211,7 +212,7 @@ class TrainerProxy:
         await self.wait_until_applied()
         self.is_paused = False
         self._throughput.begin_window(self.totals.num_tokens)
-        self._channel.send(messages.StartTraining(self._seed))
+        self._channel.send(self._start_message)
 
     async def stop(
         self, last: Mapping[FragmentId, Tensor] | None, result: Mapping[str, Any]

@@ -102,7 +102,8 @@ async def run_peer(
         if trainer is not None:
             with naming_differences(access.manifest.libraries):
                 identity = name_on(invite) or access.key.peer_id
-                trainer.start(access.layout, peer_seed(access.manifest.seed, identity))
+                seed = peer_seed(access.manifest.seed, identity)
+                trainer.start(access.layout, seed, str(root.absolute()))
             trainer.on_memory_notice = lambda notice: events.emit("memory-state", reason=notice)
         agent = await open_peer(stack, access, config, root, events, trainer)
 

@@ -12,6 +12,7 @@ from decentra.runs.peer_state import (
     BLOBS_DIR,
     FILES_DIR,
     LAYOUT_FILE,
+    OPTIMIZER_FILE,
     RUN_KEY_FILE,
     SHARE_FILE,
 )
@@ -62,6 +63,7 @@ def has_large_weights(manifest: Manifest) -> bool:
 
 
 def delete_weights(root: Path) -> None:
-    """Deletes a peer's checkpoints and updates, and the state that names them."""
+    """Deletes a peer's checkpoints and updates, the state that names them, and its optimizer's."""
     shutil.rmtree(root / BLOBS_DIR, ignore_errors=True)
     Folder(root).delete(STATE_FILE)
+    Folder(root).delete(OPTIMIZER_FILE)

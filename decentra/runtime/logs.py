@@ -8,6 +8,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import Any
@@ -80,6 +81,12 @@ def set_up_trainer_logging(file: Path) -> None:
         processors=[LogFile(file), TrainerLogRenderer()],
         logger_factory=structlog.PrintLoggerFactory(file=sys.stderr),
     )
+
+
+def log_to_file(file: Path, event: str, **fields: Any) -> None:
+    """Logs one event, for a process whose logging belongs to the user. It ignores a full disk."""
+    with suppress(OSError), closing(LogFile(file)) as log_file:
+        log_file(None, "debug", {"event": event, **fields})
 
 
 def set_up_plain_logging() -> None:

@@ -11,7 +11,7 @@ import shutil
 import threading
 import time
 from collections import Counter
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -52,6 +52,12 @@ class Folder:
         Raises:
             OSError: The file cannot be written.
         """
+        _write_atomically(self.root / name, parts, is_synced=True)
+
+    def replace_large(self, name: str, parts: Iterable[Buffer]) -> None:
+        """Works like `replace` with one part in memory, and deletes the drafts that kills left."""
+        for draft in self.root.glob(f"{name}.*.tmp"):
+            draft.unlink()
         _write_atomically(self.root / name, parts, is_synced=True)
 
     def append(self, name: str, data: Buffer) -> None:
@@ -236,7 +242,7 @@ def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
-def _write_atomically(path: Path, parts: Sequence[Buffer], *, is_synced: bool = False) -> None:
+def _write_atomically(path: Path, parts: Iterable[Buffer], *, is_synced: bool = False) -> None:
     temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp")
     try:
         with open(temporary, "xb", opener=_open_private) as file:

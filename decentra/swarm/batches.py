@@ -89,7 +89,7 @@ class BatchCursor:
         self.index = 0
         self.step_offset = 0
         self._loader: Iterable[Any] = ()
-        self._num_consumed = 0  # of a loader that is an iterator, and so has only one pass
+        self._num_consumed = 0  # batches taken from an iterator, which has only one pass
 
     def open(self, loader: Iterable[Any]) -> None:
         """Goes on in the same loader, or begins a pass through another one."""

@@ -71,6 +71,7 @@ class SidecarSession:
 
     Attributes:
         seed: From `StartTraining`.
+        state_dir: From `StartTraining`.
         pace: The newest `Pace`.
         metrics: From the newest `RunMetrics`.
         evaluated_round: The round of the weights that `run_weights` swapped in last.
@@ -89,6 +90,7 @@ class SidecarSession:
     ) -> None:
         self.channel = channel
         self.seed = 0
+        self.state_dir = ""
         self.pace = Pace()
         self.metrics: dict[str, float] = {}
         self.evaluated_round = 0
@@ -234,6 +236,7 @@ class SidecarSession:
                 self._model.leave_to_others(event.names, event.fragments)
             case messages.StartTraining():
                 self.seed = event.seed
+                self.state_dir = event.state_dir
                 conversation.has_weights = True
                 self._start_training_if_ready()
             case messages.TransferRequest():

@@ -253,6 +253,11 @@ class Swarm:
         return self._session.seed
 
     @property
+    def state_dir(self) -> Path:
+        """This peer's state directory, on the machine of its first rank. Known after `join`."""
+        return Path(self._session.state_dir)
+
+    @property
     def is_sync(self) -> bool:
         """Whether each round takes a slice of every peer's steps. Known after `join`."""
         return self._session.pace.budget_epochs is not None

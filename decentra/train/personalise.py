@@ -10,6 +10,7 @@ from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
 from decentra.storage.output_folder import OutputFolder
 from decentra.swarm.callback import SwarmCallback
+from decentra.train.optimizer_state import OptimizerStateCallback
 from decentra.train.trainer import SwarmTrainer
 
 
@@ -31,6 +32,7 @@ def personalise(trainer: SwarmTrainer, folder: Path) -> bool:
     """
     Ranks.connect().wait_for_all()  # the first has saved the shared model meanwhile
     trainer.remove_callback(SwarmCallback)
+    trainer.remove_callback(OptimizerStateCallback)
     trainer.swarm_callback = None
     assert trainer.steps_per_epoch is not None, "it has rows of its own"
     trainer.args.max_steps = trainer.steps_per_epoch

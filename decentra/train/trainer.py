@@ -31,6 +31,7 @@ from decentra.swarm.callback import SwarmCallback
 from decentra.swarm.swarm import Swarm
 from decentra.train.evaluation import make_evaluator
 from decentra.train.expert_tokens import ExpertTokensCallback
+from decentra.train.optimizer_state import OptimizerStateCallback
 from decentra.train.rows.order import shuffled_rows
 from decentra.train.run import Run
 from decentra.train.schedule import ProgressScheduler
@@ -130,6 +131,7 @@ class SwarmTrainer(SFTTrainer):
                 **swarm_options,
             )
             self.add_callback(self.swarm_callback)
+            self.add_callback(OptimizerStateCallback(self.swarm_callback, self.manifest.run_id()))
             if self.manifest.has_experts and not self.manifest.placement.has_fixed_shares:
                 self.add_callback(ExpertTokensCallback(self._report_expert_tokens))
 

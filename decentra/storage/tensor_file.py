@@ -1,0 +1,79 @@
+"""A safetensors file with a checksum, which is written and read one tensor at a time.
+
+The library's writer needs all tensors in host memory at once, and a peer with a large GPU has not
+planned for that.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import zlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+import torch
+from safetensors import SafetensorError, safe_open
+from torch import Tensor
+
+from decentra.errors import IntegrityError
+from decentra.ids import Buffer
+
+CHECKSUM = "crc32"  # the last tensor; it covers all bytes of the file before it
+CHECKSUM_BYTES = 4
+HEADER_LENGTH_BYTES = 8
+READ_BYTES = 1 << 20
+
+
+def encode_tensors(
+    shapes: Mapping[str, Sequence[int]], tensors: Iterable[Tensor], metadata: Mapping[str, str]
+) -> Iterator[Buffer]:
+    """Yields the parts of a file.
+
+    Args:
+        shapes: The name and the shape of each tensor.
+        tensors: Their values in the same order, on any device. They are stored in fp32.
+        metadata: Goes into the header.
+    """
+    header = _encode_header(shapes, metadata)
+    checksum = zlib.crc32(header)
+    yield header
+    for tensor in tensors:
+        data = tensor.to("cpu", torch.float32).contiguous().numpy().data
+        checksum = zlib.crc32(data, checksum)
+        yield data
+    yield checksum.to_bytes(CHECKSUM_BYTES, "little")
+
+
+def open_tensors(path: Path) -> safe_open:
+    """Verifies such a file, and returns the library's reader for it.
+
+    Raises:
+        IntegrityError: The file is damaged.
+        OSError: It cannot be read.
+    """
+    checksum = 0
+    num_bytes = path.stat().st_size - CHECKSUM_BYTES
+    with path.open("rb") as file:
+        for start in range(0, num_bytes, READ_BYTES):
+            checksum = zlib.crc32(file.read(min(READ_BYTES, num_bytes - start)), checksum)
+        if file.read() != checksum.to_bytes(CHECKSUM_BYTES, "little"):
+            raise IntegrityError("it is damaged")
+    try:
+        return safe_open(path, framework="pt")
+    except SafetensorError as error:
+        raise IntegrityError(f"it is damaged: {error}") from None
+
+
+def _encode_header(shapes: Mapping[str, Sequence[int]], metadata: Mapping[str, str]) -> bytes:
+    entries: dict[str, object] = {"__metadata__": dict(metadata)}
+    start = 0
+    for name, shape in shapes.items():
+        end = start + torch.float32.itemsize * math.prod(shape)
+        entries[name] = {"dtype": "F32", "shape": list(shape), "data_offsets": [start, end]}
+        start = end
+    end = start + CHECKSUM_BYTES
+    entries[CHECKSUM] = {"dtype": "U8", "shape": [CHECKSUM_BYTES], "data_offsets": [start, end]}
+    text = json.dumps(entries).encode()
+    text += b" " * (-len(text) % HEADER_LENGTH_BYTES)  # aligns the tensors
+    return len(text).to_bytes(HEADER_LENGTH_BYTES, "little") + text

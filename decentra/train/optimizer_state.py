@@ -1,0 +1,259 @@
+"""Keeps Adam's moments and the loss scale from one start of a peer to the next.
+
+Without its moments Adam takes full steps again, even for a peer that has little left to learn, and
+that pushes the data of smaller peers out of the model. The moments need not belong to the exact
+weights, so they are also taken after an excuse or a rollback.
+
+Only the first rank touches the disk. The file has whole tensors, so the number of ranks may change.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Iterator
+from itertools import compress
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+
+from decentra.deltas.fragments.layout import unwrapped_name
+from decentra.errors import DecentraError, IntegrityError
+from decentra.ids import RunId
+from decentra.models.sharing import sharding
+from decentra.runs.peer_state import OPTIMIZER_FILE, TRAINER_LOG_FILE
+from decentra.runtime import activity
+from decentra.runtime.logs import log_to_file
+from decentra.runtime.ranks import Ranks
+from decentra.storage.files import Folder
+from decentra.storage.tensor_file import encode_tensors, open_tensors
+from decentra.swarm.callback import SwarmCallback
+
+MOMENTS = ("exp_avg", "exp_avg_sq")
+STATE_KEYS = ("step", *MOMENTS)
+LOSS_SCALE = "loss_scale"
+
+MIN_SAVE_INTERVAL_S = 10.0
+MAX_TIME_FRACTION = 0.02
+MAX_WRITTEN_BYTES_PER_S = 1e6  # on average, so that a run of weeks does not wear out an SSD
+
+
+def save_interval_s(num_bytes: int, last_save_s: float) -> float:
+    """Returns the time between two saves, from the state's size and the duration of a save."""
+    return max(
+        MIN_SAVE_INTERVAL_S, last_save_s / MAX_TIME_FRACTION, num_bytes / MAX_WRITTEN_BYTES_PER_S
+    )
+
+
+class OptimizerFile:
+    """The file with the state of one optimizer. All ranks make the same calls.
+
+    A file that cannot be read or written gets one message, and raises no error.
+
+    Args:
+        folder: The peer's state directory.
+        run_id: A file of another run is not used.
+        model: Its parameters' names identify their moments.
+        optimizer: Adam or AdamW.
+        scaler: The `GradScaler`, in fp16.
+        ranks: The ranks of this peer.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        run_id: RunId,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        scaler: torch.amp.GradScaler | None,
+        ranks: Ranks,
+    ) -> None:
+        self._path = folder / OPTIMIZER_FILE
+        self._metadata = {"run": run_id}
+        self._model = model
+        self._optimizer = optimizer
+        self._scaler = scaler
+        self._ranks = ranks
+        self._has_reported_failure = False
+
+    def count_bytes(self) -> int:
+        """Returns the size of the moments of all parameters that are being trained."""
+        num_values = sum(each.numel() for each in self._parameters().values() if each.requires_grad)
+        return len(MOMENTS) * torch.float32.itemsize * num_values
+
+    def save(self) -> None:
+        """Replaces the file atomically, and logs the event `optimizer-saved`."""
+        began_at = time.monotonic()
+        tensors = self._collect()
+        whole_tensors = map(_gather, tensors.values())
+        if self._ranks.is_first and self._write(tensors, whole_tensors):
+            seconds = round(time.monotonic() - began_at, 4)
+            num_bytes = torch.float32.itemsize * sum(each.numel() for each in tensors.values())
+            log_path = self._path.with_name(TRAINER_LOG_FILE)
+            log_to_file(log_path, "optimizer-saved", seconds=seconds, num_bytes=num_bytes)
+        deque(whole_tensors, maxlen=0)  # each rank joins each gather, also after a failed write
+
+    def restore(self) -> None:
+        """Gives each parameter that this peer trains its saved moments, if it has finite ones."""
+        trained = {name: each for name, each in self._parameters().items() if each.requires_grad}
+        reader = self._open(trained) if self._ranks.is_first else None
+        saved_names = set(reader.keys()) if reader else set()
+
+        def read(name: str, shape: tuple[int, ...]) -> Tensor:
+            values = torch.full(shape, math.nan)
+            if reader and name in saved_names:
+                values.copy_(reader.get_tensor(name))
+            self._ranks.broadcast(values)
+            return values
+
+        if not self._ranks.is_true_on_any(reader is not None):
+            return
+        for name, parameter in trained.items():
+            state = {key: read(f"{name}.{key}", _shape_of(key, parameter)) for key in STATE_KEYS}
+            if all(values.isfinite().all() for values in state.values()):
+                self._set_state(parameter, state)
+        loss_scale = float(read(LOSS_SCALE, ()))
+        # A scale below 1 is from steps that all overflowed, and would take hours to recover.
+        if self._scaler is not None and 1 <= loss_scale < math.inf:
+            self._scaler.load_state_dict(self._scaler.state_dict() | {"scale": loss_scale})
+
+    def _parameters(self) -> dict[str, Tensor]:
+        sharding.reshard(self._model)
+        return {unwrapped_name(name): each for name, each in self._model.named_parameters()}
+
+    def _collect(self) -> dict[str, Tensor]:
+        parameters = self._parameters()
+        states = self._optimizer.state
+        has_state = self._ranks.minimum([bool(states.get(each)) for each in parameters.values()])
+        tensors: dict[str, Tensor] = {}
+        for name, parameter in compress(parameters.items(), has_state):
+            tensors |= {f"{name}.{key}": states[parameter][key] for key in STATE_KEYS}
+        if self._scaler is not None:
+            tensors[LOSS_SCALE] = torch.tensor(self._scaler.get_scale())
+        return tensors
+
+    def _write(self, tensors: dict[str, Tensor], whole_tensors: Iterator[Tensor]) -> bool:
+        shapes = {name: tensor.shape for name, tensor in tensors.items()}
+        try:
+            parts = encode_tensors(shapes, whole_tensors, self._metadata)
+            Folder(self._path.parent).replace_large(self._path.name, parts)
+        except (OSError, DecentraError) as error:
+            if not self._has_reported_failure:
+                activity.print_line(
+                    f"cannot save the optimizer's state in {self._path}: {_reason_of(error)}. "
+                    "The training goes on, but a restart will have an older state or none"
+                )
+            self._has_reported_failure = True
+            return False
+        return True
+
+    def _open(self, parameters: dict[str, Tensor]) -> Any:
+        """Returns a reader, or None without a usable file."""
+        shapes: dict[str, tuple[int, ...]] = {LOSS_SCALE: ()}
+        for name, parameter in parameters.items():
+            shapes |= {f"{name}.{key}": _shape_of(key, parameter) for key in STATE_KEYS}
+        try:
+            reader: Any = open_tensors(self._path)
+            if reader.metadata() != self._metadata:
+                raise IntegrityError("it is from another run")
+            for name in shapes.keys() & reader.keys():
+                if tuple(reader.get_slice(name).get_shape()) != shapes[name]:
+                    raise IntegrityError(f"its {name} has another shape")
+        except FileNotFoundError:
+            return None
+        except (OSError, IntegrityError) as error:
+            activity.print_line(
+                f"cannot use the optimizer's state in {self._path}: {_reason_of(error)}. "
+                "The training goes on with a new optimizer, and loses no rows"
+            )
+            return None
+        return reader
+
+    def _set_state(self, parameter: Tensor, whole_state: dict[str, Tensor]) -> None:
+        options = self._optimizer.defaults
+        counts_on_device = options["fused"] or options["capturable"]
+        state = {"step": whole_state["step"].to(parameter.device if counts_on_device else "cpu")}
+        own_part: sharding.Box = ()
+        if sharding.is_sharded(parameter):
+            own_part = sharding.find_overlap(parameter, ()).in_box
+        for key in MOMENTS:
+            state[key] = torch.zeros_like(parameter)
+            sharding.local_part(state[key]).copy_(whole_state[key][own_part])
+        self._optimizer.state[parameter] = state
+
+
+class OptimizerStateCallback(TrainerCallback):
+    """Restores the state when the peer has joined, and saves it now and then and at the end.
+
+    Args:
+        joining: The callback before this one. When it has joined, the peer's experts are known.
+        run_id: The run's id.
+    """
+
+    def __init__(self, joining: SwarmCallback, run_id: RunId) -> None:
+        self._joining = joining
+        self._run_id = run_id
+        self._ranks = Ranks.connect()
+        self._file: OptimizerFile | None = None
+        self._due_at = math.inf
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        optimizer = kwargs["optimizer"].optimizer  # inside the wrapper of accelerate
+        is_adam = isinstance(optimizer, torch.optim.Adam | torch.optim.AdamW)
+        if not is_adam or optimizer.defaults["amsgrad"]:
+            activity.print_line(
+                f"the state of {type(optimizer).__name__} is not kept across restarts; "
+                "only that of torch's plain AdamW is"
+            )
+            return
+        assert self._joining.swarm is not None
+        folder = self._joining.swarm.state_dir
+        scaler = kwargs["optimizer"].scaler
+        self._file = OptimizerFile(
+            folder, self._run_id, kwargs["model"], optimizer, scaler, self._ranks
+        )
+        if not optimizer.state:  # a checkpoint or an earlier `train()` may have given it one
+            with activity.step("loading the optimizer's state"):
+                self._file.restore()
+        self._due_at = time.monotonic() + save_interval_s(self._file.count_bytes(), 0.0)
+
+    def on_step_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        is_due = time.monotonic() > self._due_at and not control.should_training_stop
+        if self._ranks.is_true_on_any(is_due):
+            self._save()
+
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        if self._joining.swarm is not None and self._joining.swarm.num_steps:
+            self._save()
+
+    @activity.step("saving the optimizer's state")
+    def _save(self) -> None:
+        if self._file is None:
+            return
+        began_at = time.monotonic()
+        self._file.save()
+        now = time.monotonic()
+        self._due_at = now + save_interval_s(self._file.count_bytes(), now - began_at)
+
+
+def _shape_of(key: str, parameter: Tensor) -> tuple[int, ...]:
+    return tuple(parameter.shape) if key in MOMENTS else ()
+
+
+def _gather(tensor: Any) -> Tensor:
+    whole: Tensor = tensor.full_tensor() if sharding.is_sharded(tensor) else tensor
+    return whole
+
+
+def _reason_of(error: Exception) -> str:
+    return getattr(error, "strerror", None) or str(error)
