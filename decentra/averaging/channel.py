@@ -93,11 +93,15 @@ class PinnedChannel:
         return sign_statement(key, self.run, statement, expires_at_s)
 
     async def call(
-        self, method: str, request: bytes, metadata: rpc.Metadata = rpc.metadata_of()
+        self,
+        method: str,
+        request: bytes,
+        metadata: rpc.Metadata = rpc.metadata_of(),
+        timeout_s: float = UNARY_CALL_S,
     ) -> bytes:
         """Calls a method of the proto file that has one reply, and returns that reply."""
         invoke = rpc.multicallable(self.channel, method)
-        call = invoke(request, timeout=UNARY_CALL_S, metadata=metadata)
+        call = invoke(request, timeout=timeout_s, metadata=metadata)
         with client_errors(self.address, call):
             return bytes(await call)
 

@@ -8,19 +8,16 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from decentra.errors import ConfigError, Refused, Unreachable, without_invites
-from decentra.ids import Digest, FragmentId, PeerId, is_peer_id
-from decentra.protocol import log, roster
+from decentra.averaging.rollbacks import Rollbacks
+from decentra.errors import ConfigError, Refused, without_invites
+from decentra.ids import PeerId, is_peer_id
+from decentra.protocol import log, roster, serialization
 from decentra.protocol.coordination.coordinator import Order, RosterOrder
-from decentra.protocol.messages import ResumePoint
+from decentra.protocol.messages import RestorePoints, ResumePoint
 from decentra.protocol.names import Subject, SubjectKind, is_invite_id, skeleton
 from decentra.protocol.run_state import RunState
 
 REVOCATION_REASON = "the organiser revoked it"
-
-# Takes the number of an entry. Returns the host's newest weights of each fragment up to that entry,
-# or None while the host still loads its weights.
-WeightsLookup = Callable[[int], dict[FragmentId, Digest] | None]
 
 
 @dataclass(frozen=True)
@@ -30,13 +27,13 @@ class OrderHandler:
     Attributes:
         state: The state of the run, which is only read.
         submit: Gives an order to the coordinator, and returns once its entries are on disk.
-        weights_until: Finds the weights for a rollback.
+        rollbacks: Finds the weights for a rollback.
         wall_clock: Returns Unix time.
     """
 
     state: RunState
     submit: Callable[[Order], Awaitable[None]]
-    weights_until: WeightsLookup
+    rollbacks: Rollbacks
     wall_clock: Callable[[], float]
 
     async def carry_out(self, kind: str, argument: str) -> str:
@@ -52,6 +49,9 @@ class OrderHandler:
                 return await self._excuse(argument)
             case "allow":
                 return await self._allow(argument)
+            case "restore-points":
+                points = tuple(sorted(self.rollbacks.restore_points()))
+                return serialization.to_bytes(RestorePoints(points)).decode()
             case "rollback":
                 return await self._roll_back(argument)
             case "revoke":
@@ -111,7 +111,7 @@ class OrderHandler:
 
     def _find_participant(self, name: str) -> log.Participant:
         if not self.state.manifest.is_sync:
-            raise Refused("this order names the peers of a run with epochs, and this run has none")
+            raise Refused("this order is only for sync runs, and this run is async")
         for participant in self.state.participants.values():
             if skeleton(participant.name) == skeleton(name):
                 return participant
@@ -122,23 +122,11 @@ class OrderHandler:
         state = self.state
         if not state.manifest.is_sync:
             self._check_not_over()
-        if not argument.isdecimal() or len(argument) > log.MAX_NUMBER_DIGITS:
-            raise Refused(f"expected the number of an entry, got {argument[:40]!r}")
-        weights = self.weights_until(int(argument))
-        if weights is None:
-            raise Unreachable(
-                "the host has just started and still loads its weights; try again in a moment"
-            )
-        missing = self.state.fragment_states.keys() - weights.keys()
-        if missing:
-            raise Refused(
-                f"the host does not have weights of {min(missing)} from that time; go back less far"
-            )
+        rollback = await self.rollbacks.prepare(argument)
         # Only now, so that a refused order leaves a finished run as it is.
-        has_effect = any(weights[key] != now.weights for key, now in state.fragment_states.items())
-        if state.manifest.is_sync and has_effect:
+        if state.manifest.is_sync:
             await self._resume()
-        await self.submit(log.Rollback(tuple(sorted(weights.items())), "the organiser went back"))
+        await self.submit(rollback)
         if state.manifest.is_sync:
             return self._describe_next_rounds()
         return "the budget does not go back; after its end, 'decentra resume' adds it again"

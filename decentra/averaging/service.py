@@ -13,15 +13,16 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 from decentra.averaging.entry_events import EntryReporter
 from decentra.averaging.mailbox import Mailbox, StateMessage
 from decentra.averaging.orders import OrderHandler
+from decentra.averaging.rollbacks import HostPeer, Rollbacks
 from decentra.averaging.term_barrier import TermBarrier
 from decentra.config import Manifest
 from decentra.errors import LogBehind, Refused, StillStarting, Superseded, Unreachable
-from decentra.ids import Digest, FragmentId, PeerId, short
+from decentra.ids import PeerId, short
 from decentra.protocol import log, timing
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.keys import Keypair
@@ -48,10 +49,12 @@ from decentra.protocol.messages import (
     Term,
     next_number,
 )
-from decentra.protocol.requests import LocalPeer
 from decentra.protocol.shards import ShardReport
 from decentra.runtime.system import EventSink, backoff
+from decentra.storage.files import BlobStore
+from decentra.storage.kept_rounds import KeptRounds
 from decentra.storage.log_store import LogStore
+from decentra.storage.round_history import read_history
 
 MAX_BATCH_JOBS = 256
 # The queue grows while the disk is full. Beyond this, messages that peers repeat are dropped.
@@ -67,14 +70,6 @@ REPLACED = (
     "To bring the run back here, use 'decentra host --take-over' with a peer's folder"
 )
 OUTDATED = "a peer had a later log than this host, which has stored it; start the host again"
-
-
-class HostPeer(LocalPeer, Protocol):
-    """The storage peer beside the service."""
-
-    def weights_until(self, number: int) -> dict[FragmentId, Digest] | None:
-        """Returns its newest weights up to an entry, or None while it loads them."""
-        ...
 
 
 @dataclass
@@ -116,12 +111,14 @@ class Service:
         certificate: The run key's signed statement that names `key`.
         key: Signs the log.
         store: Stores the log.
+        blobs: The files of the host's peer.
         events: Receives events for people.
         compute: Runs a blocking function outside the event loop.
         wall_clock: Returns Unix time.
         host: The id of the storage peer beside the service.
         host_peer: That peer, which takes longer to start.
         signed_log: The log as it is on disk.
+        kept: The earlier rounds that stay among those files.
         coordinator: The state machine. Others may read it; only the service changes it.
         blocked_reason: Why no entry can be written now, for people; empty if one can.
     """
@@ -131,12 +128,14 @@ class Service:
     certificate: bytes
     key: Keypair
     store: LogStore
+    blobs: BlobStore
     events: EventSink
     compute: Callable[..., Awaitable[Any]]
     wall_clock: Callable[[], float]
     host: PeerId
     host_peer: asyncio.Future[HostPeer]
     signed_log: SignedLog = field(init=False)
+    kept: KeptRounds = field(init=False)
     coordinator: Coordinator = field(init=False)
     blocked_reason: str = field(init=False, default=STARTING)
     _barrier: TermBarrier = field(init=False)
@@ -161,6 +160,7 @@ class Service:
         self.signed_log = SignedLog(self.manifest, self.trust)
         self.coordinator = Coordinator(self.manifest, now)
         self._barrier = TermBarrier(self.host, now)
+        self.kept = KeptRounds(self.blobs, read_history(self.manifest, self.store))
         first, tail = self.store.newest()
         if not tail:
             self.events.emit("service-started", run=self.trust.run_id)
@@ -216,9 +216,15 @@ class Service:
         if host != self.signed_log.state.term.host:  # its peers hear of it only now, by gossip
             self._barrier.postpone(_now() + timing.GOSSIP_S)
         term = Term(*host, start, os.urandom(8).hex())
-        await self._write(self.coordinator.begin_term(term, self.certificate, self.host, _now()))
+        missing = self._first_missing_round()
+        effects = self.coordinator.begin_term(term, self.certificate, self.host, _now(), missing)
+        await self._write(effects)
         self._reporter = EntryReporter(self.events, self.signed_log.state.num_rounds)
         self._has_begun.set()
+
+    def _first_missing_round(self) -> int | None:
+        number = self.kept.first_missing_round()
+        return number if number <= len(self.signed_log.state.closed_rounds) else None
 
     def _end_if_superseded(self) -> None:
         if not self._later_log:
@@ -278,7 +284,8 @@ class Service:
                 self.events.emit("disk-full", reason=reason)
                 await asyncio.sleep(pause_s)
         self.blocked_reason = ""
-        self.signed_log.extend(signed_entries)
+        for verified in self.signed_log.extend(signed_entries).entries:
+            self.kept.follow(verified.position.number, verified.entry)
         self.trust.revoked |= self.signed_log.state.revoked
         return signed_entries
 
@@ -430,6 +437,7 @@ class Service:
             self.store.append([entry.signed for entry in entries], first=entries[0].position.number)
         for verified in entries:
             self.signed_log.append(verified)
+            self.kept.follow(verified.position.number, verified.entry)
 
     def _welcome(self, hello: Hello) -> Mailbox:
         """Fills a new mailbox. This runs between two batches, so all of its content is on disk."""
@@ -480,27 +488,24 @@ class Service:
         """Carries out an order of the organiser.
 
         Args:
-            kind: "stop", "resume", "revoke", "close" or "rollback".
-            argument: For these kinds: the reason, nothing, a `names.Subject`, the id of an invite,
-                or the number of an entry.
+            kind: One of those in `OrderHandler.carry_out`, such as "stop".
+            argument: Depends on the kind, such as a reason or a `names.Subject`.
 
         Returns:
-            A sentence that says what was done.
+            A sentence that says what was done; for "restore-points", JSON of `RestorePoints`.
 
         Raises:
             Refused: The order is invalid.
             Unreachable: It cannot be carried out at the moment.
         """
         state = self.coordinator.state
-        handler = OrderHandler(state, self.order, self._weights_until, self.wall_clock)
+        rollbacks = Rollbacks(state, self.kept, self.host_peer)
+        handler = OrderHandler(state, self.order, rollbacks, self.wall_clock)
         return await handler.carry_out(kind, argument)
 
     async def order(self, order: Order) -> None:
         """Gives an order to the coordinator, and returns once its entries are on disk."""
         await self._submit(partial(self.coordinator.command, order))
-
-    def _weights_until(self, number: int) -> dict[FragmentId, Digest] | None:
-        return self.host_peer.result().weights_until(number) if self.host_peer.done() else None
 
 
 def _now() -> float:

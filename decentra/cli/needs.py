@@ -71,7 +71,7 @@ def describe_needs(manifest: Manifest) -> dict[str, str]:
         "rounds": _describe_rounds(manifest),
         "traffic": _describe_traffic(forecast),
         "host's memory": format_gib(forecast["host_memory_bytes"]),
-        "host's disk": f"up to {format_bytes(forecast['host_disk_bytes'])}",
+        "host's disk": _describe_host_disk(manifest, forecast),
         "host's uplink": describe_host_uplink(manifest),
     }
 
@@ -191,6 +191,20 @@ def _describe_rounds(manifest: Manifest) -> str:
     if rounds.min_interval_s:
         text += f", at least {rounds.min_interval_s:g} s apart (init --upload)"
     return text
+
+
+def _describe_host_disk(manifest: Manifest, forecast: Mapping[str, float]) -> str:
+    text = f"up to {format_bytes(forecast['host_disk_bytes'])}"
+    if not manifest.is_sync:
+        return text
+    num_rounds = manifest.stop.num_slices
+    kept_fraction = forecast["history_bytes"] / forecast["total_down_bytes"]
+    kept = "all" if kept_fraction == 1 else f"about the first {int(kept_fraction * num_rounds)} of"
+    return (
+        f"{text}, with {format_bytes(forecast['history_bytes'])} for the history of {kept} "
+        f"{num_rounds} rounds. Also after 'resume', the history is at most "
+        f"{format_bytes(manifest.rounds.history_bytes)} (rounds.history_bytes)"
+    )
 
 
 def _describe_traffic(forecast: Mapping[str, float]) -> str:

@@ -144,6 +144,12 @@ class RoundSpec(FrozenConfig):
         gt=0,
         description="the run rolls back if no peer has given the host its weights for this long",
     )
+    history_bytes: Count = Field(
+        4_000_000_000,
+        ge=0,
+        description="sync: the host keeps the updates of the first rounds up to this size, for "
+        "'rollback --to' and 'pull --round'",
+    )
     overlap: bool = Field(
         True,
         description="async: keep training during a round. If peers wait for it instead, "

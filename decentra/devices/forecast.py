@@ -401,6 +401,11 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     }
     if manifest.is_sync:
         figures |= _total_traffic(manifest, workload.num_experts)
+        figures["history_bytes"] = min(figures["total_down_bytes"], manifest.rounds.history_bytes)
+        last_slice_bytes = CODECS[FINE_CODEC].max_size(((0, num_trainable),))
+        slice_bytes = max(last_slice_bytes, figures["up_bytes_per_round"])
+        slices_bytes = expected_peers(manifest) * slice_bytes
+        figures["host_disk_bytes"] += figures["history_bytes"] + slices_bytes
     elif manifest.rounds.min_interval_s:
         up_bytes = figures["up_bytes_per_round"]
         figures["up_mb_per_hour"] = up_bytes / manifest.rounds.min_interval_s * HOUR_S / 1e6

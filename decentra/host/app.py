@@ -33,7 +33,6 @@ from decentra.protocol.messages import PeerView, Role
 from decentra.protocol.names import HOST_NAME
 from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import with_folder
-from decentra.runs.peer_state import BLOBS_DIR
 from decentra.runs.run_dir import INVITE_FILE, RunDir, ServicePort, check_initial_checkpoint
 from decentra.runtime import interrupts
 from decentra.runtime.event_loop import (
@@ -45,7 +44,7 @@ from decentra.runtime.event_loop import (
 from decentra.runtime.system import EventSink, shell_command
 from decentra.runtime.transport.hostnames import join_address, listen_multiaddresses, multiaddress
 from decentra.runtime.transport.reach import Scope, scope_of
-from decentra.storage.files import BlobStore, Folder
+from decentra.storage.files import Folder
 from decentra.storage.replica_state import STATE_FILE
 
 if TYPE_CHECKING:
@@ -267,7 +266,6 @@ async def open_storage_peer(
     from decentra.devices.forecast import max_kept_rounds
     from decentra.gossip.service_pipe import serve_pipes
     from decentra.peer.app import open_peer
-    from decentra.storage.kept_rounds import KeptRounds
 
     needs_initial_weights = not (run.host / STATE_FILE).exists()
     await asyncio.to_thread(
@@ -283,7 +281,7 @@ async def open_storage_peer(
         access.invite = replace(access.invite, bootstrap=(relay,), services=(service,))
     listen = listen_multiaddresses(listen_host, port)
     config = PeerConfig(name=HOST_NAME, role="storage", listen=listen)
-    blobs = BlobStore(run.host / BLOBS_DIR, also=(run.initial_checkpoint,))
+    blobs = running.service.blobs
     try:
         agent = await open_peer(stack, access, config, run.host, events, host_blobs=blobs)
     except PortTaken:
@@ -291,8 +289,8 @@ async def open_storage_peer(
             f"the host's p2p port is in use ({listen[0]}), perhaps by another host or by "
             "'decentra bootstrap'; give this host another one with --bootstrap-port (0: any)"
         ) from None
-    kept = KeptRounds(blobs, agent.replica.index_of, max_kept_rounds(access.manifest))
-    running.evaluations.keep_best_rounds(kept)
+    max_rounds = max_kept_rounds(access.manifest)
+    running.evaluations.keep_best_rounds(running.service.kept, agent.replica.index_of, max_rounds)
     if relay is not None:
         network: Any = agent.ports.network  # a storage peer always has a p2p node
         await serve_pipes(network.node, running.server.accept)

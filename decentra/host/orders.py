@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from decentra.averaging.client import AveragingClient
 from decentra.gossip.service_pipe import ServicePipes
+from decentra.host.rollback_plan import RollbackPlan, plan_rollback
+from decentra.monitoring import history
+from decentra.protocol import log, serialization, timing
 from decentra.protocol.auth.credentials import TrustChain
+from decentra.protocol.messages import RestorePoints
 from decentra.protocol.names import Subject
 from decentra.runs.run_dir import RunDir
+
+RESTORE_S = timing.EXPIRY_S / 2  # for the host to compute earlier weights from its updates
 
 
 class Organiser:
@@ -57,42 +64,31 @@ class Organiser:
         """Continues a run that has ended."""
         return await self._send("resume", "")
 
-    async def roll_back(
-        self,
-        *,
-        to_round: int | None = None,
-        before_peer: str | None = None,
-    ) -> str:
-        """Restores earlier weights: the newest from that time that the host still has.
+    async def plan_rollback(self, to_round: int | None, before_peer: str | None) -> RollbackPlan:
+        """Asks the host what a rollback would do. See `rollback_plan.plan_rollback`."""
+        answer = (await self._send("restore-points", "")).encode()
+        stored = serialization.from_bytes(RestorePoints, answer, max_bytes=len(answer))
+        entries = await self._read_log()
+        return plan_rollback(self._run.manifest(), entries, stored.points, to_round, before_peer)
 
-        Args:
-            to_round: Go back to the end of this round.
-            before_peer: Instead, go back to before this peer's first delta; NAME or id:ID.
-
-        Returns:
-            A sentence that says what was restored, and what follows.
-
-        Raises:
-            ConfigError: The log has no later round, or no delta of this peer.
-        """
-        from decentra.monitoring import history
-        from decentra.runs.reading.sources import fetch_history
-
-        invite = self._run.invite()
-        before = await fetch_history(invite)
-        target = history.rollback_target(before.entries, to_round, before_peer)
-        outlook = await self._send("rollback", str(target))
-
-        after = await fetch_history(invite)
-        rollbacks = history.rollback_records(after.entries)
-        if rollbacks and rollbacks[-1].entry > before.entries[-1].number:
+    async def roll_back(self, plan: RollbackPlan) -> str:
+        """Restores exactly the weights of a plan."""
+        outlook = await self._send("rollback", f"{plan.target} {plan.weights}", work_s=RESTORE_S)
+        rollbacks = history.rollback_records(await self._read_log())
+        if rollbacks and rollbacks[-1].entry > plan.last_entry:
             return f"{rollbacks[-1]}; {outlook}"
         return "nothing changes: the run has the weights of that time already"
 
-    async def _send(self, kind: str, argument: str) -> str:
+    async def _read_log(self) -> list[log.NumberedEntry]:
+        from decentra.runs.reading.sources import fetch_history
+
+        invite = replace(self._run.invite(), services=self._services)
+        return (await fetch_history(invite)).entries
+
+    async def _send(self, kind: str, argument: str, work_s: float = 0.0) -> str:
         trust = TrustChain(self._run_id, self._key.public)
         client = AveragingClient(self._services, trust, pipes=ServicePipes())
         try:
-            return await client.command(self._key, kind, argument)
+            return await client.command(self._key, kind, argument, work_s)
         finally:
             await client.close()

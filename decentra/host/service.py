@@ -25,10 +25,11 @@ from decentra.protocol.auth.credentials import (
     sign_statement,
 )
 from decentra.protocol.auth.keys import load_or_create_key
+from decentra.runs.peer_state import BLOBS_DIR
 from decentra.runs.run_dir import CERTIFICATE_FILE, LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
 from decentra.runtime.event_loop import run_in_background, run_optional_task
 from decentra.runtime.system import EventSink, Worker, shell_command
-from decentra.storage.files import Folder
+from decentra.storage.files import BlobStore, Folder
 from decentra.storage.log_store import LogStore
 
 # Files in the host's folder.
@@ -95,6 +96,7 @@ async def averaging_service(
             certificate=identity.signed_certificate,
             key=identity.service_key,
             store=store,
+            blobs=BlobStore(run.host / BLOBS_DIR, also=(run.initial_checkpoint,)),
             events=events,
             compute=worker,
             wall_clock=time.time,

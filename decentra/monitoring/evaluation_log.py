@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from statistics import median
-from typing import TYPE_CHECKING
 
 from decentra.ids import Digest, PeerId
 from decentra.protocol.coordination.coordinator import Coordinator
@@ -20,14 +19,15 @@ from decentra.protocol.evaluation import BestRound, PeerEvaluation, TrainingStat
 from decentra.runtime.system import EventSink
 from decentra.storage.evaluations import EVALUATIONS_FILE, encode_evaluations, read_evaluations
 from decentra.storage.files import Folder
-
-if TYPE_CHECKING:  # it imports torch, for which the service does not wait
-    from decentra.storage.kept_rounds import KeptRounds
+from decentra.storage.fragment_files import RoundIndex
+from decentra.storage.kept_rounds import KeptRounds
 
 SAMPLE_INTERVAL_S = 0.5  # trainers evaluate at most once a second
 MAX_PEERS = 64  # the first trainers are recorded, and later ones in the place of those that left
 MAX_POINTS_PER_PEER = 256
 TRAINING_GAP = 0.02  # between evaluations, records are this fraction of the rounds so far apart
+
+IndexLookup = Callable[[int], RoundIndex | None]
 
 
 class EvaluationLog:
@@ -53,6 +53,8 @@ class EvaluationLog:
         self._wall = wall
         self._curves: dict[PeerId, list[PeerEvaluation]] = {}
         self._kept: KeptRounds | None = None
+        self._index_of: IndexLookup = lambda _number: None
+        self._max_kept_rounds = 0
         self._rounds: list[Digest] = []  # the weights of the closed rounds at the last sample
         self._undone: dict[PeerId, tuple[int, float | None]] = {}  # reports of abandoned weights
         self._must_rewrite = False
@@ -63,9 +65,20 @@ class EvaluationLog:
         for evaluation in read_evaluations(self._folder):
             self._add(evaluation)
 
-    def keep_best_rounds(self, kept: KeptRounds) -> None:
-        """Keeps each trainer's best round from now on, also those of earlier processes."""
+    def keep_best_rounds(self, kept: KeptRounds, index_of: IndexLookup, max_rounds: int) -> None:
+        """Keeps each trainer's best round from now on, also those of earlier processes.
+
+        Args:
+            kept: Pins the rounds.
+            index_of: Returns the files of a recent round, or None if the host lacks them.
+            max_rounds: How many rounds the disk may hold.
+        """
         self._kept = kept
+        self._index_of = index_of
+        self._max_kept_rounds = max_rounds
+        self._pin_best_rounds(kept)
+
+    def _pin_best_rounds(self, kept: KeptRounds) -> None:
         for curve in self._valid_curves():
             newest = curve[-1]
             if newest.best is not None and not kept.pin(newest.best.index):
@@ -131,7 +144,7 @@ class EvaluationLog:
             curve[:] = [item for item in curve if item.training_round <= num_valid]
         self._curves = {peer: curve for peer, curve in self._curves.items() if curve}
         if self._kept is not None:
-            self.keep_best_rounds(self._kept)  # earlier best rounds may be gone
+            self._pin_best_rounds(self._kept)  # earlier best rounds may be gone
         self._must_rewrite = True
         return True
 
@@ -146,10 +159,13 @@ class EvaluationLog:
         loss = evaluation.held_out_loss
         if self._kept is None or loss is None or (best is not None and loss >= best.held_out_loss):
             return best
+        files = self._index_of(evaluation.round)
+        if files is None:
+            return best
         others = self._best_indexes()
         others.pop(evaluation.peer, None)
         try:
-            index = self._kept.keep(evaluation.round, others.values())
+            index = self._kept.keep(files, others.values(), self._max_kept_rounds)
         except OSError:  # `_save` reports a failing disk
             return best
         return best if index is None else BestRound(evaluation.round, loss, index)

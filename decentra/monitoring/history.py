@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from decentra.errors import ConfigError
 from decentra.ids import DENSE, Digest, FragmentId, PeerId, experts_of, module_of_fragment
 from decentra.protocol import log
+from decentra.protocol.messages import RestorePoint
 from decentra.protocol.names import Subject, SubjectKind
 
 # ---------------------------------------------------------------- commits
@@ -167,7 +168,9 @@ def without_undone_rounds(entries: Iterable[log.NumberedEntry]) -> list[log.Numb
 def rollback_target(
     entries: Sequence[log.NumberedEntry], to: int | None, before: str | None
 ) -> int:
-    """Returns the number of the entry whose weights a rollback should restore.
+    """Returns where a rollback should go: to a round of a sync run, or else to an entry.
+
+    The entry is 0 if the log begins after that round.
 
     Args:
         entries: The run's log.
@@ -177,12 +180,20 @@ def rollback_target(
     Raises:
         ConfigError: The log has no later round, or no delta of this peer.
     """
+    is_sync = any(map(_has_closed_round, entries))
     if before is not None:
-        return _entry_before_peer(without_undone_rounds(entries), before)
+        number, commit = _first_commit_of(without_undone_rounds(entries), before)
+        return commit.round - 1 if is_sync else number - 1
     assert to is not None
-    if any(map(_has_closed_round, entries)):
-        return _last_entry_of_slices(entries, to)
-    return _last_entry_of_round(entries, to)
+    num_rounds = count_rounds(entries)
+    if to >= num_rounds:
+        raise ConfigError(
+            f"--to: expected a round before the newest one, which is {num_rounds}, got {to}"
+        )
+    if is_sync:
+        return to
+    ends = round_ends(entries)
+    return ends[to].entry if to in ends else 0
 
 
 def _has_closed_round(logged: log.NumberedEntry) -> bool:
@@ -191,15 +202,9 @@ def _has_closed_round(logged: log.NumberedEntry) -> bool:
     return isinstance(logged.entry, log.Commit) and logged.entry.round > 0
 
 
-def _last_entry_of_slices(entries: Sequence[log.NumberedEntry], target_round: int) -> int:
-    """A run can pass a round several times. Only the last time has led to its present weights."""
-    steps = list(_replay(entries))
-    if target_round >= steps[-1].num_rounds:
-        raise _not_earlier(target_round, steps[-1].num_rounds)
-    return max((step.number for step in steps if step.num_rounds <= target_round), default=1)
-
-
-def _entry_before_peer(entries: Sequence[log.NumberedEntry], name_or_id: str) -> int:
+def _first_commit_of(
+    entries: Sequence[log.NumberedEntry], name_or_id: str
+) -> tuple[int, log.Commit]:
     names: dict[PeerId, str] = {}
     for logged in entries:
         if isinstance(logged.entry, log.Snapshot):
@@ -215,29 +220,24 @@ def _entry_before_peer(entries: Sequence[log.NumberedEntry], name_or_id: str) ->
         if not isinstance(logged.entry, log.Commit):
             continue
         if any(sender.peer == peer for sender in logged.entry.senders):
-            return logged.number - 1
+            return logged.number, logged.entry
     raise ConfigError(f"no delta of {name_or_id!r} is in the log; 'decentra status' shows names")
 
 
-def _last_entry_of_round(entries: Iterable[log.NumberedEntry], target_round: int) -> int:
+def round_ends(entries: Iterable[log.NumberedEntry]) -> dict[int, RestorePoint]:
+    """Returns by round the last entry and its weights, for the past rounds of an async run."""
+    ends = {}
     num_rounds = 0
-    has_dense_module = False
+    weights: dict[FragmentId, Digest] = {}
     for step in _replay(entries):
-        if log.has_dense_module(state.fragment for state in step.changed):
-            has_dense_module = True
         has_deltas = isinstance(step.entry, log.Commit) and bool(step.entry.senders)
         # Without dense parameters, a round is counted when it opens and lasts until the next does.
-        is_in_next_round = has_dense_module or step.num_rounds > num_rounds
-        if has_deltas and num_rounds == target_round and is_in_next_round:
-            return step.number - 1
+        is_in_next_round = log.has_dense_module(weights) or step.num_rounds > num_rounds
+        if has_deltas and is_in_next_round and num_rounds not in ends:
+            ends[num_rounds] = RestorePoint(step.number - 1, log.digest_of_all(weights))
+        weights |= {state.fragment: state.weights for state in step.changed}
         num_rounds = step.num_rounds
-    raise _not_earlier(target_round, num_rounds)
-
-
-def _not_earlier(target_round: int, num_rounds: int) -> ConfigError:
-    return ConfigError(
-        f"--to: expected a round before the newest one, which is {num_rounds}, got {target_round}"
-    )
+    return ends
 
 
 def rollback_records(entries: Iterable[log.NumberedEntry]) -> list[RollbackRecord]:

@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 from decentra.deltas.compression.packet import max_packet_bytes
 from decentra.deltas.outer.encoding import EXACT_CODEC, FINE_CODEC
 from decentra.errors import Refused, RejectedPayload, Unreachable
-from decentra.ids import STATISTICS, Digest, FragmentId, PeerId, short
+from decentra.ids import STATISTICS, FragmentId, PeerId, short
 from decentra.peer.network.links import Traffic
 from decentra.peer.network.neighbours import Neighbours
 from decentra.peer.reducing.inboxes import Inboxes
@@ -32,6 +32,7 @@ from decentra.protocol.requests import (
     SendChunk,
     SwarmReport,
 )
+from decentra.storage.fragment_files import RoundIndex
 
 MAX_TRANSFERS = 8  # blobs that are in memory and being sent; further requests queue
 
@@ -85,9 +86,14 @@ class RequestHandler:
                 case PutUpdates():
                     await self._take_updates(caller, request, read)
 
-    def weights_until(self, number: int) -> dict[FragmentId, Digest] | None:
+    def stored_files(self) -> RoundIndex | None:
         """See `HostPeer`."""
-        return self.replica.weights_until(number)
+        return self.replica.stored_files()
+
+    async def restore(self, index: RoundIndex) -> None:
+        """See `HostPeer`."""
+        for files in index.fragments:
+            await self.replica.weights.restore(files)
 
     # ------------------------------------------------------------ downloads
 

@@ -270,11 +270,13 @@ class ClosedRound:
         kept: For each participant so far, the fraction of its slice that counts; None if it
             missed the round.
         sizes: For each of them, the `Participant.size` that its slice was cut from.
+        num_bytes: The size of its updates.
     """
 
     weights: Digest
     kept: Many[Fraction | None]
     sizes: Many[Count]
+    num_bytes: Total = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -437,6 +439,8 @@ class Snapshot:
         has_started: See `Started`.
         participants: The roster, oldest first.
         closed_rounds: The rounds of slices, from the first on.
+        first_missing_round: The first of those whose updates the host lacked when its term began;
+            0 if it lacked the initial weights. See `RunState.kept_rounds`.
         num_dealt_shards: See `shards.ShardTable`.
         unfinished_shards: See `shards.ShardTable`.
     """
@@ -460,6 +464,7 @@ class Snapshot:
     has_started: bool = False
     participants: Many[Participant] = ()
     closed_rounds: Many[ClosedRound] = ()
+    first_missing_round: Count | None = None
     num_dealt_shards: Count = 0
     unfinished_shards: Many[DealtShard] = ()
 

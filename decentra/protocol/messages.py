@@ -465,3 +465,23 @@ class Diagnostics:
     evaluations: Many[PeerEvaluation] = ()
     clipped: Many[tuple[PeerId, Fraction]] = ()
     num_passes: Rate | None = None
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class RestorePoint:
+    """Weights of the whole model that the host can go back to.
+
+    Attributes:
+        entry: The number of the newest entry that has contributed to them.
+        weights: Their `log.digest_of_all`.
+    """
+
+    entry: Count
+    weights: Digest
+
+
+@dataclass(frozen=True, slots=True)
+class RestorePoints:
+    """The answer to the organiser's order "restore-points", oldest first."""
+
+    points: Many[RestorePoint]

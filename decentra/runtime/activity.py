@@ -142,3 +142,17 @@ def _print_steps(has_ended: threading.Event) -> None:
         # `sys.stderr` has a lock, and `hub.limits` forks while this thread runs.
         with suppress(OSError):  # a closed terminal must not end the command
             os.write(2, f"{current.describe(now)}\n".encode())
+
+
+def can_ask() -> bool:
+    """Returns whether a person at a terminal could answer a question."""
+    return bool(sys.stdin) and sys.stdin.isatty() and sys.stderr.isatty()
+
+
+def confirm(question: str) -> bool:
+    """Asks the user, and returns whether the answer is yes. Without a terminal it is no."""
+    if not can_ask():
+        return False
+    with pause():
+        print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+        return sys.stdin.readline().strip().lower() in ("y", "yes")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 GIB = 1 << 30
 
 
@@ -27,3 +29,16 @@ def format_bytes(num_bytes: float) -> str:
 def format_gib(num_bytes: float) -> str:
     """Formats a size in GiB, with one decimal."""
     return f"{num_bytes / GIB:.1f} GiB"
+
+
+def format_rounds(numbers: Collection[int]) -> str:
+    """Names at least one round, as in "round 3" or "rounds 0 to 30, 64, 72 to 79"."""
+    spans: list[list[int]] = []
+    for number in sorted(numbers):
+        if spans and spans[-1][-1] == number - 1:
+            spans[-1].append(number)
+        else:
+            spans.append([number])
+    parts = [f"{span[0]} to {span[-1]}" if len(span) > 1 else str(span[0]) for span in spans]
+    noun = "round" if len(numbers) == 1 else "rounds"
+    return f"{noun} {', '.join(parts)}"

@@ -134,7 +134,8 @@ class BlobStore:
         """Returns whether a blob is in the store, without checking it for damage."""
         if digest in self._buffered:
             return True
-        return is_digest(digest) and blob_path(self.root, digest).exists()
+        folders = (self.root, *self._read_only_folders)
+        return is_digest(digest) and any(blob_path(each, digest).exists() for each in folders)
 
     def read(self, digest: Digest) -> bytes | None:
         """Returns a verified blob, or None if it is missing or damaged.

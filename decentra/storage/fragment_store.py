@@ -23,9 +23,10 @@ from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.fragments.vectors import FLOAT_BYTES, as_bytes, is_finite, read_floats
 from decentra.errors import IntegrityError, RejectedPayload
-from decentra.ids import Buffer, Digest, FragmentId, digest_of
+from decentra.ids import Buffer, Digest, digest_of
 from decentra.protocol.messages import NO_DIGEST
 from decentra.storage.files import BlobStore
+from decentra.storage.fragment_files import AppliedUpdate, Checkpoint, FragmentFiles
 from decentra.storage.mapped import mapped_zeros
 
 MAX_UPDATES_PER_CHECKPOINT = 64
@@ -33,84 +34,6 @@ MAX_UPDATES_PER_CHECKPOINT = 64
 MIN_BYTES_PER_CHECKPOINT = 1 << 20
 # A storage peer keeps this many more checkpoints for rollbacks, spaced about geometrically.
 NUM_OLDER_CHECKPOINTS = 4
-
-# The number of a log entry, and the digest of the fragment's weights after it.
-Checkpoint = tuple[int, Digest]
-
-
-@dataclass(frozen=True, slots=True)
-class AppliedUpdate:
-    """Log entry number `entry` applied `update` to the fragment, which gave `weights`."""
-
-    entry: int
-    update: Digest
-    weights: Digest
-
-
-@dataclass(frozen=True, slots=True)
-class FragmentFiles:
-    """The files of one fragment on disk.
-
-    Attributes:
-        fragment: The fragment's id.
-        checkpoints: At most two checkpoints, the older one first.
-        steps: The updates since the older checkpoint.
-        older: Earlier checkpoints, without the updates between them.
-    """
-
-    fragment: FragmentId
-    checkpoints: tuple[Checkpoint, ...] = ()
-    steps: tuple[AppliedUpdate, ...] = ()
-    older: tuple[Checkpoint, ...] = ()
-
-    @property
-    def digests(self) -> list[Digest]:
-        """The names of all the files."""
-        checkpoints = [digest for _, digest in self.older + self.checkpoints]
-        return checkpoints + [step.update for step in self.steps]
-
-    @property
-    def newest_weights(self) -> Digest:
-        """The digest of the weights that the files lead to."""
-        if self.steps:
-            return self.steps[-1].weights
-        _, digest = self.checkpoints[-1]
-        return digest
-
-    @property
-    def newest_entry(self) -> int:
-        """The number of the log entry that gave `newest_weights`."""
-        if self.steps:
-            return self.steps[-1].entry
-        entry, _ = self.checkpoints[-1]
-        return entry
-
-    def updates_since_checkpoint(self) -> list[Digest]:
-        """Returns the updates that came after the newest checkpoint."""
-        checkpoint_entry, _ = self.checkpoints[-1]
-        return [step.update for step in self.steps if step.entry > checkpoint_entry]
-
-    def until(self, number: int) -> FragmentFiles | None:
-        """Returns the fewest files that give the weights after entry `number`, if any do."""
-        for entry, digest in reversed(self.checkpoints):
-            if entry <= number:
-                steps = tuple(step for step in self.steps if entry < step.entry <= number)
-                return FragmentFiles(self.fragment, ((entry, digest),), steps)
-        return None
-
-    @property
-    def known(self) -> tuple[Checkpoint, ...]:
-        """All weights that the files lead to."""
-        after_steps = tuple((step.entry, step.weights) for step in self.steps)
-        return self.older + self.checkpoints + after_steps
-
-    def weights_until(self, number: int) -> Digest | None:
-        """Returns the newest weights on disk that are not newer than entry `number`."""
-        candidates = [(entry, digest) for entry, digest in self.known if entry <= number]
-        if not candidates:
-            return None
-        _, digest = max(candidates)
-        return digest
 
 
 @dataclass(frozen=True, eq=False)
@@ -198,6 +121,20 @@ class FragmentStore:
                 return replace(replayed, files=files, values_N=self._place(replayed.values_N))
         self.blobs.pin(instead_of=files.digests)
         return None
+
+    def restore(self, files: FragmentFiles) -> None:
+        """Computes the weights that some files lead to, and syncs them to disk without a pin.
+
+        Raises:
+            IntegrityError: One of the files is missing or damaged.
+            OSError: The disk is full.
+        """
+        digest = files.newest_weights
+        values_N = replace(self, files=files)._recompute(digest)
+        if values_N is None:
+            raise IntegrityError(f"a stored file of {self.fragment.id} is missing or damaged")
+        self.blobs.put(digest, as_bytes(values_N))
+        self.blobs.sync(digest)
 
     def overwrite(self, entry: int, digest: Digest, values_N: Tensor) -> FragmentStore:
         """Returns a store that starts anew from complete weights, and invalidates this one.

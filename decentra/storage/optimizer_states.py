@@ -19,9 +19,10 @@ from decentra.errors import RejectedPayload
 from decentra.ids import Digest, FragmentId, digest_of
 from decentra.protocol import serialization
 from decentra.storage.files import BlobStore, Folder
-from decentra.storage.fragment_store import NUM_OLDER_CHECKPOINTS, FragmentFiles
+from decentra.storage.fragment_files import FragmentFiles
+from decentra.storage.fragment_store import NUM_OLDER_CHECKPOINTS
 
-NUM_RECENT_STATES = 16  # with epochs, a rollback reaches no more rounds between checkpoints
+NUM_RECENT_STATES = 16  # after a rollback by more rounds, the optimizer may start anew
 # With those of the two newest checkpoints, and that of an update which is not committed yet.
 MAX_STATES = NUM_RECENT_STATES + NUM_OLDER_CHECKPOINTS + 3
 

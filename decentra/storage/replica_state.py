@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from decentra.ids import Digest, FragmentId
 from decentra.protocol import log, serialization
 from decentra.storage.files import Folder
-from decentra.storage.fragment_store import FragmentFiles
+from decentra.storage.fragment_files import FragmentFiles
 
 STATE_FILE = "state"
 MAX_STATE_BYTES = 1 << 27

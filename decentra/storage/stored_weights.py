@@ -11,7 +11,7 @@ from dataclasses import replace
 from decentra.errors import IntegrityError
 from decentra.ids import Digest
 from decentra.protocol import log
-from decentra.storage.fragment_store import AppliedUpdate, FragmentFiles
+from decentra.storage.fragment_files import AppliedUpdate, FragmentFiles
 
 
 def newest_on_disk(

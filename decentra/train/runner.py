@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 import signal
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -238,12 +237,7 @@ def _mapping_library_errors() -> Iterator[None]:
 
 def ask_about_tokenizer(invite: str) -> bool:
     """Returns whether the user accepts a tokenizer that is not the Hub's. It needs a terminal."""
-    has_terminal = sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()
-    if not has_terminal:
+    if not activity.can_ask():
         return False
     warning = fetch_run(invite).tokenizer_warning()
-    if not warning:
-        return False
-    print(f"{warning}.\nTrain with them? [y/N] ", end="", file=sys.stderr, flush=True)
-    with activity.pause():
-        return sys.stdin.readline().strip().lower() in ("y", "yes")
+    return bool(warning) and activity.confirm(f"{warning}.\nTrain with them?")

@@ -14,7 +14,7 @@ from decentra.ids import Digest, FragmentId, digest_of
 from decentra.protocol import log, serialization
 from decentra.protocol.messages import NO_PEER, NO_TERM
 from decentra.runs.reading.folder_reader import open_peer_folder
-from decentra.storage.fragment_store import FragmentFiles
+from decentra.storage.fragment_files import FragmentFiles
 from decentra.storage.replica_state import STATE_FILE, ReplicaState
 from tests.adversarial.extremes import MESSAGES, PATHS, parts_of
 

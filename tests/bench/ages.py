@@ -48,6 +48,7 @@ from decentra.protocol.messages import (
 from decentra.protocol.validation import num_parts
 from decentra.runs.run_dir import LOG_FILE, RunDir
 from decentra.runtime.system import DiscardedEvents
+from decentra.storage.files import BlobStore
 from decentra.storage.log_store import LogStore
 from tests.bench.measure import (
     anonymous_bytes,
@@ -99,6 +100,7 @@ def open_service(run: RunDir) -> Service:
         certificate=identity.signed_certificate,
         key=identity.service_key,
         store=LogStore(run.host / LOG_FILE),
+        blobs=BlobStore(run.initial_checkpoint),
         events=DiscardedEvents(),
         compute=run_inline,
         wall_clock=time.time,

@@ -24,7 +24,8 @@ def test_the_best_round_is_pulled_after_the_end_and_a_restart(tmp_path: Path) ->
     data = write_jsonl(tmp_path / "rows.jsonl", rows)
     run = RunDir(tmp_path / "run")
     with LocalCluster(tmp_path) as cluster:
-        host = start_host(cluster, "--peers", "1", "--epochs", "40", "--sft", "learning_rate=3e-3")
+        options = ["--peers", "1", "--epochs", "40", "--sft", "learning_rate=3e-3"]
+        host = start_host(cluster, *options, "--set", "rounds.history_bytes=0")
         invite = cluster.invite_of(host)
         cluster.peer("join", invite, "anna", "--data", str(data)).start().wait_for_success(400)
         (best,) = re.findall(r"--round (\d+)", cluster.run("status", invite)["overfitting"])

@@ -10,7 +10,7 @@ from decentra.protocol import log
 from tests.altered import altered
 from tests.e2e.chats import write_held_out
 from tests.e2e.in_process import decentra
-from tests.e2e.processes import LocalCluster, read_log
+from tests.e2e.processes import MODES, LocalCluster, read_log
 
 
 def senders_after_rollback(entries: list[log.NumberedEntry]) -> set[str]:
@@ -27,9 +27,10 @@ def senders_after_rollback(entries: list[log.NumberedEntry]) -> set[str]:
 
 @pytest.mark.trial
 @pytest.mark.timeout(200)
-def test_a_rollback_undoes_the_damage_of_a_hostile_peer(tmp_path: Path) -> None:
+@pytest.mark.parametrize("mode", MODES)
+def test_a_rollback_undoes_the_damage_of_a_hostile_peer(tmp_path: Path, mode: str) -> None:
     with LocalCluster(tmp_path) as cluster:
-        run = cluster.init("placement.experts_per_peer=4")
+        run = cluster.init("placement.experts_per_peer=4", "stop.peers=1", mode=mode)
         host = cluster.host(run).start()
         invite = cluster.invite_of(host)
         honest = cluster.peer("join", invite, "honest").start()
@@ -49,7 +50,7 @@ def test_a_rollback_undoes_the_damage_of_a_hostile_peer(tmp_path: Path) -> None:
         unknown = decentra("rollback", str(run.root), "--before", "nobody")
         assert unknown.code == 2
         assert "nobody" in unknown.err
-        rollback = cluster.run("rollback", run.root, "--before", hostile_id)
+        rollback = cluster.run("rollback", run.root, "--before", hostile_id, "--yes")
         assert "the run was rolled back to round" in rollback["answer"]
         cluster.run("pull", invite, tmp_path / "restored")
 

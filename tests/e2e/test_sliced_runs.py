@@ -75,7 +75,7 @@ def test_a_trial_sends_nothing_and_only_the_organiser_passes_a_friend(tmp_path: 
         pulled = cluster.run("pull", friends.run.root, tmp_path / "model")
         assert "--to 0" in pulled["coverage_warnings"][0]
 
-        cluster.run("rollback", friends.run.root, "--to", "0")
+        cluster.run("rollback", friends.run.root, "--to", "0", "--yes")
         friends.wait_until_status_says("ben (not joined yet)")
         assert "anna, ben" in cluster.run("excuse", friends.run.root, "anna", "ben")["answer"]
 
@@ -94,7 +94,7 @@ def test_rows_follow_the_round_after_a_restart_and_a_rollback(tmp_path: Path) ->
         friends.wait_until_status_says("round 3 waits for ben (away)")
         cluster.wait_for("slice 3", lambda: len(friends.batches_of("anna")) == 12, DEADLINE_S)
 
-        cluster.run("rollback", friends.run.root, "--to", "1")
+        cluster.run("rollback", friends.run.root, "--to", "1", "--yes")
         assert friends.join("ben").wait_for_success(DEADLINE_S)["num_steps"] == 12
         anna.wait_for_success(DEADLINE_S)
         batches = friends.batches_of("anna")

@@ -23,7 +23,8 @@ class MemoryDisk:
         files: The content of each file.
         initial_checkpoint: The first weights, which the host has in a read-only folder.
         unsynced: The files that a power cut deletes.
-        pins: How often each blob is pinned.
+        pins: How often the peer has pinned each blob.
+        service_pins: The same for a service, which here can restart without its peer.
         writes_until_crash: The number of writes that still succeed. None means all.
         is_full: Writes that need room fail.
         root: Names the folder in messages.
@@ -33,6 +34,7 @@ class MemoryDisk:
     initial_checkpoint: Mapping[Digest, bytes] = field(default_factory=dict)
     unsynced: set[str] = field(default_factory=set)
     pins: Counter[str] = field(default_factory=Counter)
+    service_pins: Counter[str] = field(default_factory=Counter)
     writes_until_crash: int | None = None
     is_full: bool = False
     root: str = "the-folder"
@@ -62,16 +64,19 @@ class MemoryDisk:
         pass
 
     def has(self, name: str) -> bool:
-        return name in self.files
+        return name in self.files or name in self.initial_checkpoint
 
     def read(self, name: str) -> bytes | None:
         return self.files.get(name) or self.initial_checkpoint.get(Digest(name))
 
     def pin(self, *names: str, instead_of: Sequence[str] = ()) -> None:
-        self.pins.update(names)
-        for name in instead_of:
-            self.pins[name] -= 1
-            if not self.pins[name]:
+        self.repin(self.pins, names, instead_of)
+
+    def repin(self, pins: Counter[str], new: Sequence[str], old: Sequence[str]) -> None:
+        pins.update(new)
+        for name in old:
+            pins[name] -= 1
+            if not self.pins[name] and not self.service_pins[name]:
                 self._write(needs_room=False)
                 self.files.pop(name, None)
 
@@ -89,6 +94,18 @@ class MemoryDisk:
             self.writes_until_crash -= 1
             if self.writes_until_crash < 0:
                 raise Crash
+
+
+class ServiceBlobs:
+    """A disk as a new process of a service uses it."""
+
+    def __init__(self, disk: MemoryDisk) -> None:
+        self._disk = disk
+        self.has = disk.has
+        disk.service_pins.clear()
+
+    def pin(self, *names: str, instead_of: Sequence[str] = ()) -> None:
+        self._disk.repin(self._disk.service_pins, names, instead_of)
 
 
 @dataclass
@@ -137,9 +154,4 @@ class MemoryLogStore:
         return first, self.read(first - 1, len(self.entries))
 
     def read(self, after: int, limit: int) -> list[bytes]:
-        entries = []
-        for number in range(after + 1, after + 1 + limit):
-            if number not in self.entries:
-                break
-            entries.append(self.entries[number])
-        return entries
+        return [entry for number, entry in self.entries.items() if number > after][:limit]

@@ -50,9 +50,8 @@ async def test_a_power_cut_at_the_host_loses_no_momentum() -> None:
 @on_virtual_time
 async def test_a_rollback_takes_the_momentum_back(target: int) -> None:
     world = await after_rounds(target)
-    entry = world.state.number
     await world.until_rounds(2)
-    await world.order("rollback", str(entry))
+    await world.order("rollback", str(target))
     assert world.state.num_rounds == target
     assert await has_whole_momentum(world)
 

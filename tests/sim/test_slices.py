@@ -314,9 +314,9 @@ async def test_after_stop_and_resume_the_first_peer_back_waits_for_the_others() 
 @on_virtual_time
 async def test_what_a_rollback_takes_back_is_trained_again(layout: str) -> None:
     world = await after_two_rounds(layout=layout)
-    for entry, num_rounds in ((world.state.number, 2), (1, 0)):
+    for num_rounds in (2, 0):
         await world.until_rounds(2)
-        await world.order("rollback", str(entry))
+        await world.order("rollback", str(num_rounds))
         assert world.state.num_rounds == num_rounds
     await finish(world)
 

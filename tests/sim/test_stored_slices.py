@@ -102,7 +102,7 @@ async def test_a_damaged_slice_is_reported_and_awaited_again(damaged_byte: int) 
     await finish(world)
 
 
-@pytest.mark.parametrize("order", [("revoke", BEN), ("rollback", "1")])
+@pytest.mark.parametrize("order", [("revoke", BEN), ("rollback", "0")])
 @on_virtual_time
 async def test_a_slice_that_cannot_count_is_deleted(order: tuple[str, str]) -> None:
     world = hosted(ANNA, BEN)

@@ -32,7 +32,7 @@ from decentra.protocol.serialization import to_bytes
 from decentra.storage.replica_state import STATE_FILE, read_replica_state
 from tests.sim import probes
 from tests.sim.clock import now
-from tests.sim.disk import Crash, MemoryLogStore
+from tests.sim.disk import Crash, MemoryLogStore, ServiceBlobs
 from tests.sim.hosts import RUN_KEY, SimHost
 from tests.sim.machine import Machine
 from tests.sim.network import SimNetwork, SimServiceClient, SimStream, call
@@ -128,7 +128,6 @@ class World:
         self.step_s = step_s
         self.max_trainers = 5
         self.invited: dict[str, str] = {}
-        self._initial_checkpoint = run.initial_checkpoint
         self._seed = seed
         self._rng = random.Random(seed)
 
@@ -137,7 +136,8 @@ class World:
         self.serves_other_run = False
         self.wall_s = 1e9
 
-        self.machines: dict[PeerId, Machine] = {}
+        self.machines = {HOST: Machine(HOST, Role.STORAGE, step_s)}
+        self.machines[HOST].disk.initial_checkpoint = run.initial_checkpoint
         self.streams: list[SimStream] = []
         self.cuts: set[frozenset[PeerId | None]] = set()
         self.hostile: set[PeerId] = set()
@@ -292,6 +292,7 @@ class World:
             certificate=host.certificate(self.manifest.run_id()),
             key=host.key,
             store=host.log_store,
+            blobs=ServiceBlobs(self.machines[host.peer].disk),
             events=self.recorder("service"),
             compute=compute,
             wall_clock=lambda: self.wall_s + now(),
@@ -340,7 +341,7 @@ class World:
         if host.task is not None and host.task is not asyncio.current_task():
             host.task.cancel()
 
-    async def order(self, kind: str, argument: str) -> None:
+    async def order(self, kind: str, argument: str) -> str:
         """Sends an order of the organiser. Raises `Unreachable` or `Refused`."""
         service = self.service
         server = self.machines[self.host.peer].server
@@ -348,7 +349,7 @@ class World:
             raise Unreachable("the host is down")
         service.host_peer = asyncio.get_running_loop().create_future()
         service.host_peer.set_result(server.handler)  # here that peer can restart by itself
-        await call(self, service, service.command(kind, argument))
+        return await call(self, service, service.command(kind, argument))
 
     def backup(self) -> Backup:
         """Returns a copy of the host's folder."""
@@ -429,8 +430,6 @@ class World:
         machine.num_processes += 1
         process = f"{name}.{machine.num_processes}"
         machine.disk.pins.clear()
-        if peer == HOST:
-            machine.disk.initial_checkpoint = self._initial_checkpoint
         if role is Role.TRAINER:
             machine.total_steps = total_steps or machine.total_steps
             machine.trainer = self._build_trainer(machine, max_steps)

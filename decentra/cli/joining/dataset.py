@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING
 
 from decentra.errors import ConfigError
@@ -43,9 +42,4 @@ def agree_on_dataset(manifest: Manifest, config: PeerConfig) -> PeerConfig:
 
 
 def _agrees(risk: str) -> bool:
-    has_terminal = sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()
-    if not has_terminal:
-        return False
-    print(f"{risk}.\nRead from it? [y/N] ", end="", file=sys.stderr, flush=True)
-    with activity.pause():
-        return sys.stdin.readline().strip().lower() in ("y", "yes")
+    return activity.confirm(f"{risk}.\nRead from it?")

@@ -54,7 +54,10 @@ def pull(
     round_number: Annotated[
         int | None,
         typer.Option(
-            "--round", min=0, help="an earlier round that 'status' calls better", metavar="ROUND"
+            "--round",
+            min=0,
+            help="an earlier round: any of a sync run, or one that 'status' calls better",
+            metavar="ROUND",
         ),
     ] = None,
     as_json: JsonOpt = False,

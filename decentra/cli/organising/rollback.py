@@ -7,8 +7,9 @@ from typing import Annotated
 import typer
 
 from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app
-from decentra.cli.output import print_answer
+from decentra.cli.output import print_answer, print_note
 from decentra.errors import ConfigError
+from decentra.runtime import activity
 
 
 @app.command()
@@ -16,22 +17,23 @@ def rollback(
     run_dir: RunDirArg,
     to_round: Annotated[
         int | None,
-        typer.Option("--to", min=0, help="go back to the end of this round", metavar="ROUND"),
+        typer.Option("--to", min=0, help="go back to exactly this round", metavar="ROUND"),
     ] = None,
     before_peer: Annotated[
         str | None,
         typer.Option(
             "--before",
-            help="go back to before this peer's first delta; NAME or id:ID",
+            help="go back to the newest stored weights without this peer; NAME or id:ID",
             metavar="PEER",
         ),
     ] = None,
+    is_confirmed: Annotated[bool, typer.Option("--yes", help="do not ask")] = False,
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Continue from earlier weights: the newest from that time that the host still has.
+    """Discard the newest rounds, and continue from earlier weights. It asks first.
 
-    With epochs the later rounds are trained again, also if the run has ended. Its host must run.
+    A sync run trains those rounds again, also if it has ended. The host must be running.
     If a peer did the damage, shut it out first with 'decentra revoke RUN_DIR PEER'.
     """
     from decentra.host.orders import Organiser
@@ -41,5 +43,10 @@ def rollback(
     if (to_round is None) == (before_peer is None):
         raise ConfigError("rollback: say where to, with either --to ROUND or --before PEER")
     organiser = Organiser(RunDir(run_dir), service)
-    answer = run_once(lambda: organiser.roll_back(to_round=to_round, before_peer=before_peer))
+    plan = run_once(lambda: organiser.plan_rollback(to_round, before_peer))
+    print_note(plan.description)
+    if not (is_confirmed or activity.confirm("Roll back?")):
+        raise ConfigError("nothing has changed; to roll back without a question, add --yes")
+    with activity.announce("restoring the weights"):
+        answer = run_once(lambda: organiser.roll_back(plan))
     print_answer(answer, as_json=as_json)

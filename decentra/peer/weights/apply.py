@@ -19,7 +19,8 @@ from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.models.moe.packing import pack_fragment
 from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.protocol import log
-from decentra.storage.fragment_store import AppliedUpdate, FragmentStore, decode_weights
+from decentra.storage.fragment_files import AppliedUpdate
+from decentra.storage.fragment_store import FragmentStore, decode_weights
 from decentra.storage.replica_state import PendingChange
 
 # With slices, all fragments have their checkpoints at the same rounds.

@@ -31,8 +31,7 @@ from decentra.protocol import log, serialization, timing
 from decentra.protocol.auth.signed_log import Continuation
 from decentra.protocol.messages import NO_DIGEST
 from decentra.protocol.requests import GetBlob
-from decentra.storage.fragment_store import FragmentFiles
-from decentra.storage.kept_rounds import RoundIndex
+from decentra.storage.fragment_files import FragmentFiles, RoundIndex
 from decentra.storage.replica_state import (
     STATE_FILE,
     PendingChange,
@@ -116,7 +115,7 @@ class Replica:
         digests = self.weights.digests()
         stuck = self.fetcher.stuck_fragments()
         if stuck and self._state.manifest.is_sync:
-            digests = self._newest_round_until(self._state.number)
+            digests = self._newest_round()
             stuck = list(digests) or stuck
         return tuple((fragment, digests.get(fragment, NO_DIGEST)) for fragment in stuck)
 
@@ -140,30 +139,20 @@ class Replica:
         payload = self.fetcher.payload_of(request)
         return payload or await self.weights.read(request.fragment, request.digest)
 
-    def weights_until(self, number: int) -> dict[FragmentId, Digest] | None:
-        """Returns the weights on disk for a rollback to entry `number`, or None while loading."""
+    def stored_files(self) -> RoundIndex | None:
+        """Returns all checkpoints and updates of this peer's weights, or None while loading."""
         if not self.has_weights:
             return None
-        if self._state.manifest.is_sync:
-            return self._newest_round_until(number)
-        return self._stored_until(number)
+        return RoundIndex(tuple(store.files for store in self.weights.values()))
 
-    def _newest_round_until(self, number: int) -> dict[FragmentId, Digest]:
+    def _newest_round(self) -> dict[FragmentId, Digest]:
         """Returns the stored weights of all fragments at one closed round, or else none."""
-        entries = {entry for store in self.weights.values() for entry, _ in store.files.known}
-        for entry in sorted(entries, reverse=True):
-            weights = self._stored_until(min(entry, number))
+        index = self.stored_files() or RoundIndex(())
+        for point in reversed(index.restore_points()):
+            weights = index.until(point).weights
             if self._state.round_of(weights) is not None:
                 return weights
         return {}
-
-    def _stored_until(self, number: int) -> dict[FragmentId, Digest]:
-        digests = {}
-        for fragment, store in self.weights.items():
-            digest = store.files.weights_until(number)
-            if digest is not None:
-                digests[fragment] = digest
-        return digests
 
     def index_of(self, round_number: int) -> RoundIndex | None:
         """Returns the host's files for a recent round, or None if it lacks any of them."""

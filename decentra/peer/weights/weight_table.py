@@ -15,6 +15,7 @@ from decentra.models.new_adapter import new_adapter_vector
 from decentra.peer.ports import Ports
 from decentra.protocol import log
 from decentra.protocol.messages import NO_DIGEST
+from decentra.storage.fragment_files import FragmentFiles
 from decentra.storage.fragment_store import CheckedUpdate, FragmentStore, StoreOptions
 
 
@@ -112,6 +113,11 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
             return blob
         async with self.lock:
             return await self._ports.compute(self[fragment].read, digest)
+
+    async def restore(self, files: FragmentFiles) -> None:
+        """Stores the weights that some files lead to for `read`. See `FragmentStore.restore`."""
+        store = self.empty_store(files.fragment, is_trained=False)
+        await self._ports.compute(store.restore, files)
 
     async def compute_new_adapter(self, fragment: FragmentId, digest: Digest) -> bytes | None:
         """Returns a new adapter's initial weights of a fragment, if they have this digest."""

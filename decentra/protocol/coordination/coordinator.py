@@ -117,7 +117,14 @@ class Coordinator:
         self.state.revoked |= revoked
         self.membership.expect_recent_members()
 
-    def begin_term(self, term: Term, certificate: bytes, host: PeerId, now: float) -> list[Effect]:
+    def begin_term(
+        self,
+        term: Term,
+        certificate: bytes,
+        host: PeerId,
+        now: float,
+        first_missing_round: int | None = None,
+    ) -> list[Effect]:
         """Writes the snapshot with which a term begins.
 
         Args:
@@ -125,6 +132,7 @@ class Coordinator:
             certificate: See `log.Snapshot`.
             host: The storage peer beside the service.
             now: The time.
+            first_missing_round: See `log.Snapshot`.
         """
         members = dict(self.state.members)
         members.pop(self.state.host, None)
@@ -135,6 +143,7 @@ class Coordinator:
             certificate=certificate,
             host=host,
             members=tuple(members.values()),
+            first_missing_round=first_missing_round,
         )
         effects = self._write(snapshot, now)
         self.membership.expect_recent_members()

@@ -31,12 +31,19 @@ class Recovery:
         With slices it has to take all fragments to one closed round.
         """
         state = self.membership.state
+        if state.is_over:
+            return None
+        if rollback.round is not None:  # also if the later rounds have not moved the weights
+            is_earlier = rollback.round < len(state.closed_rounds)
+            digest = log.digest_of_all(dict(rollback.weights))
+            is_valid = is_earlier and digest == state.weights_of_round(rollback.round)
+            return rollback if is_valid else None
         changed = []
         for fragment, weights in rollback.weights:
             fragment_state = state.fragment_states.get(fragment)
             if fragment_state is not None and fragment_state.weights != weights:
                 changed.append((fragment, weights))
-        if state.is_over or not changed:
+        if not changed:
             return None
         if not state.manifest.is_sync:
             return replace(rollback, weights=tuple(changed))

@@ -19,13 +19,17 @@ _TOML_HEADER = (
 )
 _COMPUTED_KEYS = ("nonce", "kind", "initial_checkpoint", "files", "file_sizes", "hub", "libraries")
 _EARLY_KEYS = ("name", "mode", "seed", "model", "sft", "stop", "dataset", "rounds", "codec")
-_ASYNC_KEYS = (
-    ("rounds", "inner_steps"),
-    ("rounds", "overlap"),
-    ("rounds", "min_interval_s"),
-    ("rounds", "straggler_timeout_s"),
-    ("placement", "adoption_timeout_s"),
-)
+# The settings that a mode does not have, and that `Manifest` cannot tell from their defaults.
+_UNUSED_KEYS = {
+    "sync": (
+        ("rounds", "inner_steps"),
+        ("rounds", "overlap"),
+        ("rounds", "min_interval_s"),
+        ("rounds", "straggler_timeout_s"),
+        ("placement", "adoption_timeout_s"),
+    ),
+    "async": (("rounds", "history_bytes"),),
+}
 _COMPUTED_MODEL_KEYS = ("layout", "num_experts", "is_pretrained", "has_new_adapter", "size")
 
 
@@ -81,13 +85,12 @@ def with_mode(chosen: Settings, default_mode: Mode, default_epochs: float) -> di
         ConfigError: A setting does not fit the mode.
     """
     rules = merge_settings({"mode": default_mode}, chosen)
-    if rules["mode"] != "sync":
-        return rules
-    rules = merge_settings({"stop": {"epochs": default_epochs}}, rules)
-    parse_early_rules(rules)  # the tables below may be malformed
-    for table, key in _ASYNC_KEYS:
+    if rules["mode"] == "sync":
+        rules = merge_settings({"stop": {"epochs": default_epochs}}, rules)
+    mode = parse_early_rules(rules).mode
+    for table, key in _UNUSED_KEYS[mode]:
         if key in rules.get(table, {}):
-            raise ConfigError(f"init: {describe_wrong_mode(f'{table}.{key}', 'sync')}")
+            raise ConfigError(f"init: {describe_wrong_mode(f'{table}.{key}', mode)}")
     return rules
 
 
@@ -96,7 +99,7 @@ def to_toml(manifest: Manifest) -> str:
     rules = manifest.model_dump(mode="json", exclude=set(_COMPUTED_KEYS))
     for key in _COMPUTED_MODEL_KEYS:
         del rules["model"][key]
-    for table, key in _ASYNC_KEYS if manifest.is_sync else ():
+    for table, key in _UNUSED_KEYS[manifest.mode]:
         del rules[table][key]
     if manifest.model.num_experts == 1:
         del rules["placement"]

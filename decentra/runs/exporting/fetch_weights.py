@@ -21,10 +21,12 @@ from decentra.protocol import log
 from decentra.protocol.log import FragmentState
 from decentra.protocol.removal import Removal, plan_removal
 from decentra.protocol.requests import GetBlob
+from decentra.protocol.run_state import RunState
 from decentra.runs.exporting.weight_average import NUM_ENTRIES, mean_of_last, updates_before
 from decentra.runs.reading.reader import RunReader
-from decentra.storage.fragment_store import FragmentFiles, decode_weights, digest_of_weights
-from decentra.storage.kept_rounds import MAX_INDEX_BYTES, RoundIndex
+from decentra.runtime.units import format_rounds
+from decentra.storage.fragment_files import MAX_INDEX_BYTES, FragmentFiles, RoundIndex
+from decentra.storage.fragment_store import decode_weights, digest_of_weights
 
 
 @dataclass(frozen=True)
@@ -50,12 +52,36 @@ async def fetch_weights(reader: RunReader, round_number: int | None = None) -> F
     """
     layout_file = await reader.blob(reader.manifest.layout_digest)
     layout = unpack_layout(layout_file, reader.manifest)
-    if round_number is not None:
-        status = await reader.status()
-        if round_number != status.state.num_rounds:
-            index = await _fetch_index(reader, round_number, status.state.num_rounds)
-            return await _fetch_kept_round(reader, layout, index, round_number)
+    if round_number is None:
+        return await _fetch_newest(reader, layout)
 
+    state = (await reader.status()).state
+    if round_number == state.num_rounds:
+        weights = await _fetch_newest(reader, layout)
+        if _is_round(weights, state, round_number):
+            return weights
+        del weights  # the run has moved on meanwhile
+        state = (await reader.status()).state
+    index = await _fetch_index(reader, state, round_number)
+    weights = await _fetch_kept_round(reader, layout, index, round_number)
+    if not _is_round(weights, state, round_number):
+        raise IntegrityError(
+            f"the kept weights are not those of round {round_number} in the log; try again, or "
+            "tell the run's organiser"
+        )
+    return weights
+
+
+def _is_round(weights: FetchedWeights, state: RunState, number: int) -> bool:
+    if not state.manifest.is_sync:  # its fragments have rounds of their own
+        return log.num_rounds(weights.states.values()) == number
+    digest = log.digest_of_all(
+        {fragment: each.weights for fragment, each in weights.states.items()}
+    )
+    return number <= len(state.closed_rounds) and digest == state.weights_of_round(number)
+
+
+async def _fetch_newest(reader: RunReader, layout: Layout) -> FetchedWeights:
     vectors = {}
     states = {}
     for fragment in layout.fragments:
@@ -84,9 +110,16 @@ async def _fetch_fragment(reader: RunReader, fragment: Fragment) -> tuple[bytes,
     raise Unreachable(refusals[0])
 
 
-async def _fetch_index(reader: RunReader, round_number: int, newest_round: int) -> RoundIndex:
-    newest = {evaluation.peer: evaluation for evaluation in await reader.evaluations()}
+async def _fetch_index(reader: RunReader, state: RunState, round_number: int) -> RoundIndex:
     choices = []
+    history = await reader.round_history()
+    if history is not None and state.kept_rounds:
+        kept = history.rounds[: len(state.kept_rounds)]
+        if round_number in kept:
+            return history.index_of(round_number)
+        choices.append(format_rounds(kept))
+
+    newest = {evaluation.peer: evaluation for evaluation in await reader.evaluations()}
     for evaluation in newest.values():
         best = evaluation.best
         if best is None:
@@ -94,10 +127,10 @@ async def _fetch_index(reader: RunReader, round_number: int, newest_round: int) 
         if best.round == round_number:
             return RoundIndex.parse(await reader.blob(best.index, MAX_INDEX_BYTES))
         choices.append(f"{best.round} (the best for {evaluation.name})")
-    choices.append(f"{newest_round} (the newest)")
+    choices.append(f"{state.num_rounds} (the newest)")
     raise ConfigError(
         f"round {round_number} is not kept; choose from {', '.join(choices)}. Only the host keeps "
-        "earlier rounds: for each peer, the one with its lowest held-out loss"
+        "earlier rounds"
     )
 
 

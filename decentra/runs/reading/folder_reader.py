@@ -31,9 +31,11 @@ from decentra.runs.run_dir import LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
 from decentra.runtime.logs import LogEvents
 from decentra.storage.evaluations import read_evaluations
 from decentra.storage.files import BlobStore, Folder, blob_path
-from decentra.storage.fragment_store import FragmentFiles, FragmentStore
+from decentra.storage.fragment_files import FragmentFiles
+from decentra.storage.fragment_store import FragmentStore
 from decentra.storage.log_store import LogStore
 from decentra.storage.replica_state import ReplicaState, read_replica_state
+from decentra.storage.round_history import RoundHistory, read_history
 from decentra.storage.stored_weights import newest_on_disk
 
 USE_THE_HOST = "Pull with the invite while the host runs, or from the organiser's folder of the run"
@@ -49,6 +51,7 @@ class _StoredRun:
         blobs: Its checkpoints, updates and other files. Only a temporary folder is written.
         layout: The run's layout.
         files: The files that lead to each fragment's newest weights.
+        history: Only a host's folder has one.
     """
 
     root: Path
@@ -56,6 +59,7 @@ class _StoredRun:
     blobs: BlobStore
     layout: Layout
     files: Mapping[FragmentId, FragmentFiles]
+    history: RoundHistory | None = None
 
 
 @dataclass(frozen=True)
@@ -93,6 +97,9 @@ class FolderReader(RunReader):
         evaluations = read_evaluations(Folder(self.stored.root))
         revoked = self.stored.signed_log.state.revoked
         return [item for item in evaluations if item.peer not in revoked]
+
+    async def round_history(self) -> RoundHistory | None:
+        return self.stored.history
 
     def _recompute(self, fragment: FragmentId, digest: Digest) -> bytes:
         stored = self.stored
@@ -151,11 +158,11 @@ def open_run_folder(run: RunDir) -> Iterator[FolderReader]:
 
     signed_log = SignedLog(manifest, trust)
     with _scratch_folder() as scratch:
-        _read_host_log(run.host / LOG_FILE, scratch, signed_log)
+        history = _read_host_log(run.host / LOG_FILE, scratch, signed_log)
         blob_folders = (run.host / peer_state.BLOBS_DIR, run.initial_checkpoint)
         files = _weights_on_disk(replica, signed_log, blob_folders, events)
         blobs = BlobStore(scratch, also=blob_folders)
-        stored = _StoredRun(run.host, signed_log, blobs, run.layout(manifest), files)
+        stored = _StoredRun(run.host, signed_log, blobs, run.layout(manifest), files, history)
         yield FolderReader(manifest, events, trust, stored)
 
 
@@ -194,13 +201,14 @@ def _scratch_folder() -> Iterator[Path]:
         yield Path(temporary)
 
 
-def _read_host_log(path: Path, scratch: Path, signed_log: SignedLog) -> None:
+def _read_host_log(path: Path, scratch: Path, signed_log: SignedLog) -> RoundHistory:
     """Extends `signed_log` from a copy of the file, which SQLite would lock."""
     for file in (path, path.with_name(f"{path.name}-wal")):
         if file.is_file():
             shutil.copyfile(file, scratch / file.name)
     try:
         with closing(LogStore(scratch / path.name)) as store:
+            history = read_history(signed_log.state.manifest, store)
             first, tail = store.newest()
             earlier = store.read(max(0, first - 1 - MAX_MISSED_ENTRIES), MAX_MISSED_ENTRIES)
     except IntegrityError:
@@ -210,6 +218,7 @@ def _read_host_log(path: Path, scratch: Path, signed_log: SignedLog) -> None:
         ) from None
     if signed_log.extend(tail).entries:
         signed_log.keep_earlier(earlier)
+    return history
 
 
 def _weights_on_disk(

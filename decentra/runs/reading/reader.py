@@ -42,6 +42,7 @@ from decentra.protocol.run_state import RunState
 from decentra.runs.access import HOST, host_downloader, retry
 from decentra.runs.reading.admissions import remember_as_observer
 from decentra.runtime.logs import LogEvents
+from decentra.storage.round_history import RoundHistory
 
 RETRY_S = 2 * timing.HOST_START_S  # for one request to the host
 ENTRIES_PER_REQUEST = 2000
@@ -108,6 +109,10 @@ class RunReader(ABC):
     def earlier_states(self, fragment: FragmentId) -> Sequence[FragmentState]:
         """Returns what may stand in for weights that the source lacks, the newest first."""
         return ()
+
+    async def round_history(self) -> RoundHistory | None:
+        """Returns the updates that lead to earlier rounds; None unless the source is a host's."""
+        return None
 
     async def shares(self) -> Sequence[Share]:
         """Returns the fixed shares of all owners of experts."""
@@ -197,6 +202,12 @@ class HostReader(RunReader):
                 raise IntegrityError(f"the host's log is broken after entry {number}")
             number = signed_log.position.number
         return History(self.manifest, entries, await self.client.evaluations())
+
+    async def round_history(self) -> RoundHistory:
+        rounds = RoundHistory(self.manifest)
+        for logged in (await self.history()).entries if self.manifest.is_sync else ():
+            rounds.follow(logged.number, logged.entry)
+        return rounds
 
     async def evaluations(self) -> Sequence[PeerEvaluation]:
         try:

@@ -40,6 +40,7 @@ from decentra.protocol.requests import (
     ReadPacket,
     SendChunk,
 )
+from decentra.storage.files import BlobStore
 from decentra.storage.log_store import LogStore
 from tests.recorder import Recorder
 
@@ -95,7 +96,7 @@ class FakePeer:
             case _:
                 raise Refused("this peer has blobs and takes deltas")
 
-    def weights_until(self, _number: int) -> dict[FragmentId, Digest] | None:
+    def stored_files(self) -> None:
         return None
 
 
@@ -190,6 +191,7 @@ class LocalService:
             certificate=self.certificate(),
             key=SERVICE_KEY,
             store=self._store,
+            blobs=BlobStore(self._folder / "blobs"),
             events=self.events,
             compute=run_inline,
             wall_clock=time.time,

@@ -37,6 +37,7 @@ from decentra.protocol.messages import (
     Role,
     UpdateReport,
 )
+from decentra.storage.files import BlobStore
 from decentra.storage.log_store import LogStore
 from tests.integration.averaging.local_service import RUN_KEY, SERVICE_KEY, run_inline
 from tests.recorder import Recorder
@@ -79,6 +80,7 @@ async def serving(
         certificate=sign_statement(RUN_KEY, MANIFEST.run_id(), certificate),
         key=SERVICE_KEY,
         store=store,
+        blobs=BlobStore(folder / "blobs"),
         events=Recorder(),
         compute=run_inline,
         wall_clock=loop.time,

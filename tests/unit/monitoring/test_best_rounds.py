@@ -6,13 +6,20 @@ from pathlib import Path
 
 import torch
 
+from decentra.config import Manifest
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.ids import Digest, digest_of
 from decentra.storage.files import BlobStore
-from decentra.storage.fragment_store import AppliedUpdate, FragmentStore, digest_of_weights
-from decentra.storage.kept_rounds import KeptRounds, RoundIndex
+from decentra.storage.fragment_files import AppliedUpdate, RoundIndex
+from decentra.storage.fragment_store import FragmentStore, digest_of_weights
+from decentra.storage.kept_rounds import KeptRounds
+from decentra.storage.round_history import RoundHistory
 from tests.unit.monitoring.test_evaluations import EvaluatingRun
 from tests.unit.storage.test_fragment_store import FRAGMENT
+
+
+def kept_in(blobs: BlobStore) -> KeptRounds:
+    return KeptRounds(blobs, RoundHistory(Manifest(name="run")))
 
 
 class KeepingRun(EvaluatingRun):
@@ -24,7 +31,7 @@ class KeepingRun(EvaluatingRun):
         zeros_N = torch.zeros(FRAGMENT.num_elements)
         empty = FragmentStore.empty(FRAGMENT, self.blobs)
         self.store = empty.overwrite(0, digest_of_weights(zeros_N), zeros_N)
-        self.log.keep_best_rounds(KeptRounds(self.blobs, self.index_of, max_rounds))
+        self.log.keep_best_rounds(kept_in(self.blobs), self.index_of, max_rounds)
 
     def index_of(self, number: int) -> RoundIndex | None:
         files = self.store.files.until(number)
@@ -52,7 +59,7 @@ def test_only_the_best_round_outlives_its_checkpoint_and_a_restart(tmp_path: Pat
     assert "decentra pull INVITE best-model --round 11" in run.status()["overfitting"]
 
     restarted = run.open_log()
-    restarted.keep_best_rounds(KeptRounds(BlobStore(run.blobs.root), run.index_of, 2))
+    restarted.keep_best_rounds(kept_in(BlobStore(run.blobs.root)), run.index_of, 2)
     best = restarted.newest()[0].best
     assert best is not None
     (files,) = RoundIndex.parse(run.blobs.read(best.index) or b"").fragments

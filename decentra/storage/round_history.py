@@ -1,0 +1,99 @@
+"""Finds in the log of a sync run the updates that lead to each closed round. No network."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+
+from decentra.config import Manifest
+from decentra.errors import IntegrityError, RejectedPayload
+from decentra.ids import Digest, FragmentId
+from decentra.protocol import log
+from decentra.storage.fragment_files import AppliedUpdate, FragmentFiles, RoundIndex
+from decentra.storage.log_store import LogStore
+
+ENTRIES_PER_READ = 256
+
+
+@dataclass(frozen=True)
+class _HistoricRound:
+    """A round's updates, the weights after them, and the size of all updates up to here."""
+
+    steps: Mapping[FragmentId, AppliedUpdate]
+    weights: Mapping[FragmentId, Digest]
+    total_bytes: int
+
+
+class RoundHistory:
+    """The rounds that follow from the initial weights, within `rounds.history_bytes`.
+
+    It ends where the log has a gap, as after a take-over. An async run has only round 0.
+    """
+
+    def __init__(self, manifest: Manifest) -> None:
+        self._manifest = manifest
+        self._rounds = [_HistoricRound({}, manifest.initial_checkpoint, 0)]
+
+    @property
+    def rounds(self) -> range:
+        """The numbers of its rounds. Round 0 has the initial weights."""
+        return range(len(self._rounds))
+
+    def follow(self, number: int, entry: log.Entry) -> None:
+        """Takes the next entry of the log, with its number."""
+        match entry:
+            case log.Commit() if entry.round == len(self._rounds):
+                self._append(number, entry.updates)
+            case log.Rollback() if entry.round is not None:
+                del self._rounds[entry.round + 1 :]
+            case log.Snapshot():  # a new term may have lost rounds, or have others
+                del self._rounds[len(entry.closed_rounds) + 1 :]
+                for closed in reversed(entry.closed_rounds[: len(self._rounds) - 1]):
+                    if closed.weights == log.digest_of_all(self._rounds[-1].weights):
+                        break
+                    self._rounds.pop()
+
+    def files_of(self, number: int) -> list[Digest]:
+        """Returns the files that one of the `rounds` needs, beyond those of the rounds before."""
+        if number == 0:
+            return list(self._manifest.initial_checkpoint.values())
+        return [step.update for step in self._rounds[number].steps.values()]
+
+    def index_of(self, number: int) -> RoundIndex:
+        """Returns all files that lead to one of the `rounds`."""
+        rounds = self._rounds[: number + 1]
+        fragments = []
+        for fragment, initial in self._manifest.initial_checkpoint.items():
+            steps = tuple(each.steps[fragment] for each in rounds if fragment in each.steps)
+            fragments.append(FragmentFiles(fragment, ((1, initial),), steps))
+        return RoundIndex(tuple(fragments))
+
+    def _append(self, number: int, updates: Iterable[log.Update]) -> None:
+        steps = {}
+        weights = dict(self._rounds[-1].weights)
+        total_bytes = self._rounds[-1].total_bytes
+        for update in updates:
+            steps[update.fragment] = AppliedUpdate(number, update.update, update.weights)
+            weights[update.fragment] = update.weights
+            total_bytes += update.num_bytes
+        if total_bytes <= self._manifest.rounds.history_bytes:
+            self._rounds.append(_HistoricRound(steps, weights, total_bytes))
+
+
+def read_history(manifest: Manifest, store: LogStore) -> RoundHistory:
+    """Reads the history in a host's log, up to the first damaged entry. Blocks.
+
+    No signature is verified, so compare the weights with `RunState.weights_of_round`.
+    """
+    history = RoundHistory(manifest)
+    number = 0
+    with suppress(IntegrityError, RejectedPayload):
+        while manifest.is_sync and (batch := store.read(number, ENTRIES_PER_READ)):
+            for signed in batch:
+                previous = number
+                number, _, entry = log.parse_entry(log.without_signature(signed))
+                if number <= previous:
+                    return history
+                history.follow(number, entry)
+    return history
