@@ -84,6 +84,11 @@ def roster_warnings(guests: Guests, state: RunState) -> list[str]:
     """Returns what about these guests does not fit the run."""
     manifest = state.manifest
     warnings = [TRUST_IS_UNUSED] if guests.is_trusted and manifest.is_sync else []
+    for member in filter(None, map(state.member_named, guests.names)):
+        if member.peer in state.revoked:
+            warnings.append(
+                f"{member.name} was revoked, so the invite for that name does not work."
+            )
     if not guests.names or state.num_rounds:
         return warnings
     num_names = len(roster.expected(state)) + len(_new_names(guests, state))

@@ -108,7 +108,7 @@ class Agent:
         self.leave_reason = ""
         self._is_leaving = asyncio.Event()
         self._trust = trust
-        self._announced_wait: tuple[int, tuple[str, ...]] | None = None
+        self._announced_wait: tuple[int, tuple[str, ...], bool] | None = None
         self._announced_bounds: set[str] = set()
         self._disk_watch = DiskWatch(ports)
         self._share_notices = ShareNotices(manifest, hello)
@@ -395,12 +395,13 @@ class Agent:
 
     def _announce_wait(self, clock: ClockView) -> None:
         """Names those that hold up the run, once for each round and whenever they change."""
-        wait = (self.view.state.num_rounds, clock.awaited)
+        has_delivered = self.name in clock.delivered
+        wait = (self.view.state.num_rounds, clock.awaited, has_delivered)
         is_waiting = self.sender is not None and self.name not in clock.awaited
         if is_waiting and clock.is_notable and wait != self._announced_wait:
             self._announced_wait = wait
             reason = clock.waits_for
-            if self.name in clock.delivered:
+            if has_delivered:
                 reason += ". The host has stored your slice, so this round does not need you"
             self.ports.events.emit("waiting", reason=reason)
 

@@ -109,10 +109,20 @@ def _item(figures: Sequence[float | None], index: int) -> float | None:
     return figures[index] if index < len(figures) else None
 
 
+def owed_rounds(state: RunState, name: str, num_rounds: int | None = None) -> range:
+    """Returns the closed rounds, up to `num_rounds`, from the budget in which this name came."""
+    index = list(state.participants).index(name)
+    num_before = sum(index >= len(closed.kept) for closed in state.closed_rounds)
+    first = num_before - num_before % state.manifest.stop.num_slices + 1
+    return range(first, len(state.closed_rounds[:num_rounds]) + 1)
+
+
 def coverage(state: RunState, name: str, num_rounds: int | None = None) -> float:
-    """Returns how much of a participant's steps, so far or up to a round, counts: from 0 to 1."""
+    """Returns how much of a participant's steps in its `owed_rounds` counts: from 0 to 1."""
     num_slices = state.manifest.stop.num_slices
     size = state.participants[name].data_size or DataSize(0, num_slices)
-    kept = [fraction or 0.0 for fraction in kept_slices(state, name)[:num_rounds]]
-    steps = [len(size.steps_of(index + 1, num_slices)) for index in range(len(kept))]
+    slices = kept_slices(state, name)
+    rounds = owed_rounds(state, name, num_rounds)
+    kept = [slices[number - 1] or 0.0 for number in rounds]
+    steps = [len(size.steps_of(number, num_slices)) for number in rounds]
     return fmean(kept, steps) if any(steps) else 1.0

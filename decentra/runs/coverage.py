@@ -16,6 +16,7 @@ from decentra.protocol import log, roster
 from decentra.protocol.messages import Role
 from decentra.protocol.run_state import RunState
 from decentra.runtime.system import shell_command
+from decentra.runtime.units import format_rounds
 
 MIN_COVERAGE = 0.9
 # A delta may be twice as long as its counted steps suggest, so a smaller excess costs little.
@@ -40,12 +41,15 @@ def report_coverage(state: RunState, num_rounds: int | None = None) -> CoverageR
     if not state.manifest.is_sync:
         return CoverageReport(coverage={}, coverage_warnings=[], unfinished="")
     num_rounds = len(state.closed_rounds[:num_rounds])
-    slices = {name: roster.kept_slices(state, name)[:num_rounds] for name in _trainers(state)}
-    coverage = {name: round(roster.coverage(state, name, num_rounds), 4) for name in slices}
+    coverage = {}
+    for name in _trainers(state):
+        is_of_later_budget = num_rounds and not roster.owed_rounds(state, name, num_rounds)
+        if not is_of_later_budget:
+            coverage[name] = round(roster.coverage(state, name, num_rounds), 4)
 
     lacking = [name for name in coverage if coverage[name] < MIN_COVERAGE]
     lacking.sort(key=lambda name: roster.is_dismissed(state, state.participants[name]))
-    warnings = [_describe_lack(state, name, slices[name]) for name in lacking[:MAX_WARNED_PEERS]]
+    warnings = [_describe_lack(state, name, num_rounds) for name in lacking[:MAX_WARNED_PEERS]]
     if others := lacking[MAX_WARNED_PEERS:]:
         listed = _list_coverage({name: coverage[name] for name in others})
         warnings.append(f"The model also lacks training of others. It has: {listed}.")
@@ -145,12 +149,15 @@ def _describe_unfinished(state: RunState, num_rounds: int) -> str:
     )
 
 
-def _describe_lack(state: RunState, name: str, kept: Sequence[float | None]) -> str:
+def _describe_lack(state: RunState, name: str, num_rounds: int) -> str:
     participant = state.participants[name]
-    lack = f"The model has {roster.coverage(state, name, len(kept)):.0%} of the training of {name}"
+    lack = f"The model has {roster.coverage(state, name, num_rounds):.0%} of the training of {name}"
     if roster.is_dismissed(state, participant):
         return f"{lack}, whom the organiser has shut out."
 
+    slices = roster.kept_slices(state, name)
+    owed = roster.owed_rounds(state, name, num_rounds)
+    kept = [slices[number - 1] for number in owed]
     num_missed = kept.count(None)
     num_cut = sum(fraction is not None and fraction < MIN_COVERAGE for fraction in kept)
     causes = []
@@ -164,10 +171,26 @@ def _describe_lack(state: RunState, name: str, kept: Sequence[float | None]) -> 
     lines = [f"{lack}: {', and '.join(causes)}."]
     if num_cut:
         lines.append(_explain_cuts(state, participant))
-    last_whole_round = [(fraction or 0.0) < MIN_COVERAGE for fraction in kept].index(True)
-    rollback = _order("rollback", "--to", last_whole_round)
-    lines.append(f"The organiser can go back and train again:{rollback}")
-    return "\n".join(lines)
+    lacking = [number for number in owed if (slices[number - 1] or 0.0) < MIN_COVERAGE]
+    lines.append(_advise_to_train_again(state, name, lacking))
+    return "\n".join(filter(None, lines))
+
+
+def _advise_to_train_again(state: RunState, name: str, lacking_rounds: Sequence[int]) -> str:
+    """A rollback into an earlier budget would discard the later ones, and not train them again."""
+    first = next((number for number in lacking_rounds if number > state.resumed.num_rounds), None)
+    if first is None:
+        return ""
+    if first - 1 in state.kept_rounds:
+        discarded = format_rounds(range(first, len(state.closed_rounds) + 1))
+        return (
+            f"If {name} will take part, the organiser can discard {discarded}, and have all peers "
+            f"train again:{_order('rollback', '--to', first - 1)}"
+        )
+    advice = f"The host's history does not reach round {first - 1}."
+    if state.is_over and state.progress == 1:
+        advice += f" The organiser can have all peers train their epochs again:{_order('resume')}"
+    return advice
 
 
 def _explain_cuts(state: RunState, participant: log.Participant) -> str:

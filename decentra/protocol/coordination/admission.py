@@ -5,6 +5,7 @@ The server has verified all signatures before these checks run.
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import dataclass
 
 from decentra.errors import ConfigError, DuplicateProcess, NotAdmitted, Refused, Revoked, RunOver
@@ -76,6 +77,7 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
     if former is not None and former.peer != state.host:
         _check_role(former, applicant.role)
         return log.Admitted(applicant.peer, former.role, former.name, rights, former.peer)
+    _check_is_new_person(membership, applicant)
     _check_not_full(membership, now)
     return log.Admitted(applicant.peer, applicant.role, _free_name(state, applicant), rights)
 
@@ -154,10 +156,34 @@ def _check_invite_has_room(state: RunState, applicant: Applicant) -> None:
     if invite in state.closed_invites:
         raise Refused("the organiser has closed this invite; ask for a new one")
     if state.invite_uses[invite] >= max_uses:
+        users = [member.name for member in state.members.values() if member.has_used(invite)]
+        advice = f" {_advise_to_replace(users[0])}" if len(users) == 1 else ""
         raise Refused(
-            f"this invite is used up ({max_uses} of {max_uses} peers); ask for a new one. If it "
-            "is yours and you have lost your key, ask for 'decentra invite --replace NAME'"
+            f"this invite is used up ({max_uses} of {max_uses} peers); ask for a new one.{advice}"
         )
+
+
+def _check_is_new_person(membership: Membership, applicant: Applicant) -> None:
+    """Someone who has lost a key would come as a second peer, and a sync run awaits the first."""
+    state = membership.state
+    holder = state.member_named(applicant.name)
+    if holder is None or holder.peer == state.host:
+        return
+    is_missed = holder.name in state.participants and not membership.has_stream(holder.peer)
+    if applicant.is_named or is_missed:
+        remedy = "an invite for another name" if applicant.is_named else "another --name"
+        raise Refused(
+            f"the run already has a peer named {holder.name}, so a new peer needs {remedy}. "
+            f"{_advise_to_replace(holder.name)}"
+        )
+
+
+def _advise_to_replace(name: str) -> str:
+    command = shlex.join(["decentra", "invite", "RUN_DIR", "--replace", name])
+    return (
+        f"If you are {name} and have lost your state directory, ask the organiser for an invite "
+        f"that gives you your place back: {command}"
+    )
 
 
 def _check_not_full(membership: Membership, now: float) -> None:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -116,10 +117,11 @@ class ExpertPlacer:
         usual_overlap = sum(num_owners[expert] for expert in usual)
         if len(wanted) <= member.rights.max_experts or (is_usual_size and overlap <= usual_overlap):
             return wanted
+        command = ["decentra", "invite", "RUN_DIR", member.name, "--max-experts", str(len(wanted))]
         raise Refused(
             f"this peer asks for {name_experts(wanted)}, and its invite allows only the usual "
             f"share, {name_experts(usual)}; join without choosing experts, or ask the organiser "
-            f"for 'decentra invite --replace NAME --max-experts {len(wanted)}'"
+            f"for another invite: {shlex.join(command)}"
         )
 
     def _movable_experts(self, hello: Hello, now: float) -> tuple[int, ...]:

@@ -20,7 +20,14 @@ from decentra.monitoring.page import public_status
 from decentra.monitoring.status import RunReport, build_status
 from decentra.protocol import log
 from decentra.protocol.coordination.views import RunStatus
-from decentra.protocol.messages import Counters, DataSize, Diagnostics, Heartbeat
+from decentra.protocol.messages import (
+    Counters,
+    DataSize,
+    Diagnostics,
+    Goodbye,
+    Heartbeat,
+    ResumePoint,
+)
 from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import bound_notices, report_coverage, without_experts
 from decentra.runs.exporting.training_record import training_record
@@ -163,14 +170,14 @@ def test_history_follows_the_rounds_that_led_to_the_present_weights() -> None:
     for _ in range(3):
         run.close(anna=1, ben=1)
     run.roll_back(1)
-    second = run.close(anna=1)
+    run.close(anna=1)
     run.close(anna=1, ben=1)
 
     assert history.count_rounds(run.entries) == 3
     (record,) = history.rollback_records(run.entries)
     assert str(record).startswith("after round 4 the run was rolled back to round 1")
-    assert history.rollback_target(run.entries, 2, None) == second
-    assert history.rollback_target(run.entries, None, "ben") == second
+    assert history.rollback_target(run.entries, 2, None) == 2
+    assert history.rollback_target(run.entries, None, "ben") == 2
     with pytest.raises(ConfigError, match="which is 3"):
         history.rollback_target(run.entries, 3, None)
 
@@ -224,3 +231,33 @@ def test_the_host_screen_shows_the_first_round_and_the_end_again_after_a_rollbac
     repeats = RepeatFilter()
     for _ in range(2):
         assert repeats(None, "info", {"event": "run-over", "reason": "the budget is used"})
+
+
+def test_coverage_and_advice_stay_within_a_budget() -> None:
+    run = SlicedRun(anna=8, ben=8, cleo=8)
+    del run.state.participants["cleo"]
+    for _ in range(4):
+        run.close(anna=1)
+    run.write(log.Resumed(ResumePoint(4)))
+    run.close(anna=1, ben=1)
+    run.write(log.Participant("cleo", data_size=DataSize(8, 8)))
+    for _ in range(3):
+        run.close(anna=1, ben=1, cleo=1)
+
+    report = report_coverage(run.state)
+    assert report["coverage"] == {"anna": 1, "ben": 0.5, "cleo": 0.75}
+    about_ben, about_cleo = report["coverage_warnings"]
+    assert "rollback" not in about_ben
+    assert "discard rounds 5 to 8" in about_cleo
+    assert about_cleo.endswith("--to 4")
+    assert "cleo" not in report_coverage(run.state, 4)["coverage"]
+
+
+def test_no_advice_excuses_the_last_peer_and_a_round_without_peers_says_so() -> None:
+    run = SlicedRun(anna=8, ben=8)
+    run.write(replace(run.state.participants["ben"], is_excused=True))
+    assert "decentra excuse" not in run.status()["waits_for"]
+    run.coordinator.handle(ANNA, Goodbye("good night"), 1.0)
+    assert "decentra excuse" not in run.status()["waits_for"]
+    run.write(log.Revocation(ANNA, "why"))
+    assert "all are excused or revoked" in run.status()["waits_for"]

@@ -1,0 +1,153 @@
+"""A rollback reaches exactly the round that it names, or it is refused and changes nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import Any
+
+import pytest
+
+from decentra.errors import Refused
+from decentra.host.rollback_plan import RollbackPlan, plan_rollback
+from decentra.protocol import log, serialization
+from decentra.protocol.messages import RestorePoints, Role
+from decentra.runs.coverage import report_coverage
+from decentra.storage.fragment_store import MAX_UPDATES_PER_CHECKPOINT
+from tests.sim.clock import on_virtual_time
+from tests.sim.epochs import LAYOUTS, finish, hosted, join, until_over
+from tests.sim.small_run import ANNA, BEN, HOST
+from tests.sim.world import World, start_run
+
+NUM_ROUNDS = 26  # the host's peer alone has then deleted the updates up to round 16
+
+
+async def plan(world: World, **target: Any) -> RollbackPlan:
+    answer = await world.order("restore-points", "")
+    stored = serialization.from_bytes(RestorePoints, answer.encode())
+    return plan_rollback(world.manifest, world.entries(), stored.points, **target)
+
+
+async def roll_back(world: World, planned: RollbackPlan) -> None:
+    await world.order("rollback", f"{planned.target} {planned.weights}")
+    weights = {fragment: state.weights for fragment, state in world.state.fragment_states.items()}
+    assert log.digest_of_all(weights) == planned.weights
+
+
+async def restart_host(world: World) -> None:
+    world.crash_service()
+    world.crash(HOST)
+    world.start_host()
+    await asyncio.sleep(20)
+
+
+async def with_missed_rounds(**options: Any) -> World:
+    """Returns a finished run in which ben missed rounds 4 to 10, and the host restarted."""
+    world = hosted(ANNA, BEN, stop={"rounds": NUM_ROUNDS}, **options)
+    join(world, ANNA, BEN, total_steps=2 * NUM_ROUNDS)
+    await world.until_rounds(3)
+    world.crash(BEN)
+    await world.order("excuse", BEN)
+    await world.until_rounds(7)
+    join(world, BEN, total_steps=2 * NUM_ROUNDS)
+    await world.until_rounds(2)
+    await restart_host(world)
+    await until_over(world)
+    return world
+
+
+def advised_rounds(world: World) -> list[int]:
+    (warning,) = report_coverage(world.state)["coverage_warnings"]
+    return [int(number) for number in re.findall(r"--to (\d+)", warning)]
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+@on_virtual_time
+async def test_the_advised_rollback_makes_up_for_the_missed_rounds(layout: str) -> None:
+    world = await with_missed_rounds(layout=layout)
+    assert advised_rounds(world) == [3]
+    updates_of_round_4 = next(
+        logged.entry.updates
+        for logged in world.entries()
+        if isinstance(logged.entry, log.Commit) and logged.entry.round == 4
+    )
+    planned = await plan(world, to_round=3)
+    assert "discards the work of all peers in rounds 4 to 26" in planned.description
+    await roll_back(world, planned)
+    assert world.state.num_rounds == 3
+    assert not world.machines[HOST].disk.has(updates_of_round_4[0].update)
+
+    await restart_host(world)  # before its peer has taken the weights
+    join(world, ANNA, BEN, total_steps=2 * NUM_ROUNDS)
+    await finish(world)
+    await roll_back(world, await plan(world, to_round=5))
+
+
+@on_virtual_time
+async def test_rounds_beyond_the_bound_are_neither_advised_nor_rounded_down() -> None:
+    world = await with_missed_rounds(rounds={"history_bytes": 5000})
+    assert world.state.kept_rounds == range(3)
+    assert advised_rounds(world) == []
+    with pytest.raises(Refused, match="rounds 0 to 2, 8, 16 to 25"):
+        await plan(world, to_round=3)
+    with pytest.raises(Refused):
+        await world.order("rollback", "3")
+    assert world.state.is_over
+    await roll_back(world, await plan(world, to_round=8))
+
+
+@on_virtual_time
+async def test_a_damaged_or_missing_update_ends_the_history() -> None:
+    world = await with_missed_rounds()
+    files = world.machines[HOST].disk.files
+    first, second, *_ = (update.update for update in world.updates())
+    files[second] = files[first]
+    with pytest.raises(Refused, match="missing or damaged"):
+        await roll_back(world, await plan(world, to_round=3))
+    assert world.state.is_over
+
+    del files[second]
+    await restart_host(world)
+    assert world.state.kept_rounds == range(2)
+    assert advised_rounds(world) == []
+
+
+@on_virtual_time
+async def test_after_a_take_over_only_the_rounds_of_the_new_host_are_offered() -> None:
+    world = await with_missed_rounds()
+    world.crash_service()
+    world.crash(HOST)
+    assert world.take_over(ANNA)
+    await world.until(lambda: world.state.host != HOST)
+    assert advised_rounds(world) == []
+    with pytest.raises(Refused, match="go back to rounds 16 to 25"):
+        await plan(world, to_round=3)
+    await roll_back(world, await plan(world, to_round=17))
+
+
+@on_virtual_time
+async def test_a_round_that_has_not_moved_the_weights_is_reached_exactly() -> None:
+    world = hosted(ANNA)
+    join(world, ANNA, max_steps=4)  # the later slices are empty
+    await until_over(world)
+    assert world.state.weights_of_round(2) == world.state.weights_of_round(5)
+    await roll_back(world, await plan(world, to_round=3))
+    assert world.state.num_rounds == 3
+    world.start(HOST, Role.STORAGE)
+    join(world, ANNA)
+    await finish(world, may_miss=[ANNA])
+
+
+@on_virtual_time
+async def test_an_async_run_refuses_a_round_that_has_gone_since_the_question() -> None:
+    world = await start_run(ANNA, step_s=0.05)
+    await world.until_rounds(5)
+    early = await plan(world, to_round=3)
+    await world.until_rounds(2 * MAX_UPDATES_PER_CHECKPOINT)
+    world.crash(ANNA)
+    with pytest.raises(Refused):
+        await roll_back(world, early)
+    with pytest.raises(Refused, match="go back to rounds 0, 64 to"):
+        await plan(world, to_round=3)
+    await roll_back(world, await plan(world, to_round=70))
+    assert "initial weights" in (await plan(world, before_peer=ANNA)).description
