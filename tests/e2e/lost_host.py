@@ -18,7 +18,7 @@ SIDECAR_RESTART = "the process that exchanges weights was killed"  # in a traine
 
 @dataclass(frozen=True)
 class LostHost:
-    """What a killed host has left behind, in a run whose trainers wait for each round.
+    """What a killed host has left behind.
 
     Attributes:
         entries: Its log, from entry 1 on.

@@ -55,16 +55,18 @@ def assert_status_is_complete(status: dict[str, Any], run: RunDir) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(200)
-def test_a_swarm_survives_a_killed_peer_and_a_killed_host(tmp_path: Path) -> None:
+@pytest.mark.parametrize("mode", ["async", pytest.param("sync", marks=pytest.mark.trial)])
+def test_a_swarm_survives_a_killed_peer_and_a_killed_host(tmp_path: Path, mode: str) -> None:
     with LocalCluster(tmp_path) as cluster:
-        run = cluster.init()
+        run = cluster.init(mode=mode)
         host = cluster.host(run, "--verbose").start()
         invite = cluster.invite_of(host)
         peers = [cluster.peer("join", invite, name, "--verbose").start() for name in NAMES]
         cluster.wait_for_deltas(invite, *NAMES)
 
         peers[-1].kill()
-        cluster.wait_for_rounds(host, 2)
+        if mode == "async":  # a sync run waits for that peer
+            cluster.wait_for_rounds(host, 2)
         peers[-1].start()
         cluster.wait_for_deltas(invite, *NAMES)
         wait_for_losses(cluster, invite, since_s=0)

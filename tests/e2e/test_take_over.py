@@ -16,6 +16,7 @@ from decentra.storage.contacts import Contact, read_contacts
 from decentra.storage.files import Folder
 from tests.e2e.lost_host import SIDECAR_RESTART, LostHost
 from tests.e2e.processes import (
+    MODES,
     STATUS_POLL_S,
     LocalCluster,
     final_weights,
@@ -26,6 +27,7 @@ from tests.e2e.processes import (
 pytestmark = [pytest.mark.trial, pytest.mark.timeout(290)]
 
 NAMES = ("anna", "ben")
+SLOW_ROUNDS = {"async": ["rounds.min_interval_s=1"], "sync": ["stop.epochs=500"]}
 
 
 def contacts_of(run: RunDir) -> tuple[Contact, ...]:
@@ -37,10 +39,11 @@ async def read_as_a_leaving_peer(invite: str, state_dir: Path) -> None:
         await reader.status()
 
 
-def test_a_run_goes_on_with_a_new_host_and_the_old_one_stops(tmp_path: Path) -> None:
+@pytest.mark.parametrize("mode", MODES)
+def test_a_run_goes_on_with_a_new_host_and_the_old_one_stops(tmp_path: Path, mode: str) -> None:
     with LocalCluster(tmp_path) as cluster:
         # If the host dies before anyone has its last update, the run waits for a rollback.
-        old_run = cluster.init("rounds.min_interval_s=1", "rounds.rollback_timeout_s=20")
+        old_run = cluster.init("rounds.rollback_timeout_s=20", *SLOW_ROUNDS[mode], mode=mode)
         old_host = cluster.host(old_run).start()
         old_invite = cluster.invite_of(old_host)
         peers = [cluster.peer("join", old_invite, name, "--verbose").start() for name in NAMES]

@@ -18,6 +18,7 @@ from tests.sim.world import INVITE_ID, World
 SHAPE = (32, 16)
 LAYOUTS = ("dense", "movable", "owned")
 TOLERANCE = 0.005
+MAX_TALLIES = 100  # of five peers with ten rounds
 
 
 def with_epochs(layout: str = "dense", **stop: Any) -> dict[str, Any]:
@@ -34,6 +35,19 @@ def with_epochs(layout: str = "dense", **stop: Any) -> dict[str, Any]:
         "outer": {"optimizer": "adaptive_sum"},
         "sft": {"learning_rate": 0.02},
     }
+
+
+def with_int2(options: dict[str, Any]) -> dict[str, Any]:
+    """Changes the result of `with_epochs`, so that the noise and the drift travel in two bits.
+
+    The tallies move into a vector, which every packet has in fp32.
+    """
+    shapes = []
+    for name, _ in options["shapes"]:
+        layer = name.replace("embed", "hidden")  # narrow embeddings would get four bits
+        shapes.append((f"{layer}.bias", (MAX_TALLIES,)))
+        shapes.append((f"{layer}.weight", (32, 32)))
+    return options | {"shapes": shapes, "codec": {"name": "int2"}}
 
 
 def host_weights(world: World) -> dict[FragmentId, Tensor]:

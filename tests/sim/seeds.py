@@ -4,8 +4,9 @@ When the faults are over, every trainer's deltas must count again, and `stop` mu
 the same weights at all peers. Every third seed has fixed shares and no dense module, in every
 fourth the trainers wait for each round, and in every fifth no peer is trusted.
 
-Odd seeds have epochs, and also latecomers and the organiser's orders. Such a run must reach its
-last round, with each slice in the weights once, unless its peer was late or excused.
+Odd seeds are sync, half of them with int2, and have latecomers and the organiser's orders. Such a
+run must reach its last round, with each slice in the weights once, unless its peer was late or
+excused.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from decentra.protocol.messages import Role
 from decentra.storage.contacts import read_contacts
 from tests.sim.clock import now, run
 from tests.sim.disk import MemoryDisk, MemoryLogStore
-from tests.sim.epochs import LAYOUTS, check_coverage, with_epochs
+from tests.sim.epochs import LAYOUTS, check_coverage, with_epochs, with_int2
 from tests.sim.invariants import check_all, check_final_weights
 from tests.sim.liar import LIES, Liar
 from tests.sim.machine import Machine
@@ -135,6 +136,8 @@ class Faults:
 
     async def roll_back(self, _machine: Machine) -> None:
         number = self.rng.choice(list(self.world.log_store.entries) or [1])
+        if self.world.manifest.is_sync and self.world.service is not None:
+            number = self.rng.randrange(self.world.state.num_rounds or 1)
         with suppress(Unreachable, Refused):
             await self.world.order("rollback", str(number))
 
@@ -305,6 +308,8 @@ def simulate(seed: int) -> Outcome:
     if has_epochs:
         options = with_epochs(LAYOUTS[seed % 3], rounds=rng.choice([4, 6, 10]))
         options["outer"]["max_weight"] = 100
+        if seed % 4 == 3:
+            options = with_int2(options)
     elif seed % 3 == 2:
         # With one to four trainers, some runs have experts without owners and some have overlaps.
         options |= experts_only(num_experts=4, num_shares=rng.randrange(1, 5))
