@@ -260,7 +260,7 @@ class Manifest(FrozenConfig):
         """The codec of deltas.
 
         On a slow link it is better to send the largest changes often than all changes rarely
-        (tests/bench/LOG.md, 22 December 2026). A run with epochs has too few rounds to deliver
+        (tests/bench/LOG.md, 22 December 2026). A sync run has too few rounds to deliver
         what a sparse codec holds back.
         """
         if self.codec.name is not None:

@@ -372,7 +372,7 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     """Returns the bytes of memory, disk and traffic of a peer and of the host.
 
     Disk does not include a base model in the Hub's cache. `up_mb_per_hour` is there only where
-    rounds have a minimum interval, and the totals only with epochs. The first download is that
+    rounds have a minimum interval, and the totals only in a sync run. The first download is that
     before round 1, and the late one the most after it.
     """
     workload = workload or default_workload(manifest)

@@ -14,7 +14,7 @@ from decentra.protocol.coordination.clock import DEFAULT_PEERS
 from decentra.protocol.run_state import RunState
 
 INVITE_ID_CHARS = 16
-TRUST_IS_UNUSED = "--trusted has no effect in a run with epochs: only the host merges its deltas."
+TRUST_IS_UNUSED = "--trusted has no effect in a sync run: only the host merges its deltas."
 
 
 @dataclass(frozen=True)

@@ -80,7 +80,7 @@ class StepReport:
         initial_held_out_loss: The held-out loss of the weights that the run began with.
         held_out_round: The round of the weights that were evaluated last.
         stats: Further figures for people.
-        total_steps: The steps of all its epochs, in a run with slices.
+        total_steps: The steps of all its epochs, in a sync run.
         has_own_end: It will leave without waiting for the others.
         shards: How far it has read the run's dataset; None if it does not read it.
     """
@@ -230,7 +230,7 @@ class Pace:
 
     Attributes:
         clock: The run's progress.
-        budget_epochs: The manifest's `stop.epochs`. Only a run with slices has them.
+        budget_epochs: The manifest's `stop.epochs`. Only a sync run has them.
         step_offset: Added to the trainer's count of steps, it gives its next step in the run.
         slice_start: The step with which its slice begins; None if it has had none.
         num_rounds: The run's rounds so far.

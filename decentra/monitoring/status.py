@@ -64,7 +64,7 @@ class PeerReport(TypedDict):
     route: str | None  # "direct", "relayed" or "through host"; None for the host and absent peers
     num_reduced_fragments: int  # the fragments that it is the reducer of
     clipped_share: float  # the fraction of its recent deltas that were clipped
-    coverage: float | None  # see `CoverageReport`; None without epochs, and for other roles
+    coverage: float | None  # see `CoverageReport`; None in an async run, and for other roles
     num_rows: int | None  # the rows that it trains on
     num_held_out_rows: int | None
     metrics: dict[str, float]  # see `PeerEvaluation.metrics`
@@ -113,7 +113,7 @@ class RunReport(TypedDict):
     num_participating: int
     num_commits: int  # log entries with updates; a round may take several
     waits_for: str
-    awaited: list[str]  # with epochs, the names whose slices the open round still lacks
+    awaited: list[str]  # in a sync run, the names whose slices the open round still lacks
     progress: float | None  # the fraction of the budget that is done, if the run has one
     time_left_s: float | None
     peers: list[PeerReport]

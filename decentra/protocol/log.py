@@ -218,7 +218,7 @@ class Update:
 class Commit:
     """These updates count, at most one for each fragment. No delta is ever committed twice.
 
-    In a run with slices, a commit has all updates of a round, and `round` is its number.
+    In a sync run, a commit has all updates of a round, and `round` is its number.
     """
 
     TAG: ClassVar[str] = "commit"
@@ -237,7 +237,7 @@ class Started:
 
 @dataclass(frozen=True, slots=True)
 class Participant:
-    """A name on the roster of a run with slices, see `roster`.
+    """A name on the roster of a sync run, see `roster`.
 
     Attributes:
         name: The name of a trainer, which may be yet to come.
@@ -288,7 +288,7 @@ class Rollback:
         reason: For people.
         keeps_progress: Trainers keep what they have trained since their last merged delta.
             Otherwise they drop it.
-        round: In a run with slices, the round that all fragments go back to.
+        round: In a sync run, the round that all fragments go back to.
     """
 
     TAG: ClassVar[str] = "rollback"
@@ -343,7 +343,7 @@ class FragmentState:
         num_bytes: The size of its newest update.
         num_rollbacks: How often its weights went back.
         num_resets: How many of these rollbacks made the trainers drop their progress.
-        round: The round of its newest update, with slices or without a dense module.
+        round: The round of its newest update, in a sync run or without a dense module.
         num_credited_tokens: Without a dense module, the sum of `Update.num_credited_tokens`.
         limit: The limit that its newest update set. Read it with `limits.limit_of`.
         reducer: The reducer of its newest update.
@@ -683,7 +683,7 @@ def has_dense_module(fragments: Iterable[FragmentId]) -> bool:
 
 
 def num_rounds(fragment_states: Collection[FragmentState]) -> int:
-    """Returns the number of rounds of a run. Only with slices does a rollback lower it.
+    """Returns the number of rounds of a run. Only in a sync run does a rollback lower it.
 
     With a dense module, the rounds are the updates of its slowest fragment. Without one, they are a
     logical clock: an update of a fragment that is behind the run's round catches up with it, and an

@@ -128,7 +128,7 @@ class DeltaId:
 
 @dataclass(frozen=True, slots=True)
 class DataSize:
-    """The amount of data that a trainer declares in a run with slices. Nothing verifies it.
+    """The amount of data that a trainer declares in a sync run. Nothing verifies it.
 
     Attributes:
         num_rows: Its rows; 0 if its loop does not know them.
@@ -201,7 +201,7 @@ class IncludedDelta:
         delta_id: Identifies it.
         num_tokens: The tokens that it was trained on.
         is_clipped: It weighs less than its trainer claimed, see `outer.clipping`.
-        kept: In a run with slices, the fraction of its slice that the update has.
+        kept: In a sync run, the fraction of its slice that the update has.
     """
 
     peer: PeerId
@@ -295,7 +295,7 @@ class Heartbeat:
             They do not reduce.
         stuck_weights: The fragments whose newest weights no source has given it, each with the
             digest of those that it has instead. Only the host's matter.
-        data_size: With it, a trainer enrols in a run with slices.
+        data_size: With it, a trainer enrols in a sync run.
         delivered: The trainers whose slices of the open round it stores. Only the host's matter.
     """
 

@@ -1,4 +1,4 @@
-"""The participants of each round, in a run with epochs. No I/O, no clock, no randomness.
+"""The participants of each round, in a sync run. No I/O, no clock, no randomness.
 
 Round k takes one delta from each participant, for slice k of its rows, and closes when all have
 delivered. The participants are the names that the host has invited, and the trainers that have

@@ -1,4 +1,4 @@
-"""Says how much of each trainer's rows is in the weights of a run with epochs. No I/O.
+"""Says how much of each trainer's rows is in the weights of a sync run. No I/O.
 
 `status`, the page, `join`, `pull` and the model card all show `report_coverage`. Its commands name
 the organiser's folder as RUN_DIR, which `with_folder` fills in.
@@ -29,7 +29,7 @@ _ORDER = re.compile(r"(:\s+decentra \w+) RUN_DIR")  # no peer's name has a colon
 
 
 class CoverageReport(TypedDict):
-    """The coverage of one round's weights. All of it is empty in a run without epochs."""
+    """The coverage of one round's weights. All of it is empty in an async run."""
 
     coverage: dict[str, float]  # by name: how much of its slices so far counts, from 0 to 1
     coverage_warnings: list[str]  # whose rows are lacking, and what the organiser can do

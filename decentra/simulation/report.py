@@ -32,7 +32,7 @@ class ArmResult(BaseModel):
         seed: From 0 on.
         metrics: On each peer's test rows, if it has any, and under `EVERYBODY` on all.
         costs: What a real run would take.
-        coverage: Together and with epochs: how much of each peer's training counts, 0 to 1.
+        coverage: Together and in a sync run: how much of each peer's training counts, 0 to 1.
         duration_s: What the simulation took, without scoring.
     """
 

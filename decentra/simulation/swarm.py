@@ -1,7 +1,7 @@
 """The rounds of a run without faults, for peers that take turns on one model. No I/O.
 
-Slices, shares, codecs, clipping and the outer step are the code of a real run. With epochs the
-weights are therefore those of a real run. Without, all peers are taken to be equally fast.
+Slices, shares, codecs, clipping and the outer step are the code of a real run. In a sync run the
+weights are therefore those of a real run. Otherwise all peers are taken to be equally fast.
 
 Shapes: N elements of a fragment, S state vectors of the outer optimizer.
 """
@@ -152,7 +152,7 @@ class SimulatedSwarm:
         weights: The initial weights, which stay as they are.
         learners: By name, in the order in which they join and get their experts.
         optimizer: Replaces the run's outer optimizer.
-        delay_steps: Without epochs, the steps that a peer makes before an update reaches it.
+        delay_steps: In an async run, the steps that a peer makes before an update reaches it.
 
     Attributes:
         weights: The run's weights. Each round makes new tensors.

@@ -60,7 +60,7 @@ class SwarmCallback(TrainerCallback):
     Trainer(..., callbacks=[decentra.SwarmCallback(INVITE)]).train()
     ```
 
-    In a run with epochs each round takes a slice of its steps, so all trainers end together.
+    In a sync run each round takes a slice of its steps, so all trainers end together.
     Training stops when the run is over. The last evaluation and the last checkpoint have the run's
     weights. With `load_best_model_at_end`, the trainer ends with its own best checkpoint instead.
 

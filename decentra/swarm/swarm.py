@@ -74,18 +74,18 @@ class Swarm:
         parameters: The parameters to share. Default: all that have `requires_grad`.
         name: This peer's name. Two peers on one machine need different names.
         num_experts: How many experts of a mixture this peer trains. Default: the run's number.
-        total_steps: The optimizer steps that this loop will make. A run with epochs needs it: each
+        total_steps: The optimizer steps that this loop will make. A sync run needs it: each
             round takes a slice of them, and the loop waits for that round inside its optimizer's
             step. `batches` sets it for you.
         steps_per_epoch: Instead of `total_steps`, for a loop that trains until `is_over`: the
             steps of one pass over its rows. The run's budget then says how many passes it makes.
         num_rows: The rows of this peer's data, for `decentra status`.
         wait_for_others: Wait for slower peers at the end, so that all have the same model. If
-            False, leave as soon as the others have this peer's last steps. In a run with epochs
+            False, leave as soon as the others have this peer's last steps. In a sync run
             they get only whole slices then, and none before the first round: that is a trial.
         min_peers: `join` waits until the run has this many peers.
         timeout_s: How long the host may be silent. After that `join` raises and `finish` warns.
-            Once it has reached a run with epochs, a peer waits for the host until `stop` or Ctrl-C.
+            Once it has reached a sync run, a peer waits for the host until `stop` or Ctrl-C.
         prompt_format: `PreparedRows.prompt_format`, in which `decentra generate` then asks.
         sidecar: State directory, addresses and logging, as in `SidecarOptions(up="5mbit")`.
 
@@ -271,7 +271,7 @@ class Swarm:
     def next_step(self) -> int:
         """The number of this peer's next step, from 0. Known after `join`.
 
-        In a run with epochs it follows from the round. So a restarted peer does not begin at 0,
+        In a sync run it follows from the round. So a restarted peer does not begin at 0,
         and after a rollback it goes back.
         """
         return self._session.pace.step_offset + self._counter.num_steps
@@ -382,7 +382,7 @@ class Swarm:
     def stop(self, reason: str = DEFAULT_STOP_REASON) -> None:
         """Ends the loop after the current step, without a wait for other peers.
 
-        A last exchange follows; in a run with epochs, the open slice is dropped instead.
+        A last exchange follows; in a sync run, the open slice is dropped instead.
         Signal handlers and other threads may call it.
         """
         self._session.stop_request = StopCalled(reason)
@@ -634,7 +634,7 @@ class Swarm:
 
     @property
     def _sliced_steps(self) -> int | None:
-        """The steps that a run with epochs cuts into slices; None in others, or if unknown."""
+        """The steps that a sync run cuts into slices; None in others, or if unknown."""
         epochs = self._session.pace.budget_epochs
         if epochs is None:
             return None

@@ -92,7 +92,7 @@ MaxStepsOpt = Annotated[
     int | None,
     typer.Option(
         min=1,
-        help="leave after this many steps; with epochs at the end of that slice, "
+        help="leave after this many steps; in a sync run at the end of that slice, "
         "and before round 1 as a trial that sends nothing",
     ),
 ]

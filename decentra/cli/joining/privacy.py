@@ -35,7 +35,7 @@ def who_learns_what(*, has_custom_loops: bool) -> dict[str, str]:
         "the organiser": _ORGANISER_OF_OWN_LOOPS if has_custom_loops else _ORGANISER,
         "a reducer": (
             "sees your deltas, which can show the tokens that you trained on and confirm a guessed "
-            "row; that is the host, and without epochs also peers that the organiser trusts"
+            "row; that is the host, and in an async run also peers that the organiser trusts"
         ),
         "any peer": (
             "sees every update and your losses and counts; where few peers train, an update shows "

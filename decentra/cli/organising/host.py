@@ -73,7 +73,7 @@ def host(
         str | None,
         typer.Option(
             metavar="NAMES",
-            help="print an invite for each of these peers: anna,ben; with epochs, await them",
+            help="print an invite for each of these peers: anna,ben; in a sync run, await them",
         ),
     ] = None,
     uses: UsesOpt = 1,

@@ -86,7 +86,7 @@ def init(
         typer.Option(
             min=1,
             help="the rank of the adapters; default: 8, or 4 if --upload is slow for a dense "
-            "model; without epochs 16",
+            "model; in an async run 16",
         ),
     ] = None,
     lora_targets: Annotated[
@@ -109,7 +109,7 @@ def init(
             "--shared/--no-shared",
             help="besides their experts, all peers train an adapter on attention; "
             "with --full, the routers and all dense parameters. Default: on for a new adapter "
-            "with epochs. 'pull --without' leaves these weights in",
+            "in a sync run. 'pull --without' leaves these weights in",
         ),
     ] = None,
     sft: SftOpt = None,
@@ -159,7 +159,7 @@ def init(
         str | None,
         typer.Option(
             help="the peers' usual uplink; default: 10mbit. "
-            "It decides the rank, or without epochs the codec and the time between rounds"
+            "It decides the rank, or in an async run the codec and the time between rounds"
         ),
     ] = None,
     as_json: JsonOpt = False,

@@ -28,7 +28,7 @@ TrustedOpt = Annotated[
     bool,
     typer.Option(
         "--trusted",
-        help="without epochs, these peers may reduce: they see others' deltas, "
+        help="in an async run, these peers may reduce: they see others' deltas, "
         "and can write any update",
     ),
 ]

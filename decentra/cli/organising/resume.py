@@ -10,7 +10,7 @@ from decentra.cli.output import print_answer
 def resume(run_dir: RunDirArg, service: ServiceOpt = None, as_json: JsonOpt = False) -> None:
     """Continue a run that has ended, from its last weights.
 
-    A run with epochs that was stopped early completes its rounds. Otherwise this adds the run's
+    A sync run that was stopped early completes its rounds. Otherwise this adds the run's
     budget once more. Peers join again with the same invite. The host need not be running.
     """
     from decentra.host.resume import resume_run

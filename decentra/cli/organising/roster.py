@@ -39,7 +39,7 @@ def allow(
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Let a peer with many rows or other topics count in full, in a run with epochs.
+    """Let a peer with many rows or other topics count in full, in a sync run.
 
     Its deltas are no longer compared with the others', so it could also spoil the model.
     """

@@ -20,7 +20,7 @@ def stop(
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """End the run. With epochs it ends at its last closed round; else peers send last deltas."""
+    """End the run. In a sync run it ends at its last closed round; else peers send last deltas."""
     from decentra.host.orders import Organiser
     from decentra.runs.run_dir import RunDir
     from decentra.runtime.event_loop import run_once

@@ -8,7 +8,7 @@ to `outer.max_weight`. Then the delta's weight is lowered until its *influence* 
     1 / 2  if it opposes them.
 
 Influence is weight times length. Bounding each factor by itself is not enough: twice the weight and
-twice the length outweigh three honest peers. A run with epochs is bounded by `slices` instead.
+twice the length outweigh three honest peers. A sync run is bounded by `slices` instead.
 
 An honest peer with unusual data still counts. A median needs three trainers; with fewer, only
 `protocol.limits` bounds the update. Trials: tests/bench/LOG.md, 26 and 27 December 2026.

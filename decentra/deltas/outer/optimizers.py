@@ -34,9 +34,9 @@ class PeerDelta:
 
     Attributes:
         sent: The delta as the peer sent it.
-        weight: Its share of the round's tokens, or with epochs of the steps. All sum to 1.
-            Without epochs, clipping lowers this.
-        kept: The factor that is left of the delta. With epochs, clipping lowers this.
+        weight: Its share of the round's tokens, or in a sync run of the steps. All sum to 1.
+            In an async run, clipping lowers this.
+        kept: The factor that is left of the delta. In a sync run, clipping lowers this.
     """
 
     sent: DecodedPacket
@@ -54,7 +54,7 @@ class OuterOptimizer(FrozenConfig):
     Attributes:
         lr: The run's `outer.lr`.
         num_state_vectors: S, such as 1 for a momentum.
-        is_sync_only: It ignores `PeerDelta.weight`, so only a run with epochs bounds its deltas.
+        is_sync_only: It ignores `PeerDelta.weight`, so only a sync run bounds its deltas.
     """
 
     num_state_vectors: ClassVar[int] = 0
@@ -92,7 +92,7 @@ class AdaptiveSum(OuterOptimizer):
         total = sum over p of delta_p
         step  = min(1, lr * sum over p of |delta_p|^2 / |total|^2) * total
 
-    With epochs a peer with more rows has a longer delta, so a weighted mean counts its rows twice.
+    A slice with more rows gives a longer delta, so a weighted mean counts its rows twice.
     The sum is about what one machine makes of all rows, but it overshoots if each peer has gone the
     whole of a common way. Here unrelated deltas count in full, and equal ones `lr` times together.
     """
@@ -152,7 +152,7 @@ class Orthogonal(OuterOptimizer):
 
 
 class OrthogonalSum(Orthogonal):
-    """`Orthogonal` for runs with epochs. It takes the sum, at the length of a mean."""
+    """`Orthogonal` for sync runs. It takes the sum, at the length of a mean."""
 
     is_sync_only = True
 

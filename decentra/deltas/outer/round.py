@@ -50,7 +50,7 @@ class Round:
         manifest: The run's rules.
         fragment: The fragment.
         optimizer: The outer optimizer.
-        bounds: With epochs, the facts by which deltas are compared with each other. Without, the
+        bounds: In a sync run, the facts by which deltas are compared with each other. Otherwise the
             history of the trainers' deltas, to which `reduce_round` adds.
         limit: The longest update that the log allows.
         active_fraction: If trainers take turns, the fraction of them whose turn it is.

@@ -35,7 +35,7 @@ class PeerResult:
         initial_loss: The loss of the initial weights on its held-out data, in nats per token.
         loss: The same for the run's weights, at its evaluation nearest to the exported ones.
         evaluated_round: The round of those weights.
-        coverage: In a run with epochs, the part of its training that is in the weights.
+        coverage: In a sync run, the part of its training that is in the weights.
     """
 
     name: str

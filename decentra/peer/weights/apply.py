@@ -23,7 +23,7 @@ from decentra.storage.fragment_files import AppliedUpdate
 from decentra.storage.fragment_store import FragmentStore, decode_weights
 from decentra.storage.replica_state import PendingChange
 
-# With slices, all fragments have their checkpoints at the same rounds.
+# In a sync run, all fragments have their checkpoints at the same rounds.
 ROUNDS_PER_CHECKPOINT = 8
 
 

@@ -1,7 +1,7 @@
 """Decides who takes part in rounds, and says whom a run waits for. No I/O, no randomness.
 
 Any run waits at its start for `stop.peers` trainers. With a budget of rounds or tokens nobody waits
-after that. With epochs, each round waits for all on the `roster`.
+after that. In a sync run, each round waits for all on the `roster`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from decentra.protocol.messages import ClockView, DataSize, Role
 from decentra.protocol.names import MAX_LISTED_PEERS
 from decentra.protocol.run_state import RunState
 
-DEFAULT_PEERS = 2  # a run with slices awaits this many if its host has invited no names
+DEFAULT_PEERS = 2  # a sync run awaits this many if its host has invited no names
 NUM_TIMED_GAINS = 64
 
 

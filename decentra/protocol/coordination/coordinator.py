@@ -17,7 +17,7 @@ The coordinator itself only routes. Its parts decide, and return the entries tha
 | `Clock` | when rounds begin, and whose slices they take |
 | `Ending` | when the run stops and ends |
 
-Each fragment moves as soon as the host has stored an update. With slices, all move together.
+Each fragment moves as soon as the host has stored an update. In a sync run, all move together.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ class Recovery:
     def effective(self, rollback: log.Rollback) -> log.Rollback | None:
         """Returns the part of a rollback that changes something; None if there is none.
 
-        With slices it has to take all fragments to one closed round.
+        In a sync run it has to take all fragments to one closed round.
         """
         state = self.membership.state
         if state.is_over:

@@ -95,7 +95,7 @@ EXPERT_ADAPTERS: Settings = {
 def adapter(num_parameters: int, rules: Manifest) -> Settings:
     """Returns the outer loop for an adapter of this size, which all peers train.
 
-    Where the uplink has the time, deltas are dense. With epochs they always are, see
+    Where the uplink has the time, deltas are dense. In a sync run they always are, see
     `Manifest.codec_name`.
     """
     common = {"rounds": {"inner_steps": 5}}
@@ -107,7 +107,7 @@ def adapter(num_parameters: int, rules: Manifest) -> Settings:
     return merge_settings(common, {"codec": {"name": "topk128", "updates": "topk256"}})
 
 
-# ---------------------------------------------------------------- an adapter with epochs
+# ---------------------------------------------------------------- an adapter in a sync run
 # Peers with different data need many rounds, so bits and rank are low (30 December 2026).
 
 SLICED_ADAPTER: Settings = {

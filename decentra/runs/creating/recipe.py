@@ -85,7 +85,7 @@ class Sharing:
         num_experts: The number of experts of each peer.
         trains_dense: All peers also train an adapter on attention, or without adapters the routers
             and all other dense parameters. They always do from scratch, and with movable experts.
-            Default: only with epochs, for a new adapter with the default targets.
+            Default: only in a sync run, for a new adapter with the default targets.
         placement: Whether a peer keeps its experts for good, or others take them over when it
             leaves. Default: owned for a pretrained model, else movable.
     """
@@ -283,7 +283,7 @@ def _warn_of_few_experts(draft: Manifest, num_experts: int, sharing: Sharing) ->
 
 
 def default_rank(config: PreTrainedConfig, targets: tuple[str, ...], rules: Manifest) -> int:
-    """Returns the rank of a new adapter. With epochs, that of a dense model follows the uplink.
+    """Returns the rank of a new adapter. In a sync run, that of a dense model follows the uplink.
 
     Args:
         config: The model's configuration.
