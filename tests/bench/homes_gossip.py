@@ -180,7 +180,7 @@ def pull_without_last_update(root: Path) -> bool:
         return cluster.run("pull", invite, root / "model")["weights"] == expected
 
 
-def pull_between_hidden_peers(root: Path) -> bool:
+def pull_between_hidden_peers(root: Path, mode: str = "async") -> bool:
     """Returns whether a restarted trainer, `status` and `pull` need no host and no open port."""
     uplinks = {
         RELAY: Uplink.PUBLIC,
@@ -188,8 +188,7 @@ def pull_between_hidden_peers(root: Path) -> bool:
         "anna": Uplink.ROUTER,
         "ben": Uplink.RANDOM_PORTS,
     }
-    settings = ("rounds.overlap=false", "rounds.min_interval_s=1")
-    with HomesLab(uplinks) as lab, RelayedSwarm(lab, root, settings) as swarm:
+    with HomesLab(uplinks) as lab, RelayedSwarm(lab, root, mode=mode) as swarm:
         invite = swarm.start()
         swarm.join("anna", invite)
         swarm.join("ben", invite)
@@ -197,10 +196,14 @@ def pull_between_hidden_peers(root: Path) -> bool:
         anna, ben = swarm.peers
         ben.kill()
         swarm.wait_for("ben's sidecar to end", lambda: bool(ben.events("leaving")), DEADLINE_S)
+        if mode == "sync":
+            swarm.order("excuse", "ben")
         num_rounds = swarm.host.num_rounds() + 3
         swarm.wait_for("more rounds", lambda: swarm.host.num_rounds() >= num_rounds, DEADLINE_S)
         kill_host = partial(_kill_between_rounds, swarm.host, RunDir(root / "run"), anna)
+        anna.signal(signal.SIGSTOP)  # rounds cease, and her sidecar saves the last one
         swarm.wait_for("anna to have the last update", kill_host, DEADLINE_S)
+        anna.signal(signal.SIGCONT)
         ben.start()
 
         def has_caught_up() -> bool:

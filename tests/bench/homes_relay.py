@@ -28,20 +28,21 @@ ALL_HIDDEN = {
 }
 ONE_REACHABLE = {ORGANISER: Uplink.ROUTER, "anna": Uplink.PUBLIC, "ben": Uplink.RANDOM_PORTS}
 
-PACED = ("rounds.overlap=false", "rounds.min_interval_s=1")  # trainers wait for their rounds
 TEN_MILLION = (
     "model.config.hidden_size=256",
     "model.config.num_hidden_layers=4",
     "model.config.moe_intermediate_size=768",
-    "rounds.inner_steps=2",
-    "rounds.straggler_timeout_s=60",
     "rounds.lease_s=30",
 )
+SHORT_ROUNDS = {
+    "async": ("rounds.inner_steps=2", "rounds.straggler_timeout_s=60"),
+    "sync": ("stop.epochs=120",),
+}
 
 
-def all_behind_nat() -> bool:
+def all_behind_nat(mode: str = "async") -> bool:
     """Returns whether the README's commands end with equal weights, with no open port anywhere."""
-    with _training(ALL_HIDDEN, PACED) as (_, swarm, invite):
+    with _training(ALL_HIDDEN, mode) as (_, swarm, invite):
         status = swarm.run_on("anna", "status", invite)
         history = swarm.run_on("ben", "history", invite)
         swarm.run_on("cleo", "pull", invite, str(swarm.folder / "model"))
@@ -50,9 +51,9 @@ def all_behind_nat() -> bool:
         return _have_logged_weights(swarm, swarm.stop()) and has_pulled and has_read
 
 
-def survives_relay_restart() -> bool:
+def survives_relay_restart(mode: str = "async") -> bool:
     """Returns whether rounds go on after the relay was killed, with every delta in the log once."""
-    with _training(ALL_HIDDEN, PACED) as (_, swarm, _):
+    with _training(ALL_HIDDEN, mode) as (_, swarm, _):
 
         def restart() -> None:
             swarm.kill_relay()
@@ -62,9 +63,9 @@ def survives_relay_restart() -> bool:
         return _loses_no_delta(swarm, restart)
 
 
-def survives_relay_resets() -> bool:
+def survives_relay_resets(mode: str = "async") -> bool:
     """Returns the same for a relay that resets each connection after 30 s."""
-    with _training(ALL_HIDDEN, PACED, ("--reset-minutes", "0.5")) as (_, swarm, _):
+    with _training(ALL_HIDDEN, mode, relay_options=("--reset-minutes", "0.5")) as (_, swarm, _):
 
         def wait_for_resets() -> None:
             goal = _num_sessions(swarm) + 2 * len(swarm.peers)
@@ -73,12 +74,13 @@ def survives_relay_resets() -> bool:
         return _loses_no_delta(swarm, wait_for_resets)
 
 
-def relay_share(uplinks: Mapping[str, Uplink] = ONE_REACHABLE) -> float:
+def relay_share(uplinks: Mapping[str, Uplink] = ONE_REACHABLE, mode: str = "async") -> float:
     """Returns the bytes that reach the relay, as a share of those that the two trainers send.
 
     The model has 10 million parameters. Counting starts after the first rounds.
     """
-    with _training(uplinks, (*PACED, *TEN_MILLION)) as (lab, swarm, _):
+    settings = (*TEN_MILLION, *SHORT_ROUNDS[mode])
+    with _training(uplinks, mode, settings) as (lab, swarm, _):
         before = _relayed_and_sent_bytes(lab, swarm)
         swarm.wait_for_full_rounds(4, DEADLINE_S)
         after = _relayed_and_sent_bytes(lab, swarm)
@@ -113,13 +115,16 @@ def _loses_no_delta(swarm: RelayedSwarm, fault: Callable[[], None]) -> bool:
 
 @contextmanager
 def _training(
-    uplinks: Mapping[str, Uplink], settings: Sequence[str], relay_options: Sequence[str] = ()
+    uplinks: Mapping[str, Uplink],
+    mode: str,
+    settings: Sequence[str] = (),
+    relay_options: Sequence[str] = (),
 ) -> Iterator[tuple[HomesLab, RelayedSwarm, str]]:
-    """Yields a run and its invite, once all trainers contribute. Reachable ones reduce."""
+    """Yields a run and its invite, once all trainers contribute. All are trusted."""
     with (
         tempfile.TemporaryDirectory() as folder,
         HomesLab({RELAY: Uplink.PUBLIC, **uplinks}) as lab,
-        RelayedSwarm(lab, Path(folder), settings, relay_options) as swarm,
+        RelayedSwarm(lab, Path(folder), settings, relay_options, mode=mode) as swarm,
     ):
         invite = swarm.start("--trusted")
         for name in uplinks.keys() - {ORGANISER}:

@@ -7,15 +7,16 @@ from pathlib import Path
 import pytest
 
 from decentra.protocol.auth.invite import parse_invite
-from tests.e2e.processes import LocalCluster
+from tests.e2e.processes import MODES, LocalCluster
 
 PUBLIC_ADDRESS = "203.0.113.7"  # reserved for documentation, so nothing answers
 
 
 @pytest.mark.trial
-def test_the_hosts_machine_joins_through_the_run_folder(tmp_path: Path) -> None:
+@pytest.mark.parametrize("mode", MODES)
+def test_the_hosts_machine_joins_through_the_run_folder(tmp_path: Path, mode: str) -> None:
     with LocalCluster(tmp_path) as cluster:
-        run = cluster.init()
+        run = cluster.init(mode=mode)
         host = cluster.host(run, "--address", PUBLIC_ADDRESS).start()
         printed_invite = cluster.invite_of(host)
 

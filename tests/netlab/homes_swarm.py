@@ -26,6 +26,7 @@ class RelayedSwarm(LabSwarm):
         folder: Holds the files of all machines.
         settings: Changes to the tiny run, as for `decentra init --set`.
         relay_options: Further arguments of `decentra bootstrap`.
+        mode: A key of `lab_swarm.MODES`.
 
     Attributes:
         relay: `decentra bootstrap`.
@@ -37,8 +38,10 @@ class RelayedSwarm(LabSwarm):
         folder: Path,
         settings: Sequence[str] = (),
         relay_options: Sequence[str] = (),
+        *,
+        mode: str = "async",
     ) -> None:
-        super().__init__(lab, folder, settings)
+        super().__init__(lab, folder, settings, mode=mode)
         self.relay = self._cluster.command(RELAY, "bootstrap", "--log-json", *relay_options)
         self.relay.namespace = lab.namespace(RELAY)
         self._via = ""

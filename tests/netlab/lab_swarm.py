@@ -14,10 +14,9 @@ from tests.runs import ENDLESS, scratch_run
 
 ORGANISER = "org"
 
-# A tiny model. Unlike in `tests.e2e.processes`, its trainers do not wait for rounds.
+# A tiny model.
 SETTINGS = (
     "name=netlab",
-    ENDLESS,
     "model.config.hidden_size=32",
     "model.config.num_hidden_layers=2",
     "model.config.num_attention_heads=2",
@@ -28,12 +27,15 @@ SETTINGS = (
     "sft.max_length=64",
     "sft.per_device_train_batch_size=4",
     "sft.warmup_steps=2",
-    "rounds.inner_steps=5",
-    "rounds.straggler_timeout_s=15",
     "rounds.heartbeat_s=1",
     "rounds.lease_s=5",
     "rounds.rollback_timeout_s=30",
 )
+# Rounds of about five steps, and budgets that no test uses up. Async trainers overlap their rounds.
+MODES = {
+    "async": (ENDLESS, "rounds.inner_steps=5", "rounds.straggler_timeout_s=15"),
+    "sync": ("mode=sync", "stop.epochs=300", "stop.rounds=2000"),
+}
 
 
 class LabSwarm:
@@ -47,12 +49,14 @@ class LabSwarm:
 
     POLL_S = 0.2
 
-    def __init__(self, lab: NetworkLab, folder: Path, settings: Sequence[str] = ()) -> None:
+    def __init__(
+        self, lab: NetworkLab, folder: Path, settings: Sequence[str] = (), *, mode: str = "async"
+    ) -> None:
         self.folder = folder
         self._lab = lab
         self._cluster = LocalCluster(folder)
         self._host_machine = ORGANISER
-        self._run, _ = scratch_run(folder / "run", (*SETTINGS, *settings))
+        self._run, _ = scratch_run(folder / "run", (*SETTINGS, *MODES[mode], *settings))
         self.host = self._host_command("--address", lab.address(ORGANISER))
         self.peers: list[Command] = []
 
@@ -77,10 +81,14 @@ class LabSwarm:
         options = ["--name", name, "--dir", str(self.folder / name)]
         return self._command(name, "store", invite, *options).start()
 
+    def order(self, verb: str, *args: str, deadline_s: float = DEADLINE_S) -> None:
+        """Runs a command of the organiser on the host's machine."""
+        command = self._command(verb, verb, str(self._run.root), *args, lab_host=self._host_machine)
+        command.start().wait_for_success(deadline_s)
+
     def stop(self, deadline_s: float = DEADLINE_S) -> list[dict[str, Any]]:
         """Ends the run, asserts that all processes exit cleanly, and returns the peers' results."""
-        stop = self._command("stop", "stop", str(self._run.root), lab_host=self._host_machine)
-        stop.start().wait_for_success(deadline_s)
+        self.order("stop", deadline_s=deadline_s)
         results = [peer.wait_for_success(deadline_s) for peer in self.peers]
         self.host.interrupt()
         return results
@@ -129,7 +137,7 @@ class LabSwarm:
         )
 
     def _command(self, name: str, verb: str, *args: str, lab_host: str | None = None) -> Command:
-        log_options = [] if verb == "stop" else ["--verbose", "--log-json"]
+        log_options = ["--verbose", "--log-json"] if verb in ("host", "join", "store") else []
         command = self._cluster.command(name, verb, *args, "--json", *log_options)
         command.namespace = self._lab.namespace(lab_host or name)
         command.env["HOME"] = str(self._cluster.root)

@@ -24,10 +24,9 @@ UPLINKS = {
     "ben": Uplink.RANDOM_PORTS,
     SUCCESSOR: Uplink.RANDOM_PORTS,
 }
-SETTINGS = ("rounds.overlap=false", "rounds.min_interval_s=1")
 
 
-def take_over_behind_routers(folder: Path) -> bool:
+def take_over_behind_routers(folder: Path, mode: str = "async") -> bool:
     """Returns whether running trainers go on with a new host, and lose no round that they applied.
 
     The new host starts from the folder of a storage peer that has left some rounds earlier. So it
@@ -36,7 +35,7 @@ def take_over_behind_routers(folder: Path) -> bool:
     Raises:
         AssertionError: A process has failed, or the rounds did not go on in time.
     """
-    with HomesLab(UPLINKS) as lab, RelayedSwarm(lab, folder, SETTINGS) as swarm:
+    with HomesLab(UPLINKS) as lab, RelayedSwarm(lab, folder, mode=mode) as swarm:
         invite = swarm.start()
         for name in TRAINERS:
             swarm.join(name, invite)

@@ -22,7 +22,7 @@ from tests.netlab.home_router import (
     ROUTER_ADDRESS,
     HomeRouterLab,
 )
-from tests.netlab.lab_swarm import ORGANISER, SETTINGS
+from tests.netlab.lab_swarm import MODES, ORGANISER, SETTINGS
 from tests.netlab.namespaces import lab_unavailable_reason
 from tests.runs import scratch_run
 
@@ -32,6 +32,7 @@ NO_LAB_REASON = lab_unavailable_reason(needs_filter=True) or (
 pytestmark = [
     pytest.mark.netlab,
     pytest.mark.trial,
+    pytest.mark.parametrize("mode", MODES),
     pytest.mark.timeout(400),
     pytest.mark.skipif(NO_LAB_REASON is not None, reason=f"no network lab: {NO_LAB_REASON}"),
 ]
@@ -78,8 +79,8 @@ class Homes:
 
 
 @pytest.fixture
-def homes(tmp_path: Path) -> Iterator[Homes]:
-    run, _ = scratch_run(tmp_path / "run", SETTINGS)
+def homes(tmp_path: Path, mode: str) -> Iterator[Homes]:
+    run, _ = scratch_run(tmp_path / "run", (*SETTINGS, *MODES[mode], "stop.peers=1"))
     with HomeRouterLab((ORGANISER, *PEERS)) as lab, LocalCluster(tmp_path) as cluster:
         yield Homes(lab, cluster, run)
 

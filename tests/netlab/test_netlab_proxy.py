@@ -15,7 +15,7 @@ import decentra
 from tests.e2e import plain_loop
 from tests.e2e.command_line import data_options
 from tests.e2e.processes import Command, LocalCluster, final_weights, read_log
-from tests.netlab.lab_swarm import ORGANISER, SETTINGS
+from tests.netlab.lab_swarm import MODES, ORGANISER, SETTINGS
 from tests.netlab.namespaces import KernelLab, lab_unavailable_reason
 from tests.runs import scratch_run
 
@@ -77,8 +77,11 @@ def proxy_finding(report: dict[str, Any]) -> str:
     return next(check["detail"] for check in report["checks"] if check["check"] == "proxy")
 
 
-def test_the_commands_work_through_the_proxy(office: Office, tmp_path: Path) -> None:
-    run, _ = scratch_run(tmp_path / "run", (*SETTINGS, "stop.rounds=4"))
+@pytest.mark.parametrize("mode", MODES)
+def test_the_commands_work_through_the_proxy(office: Office, tmp_path: Path, mode: str) -> None:
+    run, _ = scratch_run(
+        tmp_path / "run", (*SETTINGS, f"mode={mode}", "stop.rounds=4", "stop.peers=1")
+    )
     _, invite = office.host(run.root)
     refused = office.run("doctor", invite, password=f"not{PASSWORD}", exit_code=3)
     assert "with 40" in proxy_finding(refused)  # 401 or 407, by the version of tinyproxy

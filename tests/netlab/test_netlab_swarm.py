@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.e2e.processes import final_weights
-from tests.netlab.lab_swarm import ORGANISER, LabSwarm
+from tests.netlab.lab_swarm import MODES, ORGANISER, LabSwarm
 from tests.netlab.namespaces import KernelLab, NetworkLab, lab_namespaces, lab_unavailable_reason
 from tests.netlab.wan import Link, WanLab, wan_unavailable_reason
 
@@ -21,6 +21,7 @@ NO_WAN_REASON = wan_unavailable_reason()
 pytestmark = [
     pytest.mark.netlab,
     pytest.mark.trial,
+    pytest.mark.parametrize("mode", MODES),
     pytest.mark.timeout(170),
     pytest.mark.skipif(NO_LAB_REASON is not None, reason=f"no network lab: {NO_LAB_REASON}"),
 ]
@@ -100,9 +101,9 @@ def stop_and_check(swarm: LabSwarm, lab: NetworkLab) -> list[dict[str, Any]]:
     ],
 )
 def test_unreachable_homes_contribute_through_the_host(
-    tmp_path: Path, network: Callable[[], Network], join_options: tuple[str, ...]
+    tmp_path: Path, mode: str, network: Callable[[], Network], join_options: tuple[str, ...]
 ) -> None:
-    with network() as lab, LabSwarm(lab, tmp_path) as swarm:
+    with network() as lab, LabSwarm(lab, tmp_path, mode=mode) as swarm:
         start(swarm, *join_options)
         swarm.wait_for_full_rounds(6, deadline_s=90)
         results = stop_and_check(swarm, lab)
@@ -113,14 +114,18 @@ def test_unreachable_homes_contribute_through_the_host(
             assert contributors.count(both_homes) >= 6, f"{fragment}: {contributors}"
 
 
-def test_rounds_go_on_without_an_unplugged_peer_and_it_returns_by_itself(tmp_path: Path) -> None:
-    with firewalled_homes() as lab, LabSwarm(lab, tmp_path) as swarm:
+def test_rounds_go_on_without_an_unplugged_peer_and_it_returns_by_itself(
+    tmp_path: Path, mode: str
+) -> None:
+    with firewalled_homes() as lab, LabSwarm(lab, tmp_path, mode=mode) as swarm:
         start(swarm)
         swarm.wait_for_full_rounds(2, deadline_s=90)
 
         lab.set_link("b", is_up=False)
         goal = swarm.host.num_rounds() + 3
         time.sleep(OUTAGE_S)
+        if mode == "sync":
+            swarm.order("excuse", "b")
         swarm.wait_for("rounds without one home", lambda: swarm.host.num_rounds() >= goal, 30)
 
         lab.set_link("b", is_up=True)
@@ -128,8 +133,8 @@ def test_rounds_go_on_without_an_unplugged_peer_and_it_returns_by_itself(tmp_pat
         stop_and_check(swarm, lab)
 
 
-def test_unreachable_homes_reconnect_to_a_restarted_host(tmp_path: Path) -> None:
-    with firewalled_homes() as lab, LabSwarm(lab, tmp_path) as swarm:
+def test_unreachable_homes_reconnect_to_a_restarted_host(tmp_path: Path, mode: str) -> None:
+    with firewalled_homes() as lab, LabSwarm(lab, tmp_path, mode=mode) as swarm:
         invite = start(swarm, "--outbound-only")
         swarm.wait_for_full_rounds(2, deadline_s=90)
 
