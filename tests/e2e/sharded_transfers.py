@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,9 +22,10 @@ from torch.distributed.tensor import Shard
 
 from decentra.deltas.fragments.layout import Fragment, Transfer, build_layout
 from decentra.errors import ConfigError
-from decentra.ids import DENSE, EXPERTS, ModuleId
+from decentra.ids import DENSE, EXPERTS, ModuleId, RunId
 from decentra.models.sharing.shared import SharedModel, frozen_samples, shared_tensors
 from decentra.runtime.ranks import Ranks
+from decentra.train.optimizer_state import MOMENTS, OptimizerFile
 
 NUM_RANKS = 4
 TRANSFERS: tuple[Transfer, ...] = ("snapshot", "load", "shift", "swap", "swap", "snapshot")
@@ -74,6 +76,22 @@ def check_transfers(ranks: Ranks, dtype: torch.dtype, shard: Callable[[Any], obj
         assert not sharded.find_new_parameters()
 
 
+def check_optimizer_state(ranks: Ranks, folder: Path) -> None:
+    model = make_model(torch.float32)
+    fully_shard(model)
+    earlier = torch.optim.AdamW(model.parameters())
+    later = torch.optim.AdamW(model.parameters())
+    model(torch.randn(3, 8)).square().sum().backward()
+    earlier.step()
+    for target in (Path("/dev/null/unwritable"), folder):  # a failure leaves no rank behind
+        OptimizerFile(target, RunId("run"), model, earlier, None, ranks).save()
+    OptimizerFile(folder, RunId("run"), model, later, None, ranks).restore()
+    for parameter, state in earlier.state.items():
+        for key in MOMENTS:
+            assert later.state[parameter][key].to_local().equal(state[key].to_local())
+    later.step()
+
+
 def check_all(rank: int, store_path: str) -> None:
     store = dist.FileStore(store_path, NUM_RANKS)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=NUM_RANKS)
@@ -90,6 +108,8 @@ def check_all(rank: int, store_path: str) -> None:
     check_transfers(
         ranks, torch.float32, lambda model: fully_shard(model, shard_placement_fn=by_columns)
     )
+
+    check_optimizer_state(ranks, Path(store_path).with_name(f"disk-of-rank-{rank}"))
 
     on_two_ranks = make_model(torch.float32)
     fully_shard(on_two_ranks, mesh=grid["shards"])

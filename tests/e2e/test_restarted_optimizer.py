@@ -1,4 +1,4 @@
-"""`decentra join` keeps its optimizer's state, with a share of experts and with several ranks."""
+"""`decentra join` keeps its optimizer's state, with experts and with several ranks."""
 
 from __future__ import annotations
 
@@ -36,14 +36,13 @@ def test_moments_outlast_signals_and_changes_of_the_ranks(tmp_path: Path) -> Non
             num_steps += anna.wait_for_success(DEADLINE_S)["num_steps"]
             assert load_file(path)[f"{NAME}.step"] == num_steps
 
-        for strategy in ("ddp", "fsdp"):
-            before = load_file(path)
-            options = ("--ranks", "2", "--strategy", strategy, "--max-steps", "1")
-            cluster.peer("join", invite, "anna", *options).start().wait_for_success(DEADLINE_S)
-            after = load_file(path)
-            assert after[f"{NAME}.step"] == before[f"{NAME}.step"] + 1
-            assert (after[f"{NAME}.exp_avg_sq"] >= 0.999 * before[f"{NAME}.exp_avg_sq"]).all()
-            assert any("experts" in name and after[name] > 1 for name in after if "step" in name)
+        before = load_file(path)
+        job = cluster.peer("join", invite, "anna", "--ranks", "2", "--max-steps", "1")
+        job.start().wait_for_success(DEADLINE_S)
+        after = load_file(path)
+        assert after[f"{NAME}.step"] == before[f"{NAME}.step"] + 1
+        assert (after[f"{NAME}.exp_avg_sq"] >= 0.999 * before[f"{NAME}.exp_avg_sq"]).all()
+        assert any("experts" in name and after[name] > 1 for name in after if "step" in name)
 
 
 def has_processes(cluster: LocalCluster, folder: Path) -> bool:
