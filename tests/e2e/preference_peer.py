@@ -58,7 +58,7 @@ def main(example: str, invite: str, data: str, name: str) -> None:
         "trains_a": any(p.requires_grad for key, p in model.named_parameters() if "_A." in key),
         "first_log": trainer.state.log_history[0],
     }
-    with use_adapter(model, "ref"):
+    with use_adapter(model, "ref" if "ref" in model.peft_config else None):  # as TRL chooses
         result["reference"] = probe(model)
     trainer.save_model()
     print(json.dumps(result))
