@@ -50,7 +50,7 @@ from decentra.runtime.transport.protobuf import dump, parse
 # gRPC's flow control then slows down a peer that floods.
 FRAME_PAUSE_S = 0.002
 USUAL_FRAME_BYTES = 2048
-MAX_LOGGED_CHARS = 1000  # of the answer to an order
+MAX_LOGGED_ANSWER_CHARS = 1000
 MAX_MALFORMED_FRAMES = 20  # in one stream, before it is ended
 ENTRIES_PER_PAGE = 256
 
@@ -292,7 +292,9 @@ class AveragingServer:
         self._access.admit(context, "organiser")
         answer = await self.service.command(command.kind, command.argument)
         # The argument is not logged, because it may contain an invite.
-        self.service.events.emit("command", kind=command.kind, answer=answer[:MAX_LOGGED_CHARS])
+        self.service.events.emit(
+            "command", kind=command.kind, answer=answer[:MAX_LOGGED_ANSWER_CHARS]
+        )
         return pb.CommandReply(answer=answer)
 
     # ---------------------------------------------------------------- large transfers

@@ -120,5 +120,23 @@ async def test_a_peer_that_comes_back_with_other_rows_delivers_again() -> None:
     world.machines[ANNA].step_s = 10.0
     join(world, ANNA)
     await asyncio.sleep(15)
-    join(world, BEN)
-    await finish(world)
+    world.crash(ANNA)
+    await visit(world, BEN)
+    assert awaited(world) == (ANNA,)
+    assert not has_slice(world, ANNA)
+
+
+@pytest.mark.parametrize("stays", [True, False])
+@on_virtual_time
+async def test_no_round_closes_in_the_middle_of_a_restarted_trainers_slice(stays: bool) -> None:
+    world = hosted(ANNA, BEN)
+    await visit(world, ANNA)
+    world.machines[ANNA].step_s = 20.0
+    join(world, ANNA)
+    await asyncio.sleep(15)
+    await visit(world, BEN)
+    assert world.state.num_rounds == 0
+    if not stays:
+        world.crash(ANNA)
+    await world.until_rounds(1)
+    assert world.machines[ANNA].trainer.num_steps == (4 if stays else 2)

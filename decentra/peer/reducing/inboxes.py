@@ -1,4 +1,4 @@
-"""What a reducer needs from a run's mode: where deltas wait, and which of them a round takes.
+"""The interface through which a reducer keeps deltas, and selects those of a round.
 
 `SyncInboxes` and `AsyncInboxes` implement it. Times are seconds of the event loop.
 """

@@ -1,7 +1,8 @@
 """The slices that wait at the host of a sync run, until their round is complete.
 
 A slice counts as delivered once all its fragments are on disk. It then outlasts the processes of
-its trainer and of the host. A later slice of the same participant replaces it.
+its trainer and of the host. A restarted trainer trains the open slice again, and replaces it. The
+round waits for that while the trainer is connected, because not every loop can leave a slice early.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class SyncInboxes(Inboxes):
         self._session = session
         self._ports = ports
         self._arriving: dict[PeerId, dict[FragmentId, ReceivedDelta]] = {}
-        # What the disk has, for each participant whose file has been looked for.
+        # The slices on disk by name; None for a participant that is known to have none.
         self._stored: dict[str, StoredSlice | None] = {}
 
     def receive(self, sender: PeerId, header: DeltaHeader, packet: bytes, now: float) -> bool:
@@ -58,7 +59,7 @@ class SyncInboxes(Inboxes):
 
     def select(self, fragment: Fragment, now: float) -> RoundDeltas:
         state = self._view.state
-        slices = self._valid_slices()
+        slices = self._delivered_slices()
         senders = roster.senders(state, fragment.id) if roster.is_complete(state, slices) else ()
         deltas = {}
         # By name, so that the rounding of their sum does not depend on the peers' keys.
@@ -82,14 +83,20 @@ class SyncInboxes(Inboxes):
         self._arriving.pop(peer, None)
 
     def delivered(self) -> tuple[PeerId, ...]:
-        return tuple(self._valid_slices())
+        return tuple(self._delivered_slices())
 
-    def _valid_slices(self) -> dict[PeerId, StoredSlice]:
+    def _delivered_slices(self) -> dict[PeerId, StoredSlice]:
         slices = {}
         for name, stored in self._stored.items():
-            if stored is not None and self._is_valid(name, stored.header):
+            if stored is None or self._is_trained_again(stored.header):
+                continue
+            if self._is_valid(name, stored.header):
                 slices[stored.header.peer] = stored
         return slices
+
+    def _is_trained_again(self, header: SliceHeader) -> bool:
+        trainer = self._view.peer(header.peer)
+        return trainer.is_live and trainer.process != header.deltas[0].delta_id.process
 
     def _is_valid(self, name: str, header: SliceHeader) -> bool:
         """A peer that comes back with other rows or more experts has to deliver again."""

@@ -1,4 +1,4 @@
-"""What a sidecar needs from a run's mode: when its trainer makes steps, and when deltas are sent.
+"""The interface through which a sidecar paces its trainer and sends deltas.
 
 `SliceSender` implements it for sync runs, and `DeltaSender` for async ones.
 """
@@ -62,7 +62,7 @@ class Sender(ABC):
     @property
     @abstractmethod
     def activity(self) -> str:
-        """The trainer's state in a word, for people."""
+        """The trainer's state, for people."""
 
     @property
     def data_size(self) -> DataSize | None:

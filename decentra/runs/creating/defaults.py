@@ -29,8 +29,8 @@ MAX_UPLOAD_S = 5.0  # of a dense delta of an adapter
 
 # ---------------------------------------------------------------- the budget
 
-EPOCHS = 3  # of a sync run
-ROUNDS = 1000  # of an async run
+EPOCHS = 3  # for a sync run
+ROUNDS = 1000  # for an async run
 
 # ---------------------------------------------------------------- the inner loop
 
