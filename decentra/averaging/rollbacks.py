@@ -79,7 +79,8 @@ class Rollbacks:
         newest = max(candidates)
         index = points[newest].until(newest)
         try:
-            await self.host_peer.result().restore(index)
+            with self.kept.restoring(index):
+                await self.host_peer.result().restore(index)
         except (IntegrityError, OSError) as error:
             raise Refused(
                 f"the host cannot restore those weights ({error}), so nothing has changed"

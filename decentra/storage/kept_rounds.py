@@ -7,7 +7,8 @@ reader fetches all of a round by digests.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 
 from decentra.ids import Digest, digest_of
 from decentra.protocol import log, serialization
@@ -29,7 +30,24 @@ class KeptRounds:
         self._history = history
         self._pinned_history: list[list[Digest]] = []  # for each round
         self._pinned: dict[Digest, RoundIndex] = {}
+        self._restored: list[Digest] = []
         self._pin_history()
+
+    @contextmanager
+    def restoring(self, index: RoundIndex) -> Iterator[None]:
+        """Pins the weights that a block stores for a rollback, until the next such block succeeds.
+
+        They may also be the checkpoint of a kept round, which that rollback is about to release.
+        """
+        digests = list(index.weights.values())
+        self._blobs.pin(*digests)
+        released = digests
+        try:
+            yield
+            released = self._restored
+            self._restored = digests
+        finally:
+            self._blobs.pin(instead_of=released)
 
     def indexes(self) -> list[RoundIndex]:
         """Returns the files of the single rounds, and of the history as far as it is stored."""

@@ -101,8 +101,10 @@ class ServiceBlobs:
 
     def __init__(self, disk: MemoryDisk) -> None:
         self._disk = disk
-        self.has = disk.has
         disk.service_pins.clear()
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._disk, name)
 
     def pin(self, *names: str, instead_of: Sequence[str] = ()) -> None:
         self._disk.repin(self._disk.service_pins, names, instead_of)

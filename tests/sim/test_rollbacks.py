@@ -13,6 +13,7 @@ from decentra.host.rollback_plan import RollbackPlan, plan_rollback
 from decentra.protocol import log, serialization
 from decentra.protocol.messages import RestorePoints, Role
 from decentra.runs.coverage import report_coverage
+from decentra.storage.fragment_files import FragmentFiles, RoundIndex
 from decentra.storage.fragment_store import MAX_UPDATES_PER_CHECKPOINT
 from tests.sim.clock import on_virtual_time
 from tests.sim.epochs import LAYOUTS, finish, hosted, join, until_over
@@ -151,3 +152,15 @@ async def test_an_async_run_refuses_a_round_that_has_gone_since_the_question() -
         await plan(world, to_round=3)
     await roll_back(world, await plan(world, to_round=70))
     assert "initial weights" in (await plan(world, before_peer=ANNA)).description
+
+
+@on_virtual_time
+async def test_releasing_a_best_round_does_not_delete_the_target_of_a_rollback() -> None:
+    world = await with_missed_rounds()
+    await roll_back(world, await plan(world, to_round=3))
+    disk = world.machines[HOST].disk
+    (state,) = world.state.fragment_states.values()
+    best = RoundIndex((FragmentFiles(state.fragment, ((state.entry, state.weights),)),))
+    assert world.service.kept.keep(best, others=(), max_rounds=1)
+    world.service.kept.release_except(())
+    assert disk.has(state.weights)
