@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import compress
 
 from decentra.errors import ConfigError
 from decentra.ids import DENSE, Digest, FragmentId, PeerId, experts_of, module_of_fragment
@@ -182,8 +183,13 @@ def rollback_target(
     """
     is_sync = any(map(_has_closed_round, entries))
     if before is not None:
-        number, commit = _first_commit_of(without_undone_rounds(entries), before)
-        return commit.round - 1 if is_sync else number - 1
+        keys = _keys_of(entries, before)
+        target = _round_before(entries, keys) if is_sync else _entry_before(entries, keys)
+        if target is None:
+            raise ConfigError(
+                f"no delta of {before!r} is in the log; 'decentra status' shows names"
+            )
+        return target
     assert to is not None
     num_rounds = count_rounds(entries)
     if to >= num_rounds:
@@ -202,9 +208,8 @@ def _has_closed_round(logged: log.NumberedEntry) -> bool:
     return isinstance(logged.entry, log.Commit) and logged.entry.round > 0
 
 
-def _first_commit_of(
-    entries: Sequence[log.NumberedEntry], name_or_id: str
-) -> tuple[int, log.Commit]:
+def _keys_of(entries: Sequence[log.NumberedEntry], name_or_id: str) -> set[str]:
+    """Returns the ids of a peer. After `invite --replace`, a name has had several."""
     names: dict[PeerId, str] = {}
     for logged in entries:
         if isinstance(logged.entry, log.Snapshot):
@@ -212,16 +217,41 @@ def _first_commit_of(
         if isinstance(logged.entry, log.Admitted):
             names[logged.entry.peer] = logged.entry.name
     subject = Subject.parse(name_or_id)
-    peer: str | None = subject.find(names)
-    if not peer and subject.kind is SubjectKind.ID:
-        peer = subject.value  # a restored log may lack the admission
+    if subject.kind is SubjectKind.NAME:
+        return {peer for peer, name in names.items() if name == subject.value}
+    return {subject.find(names) or subject.value}  # a restored log may lack the admission
 
+
+def _round_before(entries: Sequence[log.NumberedEntry], keys: Collection[str]) -> int | None:
+    """Returns the last round of a sync run before the first slice of a peer, if it has any."""
+    has_slice: list[bool] = []  # for each closed round
     for logged in entries:
-        if not isinstance(logged.entry, log.Commit):
-            continue
-        if any(sender.peer == peer for sender in logged.entry.senders):
-            return logged.number, logged.entry
-    raise ConfigError(f"no delta of {name_or_id!r} is in the log; 'decentra status' shows names")
+        match logged.entry:
+            case log.Snapshot() as snapshot:
+                names = {member.name for member in snapshot.members if member.peer in keys}
+                is_own = [participant.name in names for participant in snapshot.participants]
+                own_slices = [compress(closed.kept, is_own) for closed in snapshot.closed_rounds]
+                has_slice = [next(kept, None) is not None for kept in own_slices]
+            case log.Commit(senders):
+                has_slice.append(any(sender.peer in keys for sender in senders))
+            case log.Rollback(round=int(number)):
+                del has_slice[number:]
+    return has_slice.index(True) if any(has_slice) else None
+
+
+def _entry_before(entries: Sequence[log.NumberedEntry], keys: Collection[str]) -> int | None:
+    """Returns the last entry that is certainly before the first delta of a peer, if it has any."""
+    previous = 1
+    for logged in entries:
+        senders = []
+        if isinstance(logged.entry, log.Commit):
+            senders = [sender.peer for sender in logged.entry.senders]
+        if isinstance(logged.entry, log.Snapshot):  # it may follow a gap, as after a take-over
+            senders = [member.peer for member in logged.entry.members if member.contributed]
+        if any(sender in keys for sender in senders):
+            return previous
+        previous = logged.number
+    return None
 
 
 def round_ends(entries: Iterable[log.NumberedEntry]) -> dict[int, RestorePoint]:

@@ -26,7 +26,8 @@ NUM_ROUNDS = 26  # the host's peer alone has then deleted the updates up to roun
 async def plan(world: World, **target: Any) -> RollbackPlan:
     answer = await world.order("restore-points", "")
     stored = serialization.from_bytes(RestorePoints, answer.encode())
-    return plan_rollback(world.manifest, world.entries(), stored.points, **target)
+    entries = [each for each in world.entries() if each.number in world.log_store.entries]
+    return plan_rollback(world.manifest, entries, stored.points, **target)
 
 
 async def roll_back(world: World, planned: RollbackPlan) -> None:
@@ -123,6 +124,8 @@ async def test_after_a_take_over_only_the_rounds_of_the_new_host_are_offered() -
     assert advised_rounds(world) == []
     with pytest.raises(Refused, match="go back to rounds 16 to 25"):
         await plan(world, to_round=3)
+    with pytest.raises(Refused, match="weights from before anna"):
+        await plan(world, before_peer=ANNA)
     await roll_back(world, await plan(world, to_round=17))
 
 

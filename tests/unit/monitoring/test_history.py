@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from decentra.errors import ConfigError
@@ -134,3 +136,11 @@ def test_peers_with_the_same_name_stay_apart_in_curves_and_csv() -> None:
 
 def test_a_name_cannot_become_a_spreadsheet_formula() -> None:
     assert ",'=HYPERLINK(1)," in to_csv([PeerEvaluation(ANNA, "=HYPERLINK(1)", 60.0, 0)])
+
+
+def test_a_peer_that_trained_before_a_take_over_is_only_out_of_the_initial_weights() -> None:
+    first, *later = numbered(four_rounds())
+    ben = log.Member(BEN, Role.TRAINER, "ben", contributed=1)
+    snapshot = replace(first, entry=replace(first.entry, members=(ben,)))
+    entries = [replace(logged, number=logged.number + 100) for logged in (snapshot, *later)]
+    assert rollback_target(entries, None, "ben") == 1
