@@ -50,7 +50,7 @@ def write_slice(folder: Folder, name: str, stored: StoredSlice) -> None:
     """
     header_line = serialization.to_bytes(stored.header) + b"\n"
     parts = (header_line, *stored.packets)
-    folder.replace(slice_file(name), _checksum_line(*parts), *parts)
+    folder.replace_large(slice_file(name), (_checksum_line(*parts), *parts))
 
 
 def read_slice(folder: Folder, name: str) -> StoredSlice | None:

@@ -84,6 +84,9 @@ class MemoryDisk:
         self._write()
         self.files[name] = b"".join(parts)
 
+    def replace_large(self, name: str, parts: Sequence[Buffer]) -> None:
+        self.replace(name, *parts)
+
     def delete(self, name: str) -> None:
         self.files.pop(name, None)
 
