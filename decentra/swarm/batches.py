@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import warnings
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any, TypeVar
 
 import torch
+from torch.utils.data import DataLoader
 
 from decentra.errors import ConfigError, TrainingError
 from decentra.swarm.counting import length_of
@@ -76,63 +77,83 @@ def shuffling_seed(loader: object, peer_seed: int, rank: int) -> int:
 
 
 class BatchCursor:
-    """A place in the epochs of a loader.
+    """A place in the passes of a loop, each of which may have a loader of its own.
 
     Attributes:
         epoch: The passes before the present one.
-        index: The batches of the present pass that lie before the place.
+        num_earlier: The batches of those passes.
+        index: The batches from the start of the present pass to the place, which may be beyond it.
         step_offset: The `Pace.step_offset` that the place belongs to.
     """
 
     def __init__(self) -> None:
         self.epoch = 0
+        self.num_earlier = 0
         self.index = 0
         self.step_offset = 0
         self._loader: Iterable[Any] = ()
-        self._num_consumed = 0  # batches taken from an iterator, which has only one pass
+        self._num_loaders = 0
+        self._num_read = 0  # in the present pass
 
     def open(self, loader: Iterable[Any]) -> None:
         """Goes on in the same loader, or begins a pass through another one."""
         is_same = loader is self._loader
-        if self.index and (not is_same or self.index == length_of(loader)):
-            self.epoch += 1
-            self.index = 0
-        if not is_same:
-            self._num_consumed = 0
+        if self._num_read and (not is_same or self._num_read == length_of(loader)):
+            self._end_pass()
+        self._num_loaders += not is_same
         self._loader = loader
 
     def seek(self, num_batches: int) -> None:
-        """Moves behind this many batches, counted from the start of the first epoch."""
-        length = length_of(self._loader)
-        self.epoch, self.index = divmod(num_batches, length) if length else (0, num_batches)
-        if self.index < self._num_consumed:
+        """Moves behind this many batches, counted from the start of the first pass.
+
+        Raises:
+            ConfigError: That place has been left behind for good.
+        """
+        is_in_earlier_pass = num_batches < self.num_earlier
+        is_read = num_batches < self.num_earlier + self._num_read
+        is_consumed = is_read and isinstance(self._loader, Iterator)
+        if is_consumed or (is_in_earlier_pass and self._num_loaders > 1):
             raise ConfigError(
-                f"the run has gone back to this peer's batch {num_batches}, and an iterator "
-                "cannot. Start the script again, or give swarm.batches a DataLoader"
+                f"the run has gone back to this peer's batch {num_batches}. A loop with several "
+                "loaders or an iterator cannot: start the script again, and it goes on there"
             )
+        if not isinstance(self._loader, DataLoader | Sequence):
+            warnings.warn(
+                f"this peer goes on at batch {num_batches} of a {type(self._loader).__name__}. If "
+                "that shuffles anew in each process, rows are lost; give swarm.batches the "
+                "DataLoader itself, and wrap its result",
+                stacklevel=4,
+            )
+        if is_in_earlier_pass:
+            length = self.num_earlier // self.epoch
+            self.epoch = num_batches // length
+            self.num_earlier = self.epoch * length
+        self.index = num_batches - self.num_earlier
 
     def rest_of_pass(self, seed: int | None) -> Iterator[Any]:
-        """Yields the batches from the place on, and moves it. `seed` is for `begin_epoch`."""
+        """Yields this pass from the place on, and moves the place. `seed` is for `begin_epoch`."""
+        length = length_of(self._loader)
+        batches: Iterable[Any] = ()
         if isinstance(self._loader, Iterator):
-            for batch in islice(self._loader, self.index - self._num_consumed, None):
-                self.index += 1
-                self._num_consumed = self.index
+            batches = self._loader
+        elif length and self.index >= length:
+            self._num_read = length
+        else:
+            sampler = getattr(sampler_owner(self._loader), "sampler", None)
+            batches = begin_epoch(self._loader, sampler, self.epoch, seed)
+            self._num_read = 0
+        for batch in batches:
+            self._num_read += 1
+            if self._num_read > self.index:
+                self.index = self._num_read
                 yield batch
-            return
+        self._end_pass()
 
-        sampler = getattr(sampler_owner(self._loader), "sampler", None)
-        is_in_later_pass = True  # a stream shows its length only when it is read
-        while is_in_later_pass:
-            num_skipped = self.index
-            num_read = 0
-            for batch in begin_epoch(self._loader, sampler, self.epoch, seed):
-                num_read += 1
-                if num_read > num_skipped:
-                    self.index = num_read
-                    yield batch
-            is_in_later_pass = 0 < num_read <= num_skipped
-            self.epoch += 1
-            self.index -= num_read
+    def _end_pass(self) -> None:
+        self.epoch += bool(self._num_read)
+        self.num_earlier += self._num_read
+        self.index -= self._num_read
+        self._num_read = 0
 
 
 class StepWatch:

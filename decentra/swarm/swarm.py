@@ -669,16 +669,19 @@ class Swarm:
         while not self.is_over:
             if cursor.step_offset != self._session.pace.step_offset:
                 cursor.step_offset = self._session.pace.step_offset
-                cursor.seek(self.next_step * batches_per_step)
-            is_empty = True
+                step = self.next_step
+                if self._sliced_steps and not repeats:  # its own passes make up one budget
+                    step %= self._sliced_steps
+                cursor.seek(step * batches_per_step)
+            epoch = cursor.epoch
             for batch in cursor.rest_of_pass(seed):
-                is_empty = False
                 if num_batches:
                     self.update_stats(epochs=cursor.epoch + cursor.index / num_batches)
                 yield batch
                 if self.is_over or cursor.step_offset != self._session.pace.step_offset:
                     break
             else:
+                is_empty = cursor.epoch == epoch
                 if is_empty or not repeats:
                     return
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -87,6 +87,23 @@ async def test_batches_that_cannot_be_found_are_refused(tmp_path: Path) -> None:
             await train(pair, batches, 1)
         with pytest.raises(ConfigError, match="batches_per_step=2"):
             await train(pair, pair.loop.batches(range(30), 15), 5)
+
+
+@pytest.mark.parametrize("wrap", [list, iter])
+@pytest.mark.parametrize("step", [8, 15 + 8], ids=["restarted", "in a second budget"])
+@in_event_loop
+async def test_a_loop_with_a_loader_for_each_pass_goes_on_in_the_right_one(
+    tmp_path: Path, wrap: Callable[..., Iterable[int]], step: int
+) -> None:
+    async with paired(one_weight(), layout_of(one_weight(), tmp_path), total_steps=15) as pair:
+        await move_to(pair, step)
+        shards = [range(6), range(6, 20), range(20, 30)]
+        passes = [pair.loop.batches(wrap(shard), batches_per_step=2) for shard in shards]
+        batches = chain(*passes)
+        assert await train(pair, batches, 5) == list(range(16, 26))
+        await move_to(pair, 1)
+        with pytest.raises(ConfigError, match="start the script again"):
+            await train(pair, batches, 1)
 
 
 class RowReader(nn.Sequential):
