@@ -113,14 +113,11 @@ def _has_repeatable_order(loader: Any) -> bool:
 def _check_place_in_stream(step: int, args: TrainingArguments, state: TrainerState) -> None:
     if step == state.global_step:
         return
-    num_rows = step * args.train_batch_size * args.gradient_accumulation_steps * args.world_size
-    problem = (
+    rows_per_step = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
+    rows = f"list(itertools.islice(stream, {state.max_steps * rows_per_step}))"
+    raise ConfigError(
         f"the run goes on at this peer's step {step}, and decentra cannot skip the rows of a "
-        "stream or of an unknown sampler"
+        "stream or of an unknown sampler. Give the Trainer "
+        f"train_dataset=datasets.Dataset.from_list({rows}), and its arguments "
+        'train_sampling_strategy="sequential"'
     )
-    line = f"train_dataset=dataset.skip({num_rows})"
-    if not args.ignore_data_skip:
-        raise ConfigError(
-            f"{problem}. Give the Trainer {line}, and its arguments ignore_data_skip=True"
-        )
-    warnings.warn(f"{problem}. It relies on your {line}", stacklevel=2)

@@ -163,7 +163,8 @@ def test_a_trainer_goes_on_with_any_checkpoint_or_none(tmp_path: Path, strategy:
 
 
 def test_a_trainer_with_a_stream_is_refused_with_the_line_to_add(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"dataset.skip\(8\).*ignore_data_skip=True"):
+    with pytest.raises(ConfigError, match=r'islice\(stream, 36\).*strategy="sequential"'):
         steps_from(2, tmp_path, is_stream=True)
-    with pytest.warns(UserWarning, match="relies on"):
-        assert len(steps_from(2, tmp_path, is_stream=True, ignore_data_skip=True)) == 7
+    uninterrupted = steps_from(0, tmp_path, is_stream=True)
+    resumed = steps_from(1, tmp_path, train_sampling_strategy="sequential")
+    assert resumed[0] == uninterrupted[1]
