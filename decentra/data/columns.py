@@ -35,6 +35,7 @@ _LIKELY_ANSWER = re.compile(r"answer|response|reply|output|completion", re.I)
 _LIKELY_SYSTEM = re.compile(r"sys(tem)?([ _]?(prompt|message|instruction))?", re.I)
 _LIKELY_CONTEXT = re.compile(
     r"(.*[ _])?(context|passage|input|instruction|question|choice|option)s?|"
+    r"(choice|option)[ _]?[a-h\d]|"
     r"premise|hypothesis|(sentence|question|text)[ _]?[12ab]|title|subject|body|document|schema",
     re.IGNORECASE,
 )
@@ -73,7 +74,10 @@ def check_columns(
 
     roles = _guess_text(cells) if needs_text else _guess_roles(cells)
     if not roles:
-        raise DataError(f"{found}; expected a row for each example, with {EXPECTED_COLUMNS}")
+        raise DataError(
+            f"{found}; expected a row for each example, with {EXPECTED_COLUMNS}. "
+            "For other names, add --columns with the roles prompt and answer"
+        )
     suggestion = ",".join(f"{role}={printable_name(name)}" for role, name in roles)
     if needs_text:
         problem = "this model reads only plain text. Name its column, such as"
@@ -170,6 +174,8 @@ def _guess_roles(cells: Mapping[str, Any]) -> list[tuple[str, str]]:
         return []  # the file has a list for each column or split
 
     answer = _guess_answer(names)
+    if answer is None:
+        return []
     others = [name for name in harmless if name != answer]
     likely = [*filter(_LIKELY_PROMPT.search, others), *filter(_LIKELY_CONTEXT.fullmatch, others)]
     question = (likely or others)[0]
@@ -178,16 +184,22 @@ def _guess_roles(cells: Mapping[str, Any]) -> list[tuple[str, str]]:
     return [*roles, ("answer", answer)]
 
 
-def _guess_answer(names: Sequence[str]) -> str:
+def _guess_answer(names: Sequence[str]) -> str | None:
+    """Returns None if several columns could be the answer, since one of them may be a bad one."""
     harmless = [name for name in names if not preferences.is_bad_answer(name)]
     good_answer = preferences.find_good_answer(names)
     # Without a bad answer beside it, a column such as `correct` rates another one.
     if good_answer and (harmless != names or not preferences.is_feedback_name(good_answer)):
         return good_answer
-    likely = [*filter(_LIKELY_ANSWER.search, harmless), *filter(_LABEL.search, harmless)]
-    if likely:
-        return next((name for name in likely if not _METADATA.fullmatch(name)), likely[0])
+    answers = _without_metadata(list(filter(_LIKELY_ANSWER.search, harmless)))
+    if answers:
+        return answers[0] if len(answers) == 1 else None
+    if labels := list(filter(_LABEL.search, harmless)):
+        return next((name for name in labels if not _METADATA.fullmatch(name)), labels[0])
     contents = [name for name in harmless if not preferences.is_feedback_name(name)]
     choices = contents if len(contents) > 1 else harmless
     not_prompts = [name for name in choices if not _LIKELY_PROMPT.search(name)]
-    return (not_prompts or choices)[-1]
+    if len(choices) == 2:
+        return (not_prompts or choices)[-1]
+    candidates = [name for name in not_prompts if not _LIKELY_CONTEXT.fullmatch(name)]
+    return candidates[0] if len(candidates) == 1 else None

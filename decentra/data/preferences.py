@@ -25,7 +25,7 @@ _BAD = (
     f"{_REJECTED}|bad|worse|worst|los(e|er|ing)|neg(ative)?|disliked?|incorrect|wrong|"
     "undesir(able|ed)|unhelpful|not_helpful|hallucinated|distractor|downvoted?"
 )
-_CANDIDATE = re.compile(rf"({_ANSWER}|candidate|human_ref|model|option)_?([abjkwl]|\d)")
+_CANDIDATE = re.compile(rf"({_ANSWER}|candidate|human_ref|model)_?([abjkwl]|\d)")
 
 _APPROVAL_COLUMN = re.compile(
     r"((is|was|user|human)_?)?"

@@ -186,3 +186,17 @@ def test_an_answer_that_may_be_bad_gets_a_warning(
     (row,) = read(path, [{"prompt": "Who?", **cells}], columns)
     assert row.answer == BAD
     assert warning in row.notes[0]
+
+
+@pytest.mark.parametrize(
+    "names", [("y_l", "y_w"), ("safe", "unsafe"), ("rude_reply", "kind_reply")]
+)
+def test_no_answer_is_suggested_among_several(names: tuple[str, str], path: Path) -> None:
+    with pytest.raises(DataError, match="add --columns") as caught:
+        read(path, [{"prompt": "Who?", **dict.fromkeys(names, GOOD)}])
+    assert "answer=" not in str(caught.value)
+
+
+def test_the_options_of_a_quiz_are_part_of_its_prompt(path: Path) -> None:
+    with pytest.raises(DataError, match="prompt=option_a,prompt=option_b,answer=answer"):
+        read(path, [{"question": "Who?", "option_a": "Al", "option_b": "Bo", "answer": "b"}])
