@@ -40,7 +40,7 @@ TRAINER_COPIES = 4.0  # the weights, their gradient and two moments
 SIDECAR_COPIES = 2.0  # the committed weights and the vectors that the trainer copies into
 DISK_COPIES = 5.0  # two checkpoints, the updates since, and one being written; measured 4.7
 OPTIMIZER_DISK_COPIES = 4.0  # two moments, in the saved file and in the one being written
-# The host also has the initial weights, four older checkpoints, and the target of the last rollback.
+# The host also has the initial weights, four older checkpoints, and those of the last rollback.
 HOST_DISK_COPIES = DISK_COPIES + 6.0
 KEPT_ROUND_COPIES = 2.0  # a checkpoint, and updates of at most its size
 MAX_KEPT_ROUNDS = 8

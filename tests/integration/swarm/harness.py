@@ -203,11 +203,14 @@ class Pair:
 
 @asynccontextmanager
 async def paired(
-    model: nn.Module, layout: Layout, optimizer: torch.optim.Optimizer | None = None
+    model: nn.Module,
+    layout: Layout,
+    optimizer: torch.optim.Optimizer | None = None,
+    total_steps: int | None = None,
 ) -> AsyncIterator[Pair]:
     """Joins with a model whose steps are `idle_step`. The default optimizer is SGD."""
     optimizer = optimizer or torch.optim.SGD(model.parameters(), lr=0.1)
-    loop = InProcessSwarm("", model, optimizer)
+    loop = InProcessSwarm("", model, optimizer, total_steps=total_steps)
     async with joined(loop, layout) as proxy:
         yield Pair(loop, proxy, layout, step=functools.partial(idle_step, model, optimizer))
 
