@@ -10,6 +10,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import TypedDict
 
 from decentra.protocol import log, roster
@@ -169,9 +170,12 @@ def _describe_lack(state: RunState, name: str, num_rounds: int) -> str:
         causes.append(f"{num_cut} of its {len(kept)} slices were clipped or incomplete")
 
     lines = [f"{lack}: {', and '.join(causes)}."]
-    if num_cut:
+    lacking = [number for number in owed if slices[number - 1] is None]
+    delivered = [fraction for fraction in kept if fraction is not None]
+    # Honest peers are clipped now and then, which is no reason to go back further.
+    if not lacking or fmean(delivered or [1]) < MIN_COVERAGE:
         lines.append(_explain_cuts(state, participant))
-    lacking = [number for number in owed if (slices[number - 1] or 0.0) < MIN_COVERAGE]
+        lacking = [number for number in owed if (slices[number - 1] or 0.0) < MIN_COVERAGE]
     lines.append(_advise_to_train_again(state, name, lacking))
     return "\n".join(filter(None, lines))
 

@@ -261,3 +261,13 @@ def test_no_advice_excuses_the_last_peer_and_a_round_without_peers_says_so() -> 
     assert "decentra excuse" not in run.status()["waits_for"]
     run.write(log.Revocation(ANNA, "why"))
     assert "all are excused or revoked" in run.status()["waits_for"]
+
+
+def test_one_clipped_slice_does_not_deepen_the_rollback_for_a_missed_round() -> None:
+    run = SlicedRun(anna=8, ben=8)
+    for kept in (0.8, 1, 1):
+        run.close(anna=1, ben=kept)
+    run.close(anna=1)
+    (warning,) = run.status()["coverage_warnings"]
+    assert warning.endswith("--to 3")
+    assert "hostile" not in warning
