@@ -26,6 +26,7 @@ from decentra.gossip.messages import Introduction
 from decentra.gossip.network import GossipNetwork
 from decentra.gossip.p2p.daemon import Stream
 from decentra.gossip.service_pipe import ServicePipes
+from decentra.host.rollback_plan import plan_rollback
 from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.monitoring.status import build_status
 from decentra.pb import averaging_pb2 as pb
@@ -73,6 +74,7 @@ from tests.adversarial.test_extreme_messages import check_readers, check_status
 from tests.e2e.processes import Command, LocalCluster
 from tests.integration.averaging.local_service import chunks_of
 from tests.integration.gossip.local_nodes import RUN, eventually, local_nodes
+from tests.unit.protocol import coordinating
 
 pytestmark = pytest.mark.hypothesis
 
@@ -88,12 +90,26 @@ STATE_PATHS = ("run/host", "run/losses.csv", "victim", "mallory", "logs", "state
 def test_the_tests_of_extreme_messages_leave_out_none() -> None:
     to_service = [Hello, *frames.PEER_MESSAGES_BY_TAG.values()]
     to_peers = [*REQUESTS, *STATE_MESSAGES, *ENTRIES]
-    to_readers = [Diagnostics, SwarmReport]
+    to_readers = [Diagnostics, SwarmReport, messages.RestorePoints]
     covered = {"Share"}  # it follows from the log, and is never sent
     for cls in (*to_service, *to_peers, *to_readers):
         covered |= serialization.schema_of(cls)["$defs"].keys()
     modules = (messages.__name__, requests.__name__)
     assert {cls.__name__ for cls in MESSAGES if cls.__module__ in modules} <= covered
+
+
+@given(extreme_instance(messages.RestorePoints))
+def test_no_list_of_restore_points_makes_a_rollback_take_other_weights(
+    stored: messages.RestorePoints,
+) -> None:
+    coordinator, effects = coordinating.started(coordinating.manifest(), coordinating.ANNA)
+    effects += coordinating.merge(coordinator, 1, coordinating.ANNA)
+    entries = [
+        log.NumberedEntry(number, entry, messages.NO_DIGEST)
+        for number, entry in enumerate(coordinating.entries_in(effects), start=1)
+    ]
+    with pytest.raises(Refused, match="no earlier round"):
+        plan_rollback(coordinator.state.manifest, entries, stored.points, to_round=0)
 
 
 @dataclass

@@ -48,7 +48,7 @@ def test_a_second_call_trains_only_what_is_new(tmp_path: Path) -> None:
     assert second["transfer_s"] == pytest.approx(first["transfer_s"] / 2)
     assert second["peers"]["ben"].keys() == {"alone", "together", "pooled"}
 
-    write_table("ben.csv", 59)
+    write_table("ben.csv", 30)
     assert decentra(*command, "--arms", "together", "--json").json["peers"] != first["peers"]
 
 
@@ -147,10 +147,10 @@ def test_no_arm_gets_the_statistics_or_the_stored_result_of_another() -> None:
     assert simulate_digits(model, arms=["pooled"], num_seeds=2, results="stored", epochs=2) != first
 
 
-def test_a_sum_is_refused_without_epochs_also_as_an_instance() -> None:
+def test_a_sum_is_refused_in_an_async_run_also_as_an_instance() -> None:
     model = torch.nn.Linear(64, 10)
     Swarm.create("run", model, settings={"stop": {"rounds": 2}})
-    with pytest.raises(ConfigError, match="for runs with epochs"):
+    with pytest.raises(ConfigError, match="only for sync runs"):
         simulate_digits(model, outer_optimizer=AdaptiveSum())
 
 

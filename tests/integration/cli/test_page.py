@@ -54,6 +54,7 @@ STATUS: dict[str, Any] = {
     "time_left_s": 600.0,
     "clipping": "Recent deltas were clipped.",
     "coverage_warnings": [],
+    "mode": "sync",
     "traffic": "A relay carries traffic of 1 peer.",
     "is_over": False,
     "peers": [PEER],
@@ -194,6 +195,7 @@ def test_a_phone_draws_the_page_and_follows_the_run() -> None:
         await tab.get_by_text(STATUS["headline"]).wait_for()
         await tab.get_by_role("progressbar", name="25%, 10 min left").wait_for()
         await tab.get_by_text(STATUS["clipping"]).wait_for()
+        await tab.get_by_text("should be online together").wait_for()
         await tab.get_by_text(STATUS["traffic"]).wait_for()
         await tab.get_by_role("cell", name=PEER["route"]).wait_for()
         await tab.get_by_role("cell", name="anna <b>", exact=True).wait_for()  # not read as HTML

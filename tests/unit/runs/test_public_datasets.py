@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing
+from itertools import islice
 from pathlib import Path
 
 import datasets
@@ -189,6 +190,15 @@ def test_a_test_split_and_unused_columns_are_named(
     assert "unused columns: 'id, score'" in printed
 
 
+def unpacked(sequences: Iterable[dict[str, list[int]]]) -> list[list[tuple[int, int]]]:
+    """Returns the tokens and labels of each row. Own rows are packed in another order."""
+    rows = []
+    for sequence in sequences:
+        pairs = zip(sequence["input_ids"], sequence["labels"], strict=True)
+        rows += [list(islice(pairs, length)) for length in sequence["seq_lengths"]]
+    return sorted(rows)
+
+
 def test_public_rows_are_prepared_like_own_rows(server: FileServer, tmp_path: Path) -> None:
     row = {"system_prompt": "Be brief.", "instruction": "Who?"}
     write_parquet(server.folder / "chats", [row | {"output": "a " * size} for size in (1, 2, 300)])
@@ -199,7 +209,8 @@ def test_public_rows_are_prepared_like_own_rows(server: FileServer, tmp_path: Pa
 
     public = PublicRows(run, overrides, dataset.source)
     assert public.held_out is None
-    assert list(public.sample) == list(run.prepare_rows([server.folder / "chats"], overrides).train)
+    own = run.prepare_rows([server.folder / "chats"], overrides).train
+    assert unpacked(public.sample) == unpacked(own)
     assert max(map(len, public.sample["input_ids"])) == 128
 
 
