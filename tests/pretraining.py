@@ -5,15 +5,13 @@ Loss, optimizer and schedule are the recipe's. Without its `Trainer`, a tiny mod
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
 import torch
 
 from decentra.config import Manifest, merge_settings, parse_config
-from decentra.config.sft import PRETRAINING_DEFAULTS
 from decentra.deltas.fragments.layout import Layout
 from decentra.ids import MAX_EXPERTS
 from decentra.models.building import build_empty, read_tensor
@@ -21,19 +19,25 @@ from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import build_model, make_config
 from decentra.models.size import measure_model_size
+from decentra.runs.creating import defaults
 from decentra.runs.creating.initial_checkpoint import add_layout, read_fragment
 from decentra.runs.creating.initial_weights import full_weights
-from decentra.runs.exporting.weight_average import MAX_AVERAGED_ROUNDS, num_averaged_rounds
-from decentra.simulation.swarm import CommonModel, Learner, SimulatedSwarm, Weights
+from decentra.simulation.swarm import CommonModel, Learner, SimulatedSwarm
 from decentra.train.schedule import Schedule
-from tests.training import ARGUMENTS, WindowSampler, backward, optimizer_step
+from tests.training import ARGUMENTS, SFT_ARGUMENTS, WindowSampler, backward, optimizer_step
 
 DOMAINS = ("code", "prose", "headers", "math")
 
 
 def scratch_manifest(settings: Mapping[str, Any]) -> Manifest:
     """Returns a manifest with these tables, and the training settings of a run from scratch."""
-    usual = {"sft": PRETRAINING_DEFAULTS, "inner": {"optimizer": "orthogonal_adamw"}}
+    chosen_codec = Manifest(name="rules", codec=settings.get("codec", {}))
+    usual = {
+        "sft": SFT_ARGUMENTS,
+        "inner": {"optimizer": "orthogonal_adamw"},
+        "outer": {"optimizer": "mean", "lr": defaults.SPARSE_OUTER_LR},
+        "codec": defaults.pretraining_codec(chosen_codec),
+    }
     return parse_config(Manifest, merge_settings(usual, settings), "settings")
 
 
@@ -44,20 +48,6 @@ def describe_run(manifest: Manifest) -> tuple[Manifest, Layout]:
     size = measure_model_size(build_meta_model(config))
     manifest, layout, _ = add_layout(manifest, weights, size)
     return manifest, layout
-
-
-def pulled_after_each_round(swarm: SimulatedSwarm) -> Iterator[Weights]:
-    """Makes the remaining rounds, and yields what `pull` would write: the last rounds' mean."""
-    history: deque[Weights] = deque(maxlen=MAX_AVERAGED_ROUNDS)
-    while not swarm.is_over:
-        swarm.run_round()
-        history.append(dict(swarm.weights))
-        averaged = list(history)[-num_averaged_rounds(swarm.num_rounds) :]
-        mean_weights = {}
-        for fragment in swarm.weights:
-            vectors = [weights[fragment] for weights in averaged]
-            mean_weights[fragment] = torch.stack(vectors).mean(0)
-        yield mean_weights
 
 
 class Pretraining:
@@ -86,7 +76,5 @@ class Pretraining:
 
         return Learner(step, speed * manifest.stop.rounds * manifest.rounds.inner_steps)
 
-    def swarm(self, learners: Mapping[str, Learner], delay_steps: int = 0) -> SimulatedSwarm:
-        return SimulatedSwarm(
-            self.manifest, self.model, self.initial_weights, learners, delay_steps=delay_steps
-        )
+    def swarm(self, learners: Mapping[str, Learner]) -> SimulatedSwarm:
+        return SimulatedSwarm(self.manifest, self.model, self.initial_weights, learners)

@@ -14,15 +14,23 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentra.config.sft import PRETRAINING_DEFAULTS
 from decentra.models.moe.experts import unfreeze_experts
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import training_loss
 
 WARMUP_STEPS = 10
 MAX_GRAD_NORM = 1.0
-# With the defaults of `SFTConfig` that a run from scratch leaves as they are.
-ARGUMENTS = {"adam_beta1": 0.9, "adam_epsilon": 1e-8, **PRETRAINING_DEFAULTS}
+# The `sft` of a run from scratch with a small model.
+SFT_ARGUMENTS = {
+    "learning_rate": 1.4e-3,
+    "warmup_steps": 20,
+    "weight_decay": 0.1,
+    "adam_beta2": 0.95,
+    "per_device_train_batch_size": 8,
+    "max_length": 128,
+}
+# With the defaults of `SFTConfig` that such a run leaves as they are.
+ARGUMENTS = {"adam_beta1": 0.9, "adam_epsilon": 1e-8, **SFT_ARGUMENTS}
 
 
 class WindowSampler:

@@ -13,7 +13,7 @@ from decentra.errors import ConfigError, Refused, without_invites
 from decentra.ids import PeerId, is_peer_id
 from decentra.protocol import log, roster, serialization
 from decentra.protocol.coordination.coordinator import Order, RosterOrder
-from decentra.protocol.messages import RestorePoints, ResumePoint
+from decentra.protocol.messages import RestorePoints, ResumePoint, Role
 from decentra.protocol.names import Subject, SubjectKind, is_invite_id, skeleton
 from decentra.protocol.run_state import RunState
 
@@ -89,7 +89,9 @@ class OrderHandler:
     async def _excuse(self, argument: str) -> str:
         """The argument has names between "/". Without any, all absent peers are excused."""
         self._check_not_over()
-        excused = tuple(self._find_participant(name).name for name in argument.split("/") if name)
+        if argument and not self.state.manifest.is_sync:
+            raise Refused("this order is only for sync runs, and this run is async")
+        excused = tuple(self._find_trainer(name) for name in argument.split("/") if name)
         was_waiting = not self.state.may_merge
         await self.submit(RosterOrder(excused=excused, excuses_absent=not excused))
         listed = [each.name for each in self.state.participants.values() if each.is_excused]
@@ -105,17 +107,20 @@ class OrderHandler:
         return f"rounds go on without {', '.join(listed)}, until they connect again"
 
     async def _allow(self, name: str) -> str:
-        participant = self._find_participant(name)
-        await self.submit(RosterOrder(unbounded=(participant.name,)))
-        return f"the deltas of {participant.name} count in full from the open round on"
+        trainer = self._find_trainer(name)
+        await self.submit(log.Allowed(trainer))
+        return f"the deltas of {trainer} count in full from the open round on"
 
-    def _find_participant(self, name: str) -> log.Participant:
-        if not self.state.manifest.is_sync:
-            raise Refused("this order is only for sync runs, and this run is async")
-        for participant in self.state.participants.values():
-            if skeleton(participant.name) == skeleton(name):
-                return participant
-        known = ", ".join(self.state.participants) or "none yet"
+    def _find_trainer(self, name: str) -> str:
+        """Returns the name as the log spells it. In a sync run, the trainer may be yet to come."""
+        state = self.state
+        trainers = [member.name for member in state.members.values() if member.role is Role.TRAINER]
+        if state.manifest.is_sync:
+            trainers = list(state.participants)
+        for trainer in trainers:
+            if skeleton(trainer) == skeleton(name):
+                return trainer
+        known = ", ".join(sorted(trainers)) or "none yet"
         raise Refused(f"expected one of the run's trainers ({known:.500}), got {name[:80]!r}")
 
     async def _roll_back(self, argument: str) -> str:

@@ -55,6 +55,8 @@ def describe_needs(manifest: Manifest) -> dict[str, str]:
     if manifest.kind is not RunKind.CUSTOM:
         rows["this machine"] = describe_fit(manifest)
         rows["memory"] = _describe_memory(manifest)
+    if manifest.is_from_scratch:
+        rows["a step"] = _describe_step(manifest)
     from_hub = "" if manifest.hub is None else ", plus the base model from the Hub"
     download_bytes = forecast["first_download_bytes"]
     duration = _format_duration(download_bytes / bytes_per_s(manifest.rounds.up))
@@ -85,7 +87,7 @@ def describe_budget(manifest: Manifest) -> str:
     elif stop.rounds is not None:
         limits.append(f"{stop.rounds} rounds")
     if stop.tokens is not None:
-        limits.append(f"{stop.tokens} tokens")
+        limits.append(f"{format_count(stop.tokens)} tokens")
     if stop.date is not None:
         limits.append(f"until Unix time {stop.date:.0f}")
     text = ", or ".join(limits) or "until 'decentra stop'"
@@ -174,6 +176,14 @@ def _lower_precisions(manifest: Manifest) -> list[int]:
     return [4] if manifest.is_adapter else []
 
 
+def _describe_step(manifest: Manifest) -> str:
+    num_micro_batches = int((manifest.sft or {}).get("gradient_accumulation_steps") or 1)
+    return (
+        f"{manifest.batch_size * num_micro_batches} windows of {manifest.max_length} tokens at "
+        f"each peer, with a learning rate of {manifest.inner_lr or 0:g}"
+    )
+
+
 def _describe_rounds(manifest: Manifest) -> str:
     stop = manifest.stop
     if manifest.is_sync:
@@ -186,8 +196,6 @@ def _describe_rounds(manifest: Manifest) -> str:
         return text
     rounds = manifest.rounds
     text = f"every {rounds.inner_steps} steps"
-    if manifest.is_from_scratch:
-        text += f" of {manifest.batch_size} windows of text"
     if rounds.min_interval_s:
         text += f", at least {rounds.min_interval_s:g} s apart (init --upload)"
     return text

@@ -35,8 +35,10 @@ from decentra.errors import ConfigError
 from decentra.ids import (
     Digest,
     FragmentId,
+    ModuleId,
     RunId,
     digest_of,
+    experts_of,
 )
 
 ADAPTER = "adapter/adapter_config.json"  # a run has this file if its peers train an adapter
@@ -68,7 +70,7 @@ class RunKind(StrEnum):
 class Manifest(FrozenConfig):
     """The frozen rules of a run. Their digest is the run's id."""
 
-    format: Literal[5] = 5  # that of 0.2.0, and the first that later versions must read
+    format: Literal[6] = 6  # that of 0.2.0, and the first that later versions must read
     nonce: int = Field(
         0,
         ge=0,
@@ -153,7 +155,9 @@ class Manifest(FrozenConfig):
             raise ValueError(describe_wrong_mode("a public dataset", self.mode))
         if self.stop.tokens is not None:
             raise ValueError(describe_wrong_mode("stop.tokens", self.mode))
-        for name in (self.codec_name, self.codec.updates or ""):
+        if self.codec.error_decay:
+            raise ValueError(describe_wrong_mode("codec.error_decay", self.mode))
+        for name in (self.codec_name, self.codec.experts or "", self.codec.updates or ""):
             if name.startswith("topk"):
                 raise ValueError(describe_wrong_mode(f"the sparse codec {name}", self.mode))
         if self.stop.epochs is None:
@@ -257,7 +261,7 @@ class Manifest(FrozenConfig):
 
     @property
     def codec_name(self) -> CodecName:
-        """The codec of deltas.
+        """The codec of deltas, unless `codec.experts` names another for those of experts.
 
         On a slow link it is better to send the largest changes often than all changes rarely
         (tests/bench/LOG.md, 22 December 2026). A sync run has too few rounds to deliver
@@ -267,6 +271,10 @@ class Manifest(FrozenConfig):
             return self.codec.name
         is_slow = bytes_per_s(self.rounds.up) < bytes_per_s(FAST_UPLINK)
         return "topk256" if is_slow and not self.is_sync else "int2"
+
+    def codec_of(self, module: ModuleId) -> CodecName:
+        """Returns the usual codec of a module's deltas."""
+        return self.codec.experts if self.codec.experts and experts_of(module) else self.codec_name
 
     @property
     def has_pretraining_loss(self) -> bool:

@@ -179,8 +179,7 @@ class OuterSpec(FrozenConfig):
     """The outer optimizer, with which a reducer turns deltas into an update, and the clipping."""
 
     optimizer: _Identifier = Field(
-        "orthogonal",
-        description="mean, adaptive_sum, nesterov, orthogonal, orthogonal_sum, or an installed one",
+        "mean", description="mean, adaptive_sum, nesterov, or an installed one"
     )
     lr: float | None = Field(
         None, gt=0, le=10, description="outer learning rate; default: the optimizer's"
@@ -209,7 +208,7 @@ class OuterSpec(FrozenConfig):
     @property
     def is_run_by_peers(self) -> bool:
         """Whether trusted peers may reduce. Only the host has a state, or a package's optimizer."""
-        return self.optimizer in ("mean", "orthogonal")
+        return self.optimizer == "mean"
 
 
 class CodecSpec(FrozenConfig):
@@ -220,9 +219,19 @@ class CodecSpec(FrozenConfig):
         description="codec of deltas; default: chosen from the uplink. With int2, a fragment with "
         "embeddings whose width is no multiple of 128 takes int4",
     )
+    experts: CodecName | None = Field(
+        None, description="codec of the experts' deltas; default: that of the other deltas"
+    )
     updates: CodecName | None = Field(
         None,
         description="codec of updates; default: the sparsest codec among an update's deltas",
+    )
+    error_decay: float = Field(
+        0.0,
+        ge=0,
+        le=1,
+        description="async: the fraction of its unmerged work that a trainer discards with each "
+        "delta, so that peers do not drift apart. With 0, all work is merged in the end",
     )
 
 

@@ -14,6 +14,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 # Adam divides by epsilon alone where a gradient is zero, or where its square underflows in fp32.
 MIN_ADAM_EPSILON = 1e-20
+MAX_BATCH_SIZE = 65536
 
 
 def _between(number_type: Any, minimum: float, maximum: float) -> Any:
@@ -32,7 +33,7 @@ SHARED_SFT_ARGUMENTS: dict[str, Any] = {
     "adam_beta1": _between(float, 0, 1),
     "adam_beta2": _between(float, 0, 1),
     "adam_epsilon": _between(float, MIN_ADAM_EPSILON, 1),
-    "per_device_train_batch_size": _between(int, 1, 65536),
+    "per_device_train_batch_size": _between(int, 1, MAX_BATCH_SIZE),
     "gradient_accumulation_steps": _between(int, 1, 1024),
     "max_length": _between(int, 1, 1 << 20) | None,
     "packing": bool,
@@ -51,15 +52,8 @@ SHARED_SFT_ARGUMENTS: dict[str, Any] = {
 SFT_BATCH_SIZE = 8
 SFT_MAX_LENGTH = 1024
 
-# The defaults of a run from scratch. They suit the default model.
-PRETRAINING_DEFAULTS: Mapping[str, Any] = {
-    "learning_rate": 1.4e-3,
-    "warmup_steps": 20,
-    "weight_decay": 0.1,
-    "adam_beta2": 0.95,
-    "per_device_train_batch_size": 8,
-    "max_length": 128,
-}
+# The steps in a round for which the defaults of a run from scratch were measured.
+MEASURED_ROUND_STEPS = range(5, 101)
 
 
 def check_shared_arguments(arguments: Mapping[str, Any]) -> None:

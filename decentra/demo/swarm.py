@@ -39,6 +39,7 @@ from decentra.tools.texts import read_eval_texts, tokenize
 DEMO_SETTINGS = (
     'name="demo"',
     "rounds.up=1gbit",  # traffic on loopback is free
+    "codec.name=int2",
     "rounds.inner_steps=10",  # all peers share one machine's cores, so rounds cost training time
 )
 EXCERPT_BYTES = 36_000  # of each other domain, so that a quarter of a peer's text is mixed

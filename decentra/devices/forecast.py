@@ -14,7 +14,7 @@ from decentra.deltas.compression.packet import max_packet_bytes
 from decentra.deltas.fragments.layout import LARGE_MODEL_ELEMENTS, Fragment, Layout
 from decentra.deltas.outer.encoding import DENSE_CODEC, FINE_CODEC, codec_of_deltas
 from decentra.deltas.outer.optimizers import BUILT_IN
-from decentra.ids import experts_of
+from decentra.ids import DENSE, ModuleId, expert_module, experts_of
 from decentra.protocol.coordination.clock import DEFAULT_PEERS
 from decentra.runtime.units import format_gib
 from decentra.storage.optimizer_states import MAX_STATES
@@ -23,7 +23,9 @@ FLOAT_BYTES = 4
 BYTES_PER_WEIGHT = {32: 4.0, 16: 2.0, 8: 1.01, 4: 0.5625}  # with their scales
 SPARSE_SHARE = 0.85  # the size of a typical sparse packet, relative to the largest one
 HOUR_S = 3600.0
+ANY_EXPERT = expert_module(0)
 USUAL_NUM_PEERS = 4
+NOTABLE_DELAY_S = 1.0  # of a round
 # The learning rates that suit narrower models are too high for wider ones.
 LARGE_HIDDEN_SIZE = 256
 MAX_TUNING_LR = 2e-4
@@ -288,12 +290,12 @@ def _delta_bytes(manifest: Manifest, fragment: Fragment) -> int:
     return round(max_bytes * SPARSE_SHARE) if codec in SPARSE_CODECS else max_bytes
 
 
-def _update_over_delta(manifest: Manifest) -> float:
+def _update_over_delta(manifest: Manifest, module: ModuleId) -> float:
     """Returns how many times larger an update is than a delta of the same tensors."""
     spans = ((0, 1 << 20),)
-    delta_codec = CODECS[manifest.codec_name]
-    update_codec = CODECS[manifest.codec.updates or manifest.codec_name]
-    return update_codec.max_size(spans) / delta_codec.max_size(spans)
+    delta_codec = manifest.codec_of(module)
+    update_codec = manifest.codec.updates or delta_codec
+    return CODECS[update_codec].max_size(spans) / CODECS[delta_codec].max_size(spans)
 
 
 def up_bytes_per_round(manifest: Manifest, num_experts: int | None = None) -> float:
@@ -309,21 +311,22 @@ def up_bytes_per_round(manifest: Manifest, num_experts: int | None = None) -> fl
     size = manifest.model.size
     usual_share = manifest.experts_per_peer / manifest.model.num_experts
     share = usual_share if num_experts is None else num_experts / manifest.model.num_experts
-    update_factor = _update_over_delta(manifest)
+    update_factor = _update_over_delta(manifest, ANY_EXPERT)
     expert_factor = 1 + update_factor
     num_peers = manifest.placement.num_shares
     if num_peers is not None:
         num_owners = max(1.0, num_peers * usual_share)
         # An update goes to the other peers and to the host.
         expert_factor = (1 - 1 / num_owners) + update_factor * num_peers / num_owners
-    dense_bytes = (1 + update_factor) * size.dense_delta_bytes
+    dense_bytes = (1 + _update_over_delta(manifest, DENSE)) * size.dense_delta_bytes
     return dense_bytes + expert_factor * share * size.expert_delta_bytes
 
 
 def _round_traffic(manifest: Manifest, num_experts: int) -> dict[str, float]:
     """Returns the bytes that a peer with this share and the host transfer, if the host reduces."""
     size = manifest.model.size
-    update_bytes = _update_over_delta(manifest) * (size.dense_delta_bytes + size.expert_delta_bytes)
+    update_bytes = _update_over_delta(manifest, DENSE) * size.dense_delta_bytes
+    update_bytes += _update_over_delta(manifest, ANY_EXPERT) * size.expert_delta_bytes
     share = num_experts / manifest.model.num_experts
     delta_bytes = size.dense_delta_bytes + share * size.expert_delta_bytes
     return {
@@ -417,8 +420,37 @@ def expected_peers(manifest: Manifest) -> int:
     """Returns the number of trainers that the run was made for, or a usual one."""
     if manifest.placement.num_shares is not None:
         return manifest.placement.num_shares
+    usual = DEFAULT_PEERS if manifest.model.is_pretrained else USUAL_NUM_PEERS
+    return manifest.stop.peers or usual
+
+
+def host_round_s(manifest: Manifest) -> float:
+    """Returns the seconds in which a usual uplink carries an update to each expected trainer."""
+    update_bytes = _round_traffic(manifest, manifest.experts_per_peer)["host_up_bytes_per_round"]
+    return expected_peers(manifest) * update_bytes / bytes_per_s(manifest.rounds.up)
+
+
+def round_s(manifest: Manifest) -> float:
+    """Returns the seconds of training in a round if no peer has an open port.
+
+    It is 0 if the number of steps is fixed, as it is without overlap.
+    """
+    min_interval_s = manifest.rounds.min_interval_s
+    return max(min_interval_s, host_round_s(manifest)) if min_interval_s else 0.0
+
+
+def uplink_warning(manifest: Manifest) -> str:
+    """Returns a warning if the host's uplink makes the rounds notably longer, else ""."""
+    rounds = manifest.rounds
+    needed_s = host_round_s(manifest)
+    if not rounds.min_interval_s or needed_s < rounds.min_interval_s + NOTABLE_DELAY_S:
+        return ""
+    needed_mbit = 8 * bytes_per_s(rounds.up) * needed_s / rounds.min_interval_s / 1e6
     return (
-        (manifest.stop.peers or DEFAULT_PEERS) if manifest.model.is_pretrained else USUAL_NUM_PEERS
+        f"to send each update to {expected_peers(manifest)} peers, the host's uplink needs "
+        f"{needed_mbit:,.0f} Mbit/s. With {rounds.up}, a round takes {needed_s:.1f} s instead of "
+        f"{rounds.min_interval_s:g} s. Host the run on a faster link, or have some peers open a "
+        "port, so that they pass updates on"
     )
 
 
@@ -438,7 +470,7 @@ def with_round_defaults(manifest: Manifest, layout: Layout) -> Manifest:
         return manifest
     up_bytes_per_s = bytes_per_s(rounds.up)
     min_interval_s = round(up_bytes_per_round(manifest) / (up_bytes_per_s / 2), 1)
-    # The last deltas leave nothing out, so they are larger.
+    # Without `codec.error_decay`, the last deltas leave nothing out, so they are larger.
     with_dense_codec = manifest.model_copy(update={"codec": CodecSpec(name=DENSE_CODEC)})
     last_round_bytes = up_bytes_per_round(with_log_sizes(with_dense_codec, layout))
     longest_round_s = max(min_interval_s, round(last_round_bytes / up_bytes_per_s, 1))

@@ -134,6 +134,12 @@ class SharedMemory:
         """Copies values into a vector that the caller has reserved."""
         self._vectors[fragment].copy_(values_N)
 
+    def shift_snapshot(self, fragment: FragmentId, values_N: Tensor) -> None:
+        """Like `put` of a shift, for a snapshot that is no longer needed. It takes no memory."""
+        with self._lock:
+            self._vectors[fragment].copy_(values_N)
+            self._pending[fragment] = "shift"
+
     def take_back(self, fragments: Collection[FragmentId]) -> None:
         """Ends one loan of each of these vectors, and puts the values that were deferred."""
         with self._lock:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from decentra.deltas.outer.orthogonal import is_hidden_matrix, orthogonalise
+from decentra.deltas.fragments.tensor_kinds import is_hidden_matrix
 from decentra.models.sharing.sharding import local_part
 
 # These three were chosen in trials: tests/bench/LOG.md, 22 December 2026.
@@ -20,8 +20,13 @@ PERIOD_STEPS = 4
 STEP_LENGTH_FACTOR = 2.5
 BLOCK_ROWS = 32
 NEWTON_SCHULZ_STEPS = 2
+MUON_COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 CPU_BATCH_ELEMENTS = 1 << 16  # few enough to stay in the cache
 DEVICE_BATCH_ELEMENTS = 1 << 22
+
+# Squares of values below 1e-19 underflow in fp32, so a computed norm below this may be far too
+# small. The iteration diverges if a matrix is divided by less than its norm.
+_MIN_NORM = 1e-12
 
 
 class _RowBlock(NamedTuple):
@@ -130,7 +135,32 @@ def _orthogonalize(blocks: list[_RowBlock], group: dict[str, Any]) -> None:
     exp_avg_sq_BRN = torch.stack([block.exp_avg_sq_RN for block in blocks])
     denominator_BRN = exp_avg_sq_BRN.sqrt_().add_(group["eps"])
     step_BRN = exp_avg_BRN.mul_(bias_correction_B11).div_(denominator_BRN)
-    orthogonal_BRN = orthogonalise(step_BRN, NEWTON_SCHULZ_STEPS).mul_(STEP_LENGTH_FACTOR)
+    orthogonal_BRN = _newton_schulz(step_BRN).mul_(STEP_LENGTH_FACTOR)
     change_BRN = orthogonal_BRN.sub_(step_BRN)  # AdamW has already made its own steps
     for block, change_RN in zip(blocks, change_BRN, strict=True):
         block.weights_RN.sub_(change_RN, alpha=group["lr"] * PERIOD_STEPS)
+
+
+def _newton_schulz(matrices_BRN: Tensor) -> Tensor:
+    """Returns about U V^T for each matrix U S V^T, times its mean singular value.
+
+    This is the Newton-Schulz iteration of Muon (kellerjordan.github.io/posts/muon):
+
+        G = X X^T,    X <- a X + (b G + c G G) X
+    """
+    num_rows, num_columns = matrices_BRN.shape[1:]
+    if num_rows > num_columns:  # G is smaller for the transpose
+        return _newton_schulz(matrices_BRN.mT).transpose(1, 2)
+
+    a, b, c = MUON_COEFFICIENTS
+    norms_B11 = matrices_BRN.norm(dim=(1, 2), keepdim=True)
+    x_BRN: Tensor = matrices_BRN / norms_B11.clamp_min(_MIN_NORM)
+    for _ in range(NEWTON_SCHULZ_STEPS):
+        gram_BRR = x_BRN @ x_BRN.mT
+        polynomial_BRR = torch.baddbmm(gram_BRR, gram_BRR, gram_BRR, beta=b, alpha=c)
+        x_BRN = torch.baddbmm(x_BRN, polynomial_BRR, x_BRN, beta=a)
+
+    # For X = U V^T, the projection <X, M> / <X, X> is the mean singular value of M.
+    products_B11 = (x_BRN * matrices_BRN).sum((1, 2), keepdim=True)
+    squares_B11 = x_BRN.square().sum((1, 2), keepdim=True)
+    return x_BRN.mul_(products_B11 / squares_B11.clamp_min(_MIN_NORM**2))

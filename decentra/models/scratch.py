@@ -16,7 +16,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from decentra.deltas.outer.orthogonal import is_hidden_matrix, is_router
+from decentra.deltas.fragments.tensor_kinds import is_hidden_matrix, is_router
 from decentra.errors import ConfigError
 from decentra.models.building import CPU, EXACT, build_empty, write_tensor
 from decentra.models.checkpoints import tensor_shapes

@@ -67,7 +67,7 @@ def measure_model_size(meta_model: PreTrainedModel, *, with_experts: bool = True
     fused = list(fused_modules(meta_model).values())
     expert_parameters = sum(map(_count_own_parameters, fused)) if with_experts else 0
 
-    top_k = _experts_per_token(config)
+    top_k = experts_per_token(config)
     # A matrix product keeps about its input and its output for the backward pass.
     activations = sum(sum(weight.shape) for weight in linear_weights)
     for module in fused:
@@ -87,7 +87,8 @@ def measure_model_size(meta_model: PreTrainedModel, *, with_experts: bool = True
     )
 
 
-def _experts_per_token(config: PreTrainedConfig) -> int:
+def experts_per_token(config: PreTrainedConfig) -> int:
+    """Returns how many experts of a layer compute one token."""
     for key in _TOP_K_KEYS:
         if hasattr(config, key):
             top_k = getattr(config, key)

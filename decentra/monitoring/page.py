@@ -34,7 +34,7 @@ from decentra.monitoring.evaluation_log import EvaluationLog
 from decentra.monitoring.metrics import Curve, RunCurves, metric_names, run_curves
 from decentra.monitoring.progress_bar import format_progress
 from decentra.monitoring.prometheus import format_metrics
-from decentra.monitoring.status import RunReport, build_status, describe_shares
+from decentra.monitoring.status import RunReport, build_status, describe_shares, warnings_of
 from decentra.protocol.coordination.views import RunStatus
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address
 from decentra.runtime.transport.listener import Listener, bind
@@ -229,13 +229,12 @@ def public_status(status: RunReport) -> dict[str, Any]:
     peers = []
     for peer in live_first[:MAX_PEERS]:
         peers.append({key: value for key, value in peer.items() if key in _PUBLIC_PEER_KEYS})
-    warnings = (status["clipping"], *status["coverage_warnings"], status["overfitting"])
     return {
         "name": status["name"],
         "headline": status["headline"],
         "progress": status["progress"],
         "time_left": format_progress(status["progress"], status["time_left_s"]),
-        "warning": "\n".join(filter(None, warnings)),
+        "warning": "\n".join(warnings_of(status)),
         "held_out_loss": status["held_out_loss"],
         "initial_held_out_loss": status["initial_held_out_loss"],
         "forgetting": status["forgetting"],

@@ -5,15 +5,17 @@ New keys may be added at any time. Removing or renaming one raises `SCHEMA_VERSI
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from statistics import median
+from statistics import median, median_low
 from typing import TypedDict
 
 from decentra.config import Manifest
 from decentra.config.manifest import Mode
+from decentra.config.sft import MEASURED_ROUND_STEPS
 from decentra.ids import (
     Digest,
     FragmentId,
@@ -33,7 +35,13 @@ from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import NO_PEER, PeerView, Role, Route, Share, SwarmView
 from decentra.protocol.run_state import RunState
-from decentra.runs.coverage import advise_on_rounds, bound_notices, report_coverage, with_folder
+from decentra.runs.coverage import (
+    advise_on_rounds,
+    advise_to_allow,
+    bound_notices,
+    report_coverage,
+    with_folder,
+)
 
 SCHEMA_VERSION = 8
 NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it
@@ -54,6 +62,7 @@ class PeerReport(TypedDict):
     experts: list[int]
     state: str  # for people: "training", "fetching weights", ...
     num_steps: int
+    round_steps: int  # in an async run, its usual steps in a round; 0 if unknown
     num_tokens: int
     tokens_per_s: float
     sent_bytes: int
@@ -124,6 +133,7 @@ class RunReport(TypedDict):
     shares: list[ShareReport]
     experts_without_owner: list[int]
     tokens_per_expert: list[int]
+    num_idle_experts: int | None  # of all layers, by the median trainer; None if none has counted
     num_rounds: int
     num_passes: float | None  # how often the run's public dataset has been read, if it has one
     min_expert_rounds: int  # the rounds of the expert that has the fewest
@@ -140,6 +150,7 @@ class RunReport(TypedDict):
     log_entries: int
     headline: str  # see `headline`
     clipping: str  # see `describe_clipping`
+    round_length: str  # see `describe_round_length`
     coverage_warnings: list[str]  # whose rows the model lacks or will lack, and what to do
     term: list[int]  # the generation and the start of the host's term; a later one is greater
     is_host_away: bool
@@ -202,6 +213,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         shares=_share_reports(shares, swarm),
         experts_without_owner=_without_owner(experts, shares) if has_fixed_shares else [],
         tokens_per_expert=_tokens_per_expert(manifest, states),
+        num_idle_experts=_count_idle_experts(trainers),
         num_rounds=log.num_rounds(states),
         num_passes=diagnostics.num_passes,
         min_expert_rounds=_min_rounds(experts, states),
@@ -217,7 +229,8 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         received_bytes=sum(peer["received_bytes"] for peer in peers),
         log_entries=state.number,
         headline="",
-        clipping=describe_clipping(peers, state),
+        clipping=with_folder(describe_clipping(peers, state), run_dir),
+        round_length="" if swarm.is_stopping else describe_round_length(live, manifest),
         coverage_warnings=[with_folder(warning, run_dir) for warning in warnings],
         term=[state.term.generation, state.term.start],
         is_host_away=run.view_of is not None,
@@ -312,6 +325,7 @@ def _peer_report(
         experts=list(peer.experts),
         state=counters.state,
         num_steps=counters.num_steps,
+        round_steps=counters.round_steps,
         num_tokens=counters.num_tokens,
         tokens_per_s=round(counters.tokens_per_s, 1),
         sent_bytes=counters.sent_bytes,
@@ -403,6 +417,12 @@ def _tokens_per_expert(manifest: Manifest, states: Sequence[FragmentState]) -> l
     return tokens
 
 
+def _count_idle_experts(trainers: Sequence[PeerView]) -> int | None:
+    counts = [trainer.counters.stats.num_idle_experts for trainer in trainers]
+    known = [count for count in counts if count is not None]
+    return median_low(known) if known else None
+
+
 def _with_names(reason: str, names: Mapping[PeerId, str]) -> str:
     """Replaces the short peer ids in a message of the service by the peers' names."""
     names_by_id = {short(peer): name for peer, name in names.items()}
@@ -417,6 +437,21 @@ def headline(status: RunReport) -> str:
     """Returns the state of the run and the results of its newest evaluations."""
     sentences = [_describe_state(status), _describe_pass(status), status["evaluation"]]
     return " ".join(sentence for sentence in sentences if sentence)
+
+
+def warnings_of(status: RunReport) -> list[str]:
+    """Returns all warnings of a report."""
+    warnings = [status["clipping"], status["round_length"], *status["coverage_warnings"]]
+    return list(filter(None, [*warnings, status["overfitting"]]))
+
+
+def describe_idle_experts(num_idle: int) -> str:
+    """Returns what it means that the router passes over some experts."""
+    return (
+        f"idle experts, counted in all layers: {num_idle}. The router sends them under a tenth of "
+        "an even share of the tokens. If that lasts, give the next run a higher "
+        "--sft router_aux_loss_coef"
+    )
 
 
 def _describe_pass(status: RunReport) -> str:
@@ -453,25 +488,48 @@ def _describe_state(status: RunReport) -> str:
 
 
 def describe_clipping(peers: Sequence[PeerReport], state: RunState) -> str:
-    """Returns a warning that names the peers whose deltas are often clipped, or "" for none."""
-    allowed = {each.name for each in state.participants.values() if each.is_unbounded}
-    clipped = [
-        f"{peer['name']} ({peer['clipped_share']:.0%})"
-        for peer in peers
-        if peer["clipped_share"] >= OFTEN_CLIPPED_FRACTION and peer["name"] not in allowed
-    ]
+    """Returns a warning that names the peers whose deltas are often clipped, or "" for none.
+
+    An attacker looks like a fast machine, so only peers with a trusted invite are proposed for
+    `decentra allow`. In a sync run, the warnings about coverage give that advice.
+    """
+    often_clipped = [peer for peer in peers if peer["clipped_share"] >= OFTEN_CLIPPED_FRACTION]
+    clipped = [peer for peer in often_clipped if peer["name"] not in state.allowed]
     if not clipped:
         return ""
-    advice = (
-        "In a new run, outer.max_weight raises the bound, and outer.clipping=false clips nothing."
-    )
-    if state.manifest.is_sync:
-        advice = "If you do not trust it, 'decentra revoke' shuts it out."
+    shares = [f"{peer['name']} ({peer['clipped_share']:.0%})" for peer in clipped]
+    trusted = [peer["name"] for peer in clipped if peer["is_trusted"]]
+    advice = "If you do not trust it, 'decentra revoke' shuts it out."
+    if trusted:
+        advice = f"{trusted[0]} was invited as trusted. {advise_to_allow(trusted[0])}"
     return (
-        f"Recent deltas were clipped: {', '.join(clipped[:MAX_NAMED_PEERS])}. "
+        f"Recent deltas were clipped: {', '.join(shares[:MAX_NAMED_PEERS])}. "
         "Such a peer trains much more than the others, pulls against them, or sends false deltas. "
         f"{advice}"
     )
+
+
+def describe_round_length(live_peers: Sequence[PeerReport], manifest: Manifest) -> str:
+    """Returns advice if rounds from scratch have more or fewer steps than were measured, or ""."""
+    steps = {peer["name"]: peer["round_steps"] for peer in live_peers if peer["round_steps"]}
+    if not manifest.is_from_scratch or not steps:
+        return ""
+    fewest, most = MEASURED_ROUND_STEPS[0], MEASURED_ROUND_STEPS[-1]
+    measured = f"The defaults were measured with {fewest} to {most} steps in a round"
+    too_fast = sorted((name for name in steps if steps[name] > most), key=steps.__getitem__)
+    if too_fast:
+        factors = {name: math.ceil(steps[name] / most) for name in too_fast[-MAX_NAMED_PEERS:]}
+        listed = [f"{name} ({steps[name]} steps) by {factors[name]}" for name in factors]
+        return (
+            f"{measured}. Peers that make more should join again, and multiply their "
+            f"--sft gradient_accumulation_steps: {', '.join(listed)}."
+        )
+    if max(steps.values()) < fewest:
+        return (
+            f"{measured}, and the peers make at most {max(steps.values())}. "
+            f"For a new run, give 'init' --set rounds.inner_steps={fewest}."
+        )
+    return ""
 
 
 def describe_traffic(live_peers: Sequence[PeerReport], host: PeerId) -> str:

@@ -17,7 +17,9 @@ from decentra.monitoring.status import (
     ModuleReport,
     PeerReport,
     RunReport,
+    describe_idle_experts,
     describe_shares,
+    warnings_of,
 )
 from decentra.runs.coverage import describe_coverage
 from decentra.runtime.units import format_bytes, format_count
@@ -68,9 +70,10 @@ def _header(status: RunReport) -> Text:
             "the run continues, and a new peer would take them",
             "yellow",
         )
-    for warning in (status["clipping"], *status["coverage_warnings"], status["overfitting"]):
-        if warning:
-            text.append(f"\n{warning}", "yellow")
+    if status["num_idle_experts"]:
+        text.append(f"\n{describe_idle_experts(status['num_idle_experts'])}", "dim")
+    for warning in warnings_of(status):
+        text.append(f"\n{warning}", "yellow")
     return text
 
 
@@ -86,7 +89,11 @@ def _peers_table(status: RunReport) -> Table:
         text_columns.append("route")
     if _has_experts(status):
         text_columns.append("experts")
-    number_columns = ["rows", "steps", "tokens/s", "sent", "received"]
+    number_columns = ["rows", "steps", "steps/round", "tokens/s", "sent", "received"]
+    if not any(peer["round_steps"] for peer in status["peers"]):
+        number_columns.remove("steps/round")
+    if all(peer["num_rows"] is None for peer in status["peers"]):
+        number_columns.remove("rows")
 
     table = Table(box=None, pad_edge=False, header_style="dim")
     for column in text_columns:
@@ -109,6 +116,7 @@ def _peer_cells(peer: PeerReport) -> dict[str, RenderableType]:
         "route": peer["route"] or "",
         "experts": format_experts(peer["experts"]),
         "steps": format_count(peer["num_steps"]) if is_trainer else "",
+        "steps/round": str(peer["round_steps"] or ""),
         "tokens/s": f"{peer['tokens_per_s']:.0f}" if is_trainer and is_live else "",
         "rows": "" if peer["num_rows"] is None else format_count(peer["num_rows"]),
         "sent": format_bytes(peer["sent_bytes"]),

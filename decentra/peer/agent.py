@@ -365,7 +365,9 @@ class Agent:
                 self.ports.events.emit("rolled-back", reason=entry.reason)
         if any(isinstance(entry, log.Placed) for entry in entries):
             self._announce_shares()
-        if any(isinstance(entry, log.Participant | log.Snapshot) for entry in entries):
+        if any(
+            isinstance(entry, log.Participant | log.Allowed | log.Snapshot) for entry in entries
+        ):
             self._announce_bounds()
 
     def _announce_bounds(self) -> None:

@@ -164,8 +164,8 @@ class RequestHandler:
             raise RejectedPayload("malformed", f"this peer knows no fragment {fragment}")
         manifest = self.view.state.manifest
         finest = EXACT_CODEC if fragment.startswith(STATISTICS) else FINE_CODEC
-        codecs = {manifest.codec_name, manifest.codec.updates or finest, finest}
         layout = self.replica.weights.layout[fragment]
+        codecs = {manifest.codec_of(layout.module), manifest.codec.updates or finest, finest}
         max_bytes = max(max_packet_bytes(layout, codec) for codec in codecs)
         if num_bytes > max_bytes:
             raise RejectedPayload("size", f"expected at most {max_bytes} bytes, got {num_bytes}")

@@ -30,6 +30,8 @@ class TrainingStats:
         best_held_out_loss: Its lowest held-out loss so far.
         is_overfitting: See `swarm.evaluation.is_overfitting`.
         prompt_format: The format of most of its rows.
+        num_idle_experts: The experts of all layers to which the router has lately sent hardly any
+            of its tokens.
     """
 
     num_rows: Count | None = None
@@ -41,6 +43,7 @@ class TrainingStats:
     best_held_out_loss: Loss | None = None
     is_overfitting: bool = False
     prompt_format: PromptFormat | None = None
+    num_idle_experts: Count | None = None
 
     @property
     def forgetting(self) -> float | None:

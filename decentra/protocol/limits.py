@@ -5,7 +5,7 @@ compare with the past, so they also hold for a peer that is alone in a round.
 
 The service writes the limit on the next update into the log. The reducer shortens its update to
 it, the host refuses a longer one, and trainers keep what was cut off for their next deltas. So
-a limit delays honest training and loses none of it.
+a limit delays honest training, and only `codec.error_decay` loses any of it.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def _rounded(length: float) -> float:
 def max_tokens(manifest: Manifest, fragment_state: FragmentState) -> int:
     """Returns the maximum number of tokens that one delta of this fragment adds to the log.
 
-    A claim beyond it counts as this many, so it cannot end a run that has `stop.tokens`.
+    A claim beyond it counts as this many, so one claim cannot end a run that has `stop.tokens`.
     """
     free_tokens = FREE_TOKENS
     if manifest.stop.tokens is not None:

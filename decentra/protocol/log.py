@@ -244,7 +244,6 @@ class Participant:
         invite: The id of the invite that the host printed for it, if any.
         data_size: What it has declared; None until it has come.
         is_excused: Rounds go on without it, until it connects again.
-        is_unbounded: The organiser lets its deltas count in full, whatever the others' are.
     """
 
     TAG: ClassVar[str] = "participant"
@@ -253,12 +252,23 @@ class Participant:
     invite: Label = ""
     data_size: DataSize | None = None
     is_excused: bool = False
-    is_unbounded: bool = False
 
     @property
     def size(self) -> int:
         """Its rows, or its steps if it does not know them; 0 until it has come."""
         return 0 if self.data_size is None else self.data_size.num_rows or self.data_size.num_steps
+
+
+@dataclass(frozen=True, slots=True)
+class Allowed:
+    """The organiser lets the deltas of the trainer with this name count without clipping.
+
+    That ends when it is revoked, and in a sync run when it declares more steps than before.
+    """
+
+    TAG: ClassVar[str] = "allowed"
+
+    name: Label
 
 
 @dataclass(frozen=True, slots=True)
@@ -438,6 +448,7 @@ class Snapshot:
         resumed: See `Resumed`.
         has_started: See `Started`.
         participants: The roster, oldest first.
+        allowed: See `Allowed`.
         closed_rounds: The rounds of slices, from the first on.
         first_missing_round: The first of those whose updates the host lacked when its term began;
             0 if it lacked the initial weights. See `RunState.kept_rounds`.
@@ -463,6 +474,7 @@ class Snapshot:
     resumed: ResumePoint = NEVER_RESUMED
     has_started: bool = False
     participants: Many[Participant] = ()
+    allowed: Many[Label] = ()
     closed_rounds: Many[ClosedRound] = ()
     first_missing_round: Count | None = None
     num_dealt_shards: Count = 0
@@ -481,6 +493,7 @@ Entry = (
     | Commit
     | Started
     | Participant
+    | Allowed
     | Rollback
     | Stopping
     | Ended

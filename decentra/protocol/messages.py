@@ -264,6 +264,7 @@ class Counters:
         stats: Its rows, epochs and learning rate, and more from its evaluations.
         route: The least direct way to its current reducers; None for the host, and if unknown.
         num_reduced_fragments: The fragments that it is the reducer of.
+        round_steps: In an async run, its usual steps between two deltas; 0 if unknown.
     """
 
     num_steps: Count = 0
@@ -281,6 +282,7 @@ class Counters:
     stats: TrainingStats = field(default_factory=TrainingStats)
     route: Route | None = None
     num_reduced_fragments: Count = 0
+    round_steps: Count = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -73,8 +73,7 @@ def counted_fractions(state: RunState) -> dict[str, float]:
         if participant.data_size is not None and not is_dismissed(state, participant):
             steps[participant.name] = max(1, participant.data_size.num_steps)
     fractions = believed_fractions(state.manifest.outer, steps)
-    unbounded = [name for name in steps if state.participants[name].is_unbounded]
-    return fractions | dict.fromkeys(unbounded, 1.0)
+    return fractions | dict.fromkeys(state.allowed.intersection(steps), 1.0)
 
 
 def believed_fractions(outer: OuterSpec, steps: Mapping[str, int]) -> dict[str, float]:

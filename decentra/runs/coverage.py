@@ -96,7 +96,7 @@ def bound_notices(state: RunState) -> dict[str, str]:
         notices[name] = (
             f"{name} declares {size.num_steps:,} steps{rows}, far more than most peers. Its deltas "
             f"are bounded as if it made {fraction * size.num_steps:,.0f}, so much of its training "
-            f"may be lost. {_advise_to_allow(name)}"
+            f"may be lost. {advise_to_allow(name)}"
         )
     return notices
 
@@ -198,15 +198,16 @@ def _advise_to_train_again(state: RunState, name: str, lacking_rounds: Sequence[
 
 
 def _explain_cuts(state: RunState, participant: log.Participant) -> str:
-    if participant.is_unbounded or not state.manifest.outer.clipping:
+    if participant.name in state.allowed or not state.manifest.outer.clipping:
         return "Its deltas are not compared with the others' now."
     return (
         "It may have many rows or other topics, have changed its rows or ended its loop early, "
-        f"or be hostile. {_advise_to_allow(participant.name)}"
+        f"or be hostile. {advise_to_allow(participant.name)}"
     )
 
 
-def _advise_to_allow(name: str) -> str:
+def advise_to_allow(name: str) -> str:
+    """Returns the risk of `decentra allow`, and the command for this peer."""
     return (
         "Without bounds it could spoil the model, so the organiser should lift them only for "
         f"someone trusted:{_order('allow', name)}"

@@ -5,6 +5,7 @@ Pooled and alone are one machine with the run's inner optimizer, without shares 
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -82,16 +83,7 @@ def run_arms(
 
 def run_arm(experiment: Experiment, arm: str, seed: int, peer: str = "") -> ArmResult:
     """Trains and scores one arm, whose weights stay in the model. `peer` is for the arm "alone"."""
-    run_seed = experiment.manifest.seed + seed
-    torch.manual_seed(run_seed)
-    experiment.model.restart(experiment.initial_weights)
-    owners: Mapping[str, Sequence[str]] = {name: [name] for name in experiment.peers}
-    if arm != "together":
-        owners = {peer: [peer]} if arm == "alone" else {arm: experiment.peers}
-    learners = {}
-    for name, peers in owners.items():
-        learners[name] = experiment.make_learner(peers, peer_seed(run_seed, name))
-
+    learners = start_arm(experiment, arm, seed, peer)
     began_at = time.perf_counter()
     bar = tqdm(
         desc=_label(arm, seed, peer),
@@ -117,16 +109,35 @@ def run_arm(experiment: Experiment, arm: str, seed: int, peer: str = "") -> ArmR
     )
 
 
-def _train_together(
-    experiment: Experiment, learners: Mapping[str, Learner]
-) -> tuple[Costs, dict[str, float]]:
-    swarm = SimulatedSwarm(
+def start_arm(experiment: Experiment, arm: str, seed: int, peer: str = "") -> dict[str, Learner]:
+    """Gives the model its initial weights, and returns a new loop for each machine of an arm."""
+    run_seed = experiment.manifest.seed + seed
+    torch.manual_seed(run_seed)
+    experiment.model.restart(experiment.initial_weights)
+    owners: Mapping[str, Sequence[str]] = {name: [name] for name in experiment.peers}
+    if arm != "together":
+        owners = {peer: [peer]} if arm == "alone" else {arm: experiment.peers}
+    learners = {}
+    for name, peers in owners.items():
+        learners[name] = experiment.make_learner(peers, peer_seed(run_seed, name))
+    return learners
+
+
+def make_swarm(experiment: Experiment, learners: Mapping[str, Learner]) -> SimulatedSwarm:
+    """Returns the swarm of the arm "together" before its first round."""
+    return SimulatedSwarm(
         experiment.manifest,
         experiment.model,
         experiment.initial_weights,
         learners,
         optimizer=experiment.optimizer,
     )
+
+
+def _train_together(
+    experiment: Experiment, learners: Mapping[str, Learner]
+) -> tuple[Costs, dict[str, float]]:
+    swarm = make_swarm(experiment, learners)
     swarm.run()
     return swarm.costs, swarm.coverage() if experiment.manifest.is_sync else {}
 
@@ -183,8 +194,23 @@ def check_budget(manifest: Manifest) -> None:
     if not manifest.is_sync and (stop.rounds is None or stop.tokens is not None):
         raise ConfigError(
             f"expected a run with a budget of epochs or rounds, and '{manifest.name}' has another; "
-            "create one with 'init --rounds N', or with Swarm.create(..., rounds=N)"
+            "create one with Swarm.create(..., rounds=N)"
         )
+
+
+def with_budget_in_rounds(manifest: Manifest, step_tokens: float) -> Manifest:
+    """Returns the manifest with the rounds that use up its tokens, in place of those.
+
+    Args:
+        manifest: A run with a budget.
+        step_tokens: The tokens of one step of all peers together.
+    """
+    stop = manifest.stop
+    if stop.tokens is None:
+        return manifest
+    num_rounds = math.ceil(stop.tokens / (step_tokens * manifest.rounds.inner_steps))
+    budget = {"rounds": min(num_rounds, stop.rounds or num_rounds), "tokens": None}
+    return manifest.model_copy(update={"stop": stop.model_copy(update=budget)})
 
 
 def count_steps(manifest: Manifest, num_peers: int, steps_of_epochs: int) -> int:

@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import datasets
@@ -19,7 +20,7 @@ from transformers.integrations.neftune import activate_neftune
 from trl import SFTConfig
 
 from decentra import __version__
-from decentra.config import ColumnMap, RunKind
+from decentra.config import ColumnMap, Manifest, RunKind
 from decentra.errors import ConfigError, DataError
 from decentra.models.hf.types import Model
 from decentra.runs.cache import run_state_dir
@@ -36,6 +37,8 @@ from decentra.train.rows.order import shuffled_rows
 from decentra.train.run import Run, open_local_run
 from decentra.train.schedule import DEFAULT_SCHEDULER, Schedule
 from decentra.train.trainer import PretrainingTrainer, SwarmTrainer
+
+NUM_MEASURED_ROWS = 1000
 
 
 @dataclass(frozen=True)
@@ -110,7 +113,6 @@ def open_run(run_dir: Path) -> Iterator[Run]:
             f"the peers of run '{manifest.name}' bring their own model: "
             "call decentra.simulate from Python"
         )
-    arms.check_budget(manifest)
     with open_local_run(source, with_weights=True) as run:
         yield run
 
@@ -166,25 +168,36 @@ def make_experiment(
     test_rows: Mapping[str, EvalRows],
 ) -> arms.Experiment:
     """Returns the experiment for peers with these prepared rows."""
-    manifest = trainer.manifest
+    step_tokens = trainer.rows_per_step * sum(map(_mean_length, rows.values()))
+    manifest = arms.with_budget_in_rounds(trainer.manifest, step_tokens)
     return arms.Experiment(
         manifest=manifest,
         model=CommonModel(trainer.model, run.layout(manifest)),
         initial_weights=arms.read_initial_weights(run, manifest),
         peers=list(rows),
-        make_learner=partial(_make_learner, trainer, rows),
+        make_learner=partial(_make_learner, trainer, manifest, rows),
         evaluate=partial(_evaluate, trainer.model, test_rows),
     )
 
 
+def _mean_length(rows: datasets.Dataset) -> float:
+    """Returns the tokens of a row, from an even sample."""
+    stride = math.ceil(len(rows) / NUM_MEASURED_ROWS)
+    return fmean(len(tokens) for tokens in rows[::stride]["input_ids"])
+
+
 def _make_learner(
-    trainer: SwarmTrainer, rows: Mapping[str, datasets.Dataset], peers: Sequence[str], seed: int
+    trainer: SwarmTrainer,
+    manifest: Manifest,
+    rows: Mapping[str, datasets.Dataset],
+    peers: Sequence[str],
+    seed: int,
 ) -> Learner:
     args = trainer.args
     own_rows = datasets.concatenate_datasets([rows[peer] for peer in peers])
-    size = trainer.step_size_for(len(own_rows)).filling_slices(trainer.manifest.stop)
+    size = trainer.step_size_for(len(own_rows)).filling_slices(manifest.stop)
     steps_of_epochs = math.ceil(args.num_train_epochs * size.steps_per_epoch)
-    num_steps = arms.count_steps(trainer.manifest, len(peers), steps_of_epochs)
+    num_steps = arms.count_steps(manifest, len(peers), steps_of_epochs)
     rows_per_epoch = size.steps_per_epoch * size.num_micro_batches * size.micro_batch_size
     stream = shuffled_rows(own_rows, seed, first_row=0, rows_per_epoch=rows_per_epoch)
     batches = trainer.collate(stream, size.micro_batch_size)

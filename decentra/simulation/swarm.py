@@ -1,7 +1,8 @@
 """The rounds of a run without faults, for peers that take turns on one model. No I/O.
 
 Slices, shares, codecs, clipping and the outer step are the code of a real run. In a sync run the
-weights are therefore those of a real run. Otherwise all peers are taken to be equally fast.
+weights are therefore those of a real run. In an async run all peers are in every round, and its
+update reaches them in the middle of the next one, since packets take half of the uplink.
 
 Shapes: N elements of a fragment, S state vectors of the outer optimizer.
 """
@@ -9,6 +10,7 @@ Shapes: N elements of a fragment, S state vectors of the outer optimizer.
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
@@ -29,6 +31,7 @@ from decentra.models.sharing.shared import SharedModel, shared_tensors
 from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.protocol import limits, log, placement, roster
 from decentra.protocol.messages import NO_DIGEST, DataSize, DeltaId
+from decentra.runs.exporting import weight_average
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.counting import TokenCounter
 
@@ -43,11 +46,13 @@ class Learner:
         step: Makes the optimizer step with this number, from 0 on.
         num_steps: Its steps in the whole run.
         forge: For a hostile peer: returns what it sends instead of a delta.
+        is_allowed: Its deltas are not clipped, as after `decentra allow`.
     """
 
     step: Callable[[int], None]
     num_steps: int
     forge: Callable[[Fragment, WeightedDelta], WeightedDelta] | None = None
+    is_allowed: bool = False
 
 
 class CommonModel:
@@ -135,10 +140,11 @@ class _Peer:
 
 @dataclass
 class _FragmentHistory:
-    """The records of the reducer and the log about one fragment."""
+    """The records of the reducer and the log about one fragment. `updates` has the newest first."""
 
     clipper: Clipper
     logged: log.FragmentState
+    updates: deque[bytes]
     residual: bytes = b""
     state_SN: Tensor | None = None
 
@@ -152,7 +158,6 @@ class SimulatedSwarm:
         weights: The initial weights, which stay as they are.
         learners: By name, in the order in which they join and get their experts.
         optimizer: Replaces the run's outer optimizer.
-        delay_steps: In an async run, the steps that a peer makes before an update reaches it.
 
     Attributes:
         weights: The run's weights. Each round makes new tensors.
@@ -168,15 +173,15 @@ class SimulatedSwarm:
         learners: Mapping[str, Learner],
         *,
         optimizer: OuterOptimizer | None = None,
-        delay_steps: int = 0,
     ) -> None:
         self.weights = dict(weights)
         self.num_rounds = 0
         self.costs = Costs()
+        self._previous_weights = weights
         self._manifest = manifest
         self._model = model
+        self._allowed = {PeerId(name) for name, each in learners.items() if each.is_allowed}
         self._optimizer = optimizer or outer_optimizer_of(manifest)
-        self._delay_steps = delay_steps
         fragments = model.layout.fragments
         self._peers: dict[PeerId, _Peer] = {}
         # By name, as a host adds up their deltas.
@@ -188,10 +193,12 @@ class SimulatedSwarm:
                 trackers={fragment.id: DeltaTracker(fragment, manifest) for fragment in own},
             )
         self._histories = {}
+        num_kept_updates = weight_average.MAX_AVERAGED_ROUNDS if manifest.is_from_scratch else 0
         for fragment in fragments:
             clipper = Clipper(fragment, manifest.outer.max_weight)
             logged = log.FragmentState(fragment.id, NO_DIGEST)
-            self._histories[fragment.id] = _FragmentHistory(clipper, logged)
+            updates = deque[bytes](maxlen=num_kept_updates)
+            self._histories[fragment.id] = _FragmentHistory(clipper, logged, updates)
 
     @property
     def is_over(self) -> bool:
@@ -204,11 +211,21 @@ class SimulatedSwarm:
             name: peer.kept_steps / max(1, peer.steps.stop) for name, peer in self._peers.items()
         }
 
+    def pulled_weights(self) -> Weights:
+        """Returns what `decentra pull` would write now: from scratch, the last rounds' mean."""
+        num_undone = weight_average.num_averaged_rounds(self.num_rounds) - 1
+        pulled = {}
+        for fragment in self._model.layout.fragments:
+            updates = list(self._histories[fragment.id].updates)[:num_undone]
+            newest_N = self.weights[fragment.id].clone()
+            pulled[fragment.id] = weight_average.mean_of_last(newest_N, updates, fragment)
+        return pulled
+
     def run(self) -> None:
-        """Makes the remaining rounds, and gives the model the run's weights."""
+        """Makes the remaining rounds, and gives the model the `pulled_weights`."""
         while not self.is_over:
             self.run_round()
-        self._model.load(self.weights)
+        self._model.load(self.pulled_weights())
 
     def run_round(self) -> None:
         """Lets each peer make its steps, and reduces their deltas.
@@ -218,6 +235,7 @@ class SimulatedSwarm:
         """
         self.num_rounds += 1
         self.costs.training_s += max(map(self._train, self._peers.values()))
+        self._previous_weights = dict(self.weights)
         sent_bytes = dict.fromkeys(self._peers, 0)
         update_bytes = 0
         for fragment in self._model.layout.fragments:
@@ -236,18 +254,21 @@ class SimulatedSwarm:
         """Returns the seconds that the peer's steps took."""
         size = DataSize(0, peer.learner.num_steps)
         peer.steps = size.steps_of(self.num_rounds, self._manifest.stop.num_slices)
+        is_late = self._manifest.rounds.overlap and not self._manifest.is_sync
+        delay_steps = len(peer.steps) // 2 if is_late else 0
         began_at = time.perf_counter()
-        self._make_steps(peer, peer.steps[: self._delay_steps])
+        self._make_steps(peer, peer.steps[:delay_steps], self._previous_weights)
         while peer.shifts:
             fragment, shift_N = peer.shifts.popitem()
             peer.live[fragment].add_(shift_N)
-        self._make_steps(peer, peer.steps[self._delay_steps :])
+        self._make_steps(peer, peer.steps[delay_steps:], self.weights)
         return time.perf_counter() - began_at
 
-    def _make_steps(self, peer: _Peer, steps: range) -> None:
+    def _make_steps(self, peer: _Peer, steps: range, committed: Weights) -> None:
+        """The experts that the peer does not train have their `committed` weights."""
         if not steps:
             return
-        self._model.load(self.weights | peer.live, trained=peer.live)
+        self._model.load({**committed, **peer.live}, trained=peer.live)
         with self._model.module.register_forward_pre_hook(peer.counter, with_kwargs=True):
             for number in steps:
                 peer.learner.step(number)
@@ -259,13 +280,19 @@ class SimulatedSwarm:
             if fragment.id not in peer.trackers:
                 continue
             num_tokens = max(peer.steps.stop, peer.counter.num_tokens)
-            delta = peer.trackers[fragment.id].encode(
-                peer.live[fragment.id],
-                self.weights[fragment.id],
+            tracker = peer.trackers[fragment.id]
+            live_N = peer.live[fragment.id]
+            weights_N = self.weights[fragment.id]
+            delta = tracker.encode(
+                live_N,
+                weights_N,
                 TrainerProgress(peer.steps.stop, (num_tokens,) * len(fragment.parts)),
                 DeltaId(name, self.num_rounds),
                 is_last=self.is_over,
             )
+            decay_N = tracker.decay(live_N, weights_N)
+            if decay_N is not None:
+                live_N.add_(decay_N)
             if delta is not None:
                 honest = WeightedDelta(delta.decoded(fragment), delta.tokens, packet=delta.packet)
                 forge = peer.learner.forge
@@ -281,12 +308,14 @@ class SimulatedSwarm:
             optimizer=self._optimizer,
             bounds=self._describe_slices() if manifest.is_sync else history.clipper,
             limit=limits.limit_of(manifest, history.logged),
+            allowed=self._allowed,
             residual=history.residual,
             state_SN=history.state_SN,
         )
         result = reduce_round(current, deltas)
         limit = limits.next_limit(manifest, history.logged, result.update.magnitude)
         history.logged = replace(history.logged, limit=limit)
+        history.updates.appendleft(result.update.packet)
         history.residual = result.update.residual
         history.state_SN = result.state_SN
         return result
@@ -294,9 +323,10 @@ class SimulatedSwarm:
     def _describe_slices(self) -> SliceRound:
         declared = {str(name): peer.learner.num_steps for name, peer in self._peers.items()}
         believed = roster.believed_fractions(self._manifest.outer, declared)
+        believed |= dict.fromkeys(self._allowed, 1.0)
         steps = {name: believed[name] * len(peer.steps) for name, peer in self._peers.items()}
         progress = (self.num_rounds - 1) / self._manifest.stop.num_slices
-        return SliceRound(steps, (), progress, is_last=self.is_over)
+        return SliceRound(steps, progress, is_last=self.is_over)
 
     def _apply(self, fragment: Fragment, result: RoundResult) -> None:
         """Moves the weights as the table in `delta_tracker` says."""
@@ -305,7 +335,8 @@ class SimulatedSwarm:
         step_fraction = result.update.step_fraction
         for name, peer in self._peers.items():
             if name in result.deltas:
-                own_N = peer.trackers[fragment.id].count(step_fraction).decoded(fragment).dense()
+                tracker = peer.trackers[fragment.id]
+                own_N = tracker.merged_part(tracker.count(step_fraction), update_N)
                 peer.shifts[fragment.id] = update_N.sub(own_N, alpha=step_fraction)
                 kept = fmean(result.deltas[name].fractions or [1])
                 peer.kept_steps += kept * len(peer.steps) / len(peer.trackers)

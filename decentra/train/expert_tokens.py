@@ -1,27 +1,49 @@
-"""Reports how many tokens each expert of a `Trainer`'s model was trained on."""
+"""Reports how many tokens the experts of a `Trainer`'s model get, and how many are idle.
+
+Shapes: L layers, E experts.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
 
+from torch import Tensor
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from decentra.models.moe.experts import tokens_per_expert
+from decentra.models.moe.experts import count_routed_tokens, tokens_per_expert
+
+IDLE_FRACTION = 0.1  # of an even share of its layer's tokens
+IDLE_STEPS = 50  # idle experts are counted over this many steps
+
+
+def count_idle_experts(counts_LE: Tensor) -> int:
+    """Returns how many experts of all layers have less than `IDLE_FRACTION` of an even share."""
+    even_shares_L1 = counts_LE.double().mean(dim=1, keepdim=True)
+    return int((counts_LE < IDLE_FRACTION * even_shares_L1).sum())
 
 
 class ExpertTokensCallback(TrainerCallback):
     """Reads the model's counts from the device, once in each optimizer step.
 
     Args:
-        report: Gets the total of each expert, over all ranks.
+        report_tokens: Gets the total of each expert over all ranks, as a mean over the layers.
+        report_idle: Gets the result of `count_idle_experts` for the last `IDLE_STEPS` steps.
     """
 
-    def __init__(self, report: Callable[[dict[int, int]], None]) -> None:
-        self._report = report
+    def __init__(
+        self, report_tokens: Callable[[dict[int, int]], None], report_idle: Callable[[int], None]
+    ) -> None:
+        self._report_tokens = report_tokens
+        self._report_idle = report_idle
+        self._earlier_LE: Tensor | int = 0
 
     def on_pre_optimizer_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         counts = enumerate(tokens_per_expert(kwargs["model"]))
-        self._report({expert: args.world_size * count for expert, count in counts})
+        self._report_tokens({expert: args.world_size * count for expert, count in counts})
+        if (state.global_step + 1) % IDLE_STEPS == 0:
+            counts_LE = count_routed_tokens(kwargs["model"])
+            self._report_idle(count_idle_experts(counts_LE - self._earlier_LE))
+            self._earlier_LE = counts_LE

@@ -133,7 +133,8 @@ class SwarmTrainer(SFTTrainer):
             self.add_callback(self.swarm_callback)
             self.add_callback(OptimizerStateCallback(self.swarm_callback, self.manifest.run_id()))
             if self.manifest.has_experts and not self.manifest.placement.has_fixed_shares:
-                self.add_callback(ExpertTokensCallback(self._report_expert_tokens))
+                reports = (self._report_expert_tokens, self._report_idle_experts)
+                self.add_callback(ExpertTokensCallback(*reports))
 
     @property
     def swarm(self) -> Swarm | None:
@@ -234,6 +235,10 @@ class SwarmTrainer(SFTTrainer):
     def _report_expert_tokens(self, num_tokens: dict[int, int]) -> None:
         if self.swarm is not None:
             self.swarm.expert_tokens = num_tokens
+
+    def _report_idle_experts(self, num_idle: int) -> None:
+        if self.swarm is not None:
+            self.swarm.update_stats(num_idle_experts=num_idle)
 
     def _position(self, num_steps: int) -> tuple[int, float]:
         """Returns the peer's steps in the whole run and the progress, after `num_steps` here."""

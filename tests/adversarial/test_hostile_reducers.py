@@ -8,7 +8,6 @@ import pytest
 import torch
 
 from decentra.config import StopSpec
-from decentra.config.sft import PRETRAINING_DEFAULTS
 from decentra.deltas.compression.packet import encode_packet
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.errors import Refused, RejectedPayload
@@ -23,6 +22,7 @@ from decentra.protocol.requests import PutUpdates
 from tests.sim import hostile
 from tests.sim.clock import run
 from tests.sim.world import World, start_run
+from tests.training import SFT_ARGUMENTS
 from tests.unit.protocol.coordinating import (
     DENSE,
     HOST,
@@ -110,7 +110,7 @@ def test_an_update_over_the_limit_is_refused() -> None:
 
 def test_the_only_trainer_of_an_expert_cannot_raise_its_limit_above_the_others() -> None:
     rules = with_shares(num_experts=4, num_shares=4)
-    rules = rules.model_copy(update={"sft": PRETRAINING_DEFAULTS})
+    rules = rules.model_copy(update={"sft": SFT_ARGUMENTS})
     coordinator, _ = started(rules, MALLORY, *HONEST)
 
     def step(peer: PeerId, sequence_number: int, magnitude: Magnitude) -> FragmentId:
@@ -133,7 +133,7 @@ def test_the_only_trainer_of_an_expert_cannot_raise_its_limit_above_the_others()
 
 def test_the_limit_does_not_grow_once_the_run_is_stopping() -> None:
     rules = manifest()
-    rules = rules.model_copy(update={"stop": StopSpec(rounds=1), "sft": PRETRAINING_DEFAULTS})
+    rules = rules.model_copy(update={"stop": StopSpec(rounds=1), "sft": SFT_ARGUMENTS})
     coordinator, _ = started(rules, MALLORY)
     seen = [limits.first_limit(rules)]
     for sequence_number in (1, 2):

@@ -12,6 +12,7 @@ Each figure is a held-out loss over that of a baseline, minus 1, as the mean ove
                         or with batches of 4, 8, 8 and 16. The baseline is `outer.clipping=false`.
     fast_peer_cost      Four honest peers, one of which makes ten times the steps. The baseline is
                         the same.
+    allowed_peer_cost   The same after `decentra allow` for that peer.
     three_over_honest   Three hostile peers of eight. The baseline is the five honest peers.
 """
 
@@ -30,7 +31,7 @@ from decentra.models.evaluate import evaluate
 from decentra.simulation.swarm import Learner
 from tests.attacks import ATTACKS, Attack
 from tests.bench.measure import describe_machine, make_parser, print_result, report_progress
-from tests.pretraining import DOMAINS, Pretraining, pulled_after_each_round
+from tests.pretraining import DOMAINS, Pretraining
 from tests.training import WindowSampler
 
 SHAPE = {
@@ -51,6 +52,7 @@ FIGURES = {
     "attacks": "worst_over_honest",
     "honest": "clipping_cost",
     "fast": "fast_peer_cost",
+    "allowed": "allowed_peer_cost",
     "several": "three_over_honest",
 }
 
@@ -61,6 +63,7 @@ class PeerSetting:
     batch_size: int = 8
     speed: int = 1  # multiplies the steps in a round
     attack: Attack | None = None
+    is_allowed: bool = False
 
 
 @dataclass(frozen=True)
@@ -86,7 +89,7 @@ def make_learner(run: Pretraining, name: str, peer: PeerSetting) -> Learner:
     domains = DOMAINS if peer.domain is None else [peer.domain]
     texts = [read_embedded_domain(domain).train for domain in domains]
     windows = WindowSampler(texts, SEQ_LEN, run.manifest.seed, name)
-    honest = run.learner(windows, peer.batch_size, peer.speed)
+    honest = replace(run.learner(windows, peer.batch_size, peer.speed), is_allowed=peer.is_allowed)
     return honest if peer.attack is None else replace(honest, forge=peer.attack.forge)
 
 
@@ -104,8 +107,7 @@ def held_out_loss(setting: RunSetting, seed: int) -> float:
     run = Pretraining(settings, setting.num_rounds)
     peers = {f"peer-{index}": peer for index, peer in enumerate(setting.peers)}
     swarm = run.swarm({name: make_learner(run, name, peer) for name, peer in peers.items()})
-    *_, pulled = pulled_after_each_round(swarm)
-    run.model.load(pulled)
+    swarm.run()
     model = run.model.module
     texts = [read_embedded_domain(domain).held_out for domain in DOMAINS]
     losses = [evaluate(model, text, SEQ_LEN, max_windows=NUM_WINDOWS) for text in texts]
@@ -133,6 +135,8 @@ def all_comparisons() -> list[Comparison]:
     fast = RunSetting((PeerSetting(speed=10), *3 * honest), num_rounds=24)
     fast_baseline = replace(fast, is_clipped=False)
     comparisons.append(Comparison("fast", "one ten times as fast", fast, fast_baseline))
+    allowed = replace(fast, peers=(PeerSetting(speed=10, is_allowed=True), *3 * honest))
+    comparisons.append(Comparison("allowed", "the fast one is allowed", allowed, fast_baseline))
 
     hostile = (PeerSetting(attack=ATTACKS["reversed, scaled, false tokens"]),)
     attacked = RunSetting(5 * honest + 3 * hostile)

@@ -154,12 +154,12 @@ def recovered_tokens(run: Run, delta_VD: Tensor, rows_RT1: Tensor) -> dict[str, 
     }
 
 
-def attack_pretraining(rows_RT1: Tensor, uplink: str) -> dict[str, Any]:
-    """Attacks the first delta of the default mixture. The uplink chooses the codec."""
+def attack_pretraining(rows_RT1: Tensor, codec: str | None = None) -> dict[str, Any]:
+    """Attacks the first delta of the default mixture. Without a codec it has the default."""
     settings = {
         "name": "leakage",
         "model": {"config": {"vocab_size": VOCAB_SIZE}},
-        "rounds": {"up": uplink},
+        "codec": {} if codec is None else {"name": codec},
     }
     pretraining = Pretraining(settings)
     run = Run(pretraining.manifest, pretraining.model.layout)
@@ -255,8 +255,8 @@ def main() -> None:
     result = {
         "machine": describe_machine(),
         "epsilon": EPSILON,
-        "scratch": attack_pretraining(windows_RT1, "10mbit"),
-        "scratch_fast_uplink": attack_pretraining(windows_RT1, "20mbit"),
+        "scratch": attack_pretraining(windows_RT1),
+        "scratch_dense": attack_pretraining(windows_RT1, "int2"),
         "whole": attack_full_finetuning(base, sentences_RT1),
         "whole_tied": attack_full_finetuning(tied_base, sentences_RT1),
         "whole_private": attack_full_finetuning(base, sentences_RT1, is_private=True),

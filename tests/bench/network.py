@@ -3,6 +3,7 @@
     python -m tests.bench.network [--only rounds_open,host_copies,...] [--json]
 
 rounds_no_ports         rounds in 660 s of 8 peers that reach the host only
+rounds_open_untrusted   the same with open ports, through which peers pass updates on
 rounds_open             the same with trusted peers that have open ports
 host_copies             copies of an update that the host sends to 24 peers, 8 with open ports
 crowd_over_host_alone   the time in which 100 newcomers get the weights, a third with open ports,
@@ -94,10 +95,10 @@ def _check(world: World) -> None:
     check_equal_weights(world)
 
 
-async def count_rounds(duration_s: float, *, has_open_ports: bool) -> int:
+async def count_rounds(duration_s: float, *, has_open_ports: bool, is_trusted: bool = False) -> int:
     """Returns the rounds that 8 trainers make, from when they have the first weights."""
     world = _new_world()
-    trainers = await _start_swarm(world, 8, 8 * has_open_ports, is_trusted=has_open_ports)
+    trainers = await _start_swarm(world, 8, 8 * has_open_ports, is_trusted=is_trusted)
     await _until_all_have_weights(world, trainers)
     _limit_links(world)
     await asyncio.sleep(duration_s)
@@ -146,7 +147,8 @@ def _measurements(*, is_quick: bool) -> dict[str, Callable[[], float]]:
     duration_s = 30.0 if is_quick else 660.0
     return {
         "rounds_no_ports": lambda: run(count_rounds(duration_s, has_open_ports=False)),
-        "rounds_open": lambda: run(count_rounds(duration_s, has_open_ports=True)),
+        "rounds_open_untrusted": lambda: run(count_rounds(duration_s, has_open_ports=True)),
+        "rounds_open": lambda: run(count_rounds(duration_s, has_open_ports=True, is_trusted=True)),
         "host_copies": lambda: run(count_host_copies(1 if is_quick else 10)),
         "crowd_over_host_alone": lambda: run(time_crowd(12 if is_quick else 100)),
         "take_over_ok": _take_over,

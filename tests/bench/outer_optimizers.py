@@ -1,10 +1,9 @@
-"""Compares the default outer optimizers with FedAvg and with DiLoCo's Nesterov. One seed.
+"""Compares the outer optimizer of fine-tuning with FedAvg and with DiLoCo's Nesterov. One seed.
 
     python -m tests.bench.outer_optimizers --json [--keep DIR] [--only PART,...] [--bf16]
 
     dirichlet     ten desks share 3,000 rows by Dirichlet 0.1, for one epoch; see `splits_trial.py`
     long_slices   the same rows at three desks by topic, with 100 steps a slice at the largest
-    pretraining   four peers of `sooner.py`, for 300 steps each and without a delay
 
 Only the outer optimizer and one rate differ. FedAvg has no outer rate, so its second is an inner
 one. All arms are scored on the test rows, which favours the rivals' better rate.
@@ -13,15 +12,12 @@ one. All arms are scored on the test rows, which favours the rivals' better rate
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
-from decentra.config import merge_settings
-from decentra.config.sft import PRETRAINING_DEFAULTS
-from tests.bench import bf16_products, sooner
+from tests.bench import bf16_products
 from tests.bench.banking import accuracy, loss
 from tests.bench.commands import scratch_folder
-from tests.bench.measure import describe_machine, make_parser, print_result, stored
+from tests.bench.measure import describe_machine, make_parser, print_result
 from tests.bench.splits import TEST_ROWS, compare
 from tests.bench.splits_trial import Result, Trial, run_trial
 
@@ -33,17 +29,6 @@ FINETUNING_ARMS = {
     "Nesterov, 0.7": "--set outer.optimizer=nesterov",
     "Nesterov, 0.3": "--set outer.optimizer=nesterov --set outer.lr=0.3",
 }
-PRETRAINING_ARMS = {
-    "default": {},
-    "FedAvg": {"outer": {"optimizer": "mean"}},
-    "FedAvg, 3 times the inner rate": {
-        "outer": {"optimizer": "mean"},
-        "sft": {"learning_rate": 3 * PRETRAINING_DEFAULTS["learning_rate"]},
-    },
-    "Nesterov, 0.7": {"outer": {"optimizer": "nesterov"}},
-    "Nesterov, 0.3": {"outer": {"optimizer": "nesterov", "lr": 0.3}},
-}
-NUM_PRETRAINING_STEPS = 300
 
 
 def measure_dirichlet(keep: Path) -> Result:
@@ -63,20 +48,7 @@ def measure_long_slices(keep: Path) -> Result:
     return compare(trial.split, [together], [run_trial(POOLED, TEST_ROWS, keep)])
 
 
-def measure_pretraining(keep: Path) -> Result:
-    """Returns each arm's last held-out loss, in nats per byte."""
-    usual = {"sft": {"per_device_train_batch_size": sooner.PEER_BATCH_SIZE}}
-    losses = {}
-    for name, settings in PRETRAINING_ARMS.items():
-        settings = merge_settings(usual, settings)
-        job = sooner.Job(settings, seed=1, num_peers=4, num_steps=NUM_PRETRAINING_STEPS)
-        curve = stored(keep / f"pretraining, {name}.json", partial(sooner.train, job))
-        _, losses[name] = curve[-1]
-    return losses
-
-
 PARTS = {
-    "pretraining": measure_pretraining,
     "long_slices": measure_long_slices,
     "dirichlet": measure_dirichlet,
 }
@@ -88,13 +60,13 @@ def main() -> None:
     parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
     parser.add_argument("--bf16", action="store_true", help="see tests.bench.bf16_products")
     args = parser.parse_args()
+    if args.bf16:
+        bf16_products.install()
     figures = {}
     with scratch_folder("outer") as folder:
         for name, measure in PARTS.items():
             if name in args.only.split(","):
                 figures[name] = measure(args.keep or folder)
-            if args.bf16 and name == "pretraining":  # only the later parts train adapters
-                bf16_products.install()
     print_result(figures | {"machine": describe_machine()}, args.json)
 
 

@@ -7,31 +7,27 @@ from typing import Any
 from matplotlib.figure import Figure
 
 SIZE_INCHES = (7, 3.4)
-MAX_SHOWN_LOSS = 2.6
+MAX_SHOWN_LOSS = 1.9
 
 
-def plot_sooner(figures: dict[str, Any]) -> Figure:
-    """Plots the loss over seconds, for one machine with each batch size and for the faster link."""
+def plot_pretraining(figures: dict[str, Any]) -> Figure:
+    """Plots the final loss by the steps of a round, and the curves of the shorter rounds."""
     figure = Figure(SIZE_INCHES, layout="constrained")
-    axes = figure.subplots()
-
-    def draw(curve: Any, batch_size: str, **style: Any) -> None:
-        num_steps, losses = zip(*curve, strict=True)
-        step_s = figures["step_s"][batch_size]
-        axes.plot([step_s * int(steps) for steps in num_steps], losses, **style)
-
-    for index, (name, curve) in enumerate(figures["others"].items()):
-        _, batch_size, _ = name.split()
-        label = None if index else "1 machine, several batch sizes"
-        draw(curve, batch_size, color="silver", label=label)
-    for row in figures["rows"]:
-        if row["line"] == figures["rows"][0]["line"]:
-            label = f"{row['peers']} machines, {row['line']}"
-            draw(row["loss_at"].items(), str(figures["peer_batch_size"]), label=label)
-    axes.set(xlabel="seconds of training", ylabel="held-out loss, nats per byte")
-    axes.set_ylim(top=MAX_SHOWN_LOSS)
-    axes.legend(frameon=False)
+    by_round, by_step = figure.subplots(ncols=2)
+    rows = figures["rows"]
+    round_steps = [row["diloco_inner_steps"] for row in rows]
+    by_round.plot(round_steps, [row["loss"] for row in rows], "o-", label="decentra")
+    by_step.plot(*zip(*rows[0]["curve"], strict=True))
+    for name, rival in rows[0]["rivals"].items():
+        losses = [row["rivals"][name]["loss"] for row in rows]
+        by_round.plot(round_steps, losses, "o--", label=name)
+        by_step.plot(*zip(*rival["curve"], strict=True), "--")
+    by_round.set(xlabel="steps in a round of DiLoCo", ylabel="held-out loss, nats per byte")
+    by_round.set_xticks(round_steps)
+    by_step.set(xlabel=f"steps of each machine, with {round_steps[0]} in a round")
+    by_step.set_ylim(top=MAX_SHOWN_LOSS)
+    figure.legend(loc="outside upper center", ncols=4, frameon=False)
     return figure
 
 
-PLOTS = {"sooner": plot_sooner}
+PLOTS = {"pretraining": plot_pretraining}

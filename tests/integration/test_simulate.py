@@ -52,6 +52,20 @@ def test_a_second_call_trains_only_what_is_new(tmp_path: Path) -> None:
     assert decentra(*command, "--arms", "together", "--json").json["peers"] != first["peers"]
 
 
+def test_a_budget_of_tokens_is_simulated_as_the_rounds_that_use_it_up() -> None:
+    Path("anna.txt").write_text("a fox " * 1000)
+    Path("ben.txt").write_text("an owl " * 1000)
+    steps = ("--peers", "2", "--sft", "max_length=16", "--sft", "per_device_train_batch_size=2")
+    steps += ("--sft", "learning_rate=1e-3", "--set", "rounds.inner_steps=2")
+    steps += ("--set", "model.config.num_hidden_layers=1")
+    data = ("--data", "anna.txt", "--data", "ben.txt", "--test", "ben.txt", "--arms", "together")
+    reports = []
+    for name, budget in (("tokens", "stop.tokens=380"), ("rounds", "stop.rounds=3")):
+        decentra("init", name, *steps, "--set", budget)
+        reports.append(decentra("simulate", name, *data, "--json").json)
+    assert reports[0]["peers"] == reports[1]["peers"]
+
+
 @pytest.mark.parametrize("kind", ["adapter", "full", "scratch"])
 def test_an_arm_of_a_mixture_does_not_depend_on_those_before_it(tmp_path: Path, kind: str) -> None:
     model = ["--model", save_mixture(tmp_path / "base"), *SHORT]

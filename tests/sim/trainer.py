@@ -178,6 +178,9 @@ class SimTrainer:
     def live(self, fragment: FragmentId) -> Tensor:
         return self._snapshot[fragment]
 
+    def shift_snapshot(self, fragment: FragmentId, values_N: Tensor) -> None:
+        self.put("shift", fragment, values_N)
+
     def put(self, operation: str, fragment: FragmentId, values_N: Tensor) -> None:
         is_load = operation == "load"
         if is_load:

@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from decentra.config import Manifest, PeerConfig, StopSpec, load_toml
-from decentra.config.sft import PRETRAINING_DEFAULTS
+from decentra.config import PeerConfig, load_toml
 from decentra.gossip.p2p.address import parse_multiaddr
 from tests.runs import scratch_run
 from tests.unit.cli_lines import commands_in_comments, find_problem
@@ -21,17 +20,11 @@ HOST_TOML = PEERS / "host.toml"
 COMMENTED_FILES = sorted(path.name for path in PEERS.iterdir() if path.suffix in (".toml", ".py"))
 
 
-def test_host_toml_has_the_default_values() -> None:
-    manifest = load_toml(Manifest, HOST_TOML)
-    assert manifest == Manifest(
-        name=manifest.name,
-        description=manifest.description,
-        organiser=manifest.organiser,
-        sft=dict(PRETRAINING_DEFAULTS),
-        inner={"optimizer": "orthogonal_adamw"},
-        outer={"lr": 1.0},
-        stop=StopSpec(rounds=manifest.stop.rounds),
-    )
+def test_host_toml_has_the_default_values(tmp_path: Path) -> None:
+    _, written = scratch_run(tmp_path / "written", rules=HOST_TOML)
+    _, usual = scratch_run(tmp_path / "usual")
+    own_keys = {"name", "description", "organiser", "nonce"}
+    assert written.model_dump(exclude=own_keys) == usual.model_dump(exclude=own_keys)
 
 
 def test_host_toml_makes_a_run(tmp_path: Path) -> None:

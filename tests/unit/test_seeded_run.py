@@ -34,8 +34,8 @@ TEXTS = {
 }
 SETTINGS: dict[str, dict[str, Any]] = {
     "sparse": {"codec": {"name": "topk256"}},
-    "int8": {"codec": {"name": "int8"}, "outer": {"clipping": False}},
-    "int4": {"codec": {"name": "int4"}},
+    "int8": {"codec": {"name": "int8", "error_decay": 0}, "outer": {"clipping": False}},
+    "int4": {"codec": {"name": "int4", "error_decay": 0}},
 }
 
 
@@ -60,12 +60,12 @@ def run_seeded(name: str) -> dict[str, Any]:
         "rounds": {"inner_steps": 3, "up": "1gbit"},
         **SETTINGS[name],
     }
-    run = Pretraining(values, NUM_ROUNDS + 1)  # the last round would have another codec
+    run = Pretraining(values, NUM_ROUNDS)
     manifest = run.manifest
     learners = {}
     for index, text in enumerate(TEXTS.values()):
         learners[f"peer-{index}"] = run.learner(SeededWindows(text, manifest.max_length))
-    swarm = run.swarm(learners, delay_steps=1)
+    swarm = run.swarm(learners)
     held_out = "".join(text[:200] for text in TEXTS.values())
     held_out_tokens = torch.tensor(list(held_out.encode()))
 

@@ -86,6 +86,7 @@ ENTRIES: list[log.Entry] = [
     log.Commit((log.CommittedDelta(ANNA, "process", 1, 9),), (UPDATE,)),
     log.Started(),
     log.Participant("anna", "invite", DataSize(60, 45)),
+    log.Allowed("anna"),
     log.Rollback(((DENSE, fake_digest("w0")),), "back"),
     log.Revocation(ANNA, "it lied"),
     log.Stopping("enough"),

@@ -126,6 +126,7 @@ def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[
         "dataset": None if manifest.dataset is None else manifest.dataset.model_dump(mode="json"),
         "inner_steps": None if manifest.is_sync else manifest.rounds.inner_steps,
         "codec": manifest.codec_name,
+        "experts_codec": manifest.codec.experts or manifest.codec_name,
         **forecast_resources(manifest),
         "needs": describe_needs(manifest),
         "admission": manifest.admission.mode,

@@ -53,7 +53,7 @@ def init(
         typer.Option(
             min=1,
             help="the number of synchronisation rounds. Default in a sync run: 80 for an adapter, "
-            "else 20. In an async run: 1000, unless you --set stop.tokens=N",
+            "else 20. In an async run: 1000, or from scratch 20 tokens for each parameter",
         ),
     ] = None,
     patience: Annotated[
@@ -70,7 +70,7 @@ def init(
             help="how many peers you expect. The run waits for them at its start "
             "(sync: the invited names, or 2), and "
             "an MoE's experts are split between them (default: 4); "
-            "from scratch, this chooses the batch size",
+            "from scratch, batch size and learning rate follow from it",
         ),
     ] = None,
     num_experts: Annotated[
@@ -159,7 +159,7 @@ def init(
         str | None,
         typer.Option(
             help="the peers' usual uplink; default: 10mbit. "
-            "It decides the rank, or in an async run the codec and the time between rounds"
+            "It decides the rank, or in an async run the time between rounds"
         ),
     ] = None,
     as_json: JsonOpt = False,
@@ -232,7 +232,7 @@ def _read_chat_template(path: Path) -> str:
 
 
 def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
-    from decentra.devices.forecast import forecast_resources
+    from decentra.devices.forecast import forecast_resources, uplink_warning
 
     size = manifest.model.size
     return {
@@ -243,6 +243,9 @@ def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
         "num_parameters": size.trainable_dense + size.trainable_experts,
         "num_experts": manifest.model.num_experts,
         "experts_per_peer": manifest.experts_per_peer,
+        "budget": manifest.stop.model_dump(exclude_none=True),
+        "sft": manifest.sft,
+        "uplink_warning": uplink_warning(manifest),
         **forecast_resources(manifest),
     }
 
@@ -250,7 +253,7 @@ def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
 def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None:
     from decentra.cli.needs import describe_budget, describe_fit, describe_model
     from decentra.config.manifest import MODE_DESCRIPTIONS
-    from decentra.devices.forecast import lr_warning
+    from decentra.devices.forecast import lr_warning, uplink_warning
     from decentra.runs.run_dir import RunDir
 
     print(f"run {manifest.run_id()[:12]} '{manifest.name}' in {run_dir}")
@@ -260,8 +263,7 @@ def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None
     print(f"mode {MODE_DESCRIPTIONS[manifest.mode]}")
     print(f"budget: {describe_budget(manifest)}")
     print(f"this machine {describe_fit(manifest)}")
-    warning = lr_warning(manifest)
-    if warning:
+    for warning in filter(None, (lr_warning(manifest), uplink_warning(manifest))):
         print_note(warning)
     print(f"back up {RunDir(run_dir).run_key_file} and keep it secret")
     print(f"memory, disk and traffic: {shell_command('decentra', 'show', run_dir)}")

@@ -1,4 +1,4 @@
-"""`decentra excuse` and `decentra allow`: the orders about whose rows a round takes."""
+"""`decentra excuse` and `decentra allow`: the orders about whose training a round takes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def allow(
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Let a peer with many rows or other topics count in full, in a sync run.
+    """Let a peer with a faster machine, many rows or other topics count in full.
 
     Its deltas are no longer compared with the others', so it could also spoil the model.
     """

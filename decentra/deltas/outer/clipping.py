@@ -182,8 +182,15 @@ class Clipper:
         for peer in self._history.keys() - set(trainers):
             del self._history[peer]
 
-    def clip(self, deltas: Mapping[PeerId, WeightedDelta]) -> ClippedDeltas:
-        """Returns a round's deltas with bounded weights and tokens."""
+    def clip(
+        self, deltas: Mapping[PeerId, WeightedDelta], allowed: Collection[PeerId] = ()
+    ) -> ClippedDeltas:
+        """Returns a round's deltas with bounded weights and tokens.
+
+        Args:
+            deltas: By sender.
+            allowed: Peers whose weight is all their tokens. Each still has one vote on the median.
+        """
         measured, directions_N = self._measure(deltas)
         for peer, measured_parts in measured.items():
             self._history.setdefault(peer, deque(maxlen=NUM_REMEMBERED)).append(measured_parts)
@@ -193,7 +200,7 @@ class Clipper:
         for index in range(len(self.fragment.parts)):
             in_part = {peer: measured[peer][index] for peer in deltas}
             caps = _influence_caps(deltas, cosine_sums[index])
-            parts.append(self._weigh_tokens(index, in_part, caps))
+            parts.append(self._weigh_tokens(index, in_part, caps, allowed))
 
         clipped = {}
         for peer, delta in deltas.items():
@@ -208,13 +215,18 @@ class Clipper:
         return ClippedDeltas(clipped, step_fraction=min(part.step_fraction for part in parts))
 
     def _weigh_tokens(
-        self, index: int, deltas: Mapping[PeerId, _Measured], caps: Mapping[PeerId, float]
+        self,
+        index: int,
+        deltas: Mapping[PeerId, _Measured],
+        caps: Mapping[PeerId, float],
+        allowed: Collection[PeerId],
     ) -> _PartWeights:
         """Weighs one part of the deltas."""
         histories = self._votes(index)
         if len(histories) >= MIN_VOTERS:
             votes = [history[-1] for history in histories]
-            return _clip_tokens(self.fragment.parts[index], deltas, votes, caps, self.max_weight)
+            part = self.fragment.parts[index]
+            return _clip_tokens(part, deltas, votes, caps, self.max_weight, allowed)
 
         # Without a median, tokens are the weights. But a peer that has trained alone for a long
         # time must not take over.
@@ -223,7 +235,8 @@ class Clipper:
         tokens = {peer: delta.num_tokens for peer, delta in deltas.items()}
         weights = {}
         for peer, delta in deltas.items():
-            weights[peer] = min(delta.num_tokens, max_tokens) if delta.has_trained else 0.0
+            counted = delta.num_tokens if peer in allowed else min(delta.num_tokens, max_tokens)
+            weights[peer] = counted if delta.has_trained else 0.0
         return _PartWeights(tokens, weights)
 
     def _votes(self, index: int) -> list[list[_Measured]]:
@@ -310,18 +323,23 @@ def _clip_tokens(
     votes: Collection[_Measured],
     caps: Mapping[PeerId, float],
     max_weight: float,
+    allowed: Collection[PeerId],
 ) -> _PartWeights:
     """Lowers each weight until the delta's influence is within its cap."""
     usual_tokens = median_low(vote.num_tokens for vote in votes)
     usual = UsualLength.of(part, [vote.norms_T for vote in votes])
+    max_tokens = int(max_weight * usual_tokens)
     counted = {}
     for peer, delta in deltas.items():
-        counted[peer] = min(delta.num_tokens, int(max_weight * usual_tokens))
+        counted[peer] = delta.num_tokens if peer in allowed else min(delta.num_tokens, max_tokens)
 
     trained = [peer for peer, delta in deltas.items() if delta.has_trained]
     weights = dict.fromkeys(deltas, 0.0)
     total_influence = 0.0
     for peer in trained:
+        if peer in allowed:
+            weights[peer] = counted[peer]
+            continue
         length = usual.ratio(deltas[peer].norms_T)
         # The second term is the larger one only if the organiser has raised `max_weight`.
         max_influence = caps[peer] * max(usual_tokens, counted[peer] / MAX_INFLUENCE)

@@ -1,7 +1,8 @@
 """Encodes an outer step within its limit, and chooses the codecs of deltas and updates. No I/O.
 
 A lone delta that the outer optimizer leaves as it is becomes the update, byte for byte. Any other
-update is encoded, and its residual goes into the next one of that kind.
+update is encoded, and its residual goes into the next one of that kind. With `codec.error_decay`
+there is no residual: trainers keep what an update leaves out, see `delta_tracker`.
 
 Shapes: N elements of a fragment.
 """
@@ -20,8 +21,8 @@ from decentra.deltas.compression.codec.block import BLOCK_ELEMENTS
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.fragments.magnitude import TOLERANCE, Magnitude
+from decentra.deltas.fragments.tensor_kinds import is_token_table
 from decentra.deltas.outer.clipping import WeightedDelta, magnitude_of
-from decentra.deltas.outer.orthogonal import is_token_table
 from decentra.ids import STATISTICS, PeerId
 
 # For running statistics: a variance that rounding makes negative would ruin the model.
@@ -109,7 +110,7 @@ def encode_update(
         kept_fraction *= shortening
     step_fraction *= kept_fraction
 
-    if codec not in (EXACT_CODEC, FINE_CODEC):
+    if codec not in (EXACT_CODEC, FINE_CODEC) and not manifest.codec.error_decay:
         left_out_N = update_N.sub_(decoded_N)
         if carried is not None:  # trainers send the rest of their deltas again, but not of this
             carried.add_to(left_out_N, 1 - kept_fraction)
@@ -131,15 +132,20 @@ def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = F
     """
     if fragment.module == STATISTICS:
         return EXACT_CODEC
-    codec = manifest.codec_name
+    codec = manifest.codec_of(fragment.module)
     if is_last and manifest.is_sync and codec != EXACT_CODEC:
         return FINE_CODEC
-    if is_last and codec in COARSE_CODECS:
+    if is_last and owes_rest(codec, manifest):
         return DENSE_CODEC
     # int2 has no zero. In a block that spans two rows, it would move embeddings of unseen tokens.
     if codec == "int2" and _has_blocks_across_tokens(fragment):
         return DENSE_CODEC
     return codec
+
+
+def owes_rest(codec: str, manifest: Manifest) -> bool:
+    """Returns whether a delta leaves out a large part that later deltas have to deliver."""
+    return codec in COARSE_CODECS and not manifest.codec.error_decay
 
 
 def _has_blocks_across_tokens(fragment: Fragment) -> bool:
@@ -152,14 +158,15 @@ def _codec_of_update(fragment: Fragment, manifest: Manifest, delta_codecs: Seque
     """Returns the manifest's codec for updates, or else the smallest codec among the deltas."""
     if fragment.module == STATISTICS:
         return EXACT_CODEC
+    usual = manifest.codec_of(fragment.module)
     smallest = min(delta_codecs, key=_relative_size)
     # One trainer must not make the updates of all peers coarser than the run's deltas.
-    smallest = max(smallest, manifest.codec_name, key=_relative_size)
+    smallest = max(smallest, usual, key=_relative_size)
     codec: str = manifest.codec.updates or smallest
 
     # In a run with a coarse codec, a finer delta is its trainer's last one.
     num_fine = sum(name not in COARSE_CODECS for name in delta_codecs)
-    is_run_ending = manifest.codec_name in COARSE_CODECS and 2 * num_fine >= len(delta_codecs)
+    is_run_ending = owes_rest(usual, manifest) and 2 * num_fine >= len(delta_codecs)
     if codec in COARSE_CODECS and is_run_ending:
         return DENSE_CODEC
     return codec

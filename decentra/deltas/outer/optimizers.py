@@ -22,7 +22,6 @@ from decentra.config import Manifest, parse_config
 from decentra.config.sections import FrozenConfig
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.fragments.layout import Fragment
-from decentra.deltas.outer.orthogonal import stretch
 from decentra.errors import ConfigError
 
 ENTRY_POINT_GROUP = "decentra.outer_optimizers"
@@ -132,41 +131,10 @@ class Nesterov(OuterOptimizer):
         return mean_n.add_(velocity_n, alpha=self.momentum).mul_(self.lr)
 
 
-class Orthogonal(OuterOptimizer):
-    """The weighted mean, lengthened and orthogonalised by `orthogonal.stretch`; for pretraining.
-
-    That already adds up the progress of the peers, so `lr` is at most 1.
-    """
-
-    lr: float = Field(1.0, le=1)
-
-    def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
-        step_n = self._combine(part, deltas)
-        # Kish's effective sample size: P for equal weights, 1 if one peer has all the weight.
-        num_effective_peers = 1 / sum(delta.weight**2 for delta in deltas)
-        stretch(part, step_n, num_effective_peers)
-        return step_n.mul_(self.lr)
-
-    def _combine(self, part: Fragment, deltas: Sequence[PeerDelta]) -> Tensor:
-        return weighted_mean(part, deltas)
-
-
-class OrthogonalSum(Orthogonal):
-    """`Orthogonal` for sync runs. It takes the sum, at the length of a mean."""
-
-    is_sync_only = True
-
-    def _combine(self, part: Fragment, deltas: Sequence[PeerDelta]) -> Tensor:
-        largest = max(delta.weight for delta in deltas)
-        return weighted_mean(part, [PeerDelta(delta.sent, largest, delta.kept) for delta in deltas])
-
-
 BUILT_IN: dict[str, type[OuterOptimizer]] = {
     "mean": Mean,
     "adaptive_sum": AdaptiveSum,
     "nesterov": Nesterov,
-    "orthogonal": Orthogonal,
-    "orthogonal_sum": OrthogonalSum,
 }
 
 
@@ -196,7 +164,7 @@ def check_fits_mode(kind: type[OuterOptimizer], name: str, manifest: Manifest) -
     if kind.is_sync_only and not manifest.is_sync:
         raise ConfigError(
             f"outer.optimizer={name} is only for sync runs; choose --mode sync, "
-            "or take mean, nesterov or orthogonal"
+            "or take mean or nesterov"
         )
 
 

@@ -31,13 +31,11 @@ class SliceRound:
 
     Attributes:
         steps: See `SliceDelta.num_steps`.
-        unbounded: See `SliceDelta.is_unbounded`.
         progress: The fraction of the run's budget that is done.
         is_last: The run ends with this round.
     """
 
     steps: Mapping[PeerId, float]
-    unbounded: Collection[PeerId]
     progress: float
     is_last: bool
 
@@ -53,6 +51,7 @@ class Round:
         bounds: In a sync run, the facts by which deltas are compared with each other. Otherwise the
             history of the trainers' deltas, to which `reduce_round` adds.
         limit: The longest update that the log allows.
+        allowed: The peers whose deltas the organiser lets count without clipping.
         active_fraction: If trainers take turns, the fraction of them whose turn it is.
         residual: The packet of what the codec left out of the previous update.
         state_SN: The optimizer's state, fp32; None at first.
@@ -63,6 +62,7 @@ class Round:
     optimizer: OuterOptimizer
     bounds: SliceRound | Clipper
     limit: Magnitude | None = None
+    allowed: Collection[PeerId] = ()
     active_fraction: float = 1.0
     residual: bytes = b""
     state_SN: Tensor | None = None
@@ -122,7 +122,7 @@ def _clip(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> ClippedDelt
     if isinstance(current.bounds, SliceRound):
         return ClippedDeltas(_clip_slices(current, current.bounds, deltas))
     if current.manifest.outer.clipping:
-        return current.bounds.clip(deltas)
+        return current.bounds.clip(deltas, current.allowed)
     return ClippedDeltas(dict(deltas))
 
 
@@ -137,7 +137,7 @@ def _clip_slices(
     for index, part in enumerate(fragment.parts):
         in_part = {}
         for peer in deltas:
-            is_unbounded = is_trusting or peer in slices.unbounded
+            is_unbounded = is_trusting or peer in current.allowed
             in_part[peer] = SliceDelta(parts[peer][index], slices.steps[peer], is_unbounded)
         kept_by_part.append(kept_fractions(part, in_part, peak_lr, slices.progress))
 

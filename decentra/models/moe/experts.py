@@ -341,11 +341,16 @@ def unfreeze_experts(model: nn.Module) -> None:
         projection.unfreeze()
 
 
-def tokens_per_expert(model: nn.Module) -> list[int]:
-    """Returns the tokens that each expert was trained on, as a mean over layers."""
+def count_routed_tokens(model: nn.Module) -> Tensor:
+    """Returns the tokens that each expert of each layer has got, int64 [L, E] on the CPU."""
     device = next(model.parameters()).device  # a layer that never ran has its zeros on the CPU
     layers = expert_layers(model).values()
-    counts_LE = torch.stack([layer.num_tokens_E.to(device) for layer in layers])
+    return torch.stack([layer.num_tokens_E.to(device) for layer in layers]).cpu()
+
+
+def tokens_per_expert(model: nn.Module) -> list[int]:
+    """Returns the tokens that each expert was trained on, as a mean over layers."""
+    counts_LE = count_routed_tokens(model)
     return (counts_LE.sum(dim=0) // len(counts_LE)).tolist()
 
 

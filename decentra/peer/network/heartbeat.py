@@ -112,6 +112,7 @@ class HeartbeatSender:
             stats=totals.stats,
             route=None if self._routes is None else self._routes.route(view),
             num_reduced_fragments=len(view.fragments_to_reduce()),
+            round_steps=0 if self._sender is None else clamp_count(self._sender.round_steps),
         )
 
     def _describe_state(self) -> str:

@@ -193,6 +193,7 @@ class Reducer:
             optimizer=self._optimizer,
             bounds=selected.bounds,
             limit=limits.limit_of(manifest, fragment_state),
+            allowed=view.state.allowed_peers(),
             active_fraction=selected.active_fraction,
             residual=residual,
             state_SN=state_SN,

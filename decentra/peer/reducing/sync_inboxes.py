@@ -161,12 +161,9 @@ def _describe_round(state: RunState, senders: Iterable[PeerId]) -> SliceRound:
     number = len(state.closed_rounds) + 1
     counted = roster.counted_fractions(state)
     steps = {}
-    unbounded = set()
     for peer in senders:
         participant = state.participants[state.members[peer].name]
         assert participant.data_size is not None
         declared = participant.data_size.steps_of(number, state.manifest.stop.num_slices)
         steps[peer] = counted[participant.name] * len(declared)
-        if participant.is_unbounded:
-            unbounded.add(peer)
-    return SliceRound(steps, unbounded, state.progress or 0.0, number == state.last_round)
+    return SliceRound(steps, state.progress or 0.0, number == state.last_round)

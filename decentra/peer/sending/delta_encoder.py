@@ -113,4 +113,7 @@ def _encode_deltas(jobs: Sequence[_EncodeJob], memory: SharedMemory) -> list[Del
     for job in jobs:
         live_N = memory.live(job.tracker.fragment.id)
         job.tracker.encode(live_N, job.weights_N, job.progress, job.delta_id, is_last=job.is_last)
+        decay_N = job.tracker.decay(live_N, job.weights_N)
+        if decay_N is not None:
+            memory.shift_snapshot(job.tracker.fragment.id, decay_N)
     return [job.tracker for job in jobs]

@@ -39,6 +39,10 @@ class DeltaSender(Sender):
         return all(self._is_merged(fragment) or fragment in self._cut_off for fragment in trackers)
 
     @property
+    def round_steps(self) -> int:
+        return self.schedule.round_steps
+
+    @property
     def has_ended_loop(self) -> bool:
         return self._view.swarm.is_stopping
 

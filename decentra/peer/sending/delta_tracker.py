@@ -1,4 +1,4 @@
-"""Makes sure that everything a peer trains enters the shared model exactly once. No I/O.
+"""Makes sure that all the training that a peer keeps enters the shared model once. No I/O.
 
 W is the committed weights, which are equal at all peers, and z is the live weights that this peer
 trains. u is the update in a log entry. d is this peer's delta, of which at most one per fragment
@@ -18,6 +18,18 @@ recognise it then.
 What a codec leaves out of a delta stays in z, so it is part of the next delta. This is error
 feedback (arXiv 1901.09847) without a separate buffer.
 
+In long rounds a sparse codec leaves out so much that the peers' z drift apart. So runs from scratch
+discard some of it on purpose, as SparseLoCo does (arXiv 2508.15706, algorithm 1). With b as
+1 - `codec.error_decay`:
+
+| when | z |
+|---|---|
+| the delta is encoded | W + b (z - W) |
+| an entry has the share s of it | z + u - b s d, where u is not zero; elsewhere z |
+
+So a value that the update's own codec has left out stays with the trainer too. A peer that skips
+entries knows only the sum of their updates, and discards a little more.
+
 Shapes: N elements of a fragment, n elements of a piece of it.
 """
 
@@ -30,11 +42,11 @@ import torch
 from torch import Tensor
 
 from decentra.config import Manifest
-from decentra.deltas.compression.codec import COARSE_CODECS, SPARSE_CODECS
+from decentra.deltas.compression.codec import SPARSE_CODECS
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import Fragment
-from decentra.deltas.outer.encoding import codec_of_deltas
+from decentra.deltas.outer.encoding import codec_of_deltas, owes_rest
 from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.protocol import log
 from decentra.protocol.messages import DeltaId
@@ -49,7 +61,7 @@ class Delta:
         delta_id: Identifies the delta in the log.
         tokens: The tokens that it claims, in total or for each expert.
         num_steps: The trainer's steps when it was encoded.
-        is_coarse: Its codec leaves out a large part of the progress.
+        is_coarse: Its codec leaves out a large part of the progress, which later deltas bring.
         sparse: The decoded packet, if it is sparse. Decoding those is slow, while a dense one
             might need as much memory as the fragment.
         norm: The length of the progress. It is measured only after the trainer's last step.
@@ -126,7 +138,8 @@ class DeltaTracker:
             self.is_complete = True
             return None
         codec = codec_of_deltas(self.fragment, self.manifest, is_last=is_last)
-        if codec in COARSE_CODECS and not self.manifest.is_sync:
+        is_coarse = owes_rest(codec, self.manifest)
+        if is_coarse and not self.manifest.is_sync:
             # The next delta has the rest of the progress, and claims the other half.
             tokens = tuple(-(-num_tokens // 2) for num_tokens in tokens)
 
@@ -137,11 +150,34 @@ class DeltaTracker:
             delta_id=delta_id,
             tokens=tokens,
             num_steps=progress.num_steps,
-            is_coarse=codec in COARSE_CODECS,
+            is_coarse=is_coarse,
             sparse=decode_packet(packet, self.fragment) if codec in SPARSE_CODECS else None,
             norm=float(delta_N.norm()) if is_last else math.inf,
         )
         return self.delta
+
+    def decay(self, live_N: Tensor, weights_N: Tensor) -> Tensor | None:
+        """Returns what to add to the live weights right after `encode`, fp32 [N]; None for nothing.
+
+        The arguments are those of `encode`.
+        """
+        error_decay = self.manifest.codec.error_decay
+        if self.delta is None or not error_decay:
+            return None
+        return torch.sub(weights_N, live_N).mul_(error_decay)
+
+    def merged_part(self, delta: Delta, update_N: Tensor) -> Tensor:
+        """Returns the part of the live weights that an update with all of this delta replaces.
+
+        Args:
+            delta: This peer's delta in the update.
+            update_N: What the committed weights have moved by, fp32.
+        """
+        own_N = delta.decoded(self.fragment).dense()
+        error_decay = self.manifest.codec.error_decay
+        if not error_decay:
+            return own_N
+        return torch.where(update_N != 0, (1 - error_decay) * own_N, 0.0)
 
     def _new_tokens(self, progress: TrainerProgress, *, is_last: bool) -> tuple[int, ...]:
         counted = self.counted_tokens or (0,) * len(progress.tokens)

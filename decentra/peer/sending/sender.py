@@ -70,6 +70,11 @@ class Sender(ABC):
         return None
 
     @property
+    def round_steps(self) -> int:
+        """See `Counters.round_steps`."""
+        return 0
+
+    @property
     def has_sent_all(self) -> bool:
         """Whether the trainer is done before the run's end, and the log has all its steps."""
         return False

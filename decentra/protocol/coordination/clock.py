@@ -51,8 +51,6 @@ class Clock:
             return None
         before = self.state.participants.get(record.name, log.Participant(record.name))
         after = replace(before, data_size=data_size, is_excused=False)
-        if before.data_size is not None and data_size.num_steps > before.data_size.num_steps:
-            after = replace(after, is_unbounded=False)  # the organiser agreed to another size
         return None if after == before else after
 
     def due_start(self) -> log.Started | None:

@@ -64,13 +64,11 @@ class RosterOrder:
     Attributes:
         invited: Names to await from now on, each with the id of its invite.
         excused: Participants to go on without.
-        unbounded: Participants whose deltas count in full.
         excuses_absent: Also go on without all that are awaited and not connected.
     """
 
     invited: tuple[tuple[str, str], ...] = ()
     excused: tuple[str, ...] = ()
-    unbounded: tuple[str, ...] = ()
     excuses_absent: bool = False
 
 
@@ -78,6 +76,7 @@ Order = (
     log.Stopping
     | log.Revocation
     | log.InviteClosed
+    | log.Allowed
     | log.Rollback
     | log.Ended
     | log.Resumed
@@ -209,6 +208,8 @@ class Coordinator:
                 return self._revoke(order, now)
             case log.InviteClosed() if order.invite not in state.closed_invites:
                 return self._write(order, now)
+            case log.Allowed() if order.name not in state.allowed:
+                return self._write(order, now)
             case log.Rollback():
                 return self._roll_back(order, now)
             case RosterOrder():
@@ -295,8 +296,6 @@ class Coordinator:
                 entries.append(log.Participant(member.name if member else name, invite))
         excused = self.clock.absent_names() if order.excuses_absent else order.excused
         entries += [replace(state.participants[name], is_excused=True) for name in excused]
-        for name in order.unbounded:
-            entries.append(replace(state.participants[name], is_unbounded=True))
         if order.excuses_absent and not state.may_merge:
             entries.append(log.Started())
         return self._write_all(entries, now)

@@ -7,18 +7,12 @@ from __future__ import annotations
 
 from decentra.config import Manifest, Settings, merge_settings
 from decentra.config.sections import bytes_per_s
-from decentra.config.sft import PRETRAINING_DEFAULTS
-from decentra.deltas.compression.codec import CODECS
+from decentra.deltas.compression.codec import CODECS, SPARSE_CODECS
 from decentra.deltas.outer.encoding import FINE_CODEC
 
 LORA_RANK = 16
 NUM_SHARES = 4  # of a mixture whose experts are owned
 WARMUP_STEPS = 10
-
-# From scratch, the batch sizes of all peers add up to about `GLOBAL_BATCH_SIZE`.
-GLOBAL_BATCH_SIZE = 16
-MIN_BATCH_SIZE = 4
-MAX_BATCH_SIZE = 8
 
 ALL_WEIGHTS_LR = 2e-5
 # An adapter's learning rate is its scale divided by the hidden size (26 and 27 December 2026).
@@ -30,18 +24,9 @@ MAX_UPLOAD_S = 5.0  # of a dense delta of an adapter
 # ---------------------------------------------------------------- the budget
 
 EPOCHS = 3  # for a sync run
-ROUNDS = 1000  # for an async run
+ROUNDS = 1000  # for an async run on a pretrained model
 
 # ---------------------------------------------------------------- the inner loop
-
-
-def pretraining(num_peers: int | None) -> Settings:
-    """Returns the arguments of `trl.SFTConfig` for random weights and this many peers."""
-    batch_size = GLOBAL_BATCH_SIZE // (num_peers or 1)
-    return {
-        **PRETRAINING_DEFAULTS,
-        "per_device_train_batch_size": max(MIN_BATCH_SIZE, min(MAX_BATCH_SIZE, batch_size)),
-    }
 
 
 def finetuning(learning_rate: float) -> Settings:
@@ -71,13 +56,34 @@ def outer_optimizer(draft: Manifest, *, is_dense_adapter: bool = False) -> Setti
     """Returns the defaults of the section `outer`; none if the organiser chose an optimizer."""
     if "optimizer" in draft.outer.model_fields_set:
         return {}
+    if draft.is_from_scratch and draft.is_sync:
+        return {"optimizer": "adaptive_sum", "lr": 1}
     if draft.is_from_scratch:
-        return {"optimizer": "orthogonal_sum" if draft.is_sync else "orthogonal"}
+        is_sparse = draft.codec_name in SPARSE_CODECS
+        return {"optimizer": "mean", "lr": SPARSE_OUTER_LR if is_sparse else DENSE_OUTER_LR}
     if draft.is_sync:
         return {"optimizer": "adaptive_sum"}
     # A rate of 2 adds up the progress of two peers. A dense adapter then learns a little faster,
     # and forgets three times as much (27 December 2026).
     return {"optimizer": "mean", "lr": 1 if is_dense_adapter else 2}
+
+
+# An async run from scratch, with 5 to 100 steps in a round, on any link (31 December 2026).
+# Every token uses the dense parameters, so they get more of the bytes than experts do.
+ERROR_DECAY = 0.2
+PRETRAINING_CODEC: Settings = {"name": "topk512", "experts": "topk128", "error_decay": ERROR_DECAY}
+# Sparse deltas seldom have the same values, so their mean is much shorter than that of dense ones.
+SPARSE_OUTER_LR = 3.5
+DENSE_OUTER_LR = 1.5
+
+
+def pretraining_codec(rules: Manifest) -> Settings:
+    """Returns the defaults of the section `codec` for random weights. Sync runs have none."""
+    if rules.is_sync:
+        return {}
+    if rules.codec.name is None:
+        return PRETRAINING_CODEC
+    return {"error_decay": ERROR_DECAY} if rules.codec.name in SPARSE_CODECS else {}
 
 
 ALL_WEIGHTS: Settings = {

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from decentra.deltas.outer.orthogonal import is_router
+from decentra.deltas.fragments.tensor_kinds import is_router
 from decentra.ids import DENSE, ROUTER, ModuleId
 from decentra.models.building import META, build_empty
 from decentra.models.checkpoints import ReadTensor, tensor_shapes

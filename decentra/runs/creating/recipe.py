@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settings, parse_config
 from decentra.config.sections import DEFAULT_SLICES
 from decentra.config.sft import SFT_MAX_LENGTH
+from decentra.devices.forecast import round_s, with_round_defaults
 from decentra.errors import ConfigError
 from decentra.hub.files import CONFIG_FILE, read_json
 from decentra.hub.sanitiser import CHECKPOINT_FORMAT_FILE, EXPORTED_TENSORS_FILE
@@ -31,17 +32,18 @@ from decentra.models.adapters import build_adapted_meta_model, make_lora_config
 from decentra.models.building import read_tensor
 from decentra.models.checkpoints import CheckpointReader
 from decentra.models.hf import pretrained
-from decentra.models.hf.architecture import limit_length
+from decentra.models.hf.architecture import count_positions, limit_length
 from decentra.models.hf.card import UNKNOWN_LICENCE, read_licence
 from decentra.models.hf.checkpoint_format import describe_format
 from decentra.models.hf.export import list_saved_tensors
 from decentra.models.scratch import build_model
 from decentra.models.sharing.shared import shared_tensors
-from decentra.models.size import measure_model_size, why_experts_stay_fused
-from decentra.runs.creating import defaults
+from decentra.models.size import experts_per_token, measure_model_size, why_experts_stay_fused
+from decentra.runs.creating import defaults, scaling
 from decentra.runs.creating.initial_adapter import InitialAdapter, open_adapter
 from decentra.runs.creating.initial_checkpoint import (
     InitialWeights,
+    add_layout,
     new_run,
     read_fragment,
     write_run,
@@ -151,7 +153,7 @@ def create_run(
         chosen["model"] = {**chosen["model"], "config": changes}
     has_own_rows = model is not None and chosen.get("dataset") is None
     chosen = with_mode(chosen, "sync" if has_own_rows else "async", defaults.EPOCHS)
-    if not parse_early_rules(chosen).stop.has_budget:
+    if model is not None and not parse_early_rules(chosen).stop.has_budget:
         chosen = merge_settings({"stop": {"rounds": defaults.ROUNDS}}, chosen)
     early = parse_early_rules(chosen)
 
@@ -202,7 +204,10 @@ def create_run(
             weights = full_weights(initial.config, read)
         meta_model = pretrained.build_meta_model(initial.config)
         size = measure_model_size(meta_model, with_experts=sharing.placement is not None)
-        usual = _defaults(initial, weights, size, sharing, early, rank)
+        if model is None:
+            usual = _pretraining_defaults(initial, weights, size, sharing, chosen)
+        else:
+            usual = _finetuning_defaults(initial, weights, size, sharing, early, rank)
         if trained is not None:
             usual["sft"]["learning_rate"] /= max(1.0, trained.relative_scale)
         merged = merge_settings(usual, chosen, computed)
@@ -359,7 +364,35 @@ def _open_weights(
 # ---------------------------------------------------------------- the defaults
 
 
-def _defaults(
+def _placement_defaults(sharing: Sharing) -> Settings:
+    if sharing.placement != "owned":
+        return {}
+    return {"num_shares": sharing.num_peers or defaults.NUM_SHARES}
+
+
+def _pretraining_defaults(
+    initial: InitialModel,
+    weights: InitialWeights,
+    size: ModelSize,
+    sharing: Sharing,
+    chosen: Settings,
+) -> Settings:
+    usual = {"placement": _placement_defaults(sharing), "inner": {"optimizer": "orthogonal_adamw"}}
+    usual["codec"] = defaults.pretraining_codec(parse_early_rules(chosen))
+    draft = parse_config(Manifest, merge_settings(usual, chosen), "init")
+    rules, layout, _ = add_layout(draft, weights, size)
+    rules = with_round_defaults(rules, layout)
+
+    used_fraction = min(1.0, experts_per_token(initial.config) / weights.num_experts)
+    model = scaling.ModelScale(
+        num_parameters=size.dense_parameters + size.expert_parameters,
+        num_active_parameters=size.dense_parameters + round(used_fraction * size.expert_parameters),
+        num_positions=count_positions(initial.config),
+    )
+    return merge_settings(usual, scaling.pretraining_settings(model, rules, round_s(rules)))
+
+
+def _finetuning_defaults(
     initial: InitialModel,
     weights: InitialWeights,
     size: ModelSize,
@@ -367,15 +400,9 @@ def _defaults(
     rules: Manifest,
     rank: int | None,
 ) -> Settings:
+    assert initial.folder is not None
     num_shares = sharing.num_peers or defaults.NUM_SHARES
-    placement = {"num_shares": num_shares} if sharing.placement == "owned" else {}
-    if initial.folder is None:
-        return {
-            "placement": placement,
-            "inner": {"optimizer": "orthogonal_adamw"},
-            "sft": defaults.pretraining(sharing.num_peers),
-        }
-
+    placement = _placement_defaults(sharing)
     is_adapter = rank is not None
     trains_dense = DENSE in weights.modules.values()
     if rank is None:

@@ -27,6 +27,7 @@ _UNUSED_KEYS = {
         ("rounds", "min_interval_s"),
         ("rounds", "straggler_timeout_s"),
         ("placement", "adoption_timeout_s"),
+        ("codec", "error_decay"),
     ),
     "async": (("rounds", "history_bytes"),),
 }
@@ -45,7 +46,7 @@ def read_rules(run: RunDir, file: Path | None, *overrides: Settings) -> dict[str
         ConfigError: The file cannot be read, or a setting is one that `init` computes.
     """
     written = read_toml(file or run.toml) if file or run.toml.exists() else {}
-    _drop_settings_of_replaced_optimizer(written, merge_settings({}, *overrides))
+    _drop_settings_of_replaced_parts(written, merge_settings({}, *overrides))
     name = run.root.resolve().name[:64] or "run"
     empty = {"name": name, "model": {}, "placement": {}, "sft": {}}
     rules = merge_settings(empty, written, *overrides)
@@ -64,8 +65,11 @@ def read_rules(run: RunDir, file: Path | None, *overrides: Settings) -> dict[str
     return rules
 
 
-def _drop_settings_of_replaced_optimizer(written: dict[str, Any], overrides: Settings) -> None:
-    """A file's rate and options belong to the outer optimizer that it names."""
+def _drop_settings_of_replaced_parts(written: dict[str, Any], overrides: Settings) -> None:
+    """A file's other settings of the outer optimizer and the codec belong to those it names."""
+    match written, overrides:
+        case {"codec": {"name": old}}, {"codec": {"name": new}} if old != new:
+            del written["codec"]
     match written, overrides:
         case {"outer": {"optimizer": old}}, {"outer": {"optimizer": new}} if old != new:
             written["outer"].pop("lr", None)

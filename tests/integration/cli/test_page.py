@@ -53,6 +53,7 @@ STATUS: dict[str, Any] = {
     "progress": 0.25,
     "time_left_s": 600.0,
     "clipping": "Recent deltas were clipped.",
+    "round_length": "",
     "coverage_warnings": [],
     "mode": "sync",
     "traffic": "A relay carries traffic of 1 peer.",

@@ -8,7 +8,8 @@ import pytest
 from typer.testing import CliRunner
 
 from decentra.cli.commands import app
-from decentra.config import Manifest, StopSpec, load_toml
+from decentra.config import CodecSpec, Manifest, StopSpec, load_toml
+from decentra.devices.forecast import uplink_warning
 from decentra.runs.creating import defaults
 from decentra.runs.run_dir import RunDir
 
@@ -27,13 +28,27 @@ def default(tmp_path_factory: pytest.TempPathFactory) -> Manifest:
 def test_more_peers_get_smaller_batches_unless_the_size_is_set(
     default: Manifest, tmp_path: Path
 ) -> None:
-    assert default.batch_size == 8
+    assert default.batch_size == 4
     assert init(tmp_path / "two", "--peers", "2").batch_size == 8
-    assert init(tmp_path / "four", "--peers", "4").batch_size == 4
     explicit = init(
         tmp_path / "fifty", "--peers", "50", "--set", "sft.per_device_train_batch_size=3"
     )
     assert explicit.batch_size == 3
+
+
+def test_a_larger_model_gets_other_settings_and_a_warning_about_the_host(
+    default: Manifest, tmp_path: Path
+) -> None:
+    options = ["--peers", "8", "--set", "model.config.moe_intermediate_size=1024"]
+    result = CliRunner().invoke(app, ["init", str(tmp_path), *options])
+    larger = RunDir(tmp_path).manifest()
+    size = larger.model.size
+    assert larger.stop.tokens == 20 * (size.trainable_dense + size.trainable_experts)
+    assert larger.stop.rounds is None
+    assert larger.max_length > default.max_length
+    assert larger.batch_size > default.batch_size
+    assert "to 8 peers, the host's uplink needs" in result.stderr
+    assert uplink_warning(default) == ""
 
 
 def test_a_slower_uplink_gets_rarer_rounds(default: Manifest, tmp_path: Path) -> None:
@@ -41,9 +56,13 @@ def test_a_slower_uplink_gets_rarer_rounds(default: Manifest, tmp_path: Path) ->
     assert (slow.rounds.min_interval_s or 0) > 5 * (default.rounds.min_interval_s or 1)
 
 
-def test_a_faster_uplink_gets_a_dense_codec(default: Manifest, tmp_path: Path) -> None:
-    assert default.codec_name == "topk256"
-    assert init(tmp_path, "--upload", "50mbit").codec_name == "int2"
+def test_only_a_sparse_codec_discards_work(default: Manifest, tmp_path: Path) -> None:
+    assert (default.codec.name, default.codec.experts) == ("topk512", "topk128")
+    assert default.codec.error_decay > 0
+    assert init(tmp_path / "fast", "--upload", "1gbit").codec == default.codec
+    dense = init(tmp_path / "dense", "--set", "codec.name=int2")
+    assert dense.codec == CodecSpec(name="int2")
+    assert dense.outer.lr < default.outer.lr
 
 
 def test_an_uplink_needs_a_unit(tmp_path: Path) -> None:

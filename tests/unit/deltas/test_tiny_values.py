@@ -64,7 +64,7 @@ def assert_rounds_are_bounded(
         packet = encode_packet(FRAGMENT, values_N, codec)
         sent = decode_packet(packet, FRAGMENT)
         deltas[PeerId(f"peer-{index}")] = WeightedDelta(sent, tokens=(10,), packet=packet)
-    slices = SliceRound(dict.fromkeys(deltas, 5), unbounded=(), progress=1.0, is_last=False)
+    slices = SliceRound(dict.fromkeys(deltas, 5), progress=1.0, is_last=False)
     bounds = slices if rule == "slices" else Clipper(FRAGMENT)
     manifest = parse_config(Manifest, rules, "test")
     current = Round(manifest, FRAGMENT, BUILT_IN[optimizer](), bounds, limit)

@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from decentra.deltas.outer.orthogonal import is_router
+from decentra.deltas.fragments.tensor_kinds import is_router
 from decentra.errors import ConfigError
 from decentra.models.building import read_tensor
 from decentra.models.checkpoints import tensor_shapes

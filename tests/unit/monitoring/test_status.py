@@ -19,6 +19,7 @@ from decentra.monitoring.terminal import render_status
 from decentra.protocol.coordination.admission import Applicant
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.views import RunStatus
+from decentra.protocol.evaluation import TrainingStats
 from decentra.protocol.log import FragmentState, Rights
 from decentra.protocol.messages import (
     Counters,
@@ -213,3 +214,16 @@ def test_the_plot_has_labels_and_caps_a_diverging_loss() -> None:
 
 def test_a_plot_without_curves_says_so() -> None:
     assert "no peer has trained yet" in plot_curves(Manifest(name="new"), {})
+
+
+def test_idle_experts_and_the_steps_of_a_round_are_shown() -> None:
+    manifest = Manifest(name="run", initial_checkpoint={DENSE: INITIAL_WEIGHTS})
+    coordinator, _ = started(manifest)
+    coordinator.admit(Applicant(TRAINER, Role.TRAINER, "p", "trainer", Rights("t")), 0.0)
+    greet(coordinator, TRAINER, 1.0)
+    counters = Counters(num_steps=60, round_steps=3, stats=TrainingStats(num_idle_experts=7))
+    coordinator.handle(TRAINER, Heartbeat(1, counters), 2.0)
+    text = rendered(status_of(coordinator, now_s=2.0))
+    assert "idle experts, counted in all layers: 7" in text
+    assert "steps/round" in text
+    assert "--set rounds.inner_steps=5" in text

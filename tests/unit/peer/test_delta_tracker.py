@@ -85,3 +85,22 @@ def test_the_tokens_of_a_delta_count_once_the_log_has_it(
     offered = replace(delta, delta_id=DeltaId("p", 3, num_rollbacks))
     assert tracker.delta == (offered if is_in_flight else None)
     assert tracker.counted_tokens == counted
+
+
+def test_with_error_decay_a_trainer_keeps_a_part_of_what_the_update_left_out() -> None:
+    manifest = Manifest(name="m", codec={"name": "topk64", "error_decay": 0.25})
+    tracker = DeltaTracker(FRAGMENT, manifest)
+    weights_N = noise(0)
+    trained_N = noise(1)
+    live_N = weights_N + trained_N
+    delta = tracker.encode(live_N, weights_N, PROGRESS, DeltaId("p", 1), is_last=False)
+    assert delta.tokens == PROGRESS.tokens
+    live_N += tracker.decay(live_N, weights_N)
+
+    sent_N = delta.decoded(FRAGMENT).dense()
+    taken_N = torch.where(sent_N > 0, sent_N, 0.0)
+    update_N = 2 * taken_N
+    weights_N += update_N
+    live_N += update_N - tracker.merged_part(tracker.count(1.0), update_N)
+    torch.testing.assert_close(live_N - weights_N, 0.75 * (trained_N - taken_N))
+    assert tracker.is_complete

@@ -54,14 +54,13 @@ def job_with(deltas: list[torch.Tensor], **stop: int) -> MergeJob:
 
 
 def merge(
-    folder: Path, deltas: list[torch.Tensor], steps: list[int], unbounded: str = ""
+    folder: Path, deltas: list[torch.Tensor], steps: list[int], allowed: str = ""
 ) -> tuple[torch.Tensor, list[float]]:
     """Returns the update, and what is reported to count of each delta."""
     job = job_with(deltas, epochs=3)
-    slices = SliceRound(dict(zip(job.deltas, steps, strict=True)), {unbounded}, 0.0, is_last=False)
-    (result,) = merge_all(
-        [replace(job, round=replace(job.round, bounds=slices))], BlobStore(folder)
-    )
+    slices = SliceRound(dict(zip(job.deltas, steps, strict=True)), 0.0, is_last=False)
+    current = replace(job.round, bounds=slices, allowed={allowed})
+    (result,) = merge_all([replace(job, round=current)], BlobStore(folder))
     update_N = decode_packet(result.packet, FRAGMENT).dense()
     return update_N, [delta.kept for delta in result.report.included]
 
@@ -80,7 +79,7 @@ def test_what_is_cut_off_is_reported_and_the_organiser_can_allow_it(tmp_path: Pa
     assert large < 0.9
     assert others == [1, 1]
     assert torch.allclose(update_N, large * deltas[0] + deltas[1] + deltas[2])
-    assert merge(tmp_path, deltas, [500, 5, 5], unbounded="0")[1] == [1, 1, 1]
+    assert merge(tmp_path, deltas, [500, 5, 5], allowed="0")[1] == [1, 1, 1]
 
 
 def test_a_sole_owner_has_only_the_limit(tmp_path: Path) -> None:

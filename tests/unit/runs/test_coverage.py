@@ -140,7 +140,7 @@ def test_steps_far_beyond_the_bound_are_named_before_the_first_round() -> None:
     run = SlicedRun(anna=5000, ben=300, cleo=200)
     notice, _ = run.status()["coverage_warnings"]
     assert "as if it made 600" in notice
-    run.write(replace(run.state.participants["anna"], is_unbounded=True))
+    run.write(log.Allowed("anna"))
     assert not bound_notices(run.state)
 
 

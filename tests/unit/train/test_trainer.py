@@ -118,7 +118,7 @@ def test_only_failed_allocations_count_as_out_of_memory() -> None:
 def test_an_expert_counts_each_token_once(is_checkpointed: bool, runs: Runs) -> None:
     counts: dict[int, int] = {}
     trainer = trainer_alone(runs["scratch"], activation_checkpointing=is_checkpointed)
-    trainer.add_callback(ExpertTokensCallback(counts.update))
+    trainer.add_callback(ExpertTokensCallback(counts.update, report_idle=print))
     trainer.train()
     assert counts == dict.fromkeys([0, 1], 2 * sum(map(len, TOKENS)))
 

@@ -65,7 +65,7 @@ def test_the_state_takes_as_much_of_a_shortened_step_as_the_weights() -> None:
 @pytest.mark.parametrize("name", BUILT_IN)
 def test_the_limit_on_a_slice_holds_with_every_optimizer(name: str) -> None:
     manifest = make_manifest(optimizer=name).model_copy(update={"sft": {"learning_rate": 1e-3}})
-    current = replace(round_of(manifest, FRAGMENT), bounds=SliceRound({ANNA: 1}, (), 0.0, False))
+    current = replace(round_of(manifest, FRAGMENT), bounds=SliceRound({ANNA: 1}, 0.0, False))
     assert reduce_round(current, {ANNA: delta(1e6 * ANNA_N)}).update.magnitude.rms < 0.01
 
 

@@ -11,10 +11,9 @@ from torch import Tensor
 from decentra.config import Manifest, parse_config
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.compression.packet import decode_packet, encode_packet
-from decentra.deltas.fragments.flatten import slot_views
+from decentra.deltas.fragments.layout import build_layout
 from decentra.deltas.outer.clipping import WeightedDelta, magnitude_of
 from decentra.deltas.outer.encoding import codec_of_deltas
-from decentra.deltas.outer.orthogonal import HIDDEN_STEP
 from decentra.ids import PeerId
 from tests.unit.deltas.compression.helpers import (
     fragment_of,
@@ -53,10 +52,6 @@ def outer_step(deltas: dict[PeerId, WeightedDelta], **outer: object) -> Tensor:
     return decode_packet(update.packet, FRAGMENT).dense()
 
 
-def tensor_in(values_N: Tensor, name: str) -> Tensor:
-    return next(values for slot, values in slot_views(values_N, FRAGMENT) if slot.name == name)
-
-
 def test_deltas_are_weighted_by_their_tokens() -> None:
     deltas = {ANNA: delta(ANNA_N, num_tokens=3), BEN: delta(BEN_N, num_tokens=1)}
     torch.testing.assert_close(outer_step(deltas, optimizer="mean"), 0.75 * ANNA_N + 0.25 * BEN_N)
@@ -76,38 +71,12 @@ def test_slices_that_all_go_the_same_way_do_not_overshoot_more_than_two(
     torch.testing.assert_close(outer_step(deltas, optimizer="adaptive_sum"), 2 * ANNA_N)
 
 
-def test_equal_peers_get_the_same_orthogonal_step_by_steps_as_by_tokens() -> None:
-    deltas = {ANNA: delta(ANNA_N), BEN: delta(BEN_N)}
-    sliced = {peer: replace(sent, fractions=(1.0,)) for peer, sent in deltas.items()}
-    torch.testing.assert_close(outer_step(sliced, optimizer="orthogonal_sum"), outer_step(deltas))
-
-
 def test_no_delta_is_applied_more_than_once() -> None:
     torch.testing.assert_close(outer_step({ANNA: delta(ANNA_N)}, optimizer="mean", lr=2), ANNA_N)
 
 
-def test_a_hidden_matrix_moves_equally_far_in_all_directions() -> None:
-    sent = tensor_in(ANNA_N, "up.weight")
-    step = tensor_in(outer_step({ANNA: delta(ANNA_N)}, optimizer="orthogonal"), "up.weight")
-    sent_spectrum = torch.linalg.svdvals(sent)
-    step_spectrum = torch.linalg.svdvals(step)
-    assert sent_spectrum.max() > 2 * sent_spectrum.min()
-    assert step_spectrum.max() < 2 * step_spectrum.min()
-    assert 0.8 < step_spectrum.mean() / (HIDDEN_STEP * sent_spectrum.mean()) < 1.2
-    assert (step * sent).sum() > 0
-
-
-def test_embeddings_move_by_the_sum_of_the_deltas() -> None:
-    for deltas, sum_N in (
-        ({ANNA: delta(ANNA_N)}, ANNA_N),
-        ({ANNA: delta(ANNA_N), BEN: delta(BEN_N)}, ANNA_N + BEN_N),
-    ):
-        step = tensor_in(outer_step(deltas, optimizer="orthogonal"), "embed.weight")
-        torch.testing.assert_close(step, tensor_in(sum_N, "embed.weight"))
-
-
 def test_opposite_deltas_cancel() -> None:
-    assert not outer_step({ANNA: delta(ANNA_N), BEN: delta(-ANNA_N)}, optimizer="orthogonal").any()
+    assert not outer_step({ANNA: delta(ANNA_N), BEN: delta(-ANNA_N)}, lr=3.5).any()
 
 
 def test_the_residual_holds_what_a_sparse_update_leaves_out() -> None:
@@ -183,3 +152,15 @@ def test_an_update_is_dense_once_half_of_its_deltas_are(coarse: str) -> None:
     assert codec_of_update(coarse, coarse) == coarse
     assert codec_of_update(coarse, "int4") == "int4"
     assert codec_of_update("int4", "int4") == "int4"
+
+
+def test_experts_can_have_a_sparser_codec_than_the_dense_parameters() -> None:
+    manifest = Manifest(name="test", codec={"name": "topk512", "experts": "topk64"})
+    shapes = [("up.weight", (64, 64)), ("layers.0.mlp.experts.0.w", (64, 64))]
+    codecs = []
+    for fragment in build_layout(shapes).fragments:
+        codec = codec_of_deltas(fragment, manifest)
+        sent = WeightedDelta(through_packet(fragment, vector(64 * 64, seed=1), codec), (1,))
+        update = unclipped_update(fragment, manifest, {ANNA: sent, BEN: sent})
+        codecs.append((codec, decode_packet(update.packet, fragment).codec))
+    assert codecs == [("topk512", "topk512"), ("topk64", "topk64")]

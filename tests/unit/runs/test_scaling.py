@@ -1,0 +1,62 @@
+"""The settings that a run from scratch derives from its model and its peers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from decentra.config import Manifest, merge_settings, parse_config
+from decentra.runs.creating import scaling
+from decentra.runs.creating.scaling import ModelScale, pretraining_settings
+
+MEDIUM = ModelScale(164_000_000, num_active_parameters=50_000_000, num_positions=4096)
+
+
+def derive(model: ModelScale, round_s: float = 0.0, **chosen: Any) -> Manifest:
+    rules = parse_config(Manifest, {"name": "test", **chosen}, "test")
+    usual = pretraining_settings(model, rules, round_s)
+    return parse_config(Manifest, merge_settings({"name": "test"}, usual, chosen), "test")
+
+
+def test_a_medium_model_gets_the_published_batch_and_rate() -> None:
+    """At 1e18 operations, equation 1 of arXiv 2401.02954 gives 225,000 tokens and 1.75e-3."""
+    manifest = derive(MEDIUM, stop={"peers": 8})
+    peer_tokens = manifest.batch_size * manifest.max_length
+    assert manifest.stop.tokens == 3_280_000_000
+    assert manifest.max_length == 2048
+    assert 225_000 / 2 < 8 * peer_tokens <= 225_000
+    assert manifest.inner_lr == pytest.approx(1.75e-3 * (peer_tokens / 225_000) ** 0.5, rel=0.03)
+    assert manifest.sft["warmup_steps"] == round(0.01 * manifest.stop.tokens / (8 * peer_tokens))
+
+
+def test_the_organisers_choices_change_the_other_settings() -> None:
+    usual = derive(MEDIUM)
+    shorter = derive(MEDIUM, sft={"max_length": usual.max_length // 4})
+    assert shorter.batch_size == 4 * usual.batch_size
+    assert shorter.inner_lr == usual.inner_lr
+    smaller = derive(MEDIUM, sft={"per_device_train_batch_size": usual.batch_size // 4})
+    assert smaller.inner_lr == pytest.approx(usual.inner_lr / 2, rel=0.05)
+    assert derive(MEDIUM, stop={"rounds": 10}).stop.tokens is None
+
+
+@given(
+    num_parameters=st.integers(10**3, 10**11),
+    sparsity=st.integers(1, 32),
+    num_positions=st.sampled_from([None, 16, 1000, 1 << 17]),
+    num_peers=st.integers(1, 4096),
+    round_s=st.floats(0, 100),
+)
+def test_a_gpu_makes_up_to_100_steps_in_a_round_unless_the_run_would_get_too_few(
+    num_parameters: int, sparsity: int, num_positions: int | None, num_peers: int, round_s: float
+) -> None:
+    model = ModelScale(num_parameters, num_parameters // sparsity, num_positions)
+    manifest = derive(model, round_s, stop={"peers": num_peers})
+    assert manifest.max_length <= (num_positions or scaling.MAX_LENGTH)
+    step_flops = manifest.batch_size * manifest.max_length * model.flops_per_token
+    step_s = max(step_flops / scaling.GPU_FLOPS_PER_S, scaling.GPU_MIN_STEP_S)
+    run_steps = manifest.stop.tokens / (num_peers * manifest.batch_size * manifest.max_length)
+    is_largest = run_steps <= scaling.MIN_RUN_STEPS or manifest.batch_size == scaling.MAX_BATCH_SIZE
+    assert round_s / step_s <= 100.001 or is_largest
