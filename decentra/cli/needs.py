@@ -11,6 +11,7 @@ from decentra.devices.forecast import (
     describe_memory,
     expected_peers,
     forecast_resources,
+    host_bytes_per_interval,
     peer_memory,
 )
 from decentra.errors import ConfigError
@@ -108,7 +109,7 @@ def describe_host_uplink(manifest: Manifest) -> str:
     if manifest.is_sync:
         text += f", {format_bytes(forecast['total_down_bytes'])} to each in the whole run"
     elif rounds.min_interval_s:
-        mbit_per_s = 8 * num_peers * update_bytes / rounds.min_interval_s / 1e6
+        mbit_per_s = 8 * host_bytes_per_interval(manifest) / rounds.min_interval_s / 1e6
         peers = "1 peer" if num_peers == 1 else f"{num_peers} peers"
         text += f", up to {mbit_per_s:.1f} Mbit/s for {peers}"
     return f"{text}; less if peers have open ports"

@@ -16,6 +16,7 @@ from decentra.deltas.outer.encoding import DENSE_CODEC, FINE_CODEC, codec_of_del
 from decentra.deltas.outer.optimizers import BUILT_IN
 from decentra.ids import DENSE, ModuleId, expert_module, experts_of
 from decentra.protocol.coordination.clock import DEFAULT_PEERS
+from decentra.protocol.coordination.turns import turn_size
 from decentra.runtime.units import format_gib
 from decentra.storage.optimizer_states import MAX_STATES
 
@@ -424,10 +425,20 @@ def expected_peers(manifest: Manifest) -> int:
     return manifest.stop.peers or usual
 
 
-def host_round_s(manifest: Manifest) -> float:
-    """Returns the seconds in which a usual uplink carries an update to each expected trainer."""
+def host_bytes_per_interval(manifest: Manifest) -> float:
+    """Returns what the host of an async run sends while each expected trainer brings one delta.
+
+    A crowd takes turns, and every turn has an update that goes to all trainers.
+    """
+    num_peers = expected_peers(manifest)
+    num_turns = max(1.0, num_peers / turn_size(len(manifest.initial_checkpoint) or 1))
     update_bytes = _round_traffic(manifest, manifest.experts_per_peer)["host_up_bytes_per_round"]
-    return expected_peers(manifest) * update_bytes / bytes_per_s(manifest.rounds.up)
+    return num_turns * num_peers * update_bytes
+
+
+def host_round_s(manifest: Manifest) -> float:
+    """Returns the seconds in which a usual uplink carries `host_bytes_per_interval`."""
+    return host_bytes_per_interval(manifest) / bytes_per_s(manifest.rounds.up)
 
 
 def round_s(manifest: Manifest) -> float:
@@ -448,7 +459,7 @@ def uplink_warning(manifest: Manifest) -> str:
     needed_mbit = 8 * bytes_per_s(rounds.up) * needed_s / rounds.min_interval_s / 1e6
     return (
         f"to send each update to {expected_peers(manifest)} peers, the host's uplink needs "
-        f"{needed_mbit:,.0f} Mbit/s. With {rounds.up}, a round takes {needed_s:.1f} s instead of "
+        f"{needed_mbit:,.0f} Mbit/s. With {rounds.up}, a peer's round takes {needed_s:.1f} s instead of "
         f"{rounds.min_interval_s:g} s. Host the run on a faster link, or have some peers open a "
         "port, so that they pass updates on"
     )

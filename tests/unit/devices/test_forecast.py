@@ -11,7 +11,12 @@ from decentra.config import (
     PlacementSpec,
     RoundSpec,
 )
-from decentra.devices.forecast import forecast_resources, lr_warning, up_bytes_per_round
+from decentra.devices.forecast import (
+    forecast_resources,
+    host_bytes_per_interval,
+    lr_warning,
+    up_bytes_per_round,
+)
 from tests.pretraining import describe_run
 
 
@@ -45,3 +50,12 @@ def test_a_learning_rate_that_is_too_high_for_a_pretrained_model_gives_a_warning
     assert warning(1e-3, is_pretrained=False) == ""
     assert "2e-5" in warning(1e-3, is_pretrained=True)
     assert warning(2e-5, is_pretrained=True) == ""
+
+
+def test_the_hosts_traffic_grows_faster_than_the_peers_once_they_take_turns() -> None:
+    def traffic_of(num_peers: int) -> float:
+        manifest, _ = describe_run(Manifest(name="crowd", stop={"peers": num_peers}))
+        return host_bytes_per_interval(manifest)
+
+    assert traffic_of(8) == 2 * traffic_of(4)
+    assert traffic_of(64) == 4 * traffic_of(32)
