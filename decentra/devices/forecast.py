@@ -459,9 +459,9 @@ def uplink_warning(manifest: Manifest) -> str:
     needed_mbit = 8 * bytes_per_s(rounds.up) * needed_s / rounds.min_interval_s / 1e6
     return (
         f"to send each update to {expected_peers(manifest)} peers, the host's uplink needs "
-        f"{needed_mbit:,.0f} Mbit/s. With {rounds.up}, a peer's round takes {needed_s:.1f} s instead of "
-        f"{rounds.min_interval_s:g} s. Host the run on a faster link, or have some peers open a "
-        "port, so that they pass updates on"
+        f"{needed_mbit:,.0f} Mbit/s. With {rounds.up}, a peer's round takes {needed_s:.1f} s "
+        f"instead of {rounds.min_interval_s:g} s. Host the run on a faster link, or have some "
+        "peers open a port, so that they pass updates on"
     )
 
 
