@@ -44,7 +44,7 @@ from tests.sim.small_run import DENSE, HOST, model_shapes
 from tests.sim.world import World
 
 SIMULATED_SIZES = (25, 200)
-REAL_SIZES = (8, 64)  # the larger one takes most of 24 GiB
+REAL_SIZES = (8, 64)
 QUICK_SIZE = 4
 NUM_ROUNDS = 100
 NUM_QUICK_ROUNDS = 10
