@@ -26,7 +26,7 @@ SPARSE_SHARE = 0.85  # the size of a typical sparse packet, relative to the larg
 HOUR_S = 3600.0
 ANY_EXPERT = expert_module(0)
 USUAL_NUM_PEERS = 4
-NOTABLE_DELAY_S = 1.0  # of a round
+NOTABLE_DELAY_S = 1.0  # a round that takes this much longer gets a warning
 # The learning rates that suit narrower models are too high for wider ones.
 LARGE_HIDDEN_SIZE = 256
 MAX_TUNING_LR = 2e-4

@@ -133,7 +133,7 @@ class RunReport(TypedDict):
     shares: list[ShareReport]
     experts_without_owner: list[int]
     tokens_per_expert: list[int]
-    num_idle_experts: int | None  # of all layers, by the median trainer; None if none has counted
+    num_idle_experts: int | None  # the median trainer's count in all layers; None if unknown
     num_rounds: int
     num_passes: float | None  # how often the run's public dataset has been read, if it has one
     min_expert_rounds: int  # the rounds of the expert that has the fewest

@@ -13,7 +13,7 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 
 from decentra.models.moe.experts import count_routed_tokens, tokens_per_expert
 
-IDLE_FRACTION = 0.1  # of an even share of its layer's tokens
+IDLE_FRACTION = 0.1  # an idle expert gets less than this part of an even share of tokens
 IDLE_STEPS = 50  # idle experts are counted over this many steps
 
 
