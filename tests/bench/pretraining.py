@@ -5,7 +5,7 @@
     rounds   four peers with 3,000 steps each, beside DiLoCo with 30 and 100 steps a round
     short    the same with 600 steps each, in rounds of 5
     eight    eight peers with 1,000 steps each, beside DiLoCo with 30 steps a round
-    large    four peers with 1,000 steps each, and an MoE of 10 M parameters with a real tokenizer
+    large    four peers with 1,000 steps each, and an MoE of 10 M parameters with a BPE tokenizer
 
 The swarm has the defaults of `decentra init`: each peer trains half of the experts, and updates
 arrive half a round late. The rivals train all experts, send fp32, and wait for each update. All
@@ -37,7 +37,7 @@ from decentra.deltas.compression.packet import encode_packet
 from decentra.ids import experts_of
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
-from tests.bench.pretraining_trial import Result, Trial, run_trial
+from tests.bench.pretraining_trial import TOKENIZER_FILE, Result, Trial, run_trial
 from tests.pretraining import describe_run, scratch_manifest
 
 RIVAL_RESULTS = Path(__file__).parent / "rivals"
@@ -45,6 +45,7 @@ RIVAL_RESULTS = Path(__file__).parent / "rivals"
 ROUND_STEPS = {30: 26, 100: 85}
 SEEDS = (2, 3)
 RIVAL_SEED = 0
+TUNED_STEPS = 30  # DiLoCo's rates are tried in rounds of this length
 
 RIVAL_OPTIONS = (
     "--num-experts 8 --set codec.name=fp32 --set rounds.overlap=false --set outer.clipping=false"
@@ -52,9 +53,10 @@ RIVAL_OPTIONS = (
 )
 ADAMW = "--set inner.optimizer=adamw"
 NO_OUTER_STEP = "--set outer.optimizer=mean --set outer.lr=1"
+# A CPU cannot afford the batch that `init` would choose. The rate is the one for this batch.
 LARGE_MODEL = (
-    "--tokenizer HuggingFaceTB/SmolLM2-135M-Instruct --set model.config.tie_word_embeddings=true"
-    " --set model.config.moe_intermediate_size=288"
+    f"--tokenizer {TOKENIZER_FILE} --set model.config.moe_intermediate_size=640"
+    " --sft max_length=128 --sft per_device_train_batch_size=4"
 )
 
 
@@ -81,13 +83,19 @@ class Rival:
         return min(results, key=lambda result: result["loss"]) | {"loss_by_rate": by_rate}
 
 
-DILOCO = Rival(f"{ADAMW} --set outer.optimizer=nesterov", 4, (0.001,))
-ONE_MACHINE = Rival(NO_OUTER_STEP, 4, (0.0014,), is_one_machine=True)
+DILOCO = Rival(f"{ADAMW} --set outer.optimizer=nesterov", 4, (0.0006, 0.001, 0.0018))
+ONE_MACHINE = Rival(NO_OUTER_STEP, 4, (0.0007, 0.0014, 0.0028), is_one_machine=True)
 DATA_PARALLEL = Rival(f"{ADAMW} {NO_OUTER_STEP}", 16, (0.002,), is_one_machine=True)
 
 
 def _result_of(trial: Trial, folder: Path) -> Result:
     return stored(folder / f"{trial.key()}.json", partial(run_trial, trial))
+
+
+def tuned_diloco(factor: float = 1.0) -> Rival:
+    """Returns DiLoCo with its best rate, times a factor."""
+    best_rate = DILOCO.best_result(Trial(TUNED_STEPS))["learning_rate"]
+    return replace(DILOCO, learning_rates=[float(f"{factor * best_rate:.2g}")])
 
 
 def steps_to_reach(loss: float, curve: Sequence[Sequence[float]]) -> float:
@@ -117,7 +125,7 @@ def compare_rounds(inner_steps: int, keep: Path) -> dict[str, Any]:
     """Returns the row in which DiLoCo has rounds of this many steps."""
     trial = Trial(inner_steps)
     swarms = [_result_of(Trial(ROUND_STEPS[inner_steps], seed=seed), keep) for seed in SEEDS]
-    diloco = DILOCO.best_result(trial)
+    diloco = (DILOCO if inner_steps == TUNED_STEPS else tuned_diloco()).best_result(trial)
     one_machine = ONE_MACHINE.best_result(trial)
     data_parallel = DATA_PARALLEL.best_result(trial)
     loss = fmean(swarm["loss"] for swarm in swarms)
@@ -149,11 +157,24 @@ def _summary_of(result: Result) -> Result:
 
 
 def compare_once(trial: Trial, keep: Path) -> dict[str, float]:
-    """Returns the losses of one seed of the swarm, and of DiLoCo at its best rate so far."""
-    best_rate = DILOCO.best_result(Trial(trial.inner_steps))["learning_rate"]
-    loss = _result_of(replace(trial, inner_steps=ROUND_STEPS[trial.inner_steps]), keep)["loss"]
-    diloco_loss = replace(DILOCO, learning_rates=[best_rate]).best_result(trial)["loss"]
-    return {"loss": loss, "diloco_loss": diloco_loss, "loss_over_diloco": loss / diloco_loss}
+    """Returns the losses of one seed of the swarm, and of DiLoCo without new tuning.
+
+    For another model, DiLoCo's best rate changes by the same factor as the rate of `init`.
+    """
+    round_steps = ROUND_STEPS[trial.inner_steps]
+    swarm = _result_of(replace(trial, inner_steps=round_steps), keep)
+    factor = 1.0
+    if trial.init:
+        usual = _result_of(Trial(round_steps, seed=SEEDS[0]), keep)
+        factor = swarm["learning_rate"] / usual["learning_rate"]
+    diloco = tuned_diloco(factor).best_result(trial)
+    return {
+        "loss": swarm["loss"],
+        "learning_rate": swarm["learning_rate"],
+        "diloco_loss": diloco["loss"],
+        "diloco_learning_rate": diloco["learning_rate"],
+        "loss_over_diloco": swarm["loss"] / diloco["loss"],
+    }
 
 
 def main() -> None:

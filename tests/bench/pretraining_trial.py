@@ -21,6 +21,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
+from tokenizers.implementations import ByteLevelBPETokenizer
 
 from decentra.runs.run_dir import RunDir
 from decentra.simulation import arms, recipe
@@ -33,6 +34,8 @@ DOCUMENT_BYTES = 8192  # only the beginning of a file is read, so that no file d
 NUM_HELD_OUT_DOCUMENTS = 128
 HELD_OUT_CHARACTERS = 256  # of each of these
 NUM_EVALUATIONS = 15
+TOKENIZER_FILE = "bpe.json"  # `Trial.init` may name this file
+VOCAB_SIZE = 8192
 OPTIONS = recipe.CommonOptions(device="cpu")
 
 Result = dict[str, Any]
@@ -107,11 +110,25 @@ def write_texts(folder: Path, num_peers: int, peer_bytes: int) -> tuple[dict[str
     return files, write_jsonl(folder / "held-out.jsonl", held_out)
 
 
+def write_tokenizer(path: Path) -> None:
+    """Trains a BPE tokenizer on the peers' text."""
+    tokenizer = ByteLevelBPETokenizer()
+    documents = read_documents()[NUM_HELD_OUT_DOCUMENTS:]
+    tokenizer.train_from_iterator(
+        documents, VOCAB_SIZE, show_progress=False, special_tokens=["<|endoftext|>"]
+    )
+    tokenizer.save(str(path))
+
+
 def create_run(trial: Trial, run_dir: Path) -> RunDir:
     command = [sys.executable, "-m", "decentra.cli.main", "init", str(run_dir)]
     command += ["--peers", str(trial.num_peers)]
     command += ["--rounds", str(trial.num_steps // trial.inner_steps)]
     command += ["--set", f"rounds.inner_steps={trial.inner_steps}", *shlex.split(trial.init)]
+    if TOKENIZER_FILE in command:
+        tokenizer_file = run_dir.with_name(TOKENIZER_FILE)
+        write_tokenizer(tokenizer_file)
+        command[command.index(TOKENIZER_FILE)] = str(tokenizer_file)
     subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
     return RunDir(run_dir)
 
