@@ -34,6 +34,9 @@ class EntryReporter:
                 self.events.emit("run-stopping", reason=entry.reason)
             case log.Ended():
                 self.events.emit("run-over", reason=entry.reason)
+                if entry.result is not None:
+                    result = entry.result
+                    self.events.emit("result", number=result.round, reason=result.reason)
             case log.Resumed():
                 self.events.emit("run-resumed", number=num_rounds)
             case log.Admitted(peer, role, name):

@@ -61,6 +61,19 @@ ServiceOpt = Annotated[
     list[str] | None,
     typer.Option(help="host:port of the averaging service; default: where the host last listened"),
 ]
+AnswersOpt = Annotated[
+    Path | None,
+    typer.Option(
+        "--answers",
+        help="answer all test rows, and write the whole answers to this new file, as JSON lines",
+    ),
+]
+ChrfOpt = Annotated[
+    bool,
+    typer.Option(
+        "--chrf", help="answer all test rows, and score the answers with chrF: for free text"
+    ),
+]
 SftOpt = Annotated[
     list[str] | None,
     typer.Option(

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from decentra.cli.app import (
+    AnswersOpt,
+    ChrfOpt,
     ColumnsOpt,
     JsonOpt,
     SftOpt,
@@ -65,6 +67,8 @@ def simulate(
     columns: ColumnsOpt = None,
     seeds: Annotated[int, typer.Option(min=1, help="how many orders of the rows to try")] = 1,
     arms: Annotated[str, typer.Option(help="what to train")] = "together,pooled,alone",
+    answers_file: AnswersOpt = None,
+    chrf: ChrfOpt = False,
     upload: Annotated[
         str | None,
         typer.Option(help="the uplink for which times are computed; default: the run's"),
@@ -97,7 +101,10 @@ def simulate(
     with activity.step(activity.LOADING_LIBRARIES):
         from decentra.simulation.partition import Partition
         from decentra.simulation.recipe import CommonOptions, simulate_recipe
+        from decentra.tools.evaluation.answers import check_answers_file
     disable_progress_bars()
+    if answers_file is not None:
+        check_answers_file(answers_file)
     options = CommonOptions(
         parse_columns(columns), parse_sft_arguments(sft), peer.device, peer.bits
     )
@@ -108,7 +115,14 @@ def simulate(
         else:
             peer_data, test_data = _deal(Partition(split, by, dirichlet), data, test, Path(scratch))
         report = simulate_recipe(
-            run_dir, peer_data, test_data, options, wanted_arms=arms.split(","), num_seeds=seeds
+            run_dir,
+            peer_data,
+            test_data,
+            options,
+            wanted_arms=arms.split(","),
+            num_seeds=seeds,
+            answers_file=answers_file,
+            with_chrf=chrf,
         )
     report = replace(report, uplink=upload or report.uplink)
     if as_json:
@@ -136,4 +150,6 @@ def _deal(
             f"only {len(peer_data)} of {len(partition.names)} peers get rows of {data[0]}; "
             "split it among fewer"
         )
+    for line in partition.describe_topics():
+        activity.print_line(line)
     return peer_data, partition.write(test[0], folder / "test") if test else {}

@@ -70,7 +70,7 @@ class RunKind(StrEnum):
 class Manifest(FrozenConfig):
     """The frozen rules of a run. Their digest is the run's id."""
 
-    format: Literal[6] = 6  # that of 0.2.0, and the first that later versions must read
+    format: Literal[7] = 7  # that of 0.2.0, and the first that later versions must read
     nonce: int = Field(
         0,
         ge=0,
@@ -93,6 +93,11 @@ class Manifest(FrozenConfig):
         "async",
         description="sync: each round waits for all peers; async: it takes the deltas that have "
         "come. See --mode",
+    )
+    memorise: bool = Field(
+        False,
+        description="the rows are to be learnt by heart: peers hold none out, and the last round "
+        "is the result. See --memorise",
     )
     model: ModelSpec = ModelSpec()
     dataset: DatasetSpec | None = Field(None, description="the public dataset that peers read")
@@ -145,10 +150,18 @@ class Manifest(FrozenConfig):
         else:
             self._check_async()
         if self.kind is RunKind.CUSTOM and self.inner != InnerSpec():
-            raise ValueError("inner.optimizer: the peers of this run bring their own; leave it out")
+            raise ValueError("inner: the peers of this run bring their own optimizer; leave it out")
         if self.model.layout is not None:  # the experts are unknown before `decentra init`
             self._check_experts()
+            self._check_replay()
         return self
+
+    def _check_replay(self) -> None:
+        if self.inner.replay and not self.model.has_new_adapter:
+            raise ValueError(
+                "inner.replay is only for runs that train a new adapter, because only their peers "
+                "have the base model; leave it out"
+            )
 
     def _check_sync(self) -> None:
         if self.dataset is not None:

@@ -13,6 +13,7 @@ from decentra.config.sections import FrozenConfig, bytes_per_s
 
 MAX_NAME_CHARS = 64
 MAX_NAME_BYTES = 200
+NO_EVAL_DATA = "none"
 _RESERVED_IN_PATHS = frozenset('/\\<>:"|?*')
 
 
@@ -101,6 +102,10 @@ class PeerConfig(_LinkConfig):
         (),
         description="files or folders of text, JSONL or Parquet; default: the run's dataset",
     )
+    eval_data: tuple[str, ...] = Field(
+        (),
+        description="rows to validate on, or 'none'; default: a tenth of the data is held out",
+    )
     columns: ColumnMap | None = Field(
         None,
         description="what the columns of the data mean, such as 'prompt=Question,answer=Answer'",
@@ -140,6 +145,10 @@ class PeerConfig(_LinkConfig):
     def _check(self) -> PeerConfig:
         if self.columns is not None and not self.data:
             raise ValueError("columns describes this peer's own rows: give them with --data")
+        if self.eval_data and not self.data:
+            raise ValueError("eval_data goes with this peer's own rows: give them with --data")
+        if NO_EVAL_DATA in self.eval_data and len(self.eval_data) > 1:
+            raise ValueError(f"eval_data: expected either files or '{NO_EVAL_DATA}', got both")
         if self.personalise and not self.data:
             raise ValueError("personalise trains on this peer's own rows: give them with --data")
         if self.personalise and self.has_own_end:
@@ -159,6 +168,11 @@ class PeerConfig(_LinkConfig):
                 "the first one neither a dot nor a hyphen"
             )
         return name
+
+    @property
+    def locations(self) -> list[str]:
+        """All files and folders of rows that it reads."""
+        return [*self.data, *(each for each in self.eval_data if each != NO_EVAL_DATA)]
 
     @property
     def has_own_end(self) -> bool:

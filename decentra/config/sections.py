@@ -173,6 +173,11 @@ class InnerSpec(FrozenConfig):
         "adamw",
         description="orthogonal_adamw, the default from scratch, makes steps nearly orthogonal",
     )
+    replay: bool = Field(
+        False,
+        description="against forgetting, keep the model near the base model on texts that the "
+        "base model wrote. Default: on for a new adapter in a sync run",
+    )
 
 
 class OuterSpec(FrozenConfig):

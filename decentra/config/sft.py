@@ -48,6 +48,15 @@ SHARED_SFT_ARGUMENTS: dict[str, Any] = {
     "router_aux_loss_coef": _between(float, 0, 1000) | None,
 }
 
+# The arguments that decide how a row becomes tokens.
+ROW_ARGUMENTS = (
+    "max_length",
+    "truncation_mode",
+    "assistant_only_loss",
+    "completion_only_loss",
+    "eos_token",
+)
+
 # The defaults of `SFTConfig`, for processes that do not import TRL.
 SFT_BATCH_SIZE = 8
 SFT_MAX_LENGTH = 1024

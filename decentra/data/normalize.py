@@ -72,12 +72,19 @@ class DataRow:
     ends_document: bool = True
 
     @property
-    def question(self) -> str:
-        """Its prompt, or the user's first message. Empty if it has neither."""
+    def questions(self) -> list[str]:
+        """Its prompt, or all messages of the user."""
         prompt = self.values.get("messages") or self.values.get("prompt", "")
         if isinstance(prompt, str):
-            return prompt
-        return next((turn.get("content", "") for turn in prompt if turn["role"] == "user"), "")
+            return [prompt]
+        completion = self.values.get("completion")
+        turns = prompt + completion if isinstance(completion, list) else prompt
+        return [turn.get("content", "") for turn in turns if turn["role"] == "user"]
+
+    @property
+    def question(self) -> str:
+        """Its prompt, or the user's first message. Empty if it has neither."""
+        return next(iter(self.questions), "")
 
     @property
     def answer(self) -> str:

@@ -1,6 +1,7 @@
-"""General questions, which no adapter is trained on.
+"""General questions, which are no peer's topic.
 
-`tools.adapter_routing` leaves questions like these to the base model.
+`tools.adapter_routing` leaves questions like these to the base model, and `train.replay` keeps
+the model's answers to them.
 """
 
 GENERAL_QUESTIONS = (

@@ -9,7 +9,7 @@ from pathlib import PurePath
 from decentra.config.dataset import MAX_HELD_OUT_ROWS
 from decentra.errors import DataError
 
-MIN_TRAINING_ROWS = 100  # fewer may be facts, of which the model should learn every one
+MIN_ROWS_TO_HOLD_OUT = 50  # fewer may be facts, of which the model should learn every one
 ROWS_PER_HELD_OUT_ROW = 10
 
 # The words that the datasets library knows.
@@ -21,10 +21,11 @@ _EVALUATION = re.compile(
 _SHARD_NUMBER = re.compile(r"[-_ .]*\d.*")  # as in test-00000-of-00002-3fa9c1
 
 
-def count_held_out_rows(num_rows: int, min_training_rows: int = MIN_TRAINING_ROWS) -> int:
-    """Returns how many rows to hold out. One more row never leaves fewer to train on."""
-    num_spare_rows = max(0, num_rows - min_training_rows)
-    return min(num_rows // ROWS_PER_HELD_OUT_ROW, num_spare_rows, MAX_HELD_OUT_ROWS)
+def count_held_out_rows(num_rows: int, min_rows: int = MIN_ROWS_TO_HOLD_OUT) -> int:
+    """Returns how many rows to hold out: none of fewer than `min_rows`."""
+    if num_rows < min_rows:
+        return 0
+    return min(num_rows // ROWS_PER_HELD_OUT_ROW, MAX_HELD_OUT_ROWS)
 
 
 def choose_split(location: str, splits: Sequence[str], wanted: str | None) -> str:

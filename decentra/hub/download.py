@@ -14,7 +14,13 @@ from decentra.config import is_pinned_hub_name
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hub import sanitiser
 from decentra.hub.error_mapping import map_hub_errors
-from decentra.hub.files import CONFIG_FILE, INDEX_FILE, README_FILE, WEIGHTS_FILE
+from decentra.hub.files import (
+    CONFIG_FILE,
+    INDEX_FILE,
+    README_FILE,
+    ROW_ARGUMENTS_FILE,
+    WEIGHTS_FILE,
+)
 from decentra.runtime import activity
 from decentra.storage.files import check_free_disk
 
@@ -117,7 +123,8 @@ def download_adapter(source: str) -> Path:
         sanitiser.read(
             folder, sanitiser.ADAPTER_CONFIG
         )  # refuses an adapter before its weights are fetched
-        _download_if_listed(name, folder, [README_FILE, sanitiser.PROMPT_FORMAT_FILE])
+        notes = [README_FILE, sanitiser.PROMPT_FORMAT_FILE, ROW_ARGUMENTS_FILE]
+        _download_if_listed(name, folder, notes)
         return _download(name, folder.name, [sanitiser.ADAPTER_WEIGHTS])
 
 

@@ -25,6 +25,7 @@ from decentra.errors import ConfigError, IntegrityError
 CONFIG_FILE = "config.json"
 INDEX_FILE = "model.safetensors.index.json"
 WEIGHTS_FILE = "model.safetensors"
+ROW_ARGUMENTS_FILE = "row_arguments.json"
 README_FILE = "README.md"
 SHARD_BYTES = 2 << 30
 MAX_JSON_BYTES = 64 << 20

@@ -34,6 +34,7 @@ vector for each fragment. The trainer reads its messages only between two optimi
     RequestServed    ->
 
     End
+                        <- Pace              with `end_reason`: the loop evaluates once more
     TrainerFinished  ->                      not if the run ends first
                         <- FinalWeights      only if the sidecar has the run's last weights
                         <- TransferRequest   "load" them
@@ -58,9 +59,9 @@ from pydantic import TypeAdapter
 
 from decentra.deltas.fragments.layout import Fragment, Transfer
 from decentra.errors import DecentraError, ExitCode
-from decentra.ids import FragmentId
+from decentra.ids import Digest, FragmentId
 from decentra.protocol.evaluation import TrainingStats
-from decentra.protocol.messages import ClockView
+from decentra.protocol.messages import NO_DIGEST, ClockView
 from decentra.protocol.serialization import classes_by_tag
 from decentra.protocol.shards import ShardGrant, ShardReport
 
@@ -79,6 +80,7 @@ class StepReport:
         held_out_loss: The held-out loss of the run's weights when they were last evaluated.
         initial_held_out_loss: The held-out loss of the weights that the run began with.
         held_out_round: The round of the weights that were evaluated last.
+        held_out_weights: Their digest.
         stats: Further figures for people.
         total_steps: The steps of all its epochs, in a sync run.
         has_own_end: It will leave without waiting for the others.
@@ -93,6 +95,7 @@ class StepReport:
     held_out_loss: float | None
     initial_held_out_loss: float | None
     held_out_round: int = 0
+    held_out_weights: Digest = NO_DIGEST
     stats: TrainingStats = field(default_factory=TrainingStats)
     total_steps: int | None = None
     has_own_end: bool = False
@@ -208,12 +211,16 @@ class TransferRequest:
 
 @dataclass(frozen=True)
 class EvaluationRequest:
-    """These vectors hold the run's weights of `round`. The trainer answers after evaluating."""
+    """These vectors hold the run's weights of `round`, whose digest is `weights`.
+
+    The trainer answers after evaluating.
+    """
 
     TAG: ClassVar[str] = "evaluate"
     number: int
     fragments: tuple[FragmentId, ...]
     round: int = 0
+    weights: Digest = NO_DIGEST
 
 
 @dataclass(frozen=True)
@@ -234,6 +241,8 @@ class Pace:
         step_offset: Added to the trainer's count of steps, it gives its next step in the run.
         slice_start: The step with which its slice begins; None if it has had none.
         num_rounds: The run's rounds so far.
+        weights_to_validate: The digest of the run's weights, while all peers are to validate them.
+        end_reason: Why the run stops, if it waits for this trainer's last score.
     """
 
     TAG: ClassVar[str] = "pace"
@@ -243,6 +252,8 @@ class Pace:
     step_offset: int = 0
     slice_start: int | None = None
     num_rounds: int = 0
+    weights_to_validate: Digest = NO_DIGEST
+    end_reason: str = ""
 
 
 @dataclass(frozen=True)

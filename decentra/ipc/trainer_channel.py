@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from decentra.deltas.fragments.layout import Transfer
 from decentra.errors import TrainingError
-from decentra.ids import FragmentId
+from decentra.ids import Digest, FragmentId
 from decentra.ipc.messages import (
     EvaluationRequest,
     RequestServed,
@@ -69,11 +69,11 @@ class TrainerChannel:
         return self._request(TransferRequest(self._num_requests + 1, dict(transfers)))
 
     def request_evaluation(
-        self, fragments: Collection[FragmentId], num_rounds: int
+        self, fragments: Collection[FragmentId], num_rounds: int, weights: Digest
     ) -> asyncio.Future[RequestServed]:
         """Sends an `EvaluationRequest`. The answer is a `TrainingError` if the trainer is gone."""
         return self._request(
-            EvaluationRequest(self._num_requests + 1, tuple(fragments), num_rounds)
+            EvaluationRequest(self._num_requests + 1, tuple(fragments), num_rounds, weights)
         )
 
     async def close(self) -> None:

@@ -19,7 +19,7 @@ from torch import Tensor
 from decentra.deltas.fragments.layout import Layout
 from decentra.deltas.fragments.vectors import FLOAT_BYTES
 from decentra.errors import TrainingError
-from decentra.ids import FragmentId, experts_of, module_of_fragment
+from decentra.ids import Digest, FragmentId, experts_of, module_of_fragment
 from decentra.ipc import messages
 from decentra.ipc.memory_policy import describe_holding, must_hold_steps
 from decentra.ipc.messages import Pace
@@ -27,6 +27,7 @@ from decentra.ipc.model_check import check_parameters
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_channel import TrainerChannel
 from decentra.protocol.evaluation import TrainingStats
+from decentra.protocol.messages import NO_DIGEST
 from decentra.protocol.shards import ShardGrant, ShardReport
 
 T = TypeVar("T")
@@ -50,6 +51,7 @@ class TrainerTotals:
         expert_tokens: The tokens of each expert that it trains.
         held_out_losses: The held-out losses of the run's weights: the newest and the first.
         held_out_round: The round of the weights that were evaluated last.
+        held_out_weights: Their digest.
         stats: Further figures for people.
         total_steps: See `StepReport`.
         has_own_end: See `StepReport`.
@@ -62,9 +64,16 @@ class TrainerTotals:
     expert_tokens: Mapping[int, int] = field(default_factory=dict)
     held_out_losses: tuple[float | None, float | None] = (None, None)
     held_out_round: int = 0
+    held_out_weights: Digest = NO_DIGEST
     stats: TrainingStats = field(default_factory=TrainingStats)
     total_steps: int | None = None
     has_own_end: bool = False
+
+    @property
+    def news(self) -> object:
+        """The values whose changes the host should hear of at once."""
+        evaluation = (self.held_out_weights, self.held_out_losses, self.stats.initial_general_loss)
+        return evaluation, self.stats.prompt_format
 
 
 @dataclass(frozen=True)
@@ -283,16 +292,17 @@ class TrainerProxy:
         self.shard_report = report.shards
         has_new_total = report.total_steps != self.totals.total_steps
         measured = (_if_finite(report.held_out_loss), _if_finite(report.initial_held_out_loss))
-        has_new_format = report.stats.prompt_format != self.totals.stats.prompt_format
-        if has_new_format or report.held_out_round != self.totals.held_out_round:
-            self.has_news.set()
+        old_news = self.totals.news
         self.totals = replace(
             self.totals,
             held_out_losses=measured,
             held_out_round=report.held_out_round,
+            held_out_weights=report.held_out_weights,
             stats=report.stats,
             total_steps=report.total_steps,
         )
+        if self.totals.news != old_news:
+            self.has_news.set()
         if has_new_total:
             self._on_steps()
         if report.num_steps == self.totals.num_steps:
@@ -429,13 +439,13 @@ class TrainerProxy:
             return await use(answer.is_replaced)
 
     async def serve_evaluation(
-        self, fill: Callable[[Collection[FragmentId]], Awaitable[int]]
+        self, fill: Callable[[Collection[FragmentId]], Awaitable[tuple[int, Digest]]]
     ) -> None:
         """Lets the trainer evaluate the run's weights, and returns when it has its own again.
 
         Args:
             fill: Copies the run's weights of the given fragments with `memory.fill`, and returns
-                their round.
+                their round and their digest.
 
         Raises:
             TrainingError: The trainer is gone.
@@ -443,8 +453,8 @@ class TrainerProxy:
         fragments = self._changing  # the others hold the run's weights all the time
         async with self._reserve_lock, self._reserved(fragments):
             await self._wait_for_answers()  # until then, the vectors may hold changes
-            num_rounds = await fill(fragments)
-            await self._channel.request_evaluation(fragments, num_rounds)
+            num_rounds, weights = await fill(fragments)
+            await self._channel.request_evaluation(fragments, num_rounds, weights)
 
     @asynccontextmanager
     async def _reserved(self, fragments: Collection[FragmentId]) -> AsyncIterator[None]:

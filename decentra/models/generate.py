@@ -1,14 +1,16 @@
 """Continues a text with transformers' `generate`, also beyond the positions that a model has.
 
-Shapes: T tokens of the text so far, N new tokens.
+Shapes: T tokens of the text so far, N new tokens, B prompts.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
+from torch.nn.utils.rnn import pad_sequence
 
 from decentra.models.evaluate import check_tokens
 from decentra.models.hf.architecture import count_positions
@@ -16,6 +18,8 @@ from decentra.runtime import activity
 
 if TYPE_CHECKING:
     from decentra.models.hf.types import Model
+
+BATCH_TOP_K = 50
 
 
 @activity.step("generating")
@@ -42,11 +46,7 @@ def generate(
         ConfigError: The model has no embedding for a token of the prompt.
     """
     check_tokens(model, prompt_T)
-    sampling: dict[str, Any] = {"do_sample": False, "repetition_penalty": 1.0}
-    if temperature:
-        sampling = {"do_sample": True, "temperature": temperature, "top_k": top_k or 0}
-    eos = model.generation_config.eos_token_id
-    eos_tokens = eos if isinstance(eos, list) else [eos]
+    sampling = _sampling_arguments(temperature, top_k)
     length = len(prompt_T) + num_tokens
     limit = max(2, count_positions(model.config) or length)
 
@@ -62,6 +62,57 @@ def generate(
         )
         new_N = output_1T[0, len(context_T) :]
         text_T = torch.cat([text_T, new_N])
-        if len(new_N) < num_wanted or int(new_N[-1]) in eos_tokens:
+        if len(new_N) < num_wanted or int(new_N[-1]) in _eos_tokens(model):
             break
     return text_T[len(prompt_T) :].cpu()
+
+
+def generate_batch(
+    model: Model, prompts: Sequence[Sequence[int]], num_tokens: int, *, is_greedy: bool
+) -> list[list[int]]:
+    """Returns up to `num_tokens` new tokens for each prompt, up to and with its first EOS token.
+
+    All texts also end when the longest prompt's fills the model's positions.
+
+    Args:
+        model: A causal language model of transformers.
+        prompts: Each has at least one token.
+        num_tokens: The most tokens to add.
+        is_greedy: Take the likeliest token, instead of sampling among the `BATCH_TOP_K` likeliest.
+
+    Raises:
+        ConfigError: The model has no embedding for a token of a prompt.
+    """
+    length = max(map(len, prompts), default=0)
+    num_tokens = min(num_tokens, (count_positions(model.config) or length + num_tokens) - length)
+    if not prompts or num_tokens < 1:
+        return [[] for _ in prompts]
+    rows = [torch.tensor(prompt) for prompt in prompts]
+    tokens_BT = pad_sequence(rows, batch_first=True, padding_side="left")
+    mask_BT = pad_sequence(list(map(torch.ones_like, rows)), batch_first=True, padding_side="left")
+    check_tokens(model, tokens_BT)
+    output_BT = model.generate(  # type: ignore[operator]
+        input_ids=tokens_BT.to(model.device),
+        attention_mask=mask_BT.to(model.device),
+        max_new_tokens=num_tokens,
+        pad_token_id=0,  # it follows only an EOS token
+        use_cache=True,
+        **_sampling_arguments(0.0 if is_greedy else 1.0, BATCH_TOP_K),
+    )
+    eos_tokens = _eos_tokens(model)
+    texts = []
+    for text in output_BT[:, length:].tolist():
+        ends = [place + 1 for place, token in enumerate(text) if token in eos_tokens]
+        texts.append(text[: min(ends, default=len(text))])
+    return texts
+
+
+def _sampling_arguments(temperature: float, top_k: int | None) -> dict[str, Any]:
+    if not temperature:
+        return {"do_sample": False, "repetition_penalty": 1.0}
+    return {"do_sample": True, "temperature": temperature, "top_k": top_k or 0}
+
+
+def _eos_tokens(model: Model) -> list[int | None]:
+    eos = model.generation_config.eos_token_id
+    return list(eos) if isinstance(eos, list) else [eos]

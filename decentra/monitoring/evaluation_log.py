@@ -16,6 +16,7 @@ from decentra.ids import Digest, PeerId
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.membership import PeerRecord
 from decentra.protocol.evaluation import BestRound, PeerEvaluation, TrainingStats
+from decentra.protocol.messages import Counters
 from decentra.runtime.system import EventSink
 from decentra.storage.evaluations import EVALUATIONS_FILE, encode_evaluations, read_evaluations
 from decentra.storage.files import Folder
@@ -56,7 +57,6 @@ class EvaluationLog:
         self._index_of: IndexLookup = lambda _number: None
         self._max_kept_rounds = 0
         self._rounds: list[Digest] = []  # the weights of the closed rounds at the last sample
-        self._undone: dict[PeerId, tuple[int, float | None]] = {}  # reports of abandoned weights
         self._must_rewrite = False
         self._last_write_failed = False
 
@@ -106,7 +106,7 @@ class EvaluationLog:
         """Records the evaluations that are new."""
         trainers = self._coordinator.admitted_trainers()
         present = {trainer.peer for trainer in trainers if trainer.is_live}
-        has_forgotten = self._follow_rollbacks(trainers)
+        has_forgotten = self._follow_rollbacks()
         added = []
         for trainer in trainers:
             evaluation = self._new_evaluation(trainer)
@@ -119,7 +119,7 @@ class EvaluationLog:
             if self._kept is not None:
                 self._kept.release_except(self._best_indexes().values())
 
-    def _follow_rollbacks(self, trainers: Sequence[PeerRecord]) -> bool:
+    def _follow_rollbacks(self) -> bool:
         """Forgets the rounds of slices that were taken back. Returns whether any had records."""
         state = self._coordinator.state
         if not (state.manifest.is_sync and state.number):
@@ -128,15 +128,6 @@ class EvaluationLog:
         are_same = [old == new for old, new in zip(self._rounds, rounds, strict=False)]
         num_valid = len(rounds) if all(are_same) else are_same.index(False)
         self._rounds = rounds
-
-        # A trainer repeats its last evaluation until it makes another.
-        undone = {}
-        for trainer in trainers:
-            report = (trainer.counters.held_out_round, trainer.counters.held_out_loss)
-            is_repeated = report == self._undone.get(trainer.peer)
-            if is_repeated or trainer.counters.held_out_round > num_valid:
-                undone[trainer.peer] = report
-        self._undone = undone
 
         if all(curve[-1].training_round <= num_valid for curve in self._curves.values()):
             return False
@@ -176,7 +167,7 @@ class EvaluationLog:
 
     def _new_evaluation(self, trainer: PeerRecord) -> PeerEvaluation | None:
         counters = trainer.counters
-        if trainer.peer in self._undone or counters.state == "trial":
+        if self._is_taken_back(counters) or counters.state == "trial":
             return None
         num_rounds = self._coordinator.state.num_rounds
         reported = PeerEvaluation(
@@ -193,6 +184,15 @@ class EvaluationLog:
         if not _is_new(reported, self._curves.get(trainer.peer, ())):
             return None
         return replace(reported, stats=self._with_base_loss(counters.stats))
+
+    def _is_taken_back(self, counters: Counters) -> bool:
+        """A trainer repeats its last evaluation until it makes another, also after a rollback."""
+        state = self._coordinator.state
+        number = counters.held_out_round
+        if not state.manifest.is_sync or number == 0:
+            return False
+        is_closed = number <= len(state.closed_rounds)
+        return not is_closed or counters.held_out_weights != state.weights_of_round(number)
 
     def _with_base_loss(self, stats: TrainingStats) -> TrainingStats:
         """A late peer may never have had the base model. All peers have the same general text."""

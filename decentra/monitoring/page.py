@@ -36,6 +36,7 @@ from decentra.monitoring.progress_bar import format_progress
 from decentra.monitoring.prometheus import format_metrics
 from decentra.monitoring.status import RunReport, build_status, describe_shares, warnings_of
 from decentra.protocol.coordination.views import RunStatus
+from decentra.runs.result import LEGEND, ResultReport, result_table
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address
 from decentra.runtime.transport.listener import Listener, bind
 from decentra.runtime.transport.reach import Scope, scope_of
@@ -235,6 +236,7 @@ def public_status(status: RunReport) -> dict[str, Any]:
         "progress": status["progress"],
         "time_left": format_progress(status["progress"], status["time_left_s"]),
         "warning": "\n".join(warnings_of(status)),
+        "result": status["result"] and _public_result(status["result"]),
         "held_out_loss": status["held_out_loss"],
         "initial_held_out_loss": status["initial_held_out_loss"],
         "forgetting": status["forgetting"],
@@ -249,6 +251,15 @@ def public_status(status: RunReport) -> dict[str, Any]:
         "num_experts": len(status["tokens_per_expert"]),
         "metrics": metric_names(peer["metrics"] for peer in live_first),
         "peers": peers,
+    }
+
+
+def _public_result(result: ResultReport) -> dict[str, Any]:
+    return {
+        "choice": result["choice"],
+        "table": result_table(result),
+        "legend": LEGEND,
+        "warning": result["warning"],
     }
 
 

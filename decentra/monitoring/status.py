@@ -5,10 +5,12 @@ New keys may be added at any time. Removing or renaming one raises `SCHEMA_VERSI
 
 from __future__ import annotations
 
+import itertools
 import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from statistics import median, median_low
 from typing import TypedDict
@@ -29,7 +31,7 @@ from decentra.ids import (
     short,
 )
 from decentra.monitoring.evaluations import loss_unit, summarise_evaluations
-from decentra.protocol import log
+from decentra.protocol import log, results
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.log import FragmentState
@@ -42,6 +44,7 @@ from decentra.runs.coverage import (
     report_coverage,
     with_folder,
 )
+from decentra.runs.result import ResultReport, report_chosen_result
 
 SCHEMA_VERSION = 8
 NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it
@@ -143,7 +146,8 @@ class RunReport(TypedDict):
     forgetting: float | None  # the median over the peers
     loss_unit: str  # see `evaluations.loss_unit`
     evaluation: str  # these figures in words, with the peers whose data they cover
-    overfitting: str  # a warning, or ""
+    overfitting: str  # in an async run, a warning; or ""
+    result: ResultReport | None  # what a sync run hands over, once it has ended
     num_tokens: int
     sent_bytes: int
     received_bytes: int
@@ -222,8 +226,9 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         initial_held_out_loss=evaluation.initial_held_out_loss,
         forgetting=evaluation.forgetting,
         loss_unit=unit,
-        evaluation=evaluation.description or _announce_evaluation(trainers),
+        evaluation=evaluation.description or _announce_evaluation(trainers, manifest),
         overfitting=evaluation.warning,
+        result=report_chosen_result(state),
         num_tokens=num_tokens,
         sent_bytes=sum(peer["sent_bytes"] for peer in peers),
         received_bytes=sum(peer["received_bytes"] for peer in peers),
@@ -345,10 +350,13 @@ def _peer_report(
     )
 
 
-def _announce_evaluation(trainers: Sequence[PeerView]) -> str:
-    if any(peer.counters.initial_held_out_loss is not None for peer in trainers):
+def _announce_evaluation(trainers: Sequence[PeerView], manifest: Manifest) -> str:
+    if all(peer.counters.initial_held_out_loss is None for peer in trainers):
+        return ""
+    if not manifest.is_sync:
         return "The first held-out loss comes after the next round."
-    return ""
+    first = next(filter(partial(results.is_validated, manifest), itertools.count(1)))
+    return f"The first held-out loss comes after round {first}."
 
 
 def _module_reports(

@@ -22,6 +22,7 @@ from decentra.monitoring.status import (
     warnings_of,
 )
 from decentra.runs.coverage import describe_coverage
+from decentra.runs.result import describe_result
 from decentra.runtime.units import format_bytes, format_count
 
 METRICS_CHARS = 68  # the width that a line has left after the peer's name
@@ -31,7 +32,10 @@ COLUMN_GAP = 2
 
 def render_status(status: RunReport, *, with_modules: bool = False) -> RenderableType:
     """Returns the run's state and a table of its peers, and optionally a table of its modules."""
-    sections: list[RenderableType] = [_header(status), Text(), _peers_table(status)]
+    sections: list[RenderableType] = [_header(status)]
+    if status["result"] is not None:
+        sections += [Text(), Text(describe_result(status["result"]))]
+    sections += [Text(), _peers_table(status)]
     for table in _metric_tables(status["peers"]):
         sections += [Text(), table]
     if with_modules:
@@ -52,7 +56,7 @@ def _header(status: RunReport) -> Text:
     text.append(f"\nmode {MODE_DESCRIPTIONS[status['mode']]}", "dim")
     peers = status["peers"]
     coverage = {peer["name"]: peer["coverage"] for peer in peers if peer["coverage"] is not None}
-    if coverage and status["num_rounds"]:
+    if coverage and status["num_rounds"] and status["result"] is None:
         text.append(f"\n{describe_coverage(coverage)}")
     if status["traffic"]:
         text.append(f"\n{status['traffic']}", "dim")

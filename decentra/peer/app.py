@@ -37,6 +37,7 @@ from decentra.runs.coverage import report_coverage
 from decentra.runs.identity import name_on
 from decentra.runs.peer_state import BLOBS_DIR, FILES_DIR, claim_state_dir, save_share_size
 from decentra.runs.reading.admissions import register_state_dir
+from decentra.runs.result import report_chosen_result
 from decentra.runtime import job
 from decentra.runtime.event_loop import StopRequest, locked_dir, run_optional_task, run_while
 from decentra.runtime.libraries import naming_differences
@@ -313,6 +314,7 @@ def _summarise(agent: Agent, invite: Invite, root: Path, elapsed_s: float) -> di
         "state_dir": str(root),
         "is_trial": agent.sender is not None and agent.sender.activity == "trial",
         "num_rounds": view.state.num_rounds,
+        "result": report_chosen_result(view.state),
         **report_coverage(view.state),
     }
 

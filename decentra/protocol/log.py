@@ -36,6 +36,7 @@ from decentra.protocol.bounds import (
     Expert,
     Fraction,
     Label,
+    Loss,
     Many,
     PerExpert,
     PerFragment,
@@ -290,6 +291,33 @@ class ClosedRound:
 
 
 @dataclass(frozen=True, slots=True)
+class Score:
+    """A participant has validated the weights of a closed round, see `results`.
+
+    Attributes:
+        name: The participant.
+        round: The round; 0 for the initial weights.
+        loss: Their loss on its held-out rows, if it has any.
+        general_loss: Their loss on a general text, if the model was pretrained.
+    """
+
+    TAG: ClassVar[str] = "score"
+
+    name: Label
+    round: Count
+    loss: Loss | None = None
+    general_loss: Loss | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The round whose weights a sync run hands over, and for people the reason."""
+
+    round: Count
+    reason: Text
+
+
+@dataclass(frozen=True, slots=True)
 class Rollback:
     """Fragments go back to earlier weights. Deltas that were offered before this are void.
 
@@ -324,11 +352,13 @@ class Ended:
 
     Attributes:
         reason: For people.
+        result: In a sync run, what its scores lead to.
     """
 
     TAG: ClassVar[str] = "ended"
 
     reason: Text
+    result: Result | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -452,6 +482,8 @@ class Snapshot:
         closed_rounds: The rounds of slices, from the first on.
         first_missing_round: The first of those whose updates the host lacked when its term began;
             0 if it lacked the initial weights. See `RunState.kept_rounds`.
+        scores: Those of the closed rounds.
+        result: See `Ended`.
         num_dealt_shards: See `shards.ShardTable`.
         unfinished_shards: See `shards.ShardTable`.
     """
@@ -477,6 +509,8 @@ class Snapshot:
     allowed: Many[Label] = ()
     closed_rounds: Many[ClosedRound] = ()
     first_missing_round: Count | None = None
+    scores: Many[Score] = ()
+    result: Result | None = None
     num_dealt_shards: Count = 0
     unfinished_shards: Many[DealtShard] = ()
 
@@ -494,6 +528,7 @@ Entry = (
     | Started
     | Participant
     | Allowed
+    | Score
     | Rollback
     | Stopping
     | Ended

@@ -261,6 +261,7 @@ class Counters:
         held_out_loss: The loss of the run's weights on its held-out data.
         initial_held_out_loss: The loss of the initial weights on the same data.
         held_out_round: The round (`log.num_rounds`) of the weights that it evaluated last.
+        held_out_weights: The `log.digest_of_all` of those weights.
         stats: Its rows, epochs and learning rate, and more from its evaluations.
         route: The least direct way to its current reducers; None for the host, and if unknown.
         num_reduced_fragments: The fragments that it is the reducer of.
@@ -279,6 +280,7 @@ class Counters:
     held_out_loss: Loss | None = None
     initial_held_out_loss: Loss | None = None
     held_out_round: Count = 0
+    held_out_weights: Digest = NO_DIGEST
     stats: TrainingStats = field(default_factory=TrainingStats)
     route: Route | None = None
     num_reduced_fragments: Count = 0

@@ -68,6 +68,7 @@ EVENTS = {
         is_always_news=True,
     ),
     "router-state": EventKind(host=REASON, is_always_news=True),
+    "result": EventKind(host="its result is round {number}: {reason}", is_always_news=True),
     "run-over": EventKind(host="the run has ended: {reason}", is_always_news=True),
     "run-resumed": EventKind(host="the run is resumed"),
     "run-stopping": EventKind(host="the run is ending: {reason}", is_always_news=True),

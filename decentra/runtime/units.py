@@ -1,8 +1,8 @@
-"""Formats sizes and counts for people."""
+"""Formats sizes, counts and tables for people."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 GIB = 1 << 30
 
@@ -29,6 +29,21 @@ def format_bytes(num_bytes: float) -> str:
 def format_gib(num_bytes: float) -> str:
     """Formats a size in GiB, with one decimal."""
     return f"{num_bytes / GIB:.1f} GiB"
+
+
+def format_figure(value: float | None, spec: str) -> str:
+    """Formats a number, or gives a dash for an unknown one."""
+    return "-" if value is None else format(value, spec)
+
+
+def format_table(rows: Sequence[Sequence[str]]) -> str:
+    """Aligns cells in columns: the first to the left, and the others to the right."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    lines = []
+    for label, *figures in rows:
+        cells = map(str.rjust, figures, widths[1:])
+        lines.append("  ".join([label.ljust(widths[0]), *cells]))
+    return "\n".join(lines)
 
 
 def format_rounds(numbers: Collection[int]) -> str:

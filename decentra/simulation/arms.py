@@ -1,6 +1,7 @@
 """Trains the arms of a comparison: all peers together, their data pooled, and each peer alone.
 
-Pooled and alone are one machine with the run's inner optimizer, without shares and rounds.
+Pooled and alone are one machine with the run's inner optimizer, without shares and rounds. In a
+sync run, each arm hands over its best validated weights, by the run's rule.
 """
 
 from __future__ import annotations
@@ -20,10 +21,13 @@ from decentra.config import Manifest
 from decentra.deltas.outer.optimizers import OuterOptimizer
 from decentra.errors import ConfigError
 from decentra.ids import digest_of, experts_of, peer_seed
+from decentra.protocol.messages import DataSize
+from decentra.runs.result import describe_choice
 from decentra.runs.run_dir import RunDir
 from decentra.runtime import activity
-from decentra.simulation.report import ARMS, ArmResult, Metrics, SimulationReport
+from decentra.simulation.report import ARMS, BASE, ArmResult, Metrics, SimulationReport
 from decentra.simulation.swarm import CommonModel, Costs, Learner, SimulatedSwarm, Weights
+from decentra.simulation.validation import Validation
 from decentra.storage.files import Folder
 from decentra.storage.fragment_store import decode_weights
 
@@ -42,6 +46,9 @@ class Experiment:
         make_learner: Returns a new loop over the rows of some peers, in the order of a seed.
         evaluate: Scores the model on each peer's test rows, and under `report.EVERYBODY` on all.
         optimizer: Replaces the run's outer optimizer.
+        held_out_loss: Returns the model's loss on a peer's held-out rows, or None if it has none.
+            Without it, the last weights are the result.
+        answer: Returns the model's answers to the test rows.
     """
 
     manifest: Manifest
@@ -51,12 +58,14 @@ class Experiment:
     make_learner: Callable[[Sequence[str], int], Learner]
     evaluate: Callable[[], Mapping[str, Metrics]]
     optimizer: OuterOptimizer | None = None
+    held_out_loss: Callable[[str], float | None] | None = None
+    answer: Callable[[], Sequence[str]] = tuple
 
 
 def run_arms(
     experiment: Experiment, arms: Collection[str], num_seeds: int, folder: Path | None = None
 ) -> SimulationReport:
-    """Trains and scores some arms, with a progress bar for each on stderr.
+    """Scores the initial weights, and trains and scores some arms. Progress goes to stderr.
 
     Args:
         experiment: What to train.
@@ -72,12 +81,13 @@ def run_arms(
     jobs = [(arm, "") for arm in ARMS if arm in arms and arm != "alone"]
     if "alone" in arms:
         jobs += [("alone", peer) for peer in experiment.peers]
-    results = []
+    trainings = {BASE: partial(_score_base, experiment)}
     for seed in range(num_seeds):
         for arm, peer in jobs:
-            train = partial(run_arm, experiment, arm, seed, peer)
-            label = _label(arm, seed, peer)
-            results.append(train() if folder is None else _stored(Folder(folder), label, train))
+            trainings[_label(arm, seed, peer)] = partial(run_arm, experiment, arm, seed, peer)
+    results = []
+    for label, train in trainings.items():
+        results.append(train() if folder is None else _stored(Folder(folder), label, train))
     return SimulationReport(experiment.peers, results, experiment.manifest.rounds.up)
 
 
@@ -93,11 +103,13 @@ def run_arm(experiment: Experiment, arm: str, seed: int, peer: str = "") -> ArmR
     )
     with activity.pause(), bar:
         learners = {name: _counting(learner, bar.update) for name, learner in learners.items()}
+        validation = _start_validation(experiment, [peer] if peer else experiment.peers)
         if arm == "together":
-            costs, coverage = _train_together(experiment, learners)
+            costs, coverage = _train_together(experiment, learners, validation)
         else:
-            costs = _train_on_one_machine(experiment, *learners.values())
+            costs = _train_on_one_machine(experiment, validation, *learners.values())
             coverage = {}
+        result = None if validation is None else validation.load_result()
     return ArmResult(
         arm=arm,
         peer=peer,
@@ -106,7 +118,22 @@ def run_arm(experiment: Experiment, arm: str, seed: int, peer: str = "") -> ArmR
         costs=costs,
         coverage=coverage,
         metrics=experiment.evaluate(),
+        answers=experiment.answer(),
+        choice=describe_choice(result, experiment.manifest.stop.num_slices) if result else "",
     )
+
+
+def _score_base(experiment: Experiment) -> ArmResult:
+    experiment.model.restart(experiment.initial_weights)
+    return ArmResult(arm=BASE, metrics=experiment.evaluate(), answers=experiment.answer())
+
+
+def _start_validation(experiment: Experiment, peers: Sequence[str]) -> Validation | None:
+    if experiment.held_out_loss is None or not experiment.manifest.is_sync:
+        return None
+    validation = Validation(experiment.manifest, experiment.model, peers, experiment.held_out_loss)
+    validation.record(0)
+    return validation
 
 
 def start_arm(experiment: Experiment, arm: str, seed: int, peer: str = "") -> dict[str, Learner]:
@@ -135,21 +162,32 @@ def make_swarm(experiment: Experiment, learners: Mapping[str, Learner]) -> Simul
 
 
 def _train_together(
-    experiment: Experiment, learners: Mapping[str, Learner]
+    experiment: Experiment, learners: Mapping[str, Learner], validation: Validation | None
 ) -> tuple[Costs, dict[str, float]]:
     swarm = make_swarm(experiment, learners)
+    while validation is not None and not swarm.is_over:
+        swarm.run_round()
+        if validation.is_due(swarm.num_rounds):
+            experiment.model.load(swarm.weights)
+            validation.record(swarm.num_rounds)
     swarm.run()
     return swarm.costs, swarm.coverage() if experiment.manifest.is_sync else {}
 
 
-def _train_on_one_machine(experiment: Experiment, learner: Learner) -> Costs:
+def _train_on_one_machine(
+    experiment: Experiment, validation: Validation | None, learner: Learner
+) -> Costs:
     frozen = set(experiment.manifest.placement.frozen_experts)
     fragments = experiment.model.layout.fragments
     trained = [each.id for each in fragments if frozen.isdisjoint(experts_of(each.module))]
     experiment.model.load(experiment.initial_weights, trained)
     began_at = time.perf_counter()
-    for number in range(learner.num_steps):
-        learner.step(number)
+    num_rounds = experiment.manifest.stop.num_slices
+    for round_number in range(1, num_rounds + 1):
+        for number in DataSize(0, learner.num_steps).steps_of(round_number, num_rounds):
+            learner.step(number)
+        if validation is not None and validation.is_due(round_number):
+            validation.record(round_number)
     return Costs(training_s=time.perf_counter() - began_at)
 
 

@@ -21,6 +21,7 @@ from decentra.data.report import RowReport
 from decentra.errors import ConfigError, DataError
 
 MAX_TOPICS = 10_000
+MAX_LISTED_TOPICS = 10  # of one peer
 
 
 class Partition:
@@ -53,6 +54,7 @@ class Partition:
         self._dirichlet = dirichlet
         self._rng = np.random.default_rng(seed)
         self._turns: list[int] = []
+        self._topics = {name: Counter[str]() for name in self.names}  # their rows so far
         self._proportions: dict[str, npt.NDArray[np.float64]] = {}  # [P] for each topic
 
     def peer_of(self, topic: str) -> str:
@@ -67,7 +69,21 @@ class Partition:
                 self._proportions[topic] = np.eye(num_peers)[self._next_turn()]
             else:
                 self._proportions[topic] = self._rng.dirichlet([self._dirichlet] * num_peers)
-        return self.names[self._rng.choice(num_peers, p=self._proportions[topic])]
+        name = self.names[self._rng.choice(num_peers, p=self._proportions[topic])]
+        self._topics[name][topic] += 1
+        return name
+
+    def describe_topics(self) -> list[str]:
+        """Returns a line for each peer that has topics, with its largest ones and their rows."""
+        lines = []
+        for name, topics in self._topics.items():
+            largest = topics.most_common(MAX_LISTED_TOPICS)
+            listed = [f"{topic!r:.40} ({num_rows})" for topic, num_rows in largest]
+            if len(topics) > len(listed):
+                listed.append(f"{len(topics) - len(listed)} more")
+            if listed:
+                lines.append(f"{name} gets the topics {', '.join(listed)}")
+        return lines
 
     def write(self, location: str | Path, folder: Path) -> dict[str, Path]:
         """Writes a file of JSON lines for each peer into a new folder.

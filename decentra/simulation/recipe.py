@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -28,14 +29,17 @@ from decentra.runs.loading import mapping_out_of_memory
 from decentra.runs.run_dir import RunDir
 from decentra.runtime import activity
 from decentra.simulation import arms
+from decentra.simulation.questions import Questions
 from decentra.simulation.report import EVERYBODY, Metrics, SimulationReport
 from decentra.simulation.swarm import CommonModel, Learner
+from decentra.tools.evaluation.answers import write_answers
 from decentra.tools.evaluation.rows import EvalRows, open_eval_rows, store_eval_rows
 from decentra.tools.evaluation.scores import Scores
 from decentra.tools.evaluation.scoring import score_rows
-from decentra.train.rows.order import shuffled_rows
+from decentra.train.rows.order import key_of, shuffled_rows
 from decentra.train.run import Run, open_local_run
 from decentra.train.schedule import DEFAULT_SCHEDULER, Schedule
+from decentra.train.step_size import MIN_EPOCH_STEPS
 from decentra.train.trainer import PretrainingTrainer, SwarmTrainer
 
 NUM_MEASURED_ROWS = 1000
@@ -59,6 +63,8 @@ def simulate_recipe(
     *,
     wanted_arms: Sequence[str],
     num_seeds: int,
+    answers_file: Path | None = None,
+    with_chrf: bool = False,
 ) -> SimulationReport:
     """Simulates a run of `decentra init`. Arms that this machine has finished are not repeated.
 
@@ -69,6 +75,8 @@ def simulate_recipe(
         options: How the peers read and train.
         wanted_arms: See `run_arms`.
         num_seeds: See `run_arms`.
+        answers_file: A new file for each arm's answers to the test rows.
+        with_chrf: Also score those answers.
 
     Raises:
         ConfigError: The run cannot be simulated, or its model does not fit this machine.
@@ -79,28 +87,56 @@ def simulate_recipe(
     with ExitStack() as stack:
         run = stack.enter_context(open_run(run_dir))
         rows = {}
-        test_rows = {}
+        held_out = {}
         for name, location in data.items():
             prepared = run.prepare_rows([location], options.sft, options.columns)
             num_held_out = len(prepared.held_out or ())
             activity.print_line(f"{name}: {num_held_out} held out; {prepared.report}")
             rows[name] = prepared.train
-            if num_held_out and not test:
-                held_out = store_eval_rows(prepared.held_out, prepared.report)
-                test_rows[name] = stack.enter_context(held_out)
+            if num_held_out:
+                stored = store_eval_rows(prepared.held_out, prepared.report)
+                held_out[name] = stack.enter_context(stored)
+        test_rows = {} if test else held_out
         for name, location in test.items():
             test_rows[name] = stack.enter_context(open_test_rows(run, location, options))
             activity.print_line(f"test rows of {Path(location).name}: {test_rows[name].report}")
         if not test_rows:
             raise DataError("no peer has enough rows to hold any out; give test rows with --test")
+        if notice := _describe_overlap(rows, test_rows if test else {}):
+            activity.print_line(notice)
 
-        key = _digest_of_inputs(options, rows, test_rows)
+        asked = Questions(run.tokenizer(), test_rows if answers_file or with_chrf else {})
+        key = _digest_of_inputs(f"{options} {len(asked)}", [rows, held_out, test_rows])
         results = run_state_dir(run.manifest.run_id()) / "simulations" / key
         trainer = make_common_trainer(run, rows, options)
-        experiment = make_experiment(RunDir(run_dir), trainer, rows, test_rows)
+        experiment = make_experiment(RunDir(run_dir), trainer, rows, test_rows, held_out)
+        experiment = replace(experiment, answer=partial(asked.answer, trainer.model))
         assert trainer.plan is not None
         with mapping_out_of_memory(trainer.plan):
-            return arms.run_arms(experiment, wanted_arms, num_seeds, results)
+            report = arms.run_arms(experiment, wanted_arms, num_seeds, results)
+    if answers_file is not None:
+        write_answers(answers_file, asked.records(report.results))
+    if with_chrf:
+        return replace(report, results=list(map(asked.with_chrf, report.results)))
+    return report
+
+
+def _describe_overlap(
+    rows: Mapping[str, datasets.Dataset], test_rows: Mapping[str, EvalRows]
+) -> str:
+    """Compares the tokens of whole sequences, so it misses rows that are packed."""
+    unmatched = Counter(key_of(row.tokens) for each in test_rows.values() for row in each)
+    num_rows = unmatched.total()
+    for each in rows.values():
+        for tokens in each["input_ids"] if unmatched else ():
+            unmatched.pop(key_of(tokens), None)
+    num_trained = num_rows - unmatched.total()
+    if not num_trained:
+        return ""
+    return (
+        f"{num_trained} of the {num_rows} test rows are also trained on, so the scores look better "
+        "than they will be on new rows. Take them out of one of the files"
+    )
 
 
 @contextmanager
@@ -158,6 +194,8 @@ def make_common_trainer(
     if args.neftune_noise_alpha is not None:
         activate_neftune(trainer.model, args.neftune_noise_alpha)
     trainer.accelerator.prepare_model(trainer.model)
+    if trainer.replay is not None:
+        trainer.replay.sample(trainer.accelerator)
     return trainer
 
 
@@ -166,8 +204,9 @@ def make_experiment(
     trainer: SwarmTrainer,
     rows: Mapping[str, datasets.Dataset],
     test_rows: Mapping[str, EvalRows],
+    held_out: Mapping[str, EvalRows] | None = None,
 ) -> arms.Experiment:
-    """Returns the experiment for peers with these prepared rows."""
+    """Returns the experiment for peers with these rows. `held_out` rows choose its results."""
     step_tokens = trainer.rows_per_step * sum(map(_mean_length, rows.values()))
     manifest = arms.with_budget_in_rounds(trainer.manifest, step_tokens)
     return arms.Experiment(
@@ -177,6 +216,7 @@ def make_experiment(
         peers=list(rows),
         make_learner=partial(_make_learner, trainer, manifest, rows),
         evaluate=partial(_evaluate, trainer.model, test_rows),
+        held_out_loss=None if held_out is None else partial(_loss_on, trainer.model, held_out),
     )
 
 
@@ -194,7 +234,10 @@ def _make_learner(
     seed: int,
 ) -> Learner:
     args = trainer.args
-    own_rows = datasets.concatenate_datasets([rows[peer] for peer in peers])
+    own_rows = rows[peers[0]]
+    if len(peers) > 1:
+        epochs = [_rows_of_epoch(trainer, rows[peer]) for peer in peers]
+        own_rows = datasets.concatenate_datasets(epochs)
     size = trainer.step_size_for(len(own_rows)).filling_slices(manifest.stop)
     steps_of_epochs = math.ceil(args.num_train_epochs * size.steps_per_epoch)
     num_steps = arms.count_steps(manifest, len(peers), steps_of_epochs)
@@ -210,6 +253,8 @@ def _make_learner(
         num_batches = size.num_micro_batches
         trainer.current_gradient_accumulation_steps = num_batches
         micro_batches, num_labels = trainer.get_batch_samples(batches, num_batches, args.device)
+        if trainer.replay is not None:
+            trainer.replay.add_gradient(trainer.accelerator, number, seed)
         for batch in micro_batches:
             trainer.training_step(trainer.model, batch, num_labels)  # type: ignore[no-untyped-call]
         if args.max_grad_norm > 0:
@@ -221,6 +266,21 @@ def _make_learner(
         optimizer.zero_grad()
 
     return Learner(step, num_steps)
+
+
+def _rows_of_epoch(trainer: SwarmTrainer, rows: datasets.Dataset) -> datasets.Dataset:
+    """A peer with few rows repeats them within an epoch, and so the pooled arm does too."""
+    min_rows = MIN_EPOCH_STEPS * trainer.rows_per_step
+    if len(rows) >= min_rows:
+        return rows
+    return rows.select([index % len(rows) for index in range(min_rows)])
+
+
+def _loss_on(model: Model, held_out: Mapping[str, EvalRows], peer: str) -> float | None:
+    if peer not in held_out:
+        return None
+    model.eval()
+    return score_rows(lambda _: model, held_out[peer], "validating").loss.value
 
 
 def _evaluate(model: Model, test_rows: Mapping[str, EvalRows]) -> dict[str, Metrics]:
@@ -240,13 +300,13 @@ def metrics_of(scores: Scores) -> Metrics:
     return metrics
 
 
-def _digest_of_inputs(
-    options: CommonOptions, rows: Mapping[str, datasets.Dataset], test_rows: Mapping[str, EvalRows]
-) -> str:
+def _digest_of_inputs(settings: str, groups: Sequence[Mapping[str, Iterable[object]]]) -> str:
     """Stored results are only taken for the same tokens, whatever their files are called."""
-    digest = blake3(f"{__version__} {options}".encode())
-    for name, sequences in [*rows.items(), *test_rows.items()]:
-        digest.update(json.dumps(name).encode())
-        for sequence in sequences:
-            digest.update(repr(sequence).encode())
+    digest = blake3(f"{__version__} {settings}".encode())
+    for group in groups:
+        digest.update(json.dumps(list(group)).encode())
+        for name, sequences in group.items():
+            digest.update(json.dumps(name).encode())
+            for sequence in sequences:
+                digest.update(repr(sequence).encode())
     return digest.hexdigest()[:16]

@@ -16,7 +16,8 @@ from decentra.runtime.units import format_bytes
 from decentra.simulation.swarm import Costs
 
 ARMS = ("together", "pooled", "alone")  # in the order in which they are trained
-SHOWN_ARMS = ("alone", "together", "pooled")
+BASE = "base"  # stands for the initial weights
+SHOWN_ARMS = (BASE, "alone", "together", "pooled")
 EVERYBODY = "*"  # stands for the test rows of all peers
 BAR_WIDTH = 24  # in characters
 
@@ -27,24 +28,28 @@ class ArmResult(BaseModel):
     """The outcome of one training.
 
     Attributes:
-        arm: One of `ARMS`.
+        arm: One of `ARMS`, or `BASE`.
         peer: The peer that trained alone; empty in other arms.
         seed: From 0 on.
         metrics: On each peer's test rows, if it has any, and under `EVERYBODY` on all.
         costs: What a real run would take.
         coverage: Together and in a sync run: how much of each peer's training counts, 0 to 1.
         duration_s: What the simulation took, without scoring.
+        answers: On request, its answers to the test rows.
+        choice: In a sync run, which round was scored, and why.
     """
 
     model_config = ConfigDict(frozen=True, ser_json_inf_nan="strings")
 
     arm: str
-    peer: str
-    seed: int
+    peer: str = ""
+    seed: int = 0
     metrics: Mapping[str, Metrics]
-    costs: Costs
-    coverage: Mapping[str, float]
-    duration_s: float
+    costs: Costs = Costs()
+    coverage: Mapping[str, float] = {}
+    duration_s: float = 0.0
+    answers: Sequence[str] = ()
+    choice: str = ""
 
 
 @dataclass(frozen=True)
@@ -66,7 +71,7 @@ class SimulationReport:
 
         Args:
             peer: The peer.
-            arm: One of `ARMS`.
+            arm: One of `SHOWN_ARMS`.
             rows: Whose test rows: a peer's name, or `EVERYBODY`.
         """
         values: dict[str, list[float]] = {}
@@ -100,15 +105,16 @@ class SimulationReport:
                     "own_rows": self.mean(peer, arm, peer),
                     "all_rows": self.mean(peer, arm, EVERYBODY),
                 }
-        results = [result.model_dump(mode="json") for result in self.results]
+        results = [result.model_dump(mode="json", exclude={"answers"}) for result in self.results]
         return {"peers": peers, **self.costs(), "uplink": self.uplink, "results": results}
 
     def __str__(self) -> str:
         own: dict[tuple[str, str], dict[str, list[float]]] = {}
         for peer in self.peers:
             own |= {(peer, arm): self.by_seed(peer, arm, peer) for arm in SHOWN_ARMS}
-        common = {(peer, "alone"): self.by_seed(peer, "alone", EVERYBODY) for peer in self.peers}
-        common |= {("all", arm): self.by_seed("", arm, EVERYBODY) for arm in SHOWN_ARMS[1:]}
+        common = {("", BASE): self.by_seed("", BASE, EVERYBODY)}
+        common |= {(peer, "alone"): self.by_seed(peer, "alone", EVERYBODY) for peer in self.peers}
+        common |= {("all", arm): self.by_seed("", arm, EVERYBODY) for arm in SHOWN_ARMS[2:]}
         lines = [
             *_table("On each peer's own test rows:", own),
             *_table("On all test rows:", common),
@@ -122,6 +128,9 @@ class SimulationReport:
             yield "This is one seed, so small differences may be noise."
         else:
             yield f"These are means of {num_seeds} seeds, +- their standard deviation."
+        for result in self.results:
+            if result.choice and result.arm == "together":
+                yield f"Together, seed {result.seed}. {result.choice}"
         if costs := self.costs():
             yield (
                 f"Together transfers {format_bytes(costs['num_bytes'])} in all. With a machine "

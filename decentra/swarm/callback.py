@@ -139,6 +139,7 @@ class SwarmCallback(TrainerCallback):
             self.swarm.join()
         else:
             _join_and_evaluate_base(self.swarm, self.evaluator, has_trained=has_trained)
+            _validate_if_due(self.swarm, self.evaluator)
         loader = kwargs["train_dataloader"]
         begins_anew = not self.swarm.is_sync and args.save_strategy == "no"
         _vary_order(args, loader, self.swarm.seed + (self.swarm.num_rounds if begins_anew else 0))
@@ -247,7 +248,7 @@ class SwarmCallback(TrainerCallback):
     def _prepare_evaluation(self, swarm: Swarm, model: Model) -> None:
         """Gives the model the weights to evaluate until `on_evaluate`, unless the run is over."""
         lacks_initial_loss = swarm.initial_held_out_loss is None and not self._has_tried_base
-        if lacks_initial_loss and hasattr(model, "disable_adapter"):
+        if lacks_initial_loss and hasattr(model, "disable_adapter") and not swarm.is_over:
             # This is outside the schedule, so the run's weights follow after the next step.
             self._has_tried_base = True
             self._evaluation.enter_context(_without_adapter(model))
@@ -287,6 +288,14 @@ def _join_and_evaluate_base(swarm: Swarm, evaluator: Evaluator, *, has_trained: 
     with swarm.initial_weights() as has_initial_weights:
         if has_initial_weights:
             evaluate_base()
+
+
+def _validate_if_due(swarm: Swarm, evaluator: Evaluator) -> None:
+    """A peer may join at a validated round, which its first step can already end."""
+    if swarm.is_sync and swarm.is_evaluation_due:
+        with swarm.run_weights() as has_run_weights:
+            if has_run_weights:
+                swarm.record_evaluation(evaluator.held_out_loss(), evaluator.general_loss())
 
 
 def _vary_order(args: TrainingArguments, loader: Any, peer_seed: int) -> None:

@@ -1,4 +1,4 @@
-"""Decides when a trainer evaluates the run's weights, and whether they overfit. No I/O."""
+"""Decides when a trainer evaluates an async run's weights, and whether they overfit. No I/O."""
 
 from __future__ import annotations
 

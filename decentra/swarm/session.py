@@ -18,6 +18,7 @@ from decentra.ipc import messages
 from decentra.ipc.messages import Pace
 from decentra.ipc.sidecar_channel import SidecarChannel
 from decentra.models.sharing.shared import SharedModel, frozen_samples
+from decentra.protocol.messages import NO_DIGEST
 from decentra.protocol.shards import ShardCursor, ShardGrant
 from decentra.runtime import activity
 from decentra.runtime.system import trim_memory
@@ -75,9 +76,11 @@ class SidecarSession:
         pace: The newest `Pace`.
         metrics: From the newest `RunMetrics`.
         evaluated_round: The round of the weights that `run_weights` swapped in last.
+        evaluated_weights: Their digest.
         cursor: The place in the run's dataset, if the trainer reads it.
         stop_request: Set from any thread or signal handler to end the training.
         stop: The request to stop, once all ranks know it.
+        end_reason: See `Pace`. The loop may evaluate then, and any further wait finishes it.
         ending: Why the session has ended; None until then.
     """
 
@@ -94,9 +97,11 @@ class SidecarSession:
         self.pace = Pace()
         self.metrics: dict[str, float] = {}
         self.evaluated_round = 0
+        self.evaluated_weights = NO_DIGEST
         self.cursor: ShardCursor | None = None
         self.stop_request: messages.StopCalled | None = None
         self.stop: messages.StopCalled | None = None
+        self.end_reason = ""
         self.ending: messages.SidecarEnded | None = None
 
         self._model = model
@@ -132,8 +137,10 @@ class SidecarSession:
 
     def wait_for_step(self, num_steps: int) -> None:
         """Serves all requests, and waits until the sidecar allows a step after `num_steps`."""
+        if self.end_reason and self.ending is None:
+            self.finish(wait_for_others=True)
         has_reported = False
-        while self.ending is None:
+        while self.ending is None and not self.end_reason:
             limit = self._conversation.step_limit
             must_wait = limit is not None and num_steps >= limit and self.stop is None
             if must_wait and not has_reported:
@@ -159,6 +166,7 @@ class SidecarSession:
             yield False
             return
         self.evaluated_round = request.round
+        self.evaluated_weights = request.weights
         try:
             with activity.step("evaluating the shared model"):
                 yield bool(request.fragments)
@@ -169,7 +177,7 @@ class SidecarSession:
     def serve_until(self, condition: Callable[[], bool]) -> bool:
         """Serves requests until the condition holds. Returns False if the training ends first."""
         while not condition():
-            if self.ending is not None or self.stop is not None:
+            if self.ending is not None or self.stop is not None or self.end_reason:
                 return False
             self._send_report()
             event = self._receive(CONDITION_POLL_S)
@@ -251,6 +259,7 @@ class SidecarSession:
                 self.cursor.on_grant(event)
             case Pace():
                 self.pace = event
+                self.end_reason = self.end_reason or event.end_reason
                 if not conversation.has_weights and event.budget_epochs is not None:
                     self._send_report()  # its total of steps may follow from the epochs
             case messages.StepLimit():

@@ -32,6 +32,7 @@ from decentra.models.sharing.shared import SharedModel, shared_tensors
 from decentra.monitoring.progress_bar import format_bar
 from decentra.protocol.bounds import clamp_count, clamp_rate, loss_or_none
 from decentra.protocol.evaluation import TrainingStats
+from decentra.protocol.messages import NO_DIGEST
 from decentra.protocol.shards import ShardCursor
 from decentra.runtime import activity
 from decentra.swarm.batches import BatchCursor, StepWatch, shuffling_seed
@@ -129,6 +130,7 @@ class Swarm:
         self.stats = TrainingStats(prompt_format=prompt_format)
         self.update_stats(num_rows=num_rows)
         self._evaluated_round = 0
+        self._evaluated_weights = NO_DIGEST
         for steps in (total_steps, steps_per_epoch):
             if steps is not None and not 1 <= steps < math.inf:
                 raise ConfigError(f"expected total_steps or steps_per_epoch from 1 on, got {steps}")
@@ -221,13 +223,14 @@ class Swarm:
     @property
     def is_over(self) -> bool:
         """Whether the loop should end: the run is over, all are done, or `stop` was called."""
-        return self._session.ending is not None or self._session.stop is not None
+        session = self._session
+        return session.ending is not None or session.stop is not None or bool(session.end_reason)
 
     @property
     def reason(self) -> str:
         """Why the training is over. Empty until then."""
         cause = self._session.stop or self._session.ending
-        return "" if cause is None else cause.reason
+        return self._session.end_reason if cause is None else cause.reason
 
     @property
     def exit_code(self) -> ExitCode:
@@ -307,11 +310,12 @@ class Swarm:
         """Returns the figures of `decentra status` that are known so far, for logging.
 
         They are the run's peers, rounds and median training loss, and this peer's traffic, rows,
-        epochs, held-out loss and forgetting. `swarm/is_overfitting` is 0 or 1.
+        epochs, held-out loss and forgetting. In an async run, `swarm/is_overfitting` is 0 or 1.
         `swarm/evaluation_s` is the time that the `swarm/evaluations` during the training took.
         """
         stats = self.stats
         clock = self._session.pace.clock
+        judges_overfitting = bool(self.held_out_curve) and not self.is_sync
         figures = self._session.metrics | {
             "progress": clock.progress,
             "time_left_s": clock.time_left_s,
@@ -323,7 +327,7 @@ class Swarm:
             "forgetting": stats.forgetting,
             "evaluations": len(self.held_out_curve) or None,
             "evaluation_s": self._evaluations.spent_s or None,
-            "is_overfitting": int(stats.is_overfitting) if self.held_out_curve else None,
+            "is_overfitting": int(stats.is_overfitting) if judges_overfitting else None,
         }
         return {f"swarm/{name}": value for name, value in figures.items() if value is not None}
 
@@ -553,8 +557,10 @@ class Swarm:
     def evaluate(self, evaluate: Callable[[], float]) -> None:
         """Evaluates the run's weights now and then, so `decentra status` shows their progress.
 
-        Call it after each step; it takes 8 % of the time at first, and 2 % in a long run. After
-        the block it evaluates the run's last weights.
+        Call it before the loop, and after each step. In a sync run, all peers then validate the
+        same few rounds, and the run chooses its result by their losses. In an async run it takes
+        8 % of the time at first, and 2 % in a long run. After the block it evaluates the run's
+        last weights.
 
         Args:
             evaluate: Returns the model's loss on held-out data. While it runs, the model holds the
@@ -579,6 +585,7 @@ class Swarm:
             general_loss: On a general text, if `stats` has the base model's loss on it.
         """
         self._evaluated_round = self._session.evaluated_round
+        self._evaluated_weights = self._session.evaluated_weights
         self.update_stats(general_loss=general_loss)
         if held_out_loss is None:
             return
@@ -586,8 +593,10 @@ class Swarm:
         while self.held_out_curve and self.held_out_curve[-1][0] > self._evaluated_round:
             self.held_out_curve.pop()  # the run was rolled back
         self.held_out_curve.append((self._evaluated_round, self.held_out_loss))
-        if self.initial_held_out_loss is None:
+        if self.initial_held_out_loss is None and not (self.is_sync and self._evaluated_round):
             self.initial_held_out_loss = self.held_out_loss
+        if self.is_sync:  # its losses rise in mid-run and fall again
+            return
 
         losses = [loss for _, loss in self.held_out_curve if math.isfinite(loss)]
         self.update_stats(best_held_out_loss=min(losses, default=None))
@@ -596,10 +605,16 @@ class Swarm:
     @property
     def is_evaluation_due(self) -> bool:
         """Whether an evaluation of the run's weights is due. Ask on every rank."""
-        if self.is_over:
+        session = self._session
+        if session.ending is not None or session.stop is not None:
             return False
-        is_due = self._evaluations.is_due(time.monotonic(), self._session.metrics.get("rounds", 0))
-        return self._session.channel.ranks.is_true_on_any(is_due)
+        if self.is_sync:
+            initial_losses = (self.initial_held_out_loss, self.stats.initial_general_loss)
+            is_known = self.num_rounds == 0 and initial_losses != (None, None)
+            wanted = session.pace.weights_to_validate
+            return not is_known and wanted not in (NO_DIGEST, session.evaluated_weights)
+        is_due = self._evaluations.is_due(time.monotonic(), session.metrics.get("rounds", 0))
+        return session.channel.ranks.is_true_on_any(is_due)
 
     @contextmanager
     def run_weights(self) -> Iterator[bool]:
@@ -765,6 +780,7 @@ class Swarm:
             held_out_loss=_as_float(self.held_out_loss),
             initial_held_out_loss=_as_float(self.initial_held_out_loss),
             held_out_round=self._evaluated_round,
+            held_out_weights=self._evaluated_weights,
             stats=self.stats,
             shards=None if cursor is None else cursor.report(),
         )

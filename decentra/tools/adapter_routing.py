@@ -17,10 +17,10 @@ Shapes: N tokens of a question, M of an example, G of all general questions, D h
 from __future__ import annotations
 
 import json
+import random
 import re
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
@@ -311,18 +311,31 @@ def _parse_example_spec(spec: str) -> tuple[str, Path]:
 
 
 def _read_examples(path: Path) -> list[str]:
-    """Returns the lines of a text, or the first user message of each chat."""
+    """Returns an even sample of the lines of a text, or of the first user message of each chat."""
     report = RowReport()
-    questions: list[str] = []
-    for row in islice(read_rows([path], report, ColumnMap(text="text")), MAX_EXAMPLES):
+    num_questions = 0
+    sample: list[tuple[int, str]] = []
+    draw = random.Random(0)
+    for row in read_rows([path], report, ColumnMap(text="text")):
         report.add(row.origin, skip_reason=row.skip_reason)
-        questions += [row.question] if row.question else row.values.get("text", "").splitlines()
+        texts = [row.question] if row.question else row.values.get("text", "").splitlines()
+        for question in (text for text in texts if len(text.split()) > 1):
+            # Reservoir sampling: Vitter, ACM TOMS 11 (1985), algorithm R.
+            if num_questions < MAX_EXAMPLES:
+                sample.append((num_questions, question))
+            elif (place := draw.randint(0, num_questions)) < MAX_EXAMPLES:
+                sample[place] = (num_questions, question)
+            num_questions += 1
     if report.unread or report.left_out:
         activity.print_line(str(report))
-    questions = [question for question in questions if len(question.split()) > 1]
-    if not questions:
+    if not sample:
         raise ConfigError(f"{path} has no question of two words or more")
-    return questions[:MAX_EXAMPLES]
+    if num_questions > len(sample):
+        activity.print_line(
+            f"{path}: routing uses {len(sample)} of its {num_questions:,} questions, "
+            "sampled evenly from the whole file"
+        )
+    return [question for _, question in sorted(sample)]
 
 
 # ---------------------------------------------------------------- adapters

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING
 
 import torch
@@ -64,10 +63,6 @@ def make_evaluator(trainer: SwarmTrainer, manifest: Manifest) -> Evaluator:
         manifest: The run that its model comes from.
     """
     num_held_out_rows = len(trainer.eval_dataset or ())
-    if num_held_out_rows:
-        print(f"{num_held_out_rows} rows are held out to evaluate the model", file=sys.stderr)
-    else:
-        print("too few rows to hold any out, so there is no held-out loss", file=sys.stderr)
 
     def held_out_loss() -> float | None:
         return float(trainer.evaluate()["eval_loss"]) if num_held_out_rows else None

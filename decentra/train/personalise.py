@@ -15,14 +15,15 @@ from decentra.train.trainer import SwarmTrainer
 
 
 @activity.announce("personalising the model")
-def personalise(trainer: SwarmTrainer, folder: Path) -> bool:
-    """Trains alone for one more epoch, and saves the model if that has improved it.
+def personalise(trainer: SwarmTrainer, folder: Path, shared_loss: float | None) -> bool:
+    """Trains the last weights alone for one more epoch, and saves them if they are better.
 
     Nothing of this reaches the run. Call it on every rank.
 
     Args:
         trainer: It has trained until the run's end, and has held-out rows.
         folder: Where the first rank saves a better model. Otherwise nothing is written.
+        shared_loss: The held-out loss of the run's result. Default: that of the last weights.
 
     Returns:
         Whether its loss on the held-out rows is below that of the shared model.
@@ -41,7 +42,8 @@ def personalise(trainer: SwarmTrainer, folder: Path) -> bool:
     trainer.args.warmup_steps = 0  # the optimizer has its moments
     _freeze_experts_of_others(trainer)
 
-    shared_loss = trainer.evaluate()["eval_loss"]
+    if shared_loss is None:
+        shared_loss = trainer.evaluate()["eval_loss"]
     trainer.train()
     own_loss = trainer.evaluate()["eval_loss"]
     has_improved = bool(own_loss < shared_loss)

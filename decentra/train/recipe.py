@@ -44,8 +44,8 @@ def make_trainer(
             "leave it out, or try your machine with --max-steps"
         )
     if peer.data:
-        prepared = run.prepare_rows(peer.data, peer.sft, peer.columns)
-        print(prepared.report, file=sys.stderr)
+        prepared = run.prepare_rows(peer.data, peer.sft, peer.columns, peer.eval_data)
+        print(prepared.report, prepared.held_out_notice, sep="\n", file=sys.stderr)
         rows = prepared.train
         held_out = prepared.held_out
         prompt_format = prepared.prompt_format

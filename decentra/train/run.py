@@ -16,6 +16,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from decentra.config import ColumnMap, Manifest, RunKind
+from decentra.config.peer import NO_EVAL_DATA
 from decentra.config.sft import SFT_BATCH_SIZE, SFT_MAX_LENGTH
 from decentra.devices.plan import DevicePlan, PlanRequest, Precision, Strategy, precision_of
 from decentra.devices.survey import read_machine
@@ -48,7 +49,7 @@ from decentra.runtime.ranks import Ranks
 from decentra.runtime.system import create_private_dir
 from decentra.train.rows.encoding import RowEncoder, make_encoder
 from decentra.train.rows.inspection import count_max_tokens, is_prepared
-from decentra.train.rows.preparation import PreparedRows, prepare_rows
+from decentra.train.rows.preparation import PreparedRows, prepare_rows, with_validation_rows
 
 if TYPE_CHECKING:
     from datasets import Dataset
@@ -193,8 +194,9 @@ class Run:
         data: Sequence[str | Path],
         overrides: Mapping[str, Any],
         columns: ColumnMap | None = None,
+        eval_data: Sequence[str | Path] = (),
     ) -> PreparedRows:
-        """Reads, tokenizes and packs this peer's data, and holds out a part for evaluation.
+        """Reads, tokenizes and packs this peer's data, and holds out a part for validation.
 
         The loss counts only the assistant's turns and completions, with their EOS token, unless
         `assistant_only_loss` is False. Plain text always counts.
@@ -203,13 +205,21 @@ class Run:
             data: Files, folders, datasets from `save_to_disk`, or names on the Hugging Face Hub.
             overrides: This peer's arguments for `trl.SFTConfig`, as for `arguments`.
             columns: What the columns of a table mean, unless it has a known format.
+            eval_data: Rows to validate on instead, or `["none"]`. None are held out then, as in
+                a run that is to learn its rows by heart.
 
         Raises:
             ConfigError: An argument is invalid.
             DataError: The data cannot be read, or no row is usable.
             IntegrityError: The tokenizer or the template exceeds the limits.
         """
-        return prepare_rows(data, self.row_encoder(overrides), self.folder, columns)
+        encoder = self.row_encoder(overrides)
+        holds_out = not eval_data and not self.manifest.memorise
+        prepared = prepare_rows(data, encoder, self.folder, columns, holds_out=holds_out)
+        if not eval_data or NO_EVAL_DATA in eval_data:
+            return prepared
+        validation = prepare_rows(eval_data, encoder, self.folder, columns, holds_out=False)
+        return with_validation_rows(prepared, validation)
 
     def row_encoder(self, overrides: Mapping[str, Any]) -> RowEncoder:
         """Returns what `prepare_rows` encodes with, and raises as it does."""

@@ -25,7 +25,7 @@ from transformers.utils import logging
 
 from decentra.config import PeerConfig
 from decentra.config.peer import SidecarOptions
-from decentra.data.splits import MIN_TRAINING_ROWS
+from decentra.data.splits import ROWS_PER_HELD_OUT_ROW
 from decentra.errors import ConfigError, DecentraError, is_raised_by_decentra
 from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, SidecarProcess
 from decentra.models.evaluate import evenly_spaced_indices
@@ -40,6 +40,7 @@ from decentra.train.run import fetch_run
 from decentra.train.trainer import SwarmTrainer
 
 MIN_JUDGING_ROWS = 10
+MAX_SCORED_OWN_ROWS = 100
 PROGRESS_INTERVAL_S = 5.0  # below `activity.MAX_SILENCE_S`, with time for one more step
 
 
@@ -191,8 +192,8 @@ def _make_printing_trainer(
     if config.personalise and len(trainer.eval_dataset or ()) < MIN_JUDGING_ROWS:
         raise ConfigError(
             f"--personalise compares two models on at least {MIN_JUDGING_ROWS} held-out rows, and "
-            f"your data is too small to spare them: bring {MIN_TRAINING_ROWS + MIN_JUDGING_ROWS} "
-            "different rows, or leave the option out"
+            f"this peer has fewer: bring {ROWS_PER_HELD_OUT_ROW * MIN_JUDGING_ROWS} different "
+            "rows, give --eval-data, or leave the option out"
         )
     trainer.remove_callback(PrinterCallback)  # it prints dictionaries to stdout
     trainer.add_callback(_ProgressPrinter(trainer))
@@ -205,7 +206,7 @@ def _train(trainer: SwarmTrainer) -> Swarm:
         trainer.train()
     swarm = trainer.swarm
     assert swarm is not None
-    if trainer.eval_dataset is not None:
+    if trainer.eval_dataset is not None and not swarm.is_sync:  # that validates before its end
         swarm.evaluate(lambda: float(trainer.evaluate()["eval_loss"]))
     return swarm
 
@@ -215,7 +216,7 @@ def _evaluate_own_rows(trainer: SwarmTrainer, swarm: Swarm) -> float | None:
     if trainer.eval_dataset is not None or not swarm.has_last_weights:
         return None
     rows = trainer.train_dataset  # there may be many copies of each
-    sample = rows.select(evenly_spaced_indices(len(rows), MIN_TRAINING_ROWS).tolist())
+    sample = rows.select(evenly_spaced_indices(len(rows), MAX_SCORED_OWN_ROWS).tolist())
     with activity.step("evaluating the shared model"):
         return float(trainer.evaluate(sample)["eval_loss"])
 

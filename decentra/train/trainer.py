@@ -32,6 +32,7 @@ from decentra.swarm.swarm import Swarm
 from decentra.train.evaluation import make_evaluator
 from decentra.train.expert_tokens import ExpertTokensCallback
 from decentra.train.optimizer_state import OptimizerStateCallback
+from decentra.train.replay import Replay, ReplayCallback
 from decentra.train.rows.order import shuffled_rows
 from decentra.train.run import Run
 from decentra.train.schedule import ProgressScheduler
@@ -59,6 +60,7 @@ class SwarmTrainer(SFTTrainer):
 
     Attributes:
         steps_per_epoch: The optimizer steps of a pass through this peer's rows; None for a stream.
+        replay: Works against forgetting, if the run has `inner.replay`.
         swarm_callback: Joins the run when the training begins; None while it trains alone.
 
     Raises:
@@ -114,6 +116,12 @@ class SwarmTrainer(SFTTrainer):
             self.steps_per_epoch = step_size.steps_per_epoch
             if self.args.max_steps < 0:  # the Trainer cannot count the epochs of an endless stream
                 self.args.max_steps = math.ceil(self.args.num_train_epochs * num_steps)
+
+        self.replay = None
+        if self.manifest.inner.replay:
+            encoder = run.row_encoder({"max_length": self.args.max_length})
+            self.replay = Replay(self.model, encoder, self.manifest.seed)
+            self.add_callback(ReplayCallback(self.replay, self.accelerator, self._step_and_seed))
 
         self._own_steps = math.inf  # it leaves at the end of the slice that has the last of them
         self.swarm_callback = None
@@ -245,6 +253,11 @@ class SwarmTrainer(SFTTrainer):
         if self.swarm is None:
             return num_steps, num_steps / self.args.max_steps
         return self.swarm.next_step, self.swarm.progress
+
+    def _step_and_seed(self, num_steps: int) -> tuple[int, int]:
+        if self.swarm is None:
+            return num_steps, self.args.seed
+        return self.swarm.next_step, self.swarm.seed
 
     def _stream_rows(self) -> Iterator[Row]:
         swarm = self.swarm

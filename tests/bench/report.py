@@ -30,6 +30,7 @@ from tests.e2e.command_line import REPOSITORY
 BENCHMARKS = {
     "splits": "splits --bf16 --keep KEEP",
     "outer": "outer_optimizers --bf16 --keep KEEP",
+    "results": "results --keep KEEP",
     "simulate": "simulate --keep KEEP",
     "flower": "flower --keep KEEP",
     "facts": "experts --only facts,step,whole",

@@ -1,9 +1,8 @@
-"""After a run that overfits, `pull --round` gives the weights that `status` calls better."""
+"""A sync run hands over its best round, and all commands show the same figures of it."""
 
 from __future__ import annotations
 
 import random
-import re
 from pathlib import Path
 
 import pytest
@@ -15,33 +14,57 @@ from tests.e2e.in_process import decentra
 from tests.e2e.processes import LocalCluster, read_log
 from tests.e2e.test_finetune import start_host
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+NUM_ROUNDS = 6
 
 
-def test_the_best_round_is_pulled_after_the_end_and_a_restart(tmp_path: Path) -> None:
-    draw = random.Random(0)  # these answers can only be memorised
-    rows = [chat(str(number), "".join(draw.choices("qrstuvwxyz", k=8))) for number in range(112)]
-    data = write_jsonl(tmp_path / "rows.jsonl", rows)
-    run = RunDir(tmp_path / "run")
-    with LocalCluster(tmp_path) as cluster:
-        options = ["--peers", "1", "--epochs", "40", "--sft", "learning_rate=3e-3"]
-        host = start_host(cluster, *options, "--set", "rounds.history_bytes=0")
-        invite = cluster.invite_of(host)
-        cluster.peer("join", invite, "anna", "--data", str(data)).start().wait_for_success(400)
-        (best,) = re.findall(r"--round (\d+)", cluster.run("status", invite)["overfitting"])
-        host.interrupt()
-        from_folder = cluster.run("pull", run.root, tmp_path / "offline", "--round", best)
-
-        cluster.restart_host(host, run, invite)
-        from_host = cluster.run("pull", invite, tmp_path / "best", "--round", best)
-        other = decentra("pull", invite, str(tmp_path / "other"), "--round", str(int(best) + 1))
-        other.refused(2, f"{best} (the best for anna)", "the newest")
-        host.interrupt()
-
+def weights_of_round(run: RunDir, number: int) -> dict[str, str]:
     logged: dict[str, list[str]] = {}
     for numbered in read_log(run):
         for update, _ in log.updates_in(numbered.entry):
             logged.setdefault(update.fragment, []).append(update.weights)
-    expected = {fragment: weights[int(best) - 1] for fragment, weights in logged.items()}
-    assert from_folder["weights"] == from_host["weights"] == expected
-    assert from_host["num_rounds"] == int(best)
+    return {fragment: weights[number - 1] for fragment, weights in logged.items()}
+
+
+@pytest.mark.parametrize("history_bytes", [10**9, pytest.param(0, marks=pytest.mark.trial)])
+def test_a_run_that_overfits_hands_over_an_earlier_round(
+    tmp_path: Path, history_bytes: int
+) -> None:
+    draw = random.Random(0)  # these answers can only be memorised
+    rows = [chat(str(number), "".join(draw.choices("qrstuvwxyz", k=8))) for number in range(32)]
+    data = write_jsonl(tmp_path / "rows.jsonl", rows[:8])
+    validation = write_jsonl(tmp_path / "validation.jsonl", rows[8:])
+    run = RunDir(tmp_path / "run")
+    with LocalCluster(tmp_path) as cluster:
+        options = ["--peers", "1", "--epochs", "12", "--rounds", str(NUM_ROUNDS)]
+        options += ["--sft", "learning_rate=3e-3", "--set", f"rounds.history_bytes={history_bytes}"]
+        host = start_host(cluster, *options)
+        invite = cluster.invite_of(host)
+        files = ["--data", str(data), "--eval-data", str(validation)]
+        joined = cluster.peer("join", invite, "anna", *files).start().wait_for_success(400)
+        status = cluster.status(invite)
+        pulled = cluster.run("pull", invite, tmp_path / "best")
+        last = cluster.run("pull", invite, tmp_path / "last", "--round", "last")
+        host.interrupt()
+        from_folder = cluster.run("pull", run.root, tmp_path / "offline")
+
+    result = status["result"]
+    best = result["round"]
+    assert 0 < best < NUM_ROUNDS
+    assert joined["result"] == pulled["result"] == result
+    assert pulled["weights"] == from_folder["weights"] == weights_of_round(run, best)
+    assert last["weights"] == weights_of_round(run, NUM_ROUNDS)
+    assert "not the run's result" in last["result"]["choice"]
+    assert not status["overfitting"]
+
+    (anna,) = result["peers"]
+    assert joined["held_out_loss"] == anna["loss"] < last["result"]["peers"][0]["loss"]
+    card = (Path(joined["model"]) / "README.md").read_text()
+    assert f"| anna | {anna['initial_loss']:.3f} | {anna['loss']:.3f} | 100% |" in card
+    scored = decentra("eval", joined["model"], "--data", validation, "--json", "--examples", "0")
+    assert scored.json["loss"] == pytest.approx(anna["loss"], rel=1e-3)
+
+    with pytest.warns(match=f"the run's result is round {best}, and this is its last round"):
+        from_peer = decentra("pull", joined["state_dir"], tmp_path / "own", "--json")
+    assert from_peer.json["weights"] == last["weights"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import runpy
 from pathlib import Path
 from typing import Any
@@ -40,13 +41,15 @@ def tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_second_call_trains_only_what_is_new(tmp_path: Path) -> None:
     decentra("init", "run", "--model", pretrained(tmp_path / "base"), *SHORT)
     command = ("simulate", "run", "--data", "anna.csv", "--data", "ben.csv", *COLUMNS)
+    write_table("anna.csv", 40)
+    write_table("ben.csv", 40)
     decentra(*command).refused(2, "--test")
     command += ("--test", "test.csv")
     first = decentra(*command, "--arms", "together", "--json").json
     second = decentra(*command, "--upload", "20mbit", "--json").json
-    assert second["results"][0] == first["results"][0], "with its measured times"
+    assert second["results"][:2] == first["results"], "with its measured times"
     assert second["transfer_s"] == pytest.approx(first["transfer_s"] / 2)
-    assert second["peers"]["ben"].keys() == {"alone", "together", "pooled"}
+    assert second["peers"]["ben"].keys() == {"base", "alone", "together", "pooled"}
 
     write_table("ben.csv", 30)
     assert decentra(*command, "--arms", "together", "--json").json["peers"] != first["peers"]
@@ -177,3 +180,31 @@ def test_one_machine_does_not_train_frozen_experts(tmp_path: Path) -> None:
         decentra("init", run, *model, "--set", f"placement.frozen_experts={frozen}")
         results.append(decentra("simulate", run, *data, "--arms", "pooled", "--json").json["peers"])
     assert results[0] != results[1]
+
+
+def test_the_base_model_and_all_answers_are_shown_and_trained_test_rows_are_named() -> None:
+    decentra("init", "run", "--model", pretrained(Path("base").absolute()), *SHORT)
+    data = ("--data", "anna.csv", "--split", "2", "--by", "Topic", *COLUMNS, "--arms", "together")
+    Path("test.csv").write_text("Question,Topic\nanna.csv 0?,topic 0\nnew?,topic 1")
+    options = ("--test", "test.csv", "--chrf", "--answers", "answers.jsonl")
+    result = decentra("simulate", "run", *data, *options)
+    assert "1 of the 2 test rows are also trained on" in result.err
+    assert "peer-1 gets the topics 'topic " in result.err
+    assert "chrf" in result.out
+    assert "The result is the last round, 2" in result.out
+    saved = map(json.loads, Path("answers.jsonl").read_text().splitlines())
+    assert [record["arm"] for record in saved] == ["base", "base", "together", "together"]
+
+
+def test_each_arm_is_scored_at_its_best_round() -> None:
+    draw = random.Random(0)  # these answers can only be memorised
+    for name in ("anna", "ben"):
+        rows = [f"{name} {n}?,{''.join(draw.choices('qrstuvwxyz', k=8))}" for n in range(50)]
+        Path(f"{name}.csv").write_text("\n".join(["Question,Topic", *rows]))
+    base = pretrained(Path("base").absolute())
+    rules = ("--full", "--epochs", "20", "--rounds", "4", "--sft", "learning_rate=3e-3")
+    data = ("--data", "anna.csv", "--data", "ben.csv", *COLUMNS, "--arms", "together,pooled")
+    decentra("init", "run", "--model", base, *rules)
+    _, *trained = decentra("simulate", "run", *data, "--json").json["results"]
+    for result in trained:
+        assert "clearly better than the last round for anna, ben" in result["choice"]

@@ -87,10 +87,11 @@ ENTRIES: list[log.Entry] = [
     log.Started(),
     log.Participant("anna", "invite", DataSize(60, 45)),
     log.Allowed("anna"),
+    log.Score("anna", 1, 1.5, 3.25),
     log.Rollback(((DENSE, fake_digest("w0")),), "back"),
     log.Revocation(ANNA, "it lied"),
     log.Stopping("enough"),
-    log.Ended("enough"),
+    log.Ended("enough", log.Result(1, "it is best")),
     log.Resumed(ResumePoint(1, 9, 1e9)),
 ]
 

@@ -58,6 +58,13 @@ DataOpt = Annotated[
         "The organiser and other peers can learn it: see 'decentra show'"
     ),
 ]
+EvalDataOpt = Annotated[
+    list[str] | None,
+    typer.Option(
+        help="rows to validate on, or 'none'; repeatable. Default: from 50 rows on, a tenth of "
+        "--data is held out, and the model does not learn it"
+    ),
+]
 DatasetOpt = Annotated[
     str | None,
     typer.Option(
@@ -138,6 +145,7 @@ def join(
     experts: ExpertsOpt = None,
     num_experts: NumExpertsOpt = None,
     data: DataOpt = None,
+    eval_data: EvalDataOpt = None,
     columns: ColumnsOpt = None,
     dataset: DatasetOpt = None,
     device: DeviceOpt = None,
@@ -172,6 +180,7 @@ def join(
         "experts": None if experts is None else parse_integers(experts, "--experts"),
         "num_experts": num_experts,
         "data": [str(path) for path in data or ()],
+        "eval_data": eval_data,
         "columns": parse_columns(columns),
         "dataset": dataset,
         "device": device,
@@ -232,7 +241,8 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
             "model": result.model,
             "personalised": result.personalised,
             "own_rows_loss": outcome.own_rows_loss,
-            "held_out_loss": swarm.held_out_loss,
+            "result": result.summary.get("result"),
+            "held_out_loss": result.held_out_loss,
             "initial_held_out_loss": swarm.initial_held_out_loss,
         }
         print_json(swarm.result | summary | swarm.metrics())
@@ -243,10 +253,10 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
             "To take part, join again without --max-steps"
         )
         return
-    if swarm.held_out_loss is not None and swarm.initial_held_out_loss is not None:
+    if result.held_out_loss is not None and swarm.initial_held_out_loss is not None:
         activity.print_line(
             "the shared model's loss on text that you did not train on: "
-            f"{swarm.held_out_loss:.3f}, {swarm.initial_held_out_loss:.3f} at first"
+            f"{result.held_out_loss:.3f}, {swarm.initial_held_out_loss:.3f} at first"
         )
     if outcome.own_rows_loss is not None:
         activity.print_line(
@@ -254,7 +264,7 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
             "them, so expect more on new rows; 'decentra eval' also counts right answers"
         )
     if swarm.result.get("coverage"):
-        _print_coverage(swarm.result)
+        _print_summary(result.summary, is_over=swarm.result["is_over"])
         if outcome.signal_name and not swarm.result["is_over"]:
             reason += f"; {swarm.result['reason']}"
     where = "'decentra pull INVITE my-model' gets the model"
@@ -267,10 +277,10 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
     )
 
 
-def _print_coverage(result: Mapping[str, Any]) -> None:
-    from decentra.cli.models.pull import coverage_lines
+def _print_summary(summary: Mapping[str, Any], *, is_over: bool) -> None:
+    from decentra.cli.models.pull import result_lines
 
-    if not result["is_over"]:  # no model was saved
-        result = {**result, "unfinished": ""}
-    for line in coverage_lines(result):
+    if not is_over:  # no model was saved
+        summary = {**summary, "unfinished": ""}
+    for line in result_lines(summary):
         activity.print_line(line)

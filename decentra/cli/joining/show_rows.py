@@ -45,7 +45,8 @@ def show_rows(
     with _open_run(invite, trust_tokenizer=trust_tokenizer) as run:
         encoder = run.row_encoder(sft)
         on_example = None if as_json else partial(_print_row, run)
-        prepared = prepare_rows(data, encoder, run.folder, columns, on_example)
+        holds_out = not run.manifest.memorise
+        prepared = prepare_rows(data, encoder, run.folder, columns, on_example, holds_out=holds_out)
     report = prepared.report
     num_held_out = len(prepared.held_out or ())
     if as_json:

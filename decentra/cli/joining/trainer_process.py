@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import os
 import sys
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from decentra.cli.app import configure_plain_logging
 from decentra.cli.joining.dataset import agree_on_dataset
@@ -35,13 +36,33 @@ class JoinResult:
 
     Attributes:
         outcome: The outcome of its training in the run.
-        model: The folder of the run's model, if the run is over.
+        saved: If the run is over, what `decentra pull --json` says of its saved model.
         personalised: With `--personalise`, the folder of the model that fits its rows better.
     """
 
     outcome: TrainingOutcome
-    model: str | None = None
+    saved: Mapping[str, Any] | None = None
     personalised: str | None = None
+
+    @property
+    def model(self) -> str | None:
+        """The folder of the saved model."""
+        return None if self.saved is None else str(self.saved["dir"])
+
+    @property
+    def summary(self) -> Mapping[str, Any]:
+        """The round, the coverage and the result of the saved model, or else of the run."""
+        return self.saved or self.outcome.swarm.result
+
+    @property
+    def held_out_loss(self) -> float | None:
+        """This peer's held-out loss of those weights, if it has measured it."""
+        swarm = self.outcome.swarm
+        result = self.summary.get("result")
+        if result is None:
+            return swarm.held_out_loss
+        losses: dict[str, float | None] = {peer["name"]: peer["loss"] for peer in result["peers"]}
+        return losses.get(swarm.result["name"])
 
 
 def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
@@ -57,7 +78,7 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
     with activity.announce(activity.LOADING_LIBRARIES):
         parsed_invite, options = identify_peer(invite, options)
         config = options.config
-        check_locations(config.data)
+        check_locations(config.locations)
 
         from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, fork_sidecar
         from decentra.runs.cache import cached_manifest
@@ -222,17 +243,18 @@ def _save_results(invite: Invite, outcome: TrainingOutcome, options: PeerOptions
     if not result.get("is_over") or outcome.signal_name:
         return JoinResult(outcome)
     root = Path(result["state_dir"]).absolute()
-    model = _save_model(invite, root, options) if job.rank() == 0 else None
+    saved = _save_model(invite, root, options) if job.rank() == 0 else None
+    joined = JoinResult(outcome, saved)
     if not options.config.personalise:
-        return JoinResult(outcome, model)
+        return joined
     folder = root / f"personalised-{invite.run_id[:8]}"
-    has_improved = personalise(outcome.trainer, folder)
-    return JoinResult(outcome, model, personalised=str(folder) if has_improved else model)
+    has_improved = personalise(outcome.trainer, folder, JoinResult(outcome).held_out_loss)
+    return replace(joined, personalised=str(folder) if has_improved else joined.model)
 
 
 @activity.announce("saving the model")
-def _save_model(invite: Invite, root: Path, options: PeerOptions) -> str | None:
-    """Writes the finished run's model. Returns its folder, or None after printing why not."""
+def _save_model(invite: Invite, root: Path, options: PeerOptions) -> dict[str, Any] | None:
+    """Writes the finished run's model. Returns its summary, or None after printing why not."""
     from decentra.cli.models.pull import describe_model
     from decentra.peer.final_model import save_final_model
     from decentra.runs.cache import cached_manifest
@@ -254,4 +276,4 @@ def _save_model(invite: Invite, root: Path, options: PeerOptions) -> str | None:
         )
         return None
     activity.print_line(f"the model is saved: {describe_model(summary)}")
-    return str(summary["dir"])
+    return summary

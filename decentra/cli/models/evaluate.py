@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from dataclasses import asdict, astuple
+from dataclasses import asdict, astuple, replace
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from decentra.cli.app import (
+    AnswersOpt,
+    ChrfOpt,
     ColumnsOpt,
     JsonOpt,
     ModelArg,
@@ -45,9 +47,11 @@ def evaluate(
     ] = None,
     no_base: Annotated[bool, typer.Option("--no-base", help="evaluate only MODEL")] = False,
     examples: Annotated[int, typer.Option(min=0, max=1000, help="answers to show")] = 3,
+    answers_file: AnswersOpt = None,
+    chrf: ChrfOpt = False,
     sft: Annotated[
         list[str] | None,
-        typer.Option(help="how rows are read, as for 'join', such as max_length=4096; repeatable"),
+        typer.Option(help="how rows are read, such as max_length=4096; default: as in the run"),
     ] = None,
     as_json: JsonOpt = False,
 ) -> None:
@@ -63,11 +67,14 @@ def evaluate(
     configure_plain_logging()
     with activity.step(activity.LOADING_LIBRARIES):
         from decentra.runs.sft_arguments import check_arguments
+        from decentra.tools.evaluation.answers import check_answers_file, write_answers
         from decentra.tools.evaluation.compare import compare
         from decentra.tools.model_source import find_base, open_model
     disable_progress_bars()
     if arguments:
         check_arguments(arguments)
+    if answers_file is not None:
+        check_answers_file(answers_file)
 
     with ExitStack() as stack:
         folder = stack.enter_context(open_model(model))
@@ -82,13 +89,23 @@ def evaluate(
             base=base_folder,
             columns=column_map,
             arguments=arguments,
-            num_examples=examples,
+            num_examples=None if chrf or answers_file else examples,
         )
+    if answers_file is not None:
+        write_answers(answers_file, map(asdict, result.examples))
+    chrf_scores = result.chrf() if chrf else {}
+    if (chrf or answers_file) and not result.examples:
+        print_note("no row has a question and an answer, so nothing was answered")
+    stride = max(1, len(result.examples) // max(1, examples))
+    result = replace(result, examples=result.examples[::stride][:examples])
     if as_json:
-        print_json(_to_json(result))
+        print_json(_to_json(result) | {"chrf": chrf_scores or None})
         return
     _print_examples(result)
     _print_scores(result)
+    if chrf_scores:
+        listed = ", ".join(f"{name} {score:.1f}" for name, score in chrf_scores.items())
+        print(f"chrF of the answers, from 0 to 100: {listed}")
 
 
 def _to_json(result: Comparison) -> dict[str, Any]:

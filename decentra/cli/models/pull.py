@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -19,10 +19,13 @@ from decentra.cli.app import (
     parse_invite_argument,
 )
 from decentra.cli.output import print_json
+from decentra.errors import ConfigError
 from decentra.runtime import activity
 
 if TYPE_CHECKING:
     from decentra.protocol.auth.invite import Invite
+
+MAX_ROUND_DIGITS = 15
 
 
 @app.command()
@@ -51,12 +54,12 @@ def pull(
             metavar="PEER",
         ),
     ] = None,
-    round_number: Annotated[
-        int | None,
+    round_text: Annotated[
+        str | None,
         typer.Option(
             "--round",
-            min=0,
-            help="an earlier round: any of a sync run, or one that 'status' calls better",
+            help="instead of the run's result: 'last', any round of a sync run, or one that "
+            "'status' calls better",
             metavar="ROUND",
         ),
     ] = None,
@@ -65,8 +68,10 @@ def pull(
 ) -> None:
     """Download and verify the model, as a folder that transformers or PEFT can load.
 
-    A fine-tuning run gives its newest weights, and a run from scratch the mean of its last ones.
+    A finished sync run gives its best round, by the peers' held-out losses. Other runs give their
+    newest weights, or from scratch the mean of their last ones.
     """
+    round_number = _parse_round(round_text)
     configure_plain_logging(verbose)
     with activity.step(activity.LOADING_LIBRARIES):
         from decentra.protocol.removal import Removal
@@ -102,7 +107,7 @@ def pull(
         )
     for way, commands in result.get("serving", {}).items():
         print(f"\nserve it {way}:", *commands, sep="\n    ")
-    for line in coverage_lines(result, organiser_folder(source)):
+    for line in result_lines(result, organiser_folder(source)):
         print(line)
 
 
@@ -129,6 +134,16 @@ def fetch_model(
     print(run_once(lambda: fetch.fetch_model(invite, with_weights=with_weights)))
 
 
+def _parse_round(text: str | None) -> int | Literal["last"] | None:
+    if text is None:
+        return None
+    if text == "last":
+        return "last"
+    if not text.isdecimal() or len(text) > MAX_ROUND_DIGITS:
+        raise ConfigError(f"--round: expected the number of a round, or 'last'; got {text!r:.40}")
+    return int(text)
+
+
 def _parse_source(text: str) -> Invite | Path:
     path = os.path.expanduser(text.strip())
     # Unlike `Path.is_dir`, this does not raise for an invite, which is too long for a name.
@@ -150,11 +165,14 @@ def describe_model(result: Mapping[str, Any]) -> str:
     return text
 
 
-def coverage_lines(result: Mapping[str, Any], run_dir: Path | None = None) -> list[str]:
-    """Returns what the last lines of `pull` and `join` say of a result's `CoverageReport`."""
+def result_lines(summary: Mapping[str, Any], run_dir: Path | None = None) -> list[str]:
+    """Returns the last lines of `pull` and `join`: a sync run's result, and what it lacks."""
     from decentra.runs.coverage import describe_coverage, with_folder
+    from decentra.runs.result import describe_result
 
-    lines = [result["unfinished"]]
-    if result["num_rounds"]:
-        lines += [describe_coverage(result["coverage"]), *result["coverage_warnings"]]
+    lines = [summary["unfinished"]]
+    if summary["num_rounds"] and summary["result"] is not None:
+        lines += [describe_result(summary["result"]), *summary["coverage_warnings"]]
+    elif summary["num_rounds"]:
+        lines += [describe_coverage(summary["coverage"]), *summary["coverage_warnings"]]
     return [with_folder(line, run_dir) for line in lines if line]

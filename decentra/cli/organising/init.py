@@ -48,6 +48,14 @@ def init(
         float | None,
         typer.Option(help="sync: the passes of each peer over its own rows; default: 3"),
     ] = None,
+    memorise: Annotated[
+        bool,
+        typer.Option(
+            "--memorise",
+            help="learn the rows by heart, as for facts or an FAQ: peers hold none out, "
+            "the last round is the result, and the default is 10 epochs",
+        ),
+    ] = False,
     rounds: Annotated[
         int | None,
         typer.Option(
@@ -176,6 +184,8 @@ def init(
         options["rounds"] = {"up": upload}
     if mode is not None:
         options["mode"] = mode
+    if memorise:
+        options["memorise"] = True
     stop = {"epochs": epochs, "rounds": rounds, "patience_s": patience}
     options["stop"] = {key: value for key, value in stop.items() if value is not None}
     lora = None

@@ -22,35 +22,25 @@ _LICENCE_ID = re.compile(r"[a-z0-9][a-z0-9.+_-]{0,63}")
 _LICENCE_ENTRY = re.compile(r"""^license:\s*(?:-\s+)?["']?([\w.+-]{1,64})""", re.M | re.ASCII)
 _HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}", re.ASCII)
 _OWN_BASE_ENTRY = re.compile(rf"^base_model: ({_HUB_NAME.pattern})\ntags: \[decentra\]", re.M)
+_FIGURE = re.compile(r"[-+]?[0-9.]*%?")
 # Markdown, HTML, and what a renderer would turn into a link.
 _MARKUP = re.compile(r"[\\`*_{}\[\]<>#|~&!$@:]|^[-+=]|(?<=www)\.", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
-class PeerResult:
-    """One peer's row in a card. The losses are its own account.
+class TrainingRecord:
+    """How a model was trained. All of it is plain text.
 
     Attributes:
-        name: The peer's name.
-        initial_loss: The loss of the initial weights on its held-out data, in nats per token.
-        loss: The same for the run's weights, at its evaluation nearest to the exported ones.
-        evaluated_round: The round of those weights.
-        coverage: In a sync run, the part of its training that is in the weights.
+        num_rounds: The round of its weights.
+        table: The titles, and then the cells of each peer.
+        remark: Explains the table.
+        warning: Says what the model lacks.
     """
 
-    name: str
-    initial_loss: float | None = None
-    loss: float | None = None
-    evaluated_round: int | None = None
-    coverage: float | None = None
-
-
-@dataclass(frozen=True)
-class TrainingRecord:
-    """The peers that trained a model, its round, and a warning of what it lacks."""
-
     num_rounds: int = 0
-    peers: Sequence[PeerResult] = ()
+    table: Sequence[Sequence[str]] = ()
+    remark: str = ""
     warning: str = ""
 
 
@@ -155,34 +145,15 @@ def _training_sections(training: TrainingRecord) -> list[str]:
     summary = f"Trained together with decentra, up to round {training.num_rounds}."
     if training.warning:
         summary += f" **{escape(training.warning)}**"
-    if not training.peers:
+    if len(training.table) < 2:
         return ["## Training", summary]
-    has_coverage = any(peer.coverage is not None for peer in training.peers)
-    titles = ["peer", "held-out loss before", "held-out loss after", "measured at round"]
-    if has_coverage:
-        titles.append("coverage")
-    rows = [f"| {' | '.join(titles)} |", "|---" * len(titles) + "|"]
-    for peer in training.peers:
-        cells = [
-            escape(peer.name),
-            _format_figure(peer.initial_loss, ".3f"),
-            _format_figure(peer.loss, ".3f"),
-            _format_figure(peer.evaluated_round, "d"),
-        ]
-        if has_coverage:
-            cells.append(_format_figure(peer.coverage, ".0%"))
-        rows.append(f"| {' | '.join(cells)} |")
-    remark = (
-        "Each peer measured the losses of the shared weights on its own held-out data, "
-        "in nats per token."
-    )
-    if has_coverage:
-        remark += " Coverage is the part of its training up to this round that is in the weights."
-    return ["## Training", summary, "\n".join(rows), remark]
+    header, *rows = [f"| {' | '.join(map(_escape_cell, cells))} |" for cells in training.table]
+    rule = "|---" * len(training.table[0]) + "|"
+    return ["## Training", summary, "\n".join([header, rule, *rows]), escape(training.remark)]
 
 
-def _format_figure(value: float | None, spec: str) -> str:
-    return "-" if value is None else format(value, spec)
+def _escape_cell(text: str) -> str:
+    return text if _FIGURE.fullmatch(text) else escape(text)
 
 
 def _configured_class(folder: Path) -> str:

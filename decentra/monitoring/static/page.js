@@ -153,6 +153,21 @@ function showPeers(peers, metrics) {
   element("peers").replaceChildren(header, ...peers.map((peer) => peerRow(peer, columns)));
 }
 
+function resultRow([name, ...figures]) {
+  return tableRow([headerCell(name, "row"), ...figures.map((text) => dataCell(text, "number"))]);
+}
+
+function showResult(result) {
+  element("result-section").hidden = !result;
+  if (!result) return;
+  const [titles, ...rows] = result.table;
+  const header = titles.map((title, index) => headerCell(title, "col", index ? "number" : ""));
+  element("result").replaceChildren(tableRow(header), ...rows.map(resultRow));
+  setText("choice", result.choice);
+  setText("result-legend", result.legend);
+  setText("result-warning", result.warning);
+}
+
 function expertsRow(trainer, experts) {
   const trained = new Set(trainer.experts);
   const marks = experts.map((expert) => {
@@ -192,6 +207,7 @@ function showRun(run) {
   showSummary(run);
   // Before the first round there is nothing to cover.
   const peers = run.peers.map((peer) => (run.num_rounds ? peer : { ...peer, coverage: null }));
+  showResult(run.result);
   showPeers(peers, run.metrics);
   showExperts(run.peers, run.num_experts);
 }

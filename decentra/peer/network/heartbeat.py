@@ -109,6 +109,7 @@ class HeartbeatSender:
             held_out_loss=loss_or_none(held_out_loss),
             initial_held_out_loss=loss_or_none(initial_held_out_loss),
             held_out_round=clamp_count(totals.held_out_round),
+            held_out_weights=totals.held_out_weights,
             stats=totals.stats,
             route=None if self._routes is None else self._routes.route(view),
             num_reduced_fragments=len(view.fragments_to_reduce()),

@@ -76,7 +76,7 @@ class Sender(ABC):
 
     @property
     def has_sent_all(self) -> bool:
-        """Whether the trainer is done before the run's end, and the log has all its steps."""
+        """Whether the trainer is done before the run is over, and has nothing left to send."""
         return False
 
     @property

@@ -2,6 +2,8 @@
 
 The trainer stands still except in a slice. A slice belongs to the weights that it began with. If
 the run leaves those weights without merging it, for whatever reason, it is dropped.
+
+When the run stops, a trainer that validates is let out of its wait, to score the last weights.
 """
 
 from __future__ import annotations
@@ -12,8 +14,8 @@ from dataclasses import dataclass, replace
 from decentra.ids import Digest
 from decentra.ipc.messages import Pace
 from decentra.peer.sending.sender import Sender
-from decentra.protocol import log
-from decentra.protocol.messages import DataSize
+from decentra.protocol import log, results
+from decentra.protocol.messages import NO_DIGEST, DataSize
 
 
 @dataclass
@@ -44,7 +46,8 @@ class SliceSender(Sender):
         super().__post_init__()
         self._slice: _Slice | None = None
         self._is_trial: bool | None = None  # None until the run's round is known
-        self._declared: DataSize | None = None
+        self._declared: tuple[DataSize | None, bool] = (None, False)
+        self._end_reason = ""
         self._trainer.watch_steps(self.wakeup.set)
 
     @property
@@ -54,6 +57,10 @@ class SliceSender(Sender):
         if self._is_trial is not False or totals.total_steps is None:
             return None
         return DataSize(totals.stats.num_rows or 0, totals.total_steps)
+
+    @property
+    def has_sent_all(self) -> bool:
+        return bool(self._end_reason) and self._trainer.is_finished and self._has_last_weights
 
     @property
     def activity(self) -> str:
@@ -73,9 +80,15 @@ class SliceSender(Sender):
             self._is_trial = self._trainer.totals.has_own_end and not has_begun
             if self._is_trial:
                 self.ports.events.emit("trial")
+        if self._has_last_weights and results.owes_last_score(view.state, self._participant.name):
+            self._end_reason = view.state.stop_reason or ""
         current = self._slice
         pace = Pace(
-            view.swarm.clock, view.state.manifest.stop.epochs, num_rounds=view.state.num_rounds
+            view.swarm.clock,
+            view.state.manifest.stop.epochs,
+            num_rounds=view.state.num_rounds,
+            weights_to_validate=self._weights_to_validate(),
+            end_reason=self._end_reason,
         )
         limit = None if self._is_trial else 0
         if current is not None:
@@ -91,8 +104,8 @@ class SliceSender(Sender):
     async def step(self, pushes: asyncio.TaskGroup) -> bool:
         """Begins, encodes or offers a slice. Returns whether there may be more to do at once."""
         self.pace_trainer()
-        if self.data_size != self._declared:
-            self._declared = self.data_size
+        if (self.data_size, self.has_sent_all) != self._declared:
+            self._declared = (self.data_size, self.has_sent_all)
             self.session.is_heartbeat_due.set()
         current = self._slice
         if current is None or not self._is_open(current):
@@ -105,6 +118,8 @@ class SliceSender(Sender):
 
     async def wait_for_departure(self) -> str:
         while not self._trainer.is_finished or self._trainer.waits_for_others:
+            if self._end_reason and not self._view.state.is_stopping:
+                return "the run had stopped, and goes on now; join again to train on"
             await self.wakeup.next().wait()
         if self._is_trial:
             return "this was a trial before the run's first round, so nothing was sent"
@@ -114,6 +129,16 @@ class SliceSender(Sender):
     def _participant(self) -> log.Participant:
         name = self._view.peer(self._view.me).name
         return self._view.state.participants.get(name, log.Participant(name))
+
+    @property
+    def _has_last_weights(self) -> bool:
+        return self._view.state.is_stopping and self.replica.is_up_to_date
+
+    def _weights_to_validate(self) -> Digest:
+        state = self._view.state
+        number = len(state.closed_rounds)
+        is_wanted = results.wants_score(state, number) and self.replica.is_up_to_date
+        return state.weights_of_round(number) if is_wanted else NO_DIGEST
 
     def _start(self) -> object:
         return dict(self._view.state.fragment_states), frozenset(self.trainer_sync.trackers)
@@ -135,7 +160,7 @@ class SliceSender(Sender):
             reason = "is excused, so the rounds go on without it; start it again to take part"
             self.ports.events.emit("waiting", reason=reason)
             return False
-        if self._trainer.is_paused or not self.replica.is_up_to_date:
+        if self._trainer.is_paused or self._end_reason or not self.replica.is_up_to_date:
             return False
 
         weights = state.weights_of_round(number - 1)

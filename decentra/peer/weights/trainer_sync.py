@@ -10,13 +10,14 @@ from torch import Tensor
 
 from decentra.config import Manifest
 from decentra.errors import DecentraError
-from decentra.ids import FragmentId, is_trained
+from decentra.ids import Digest, FragmentId, is_trained
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_proxy import MAX_IN_FLIGHT_ELEMENTS, TrainerProxy
 from decentra.peer.ports import Ports
 from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.peer.weights.apply import LiveFragment, put_weights
 from decentra.peer.weights.weight_table import WeightTable
+from decentra.protocol import log
 from decentra.storage.fragment_store import FragmentStore
 
 
@@ -131,12 +132,12 @@ class TrainerSync:
             await self.trainer.wait_for_room()
             yield batch
 
-    async def _fill(self, fragments: Collection[FragmentId]) -> int:
-        """Copies committed weights for an evaluation, and returns their round."""
+    async def _fill(self, fragments: Collection[FragmentId]) -> tuple[int, Digest]:
+        """Copies committed weights for an evaluation, and returns their round and digest."""
         async with self._weights.lock:
             values = {fragment: self._weights[fragment].values_N for fragment in fragments}
             await self._ports.compute(_fill_weights, self.trainer.memory, values)
-            return self._weights.num_rounds()
+            return self._weights.num_rounds(), log.digest_of_all(self._weights.digests())
 
     def _new_tracker(self, fragment: FragmentId) -> DeltaTracker:
         progress = self.trainer.progress_of(fragment)

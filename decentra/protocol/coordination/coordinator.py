@@ -16,6 +16,7 @@ The coordinator itself only routes. Its parts decide, and return the entries tha
 | `Recovery` | when lost weights are given up |
 | `Clock` | when rounds begin, and whose slices they take |
 | `Ending` | when the run stops and ends |
+| `results` | which scores count, and which round is the result |
 
 Each fragment moves as soon as the host has stored an update. In a sync run, all move together.
 """
@@ -28,7 +29,7 @@ from dataclasses import dataclass, replace
 
 from decentra.config import Manifest
 from decentra.ids import FragmentId, PeerId
-from decentra.protocol import log, names, roster, validation
+from decentra.protocol import log, names, results, roster, validation
 from decentra.protocol.coordination import admission
 from decentra.protocol.coordination.admission import Applicant
 from decentra.protocol.coordination.clock import Clock
@@ -215,7 +216,8 @@ class Coordinator:
             case RosterOrder():
                 return self._change_roster(order, now)
             case log.Ended() if not state.is_over:
-                return self._write(replace(order, reason=state.stop_reason or order.reason), now)
+                reason = state.stop_reason or order.reason
+                return self._write(log.Ended(reason, results.result_of(state)), now)
             case log.Resumed() if state.is_over:
                 return self._write(order, now)
             case log.Advertised() if order.addresses != state.addresses:
@@ -258,7 +260,9 @@ class Coordinator:
         self.membership.on_heartbeat(peer, heartbeat)
         # A stored slice may be merged in a later term, which has never heard of its trainer.
         newly_delivered = set(self.peers[peer].delivered) - delivered_before
-        return self._write(enrolment, now) + self._declare_formats(newly_delivered, now)
+        effects = self._write(enrolment, now) + self._declare_formats(newly_delivered, now)
+        scores = results.new_scores(self.state, self.peers[peer].name, heartbeat.counters)
+        return effects + self._write_all(scores, now)
 
     def _on_goodbye(self, peer: PeerId, goodbye: Goodbye, now: float) -> list[Effect]:
         if peer not in self.peers:

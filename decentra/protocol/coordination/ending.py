@@ -1,7 +1,8 @@
 """When a run stops, and when it is over. No I/O, no clock, no randomness.
 
 A run ends in two steps. After `log.Stopping`, trainers make no more steps and offer their last
-deltas. After `log.Ended`, peers leave. Only `log.Resumed` lets them in again.
+deltas, or in a sync run their last scores. After `log.Ended`, peers leave. Only `log.Resumed` lets
+them in again.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from decentra.ids import PeerId, is_trained, module_of_fragment
-from decentra.protocol import log, timing, validation
+from decentra.protocol import log, results, timing, validation
 from decentra.protocol.coordination.membership import Membership
 
 BUDGET_USED = "the run has reached the end of its budget"
@@ -69,8 +70,8 @@ class Ending:
     def due_end(self, now: float) -> log.Ended | None:
         """Returns the last entry, once the trainers are done and the host has the last weights.
 
-        A present trainer may be in a long step, so it gets time for its last deltas; a round of
-        slices takes none. A host that has taken over may still lack weights.
+        A present trainer may be in a long step, so it gets time for its last deltas or its last
+        score. A host that has taken over may still lack weights.
         """
         state = self.membership.state
         if state.stop_reason is None or state.is_over:
@@ -79,16 +80,18 @@ class Ending:
             self._stopping_since = now
         wait_s = max(LAST_STEP_S, 2 * state.manifest.rounds.straggler_timeout_s)
         deadline = self._stopping_since + wait_s
-        trainers = [] if state.manifest.is_sync else self.membership.active_trainers()
+        trainers = self.membership.active_trainers()
         if now < deadline and any(self._may_send(trainer.peer) for trainer in trainers):
             return None
         if self._must_wait_for_host():
             return None
-        return log.Ended(state.stop_reason)
+        return log.Ended(state.stop_reason, results.result_of(state))
 
     def _may_send(self, trainer: PeerId) -> bool:
-        """Returns whether a trainer has a delta left for one of its fragments."""
+        """Returns whether a trainer has a score left, or a delta for one of its fragments."""
         state = self.membership.state
+        if state.manifest.is_sync:
+            return results.owes_last_score(state, state.members[trainer].name)
         experts = state.members[trainer].experts
         return any(
             validation.has_deltas_left(state.newest_delta(trainer, fragment))

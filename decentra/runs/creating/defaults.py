@@ -24,6 +24,7 @@ MAX_UPLOAD_S = 5.0  # of a dense delta of an adapter
 # ---------------------------------------------------------------- the budget
 
 EPOCHS = 3  # for a sync run
+MEMORISING_EPOCHS = 10
 ROUNDS = 1000  # for an async run on a pretrained model
 
 # ---------------------------------------------------------------- the inner loop

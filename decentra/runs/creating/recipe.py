@@ -152,7 +152,8 @@ def create_run(
         changes = settings.get("model", {}).get("config", {})
         chosen["model"] = {**chosen["model"], "config": changes}
     has_own_rows = model is not None and chosen.get("dataset") is None
-    chosen = with_mode(chosen, "sync" if has_own_rows else "async", defaults.EPOCHS)
+    epochs = defaults.MEMORISING_EPOCHS if chosen.get("memorise") else defaults.EPOCHS
+    chosen = with_mode(chosen, "sync" if has_own_rows else "async", epochs)
     if model is not None and not parse_early_rules(chosen).stop.has_budget:
         chosen = merge_settings({"stop": {"rounds": defaults.ROUNDS}}, chosen)
     early = parse_early_rules(chosen)
@@ -210,6 +211,8 @@ def create_run(
             usual = _finetuning_defaults(initial, weights, size, sharing, early, rank)
         if trained is not None:
             usual["sft"]["learning_rate"] /= max(1.0, trained.relative_scale)
+        if early.is_sync and is_adapter and trained is None:
+            usual = merge_settings(usual, {"inner": {"replay": True}})
         merged = merge_settings(usual, chosen, computed)
         if early.is_sync:
             merged["stop"] = {"rounds": DEFAULT_SLICES, **merged["stop"]}

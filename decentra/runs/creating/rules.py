@@ -18,7 +18,18 @@ _TOML_HEADER = (
     "To change them make another run: --from this file.\n\n"
 )
 _COMPUTED_KEYS = ("nonce", "kind", "initial_checkpoint", "files", "file_sizes", "hub", "libraries")
-_EARLY_KEYS = ("name", "mode", "seed", "model", "sft", "stop", "dataset", "rounds", "codec")
+_EARLY_KEYS = (
+    "name",
+    "mode",
+    "memorise",
+    "seed",
+    "model",
+    "sft",
+    "stop",
+    "dataset",
+    "rounds",
+    "codec",
+)
 # The settings that a mode does not have, and that `Manifest` cannot tell from their defaults.
 _UNUSED_KEYS = {
     "sync": (

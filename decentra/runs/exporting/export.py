@@ -10,16 +10,17 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from decentra.config import Manifest
 from decentra.config.prompt_format import PromptFormat, usual_format
 from decentra.devices.forecast import FLOAT_BYTES
 from decentra.devices.memory import check_resources
-from decentra.errors import ConfigError
+from decentra.errors import ConfigError, Refused, Unreachable
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE, copy_model
 from decentra.models.hf.format_file import write_prompt_format
 from decentra.models.hf.pretrained import load_model_config
+from decentra.models.hf.row_arguments import write_row_arguments
 from decentra.models.hf.tokenizer import check_chat_template_files
 from decentra.protocol import log
 from decentra.protocol.auth.invite import Invite
@@ -32,11 +33,12 @@ from decentra.runs.exporting.fetch_weights import (
     reset_experts,
 )
 from decentra.runs.exporting.trained_model import TrainedModel, write_merged, write_result
-from decentra.runs.exporting.training_record import training_record
+from decentra.runs.exporting.training_record import async_record, sync_record
 from decentra.runs.exporting.weight_average import to_state_dict
 from decentra.runs.reading.fetch import cache_model
 from decentra.runs.reading.reader import RunReader
 from decentra.runs.reading.sources import open_source
+from decentra.runs.result import report_result
 from decentra.runs.size_check import check_size
 from decentra.runtime import activity
 from decentra.storage.output_folder import OutputFolder
@@ -44,6 +46,8 @@ from decentra.storage.output_folder import OutputFolder
 BASE_FOLDER = "base"  # inside the export, for a base model that only the host has
 LAST_ROUNDS_TIMEOUT_S = 120.0
 LAST_ROUNDS_POLL_S = 1.0
+
+RoundChoice = int | Literal["last"] | None  # None stands for the run's result
 
 
 @dataclass(frozen=True)
@@ -53,7 +57,7 @@ class _PullOptions:
     target: Path
     is_merged: bool
     without: Sequence[str]
-    round_number: int | None
+    round_number: RoundChoice
 
 
 async def pull(
@@ -62,7 +66,7 @@ async def pull(
     *,
     is_merged: bool = False,
     without: Sequence[str] = (),
-    round_number: int | None = None,
+    round_number: RoundChoice = None,
     own_folder: Path | None = None,
     add_serving_files: Callable[[Path], None] = lambda _folder: None,
 ) -> dict[str, Any]:
@@ -73,7 +77,7 @@ async def pull(
         target: A folder that is new or empty, or that an earlier pull wrote.
         is_merged: Merge the adapter into its base model.
         without: Peers whose experts are reset to those of the base model.
-        round_number: A round that the host has kept, instead of the run's result.
+        round_number: The last round, or one that the host has kept, instead of the run's result.
         own_folder: See `open_source`.
         add_serving_files: Gets the folder of a whole fine-tuned model before it is complete.
 
@@ -123,12 +127,13 @@ async def _export(
     with activity.step("waiting for the run's last rounds"):
         await _wait_for_last_rounds(reader)
     before = await reader.status()  # later rounds may reach only some of the fragments
-    weights = await fetch_weights(reader, options.round_number)
+    weights = await _fetch_round(reader, before.state, options.round_number)
     details = _position_in_log(weights)
     coverage = report_coverage(before.state, details["num_rounds"])
 
     num_averaged = 1
-    if reader.manifest.is_from_scratch and options.round_number is None:
+    is_newest = details["num_rounds"] >= before.state.num_rounds
+    if reader.manifest.is_from_scratch and options.round_number is None and is_newest:
         num_averaged = await average_last_rounds(reader, weights)
     if options.without:
         removal = await reset_experts(reader, weights, options.without)
@@ -137,8 +142,18 @@ async def _export(
 
     trained = await _fetch_auxiliary_files(reader, weights, folder)
     status = await reader.status()
-    evaluations = await reader.evaluations()
-    training = training_record(status.swarm.peers, evaluations, details["num_rounds"], coverage)
+    result = None
+    if reader.manifest.is_sync:
+        changed = coverage if options.without else None
+        result = report_result(status.state, details["num_rounds"], changed)
+        if num_averaged > 1:
+            result["choice"] += " The weights are a mean up to that round, and were not scored."
+        if result["is_result"] and result["round"] < result["last_round"]:
+            coverage["unfinished"] = ""
+        training = sync_record(result, coverage["unfinished"])
+    else:
+        evaluations = await reader.evaluations()
+        training = async_record(status.swarm.peers, evaluations, details["num_rounds"])
     trained = replace(trained, training=training)
     # The folder is written in this thread, because that is where Ctrl-C arrives.
     if options.is_merged:
@@ -148,14 +163,32 @@ async def _export(
         base = await _provide_base_model(reader, options, folder)
         details["base"] = write_result(folder, trained, base)
     write_prompt_format(folder, _trained_format(status.state))
+    write_row_arguments(folder, reader.manifest.sft or {})
 
     return {
         "num_parameters": trained.count_parameters(is_merged=options.is_merged),
         "num_averaged": num_averaged,
         "num_bytes": FLOAT_BYTES * weights.layout.num_elements,
+        "result": result,
         **coverage,
         **details,
     }
+
+
+async def _fetch_round(reader: RunReader, state: RunState, choice: RoundChoice) -> FetchedWeights:
+    """Returns the last weights, with a warning, if the run's result is out of reach."""
+    if isinstance(choice, int):
+        return await fetch_weights(reader, choice)
+    result = state.result
+    if choice is None and result is not None and result.round < state.num_rounds:
+        try:
+            return await fetch_weights(reader, result.round)
+        except (ConfigError, Refused, Unreachable) as error:
+            warnings.warn(
+                f"the run's result is round {result.round}, and this is its last round: {error}",
+                stacklevel=1,
+            )
+    return await fetch_weights(reader)
 
 
 def _trained_format(state: RunState) -> PromptFormat | None:

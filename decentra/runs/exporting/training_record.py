@@ -3,19 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
-from decentra.models.hf.card import PeerResult, TrainingRecord
+from decentra.models.hf.card import TrainingRecord
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import PeerView, Role
-from decentra.runs.coverage import MIN_COVERAGE, CoverageReport
+from decentra.runs.coverage import MIN_COVERAGE
+from decentra.runs.result import LEGEND, ResultReport, result_table
+from decentra.runtime.units import format_figure
+
+ASYNC_TITLES = ("peer", "held-out loss before", "after", "measured at round")
+LOSSES = "Each peer measured the losses on its own held-out data, in nats per token."
 
 
-def training_record(
-    peers: Sequence[PeerView],
-    evaluations: Sequence[PeerEvaluation],
-    num_rounds: int,
-    report: CoverageReport,
+def sync_record(result: ResultReport, unfinished: str) -> TrainingRecord:
+    """Returns the figures of exactly the exported weights. `unfinished` is from their coverage."""
+    warnings = [unfinished]
+    lacking = [peer["name"] for peer in result["peers"] if peer["coverage"] < MIN_COVERAGE]
+    if lacking and result["round"]:
+        warnings.append(f"The model lacks some or all of the training of {', '.join(lacking)}.")
+    return TrainingRecord(
+        num_rounds=result["round"],
+        table=result_table(result),
+        remark=f"{result['choice']} {LOSSES} {LEGEND}",
+        warning=" ".join(filter(None, [*warnings, result["warning"]])),
+    )
+
+
+def async_record(
+    peers: Sequence[PeerView], evaluations: Sequence[PeerEvaluation], num_rounds: int
 ) -> TrainingRecord:
     """Returns the trainers by name, each with its evaluation that is nearest to the weights.
 
@@ -23,28 +38,17 @@ def training_record(
         peers: The run's peers.
         evaluations: Each peer's oldest first. They may be of further peers, which have left.
         num_rounds: The round of the exported weights.
-        report: Their coverage. It may name further peers, which never came.
     """
-    results = {peer.peer: PeerResult(peer.name) for peer in peers if peer.role is Role.TRAINER}
-    for evaluation in evaluations:
-        if evaluation.held_out_loss is None:
-            results[evaluation.peer] = PeerResult(evaluation.name)
-
+    names = [peer.name for peer in peers if peer.role is Role.TRAINER]
+    names += [evaluation.name for evaluation in evaluations]
+    figures = dict.fromkeys(names, ("-", "-", "-"))
     measured = [item for item in evaluations if item.held_out_loss is not None]
     farthest_first = sorted(measured, key=lambda item: -abs(item.round - num_rounds))
     for evaluation in farthest_first:
-        results[evaluation.peer] = PeerResult(
-            name=evaluation.name,
-            initial_loss=evaluation.initial_held_out_loss,
-            loss=evaluation.held_out_loss,
-            evaluated_round=evaluation.round,
+        figures[evaluation.name] = (
+            format_figure(evaluation.initial_held_out_loss, ".3f"),
+            format_figure(evaluation.held_out_loss, ".3f"),
+            str(evaluation.round),
         )
-
-    coverage = report["coverage"] if num_rounds else {}
-    by_name = {name: PeerResult(name) for name in coverage}
-    by_name |= {result.name: result for result in results.values()}
-    rows = [replace(by_name[name], coverage=coverage.get(name)) for name in sorted(by_name)]
-    warnings = [report["unfinished"]]
-    if lacking := sorted(name for name in coverage if coverage[name] < MIN_COVERAGE):
-        warnings.append(f"The model lacks some or all of the training of {', '.join(lacking)}.")
-    return TrainingRecord(num_rounds, rows, " ".join(filter(None, warnings)))
+    rows = [(name, *figures[name]) for name in sorted(figures)]
+    return TrainingRecord(num_rounds, [ASYNC_TITLES, *rows], LOSSES)

@@ -6,47 +6,36 @@ import gc
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import torch
-
 from decentra.config import ColumnMap
-from decentra.config.sft import SFT_MAX_LENGTH
+from decentra.config.sft import ROW_ARGUMENTS, SFT_MAX_LENGTH
 from decentra.data.report import RowReport
 from decentra.errors import ConfigError
 from decentra.models.evaluate import evenly_spaced_indices, window_length
-from decentra.models.generate import generate
 from decentra.models.hf.architecture import count_positions, limit_length
+from decentra.models.hf.row_arguments import read_row_arguments
 from decentra.models.hf.tokenizer import PLAIN_TEMPLATE, decode
 from decentra.runs.loading import load_for_inference
 from decentra.runtime import activity
 from decentra.tools.adapter_routing import RoutedAdapterModel, has_routed_adapters
+from decentra.tools.evaluation.answers import answer_rows, compute_chrf, expected_answer
 from decentra.tools.evaluation.rows import EvalRow, EvalRows, open_eval_rows
 from decentra.tools.evaluation.scores import Scores
-from decentra.tools.evaluation.scoring import BATCH_TOKENS, ModelChoice, score_rows
+from decentra.tools.evaluation.scoring import ModelChoice, score_rows
 from decentra.tools.model_source import config_of, tokenizer_of
-from decentra.train.rows.encoding import IGNORED_LABEL, make_encoder
+from decentra.train.rows.encoding import make_encoder
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
     from decentra.models.hf.types import Model
 
-MAX_ANSWER_TOKENS = 40  # examples are cut at this length
-ROW_ARGUMENTS = (
-    "max_length",
-    "truncation_mode",
-    "assistant_only_loss",
-    "completion_only_loss",
-    "eos_token",
-)
-
 
 @dataclass(frozen=True)
 class Example:
-    """A row's question, the beginning of its answer, and what the two models wrote instead."""
+    """A row's question, its answer, and what the two models wrote instead."""
 
     question: str
     expected: str
@@ -63,6 +52,14 @@ class Comparison:
     examples: list[Example]
     report: RowReport
 
+    def chrf(self) -> dict[str, float]:
+        """Returns chrF of the examples' answers, for the "model" and perhaps for the "base"."""
+        expected = [example.expected for example in self.examples]
+        answers = {"model": [example.model for example in self.examples]}
+        if self.base is not None:
+            answers["base"] = [example.base or "" for example in self.examples]
+        return {name: compute_chrf(texts, expected) for name, texts in answers.items() if texts}
+
 
 def compare(
     model: Path,
@@ -71,7 +68,7 @@ def compare(
     base: Path | None = None,
     columns: ColumnMap | None = None,
     arguments: Mapping[str, Any] = {},
-    num_examples: int = 0,
+    num_examples: int | None = 0,
 ) -> Comparison:
     """Scores a model, and perhaps another one, on the tokens that training would learn.
 
@@ -80,8 +77,9 @@ def compare(
         data: As for `decentra join`.
         base: The folder of the model to compare with. It gets the chat template of `model`.
         columns: What the columns of a table mean.
-        arguments: Those of `trl.SFTConfig` that are in `ROW_ARGUMENTS`.
+        arguments: Those of `trl.SFTConfig` that are in `ROW_ARGUMENTS`; default: the run's.
         num_examples: How many rows, from all over the data, the models answer by themselves.
+            With None they answer all.
 
     Raises:
         ConfigError: A model cannot be loaded, or the two have different tokens.
@@ -105,8 +103,7 @@ def compare(
 
     examples = []
     for row, answer, base_answer in zip(shown, answers, base_answers, strict=True):
-        _, expected = _split_at_answer(row)
-        examples.append(Example(row.question, _decode(tokenizer, expected), answer, base_answer))
+        examples.append(Example(row.question, expected_answer(tokenizer, row), answer, base_answer))
     return Comparison(scores, base_scores, examples, rows.report)
 
 
@@ -128,6 +125,7 @@ def _open_rows(
 ) -> AbstractContextManager[EvalRows]:
     if unused := arguments.keys() - set(ROW_ARGUMENTS):
         raise ConfigError(f"--sft {min(unused)}: expected one of {', '.join(ROW_ARGUMENTS)}")
+    arguments = read_row_arguments(model) | dict(arguments)
     config = config_of(model)
     max_length = min(SFT_MAX_LENGTH, count_positions(config) or SFT_MAX_LENGTH)
     limited = limit_length(config, {"max_length": max_length, **arguments}, max_length)
@@ -146,15 +144,9 @@ def _evaluate(
 ) -> tuple[Scores, list[str]]:
     """Returns a model's scores, and its answers to the shown rows."""
     model_for = _load(folder, tokenizer)
-    batch_tokens = 1 if has_routed_adapters(folder) else BATCH_TOKENS
-    scores = score_rows(model_for, rows, label, batch_tokens)
-    answers = []
-    for row in shown:
-        prompt, _ = _split_at_answer(row)
-        prompt_T = torch.tensor(prompt)
-        answer_N = generate(model_for(row), prompt_T, MAX_ANSWER_TOKENS, temperature=0, top_k=None)
-        answers.append(_decode(tokenizer, answer_N.tolist()))
-    return scores, answers
+    batching = {"batch_tokens": 1} if has_routed_adapters(folder) else {}
+    scores = score_rows(model_for, rows, label, **batching)
+    return scores, answer_rows(model_for, tokenizer, shown, **batching)
 
 
 @activity.step("loading the model")
@@ -169,15 +161,3 @@ def _load(folder: Path, tokenizer: PreTrainedTokenizerBase) -> ModelChoice:
         return routed.activate(routed.choose_owner(question))
 
     return choose
-
-
-def _split_at_answer(row: EvalRow) -> tuple[list[int], list[int]]:
-    """Returns the tokens before a row's first answer, and those of that answer."""
-    start = next(index for index, label in enumerate(row.labels) if label != IGNORED_LABEL)
-    answer = takewhile(lambda label: label != IGNORED_LABEL, row.labels[start:])
-    return row.tokens[:start], list(answer)
-
-
-def _decode(tokenizer: PreTrainedTokenizerBase, answer: list[int]) -> str:
-    text = decode(tokenizer, answer[:MAX_ANSWER_TOKENS], skip_special_tokens=True).strip()
-    return f"{text} ..." if len(answer) >= MAX_ANSWER_TOKENS else text

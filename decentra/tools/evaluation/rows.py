@@ -15,6 +15,7 @@ from decentra.data.normalize import DataRow
 from decentra.data.report import RowReport
 from decentra.data.rows import read_rows
 from decentra.errors import DataError
+from decentra.models.hf.tokenizer import decode
 from decentra.train.rows.encoding import IGNORED_LABEL, EncodedRow, RowEncoder, TokenSequence
 from decentra.train.rows.packing import pack
 from decentra.train.rows.preparation import encode_rows, keep_usable
@@ -27,7 +28,7 @@ class EvalRow:
     Attributes:
         tokens: What the model reads.
         labels: The same, with `IGNORED_LABEL` where nothing is learnt.
-        question: The row's prompt, or the user's first message. Empty for plain text.
+        question: The prompt or the message before its first answer. Empty for plain text.
     """
 
     tokens: list[int]
@@ -38,6 +39,11 @@ class EvalRow:
     def has_answer(self) -> bool:
         """Whether the learnt tokens follow a prompt."""
         return self.labels[0] == IGNORED_LABEL
+
+    @property
+    def answer_start(self) -> int:
+        """The number of tokens before the first learnt one."""
+        return _count_prompt_tokens(self.labels)
 
 
 @dataclass(frozen=True)
@@ -72,7 +78,7 @@ def open_eval_rows(
     """
     report = RowReport()
     encoded = encode_rows(read_rows(data, report, columns), encoder, Path(gettempdir()))
-    usable = keep_usable(_with_questions(encoded), report)
+    usable = keep_usable(_with_questions(encoded, encoder), report)
     sequences = pack(usable, replace(encoder, max_length=window_tokens, is_packing=False))
     with store_eval_rows(sequences, report) as rows:
         yield rows
@@ -93,9 +99,28 @@ def store_eval_rows(sequences: Iterable[TokenSequence], report: RowReport) -> It
 
 
 def _with_questions(
-    rows: Iterable[tuple[DataRow, EncodedRow]],
+    rows: Iterable[tuple[DataRow, EncodedRow]], encoder: RowEncoder
 ) -> Iterator[tuple[DataRow, EncodedRow]]:
     for row, encoded in rows:
         for sequence in encoded.sequences:
-            sequence["question"] = row.question
+            sequence["question"] = _find_question(row, sequence, encoder)
         yield row, encoded
+
+
+def _find_question(row: DataRow, sequence: TokenSequence, encoder: RowEncoder) -> str:
+    """A chat may give a sequence for each answer. That answers the last question before it."""
+    if len(row.questions) < 2:
+        return row.question
+    prompt_tokens = sequence["input_ids"][: _count_prompt_tokens(sequence["labels"])]
+    prompt = decode(encoder.tokenizer, prompt_tokens, clean_up_tokenization_spaces=False)
+
+    def end_and_length(question: str) -> tuple[int, int]:
+        text = question.strip()
+        return prompt.rfind(text) + len(text), len(text)
+
+    asked = [question for question in row.questions if question.strip() in prompt]
+    return max(filter(str.strip, asked), key=end_and_length, default=row.question)
+
+
+def _count_prompt_tokens(labels: Sequence[int]) -> int:
+    return next(index for index, label in enumerate(labels) if label != IGNORED_LABEL)

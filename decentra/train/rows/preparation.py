@@ -13,7 +13,7 @@ import mmap
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -27,7 +27,7 @@ from decentra.config.prompt_format import PromptFormat, usual_format
 from decentra.data.normalize import DataRow
 from decentra.data.report import RowReport
 from decentra.data.rows import read_rows
-from decentra.data.splits import MIN_TRAINING_ROWS, count_held_out_rows
+from decentra.data.splits import MIN_ROWS_TO_HOLD_OUT, count_held_out_rows
 from decentra.errors import DataError, IntegrityError
 from decentra.hub.limits import run_with_limits
 from decentra.models.hf import tokenizer as tokenizer_limits
@@ -37,7 +37,7 @@ from decentra.train.rows.order import key_of, read_column, spread_copies
 from decentra.train.rows.packing import cut_into_pieces, make_batches, pack, pack_pieces
 from decentra.train.rows.prompts import count_formats
 
-MIN_TRAINING_TOKENS = 8192  # stands for `MIN_TRAINING_ROWS` where rows are packed
+MIN_TOKENS_TO_HOLD_OUT = 8192  # stands for `MIN_ROWS_TO_HOLD_OUT` where rows are packed
 BOOKKEEPING_COLUMNS = ["key", "is_packed", "is_joined"]
 PROGRESS_INTERVAL_S = 5.0
 BATCH_TOKENS = 250_000
@@ -56,10 +56,11 @@ class PreparedRows:
         train: A `datasets.Dataset` with `input_ids` and `labels`, for a `trl.SFTTrainer` with
             `skip_prepare_dataset`. With `packing` it also has `seq_lengths`. `key` and
             `is_packed` are for `order.shuffled_rows`.
-        held_out: The same for evaluation. None if the data is too small to spare any.
+        held_out: The same for validation. None if there are no such rows.
         report: What was read, left out and cut.
         example: The first usable row before packing.
         prompt_format: The format of most usable rows, for `Swarm`.
+        held_out_notice: Says which rows validate the model, and how many it will not learn.
     """
 
     train: Any
@@ -67,6 +68,7 @@ class PreparedRows:
     report: RowReport
     example: TokenSequence
     prompt_format: PromptFormat | None
+    held_out_notice: str
 
 
 def prepare_rows(
@@ -75,6 +77,8 @@ def prepare_rows(
     folder: Path,
     columns: ColumnMap | None = None,
     on_example: Callable[[TokenSequence], None] | None = None,
+    *,
+    holds_out: bool = True,
 ) -> PreparedRows:
     """Prepares a peer's data, and shows the progress on stderr.
 
@@ -84,6 +88,7 @@ def prepare_rows(
         folder: Any folder on the disk that is to hold the tokens.
         columns: As for `read_rows`.
         on_example: Is called with the first usable row, before the rest of the data is read.
+        holds_out: With False, all rows are for training.
 
     Raises:
         DataError: The data cannot be read, or no row is usable.
@@ -102,14 +107,33 @@ def prepare_rows(
         on_example(example)
     pieces = store_sequences(cut_into_pieces(chain([first], usable), encoder), folder)
 
-    min_training_rows = MIN_TRAINING_ROWS
+    min_rows = MIN_ROWS_TO_HOLD_OUT
     if encoder.max_length and (encoder.is_packing or (first.is_text and encoder.joins_documents)):
-        min_training_rows = MIN_TRAINING_TOKENS // encoder.max_length
-    train, held_out = _hold_out(pieces, min_training_rows, encoder.max_length)
+        min_rows = MIN_TOKENS_TO_HOLD_OUT // encoder.max_length
+    train, held_out = pieces, None
+    notice = "no rows are held out, so there is no held-out loss"
+    if holds_out:
+        train, held_out = _hold_out(pieces, min_rows, encoder.max_length)
+        notice = "too few rows to hold any out, so there is no held-out loss"
     train = _pack_by_key(train, encoder, folder).remove_columns("is_joined")
     if held_out is not None:
+        notice = (
+            f"{len(held_out)} rows are held out to validate the model, so it will not learn them. "
+            "--eval-data gives other rows instead, or none"
+        )
         held_out = _pack_by_key(held_out, encoder, folder).remove_columns(BOOKKEEPING_COLUMNS)
-    return PreparedRows(train, held_out, report, example, usual_format(formats))
+    return PreparedRows(train, held_out, report, example, usual_format(formats), notice)
+
+
+def with_validation_rows(prepared: PreparedRows, validation: PreparedRows) -> PreparedRows:
+    """Returns the training rows of the first, which all rows of the second validate."""
+    rows = validation.train
+    notice = f"{len(rows)} rows of --eval-data validate the model; {validation.report}"
+    is_trained = np.isin(read_column(rows, "key"), read_column(prepared.train, "key"))
+    if is_trained.any():
+        notice += f". {is_trained.sum()} of them are also trained on, which favours later rounds"
+    held_out = rows.remove_columns(["key", "is_packed"])
+    return replace(prepared, held_out=held_out, held_out_notice=notice)
 
 
 def keep_usable(
@@ -133,7 +157,7 @@ def add_to_report(report: RowReport, origin: str, row: EncodedRow) -> None:
     report.add(origin, skip_reason=row.skip_reason, cut_reason=row.cut_reason, notes=row.notes)
 
 
-def _hold_out(pieces: Any, min_training_rows: int, length: int | None) -> tuple[Any, Any]:
+def _hold_out(pieces: Any, min_rows: int, length: int | None) -> tuple[Any, Any]:
     """Holds out the lowest keys, which one more row hardly changes, and trains on no copy."""
     import pyarrow.compute
 
@@ -142,7 +166,7 @@ def _hold_out(pieces: Any, min_training_rows: int, length: int | None) -> tuple[
     num_tokens = pyarrow.compute.list_value_length(pieces.data.column("labels")).to_numpy()
     sizes_in_rows = np.where(read_column(pieces, "is_packed"), num_tokens / (length or 1), 1.0)
     rows_so_far = np.cumsum(sizes_in_rows[first_indices])
-    num_rows = count_held_out_rows(math.ceil(rows_so_far[-1]), min_training_rows)
+    num_rows = count_held_out_rows(math.ceil(rows_so_far[-1]), min_rows)
     num_held_out = np.searchsorted(rows_so_far, num_rows, side="right")
     if num_held_out == 0:
         return pieces, None

@@ -26,6 +26,7 @@ from decentra.ipc.sidecar import SidecarProcess
 from decentra.ipc.trainer_proxy import TrainerProgress, TrainerProxy
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.swarm import Swarm
+from tests.digests import fake_digest
 
 T = TypeVar("T")
 
@@ -193,10 +194,10 @@ class Pair:
     async def show(self, weight: float) -> None:
         """Lets a model of one weight evaluate this value."""
 
-        async def fill(fragments: Collection[FragmentId]) -> int:
+        async def fill(fragments: Collection[FragmentId]) -> tuple[int, str]:
             assert list(fragments) == [DENSE]
             self.proxy.memory.fill(DENSE, torch.tensor([weight]))
-            return EVALUATED_ROUND
+            return EVALUATED_ROUND, fake_digest(str(weight))
 
         await self.proxy.serve_evaluation(fill)
 

@@ -12,7 +12,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from decentra.hub.sanitiser import ADAPTER_WEIGHTS
-from decentra.tools.adapter_routing import ADAPTERS_FOLDER, INDEX_FILE, STATES_FILE
+from decentra.tools.adapter_routing import ADAPTERS_FOLDER, INDEX_FILE, MAX_EXAMPLES, STATES_FILE
 from tests.e2e.chats import write_held_out
 from tests.e2e.in_process import decentra
 from tests.unit.pretrained import pretrained
@@ -155,3 +155,12 @@ def test_an_unknown_owner_and_a_changed_adapter_are_refused(inputs: Path, tmp_pa
 
     (model / ADAPTERS_FOLDER / "anna" / ADAPTER_WEIGHTS).write_bytes(b"changed")
     decentra("generate", str(model), QUESTIONS["anna"]).refused(5, "changed or damaged")
+
+
+def test_the_examples_of_a_long_file_come_from_all_over_it(inputs: Path, tmp_path: Path) -> None:
+    questions = ["Why is that so?"] * MAX_EXAMPLES + [QUESTIONS["anna"]] * MAX_EXAMPLES
+    (tmp_path / "sorted.txt").write_text("\n".join(questions))
+    options = ["--expert", inputs / "anna", "--text", f"anna={tmp_path / 'sorted.txt'}"]
+    result = decentra("model", "add-expert", inputs / "base", tmp_path / "all", *options)
+    assert "routing uses 200 of its 400 questions" in result.err
+    assert route(tmp_path / "all", QUESTIONS["anna"]) == "anna"

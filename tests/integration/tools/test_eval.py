@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import shlex
 import shutil
@@ -11,10 +12,12 @@ from typing import Any
 
 import peft
 import pytest
+import sacrebleu
 import torch
 import transformers
 from huggingface_hub import constants
 
+from tests.e2e.chats import chat, write_jsonl
 from tests.e2e.in_process import decentra
 from tests.unit.pretrained import pretrained
 
@@ -25,8 +28,8 @@ TABLE = ("--data", "test.csv", "--columns", "prompt=Question,answer=Answer")
 
 
 def encode(tokenizer: Any, question: str, answer: str) -> tuple[list[int], list[int]]:
-    chat = [{"role": "user", "content": question}]
-    prompt = tokenizer.apply_chat_template(chat, add_generation_prompt=True)["input_ids"]
+    turns = [{"role": "user", "content": question}]
+    prompt = tokenizer.apply_chat_template(turns, add_generation_prompt=True)["input_ids"]
     return prompt, tokenizer.encode(f"{answer}<|eot|>", add_special_tokens=False)
 
 
@@ -122,3 +125,39 @@ def test_plain_text_has_a_loss_and_no_exact_match() -> None:
     assert "--base" in result.err
     assert result.json["loss"] > 0
     assert (result.json["exact_match"], result.json["base"]) == (None, None)
+
+
+def test_free_answers_are_saved_whole_and_scored(tmp_path: Path) -> None:
+    long_answer = "Hold a box below the branch, and wait. " * 8 + "Then it is dusk."
+    data = write_jsonl(tmp_path / "free.jsonl", [chat("How?", long_answer), chat("Who?", "Marta")])
+    command = ("eval", "tuned", "--data", data, "--answers", tmp_path / "answers.jsonl")
+    result = decentra(*command, "--chrf", "--examples", "1", "--json").json
+    saved = list(map(json.loads, (tmp_path / "answers.jsonl").read_text().splitlines()))
+    assert [record["expected"] for record in saved] == [long_answer, "Marta"]
+    assert result["examples"] == saved[:1]
+    answers = [record["model"] for record in saved]
+    chrf = sacrebleu.corpus_chrf(answers, [[long_answer, "Marta"]]).score
+    assert result["chrf"]["model"] == pytest.approx(chrf)
+    decentra(*command).refused(2, "exists")
+
+
+def test_an_answer_stands_beside_the_question_that_it_answers(tmp_path: Path) -> None:
+    """This template rewrites past turns, so each answer gets a sequence of its own."""
+    model = shutil.copytree("base", tmp_path / "model")
+    (model / "chat_template.jinja").write_text(
+        "{% for m in messages %}{{ m.role }}: "
+        "{{ '(sure) ' if loop.last and m.role == 'assistant' }}{{ m.content }}<|eot|>{% endfor %}"
+        "{{ 'assistant: ' if add_generation_prompt }}"
+    )
+    turns = chat("Who keeps bees?", "Marta")["messages"] + chat("Who rows?", "Olaf")["messages"]
+    data = write_jsonl(tmp_path / "turns.jsonl", [{"messages": turns}])
+    examples = decentra("eval", model, "--data", data, "--json").json["examples"]
+    asked = {example["expected"].split()[-1]: example["question"] for example in examples}
+    assert asked == {"Marta": "Who keeps bees?", "Olaf": "Who rows?"}
+
+
+def test_rows_are_read_as_the_run_read_them(tmp_path: Path) -> None:
+    decentra("init", tmp_path / "run", "--model", "base", "--sft", "max_length=24")
+    command = ("eval", tmp_path / "run", *TABLE, "--no-base", "--examples", "0", "--json")
+    assert decentra(*command).json["num_left_out"] > 0
+    assert decentra(*command, "--sft", "max_length=100").json["num_left_out"] == 0

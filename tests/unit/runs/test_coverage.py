@@ -30,7 +30,8 @@ from decentra.protocol.messages import (
 )
 from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import bound_notices, report_coverage, without_experts
-from decentra.runs.exporting.training_record import training_record
+from decentra.runs.exporting.training_record import sync_record
+from decentra.runs.result import report_result
 from decentra.runtime.logs import RepeatFilter
 from decentra.storage.evaluations import read_evaluations
 from decentra.storage.files import Folder
@@ -114,10 +115,10 @@ def test_a_name_that_never_came_is_awaited_and_then_reported_as_lacking(tmp_path
     assert page["warning"].endswith("again:\n    decentra rollback 'my run' --to 0")
     assert "allow" not in page["warning"]
 
-    training = training_record((), (), 1, report_coverage(run.state))
+    training = sync_record(report_result(run.state, 1), report_coverage(run.state)["unfinished"])
     write_card(tmp_path, ModelCard(training=training))
     card = (tmp_path / "README.md").read_text()
-    assert "| &#42;ben | - | - | - | 0% |" in card
+    assert "| &#42;ben | - | - | 0% | - |" in card
     assert "after round 1 of 4" in card
     assert "the training of &#42;ben." in card
 
@@ -189,7 +190,9 @@ def test_losses_of_undone_rounds_are_forgotten(tmp_path: Path, num_unseen_rounds
 
     def train(loss: float) -> None:
         run.close(anna=1)
-        counters = Counters(held_out_loss=loss, held_out_round=run.state.num_rounds)
+        number = run.state.num_rounds
+        weights = run.state.weights_of_round(number)
+        counters = Counters(held_out_loss=loss, held_out_round=number, held_out_weights=weights)
         run.coordinator.handle(ANNA, Heartbeat(1, counters), 1.0)
         evaluations.sample()
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,7 +18,7 @@ from torch import Tensor
 
 from decentra.errors import ConfigError
 from decentra.hub.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json, save_tensors
-from decentra.models.hf.card import ModelCard, PeerResult, TrainingRecord, write_card
+from decentra.models.hf.card import ModelCard, TrainingRecord, write_card
 from decentra.models.hf.export import with_older_rope_keys
 from decentra.models.hf.pretrained import count_parameters, load_model
 from decentra.models.hf.quantization import keep_differentiable
@@ -227,16 +226,17 @@ def test_the_card_has_the_licence_of_the_base_model(tmp_path: Path) -> None:
 
 
 def test_the_card_shows_the_run_and_its_text_adds_no_markup(tmp_path: Path) -> None:
-    anna = PeerResult("anna", initial_loss=3.5, loss=1.25, evaluated_round=40)
-    card = ModelCard(base_model="owner/model@123abc", training=TrainingRecord(42, [anna]))
+    titles = ["peer", "loss", "forgetting"]
+    training = TrainingRecord(42, [titles, ["anna", "1.250", "+0.100"]], "A remark.")
+    card = ModelCard(base_model="owner/model@123abc", training=training)
     write_card(tmp_path, card)
     honest = (tmp_path / README_FILE).read_text()
     assert metadata_of(tmp_path)["base_model"] == "owner/model"
     assert "round 42" in honest
-    assert "| anna | 3.500 | 1.250 | 40 |" in honest
+    assert "| anna | 1.250 | +0.100 |" in honest
 
     hostile = "a|b\n---\n```python\nimport os\n```<img src=x>[here](https://example.org)"
-    training = TrainingRecord(42, [replace(anna, name=hostile)])
+    training = TrainingRecord(42, [titles, [hostile, "1.250", "+0.100"]], hostile)
     write_card(tmp_path, ModelCard(hostile, hostile, hostile, hostile, training=training))
     text = (tmp_path / README_FILE).read_text()
     assert metadata_of(tmp_path).keys() == {"library_name", "license", "tags"}

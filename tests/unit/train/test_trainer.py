@@ -149,7 +149,8 @@ def test_a_better_personalised_model_is_saved(name: str, runs: Runs, tmp_path: P
     trainer = trainer_alone(runs[name])
     trainer.train()
     shared_loss = cross_entropy_of(trainer.model)
-    assert personalise(trainer, tmp_path / "own")
+    assert not personalise(trainer, tmp_path / "own", shared_loss=0.0), "the result was better"
+    assert personalise(trainer, tmp_path / "own", shared_loss=None)
     assert cross_entropy_of(load_for_inference(tmp_path / "own")) < shared_loss
     assert not list(tmp_path.rglob("*.bin"))
 
@@ -159,5 +160,5 @@ def test_a_worse_personalised_model_is_not_saved(runs: Runs, tmp_path: Path) -> 
     held_out = Dataset.from_dict({"input_ids": unseen, "labels": unseen})
     trainer = trainer_alone(runs["scratch"], held_out=held_out, learning_rate=0.01)
     trainer.train()
-    assert not personalise(trainer, tmp_path / "own")
+    assert not personalise(trainer, tmp_path / "own", shared_loss=None)
     assert not (tmp_path / "own").exists()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from dataclasses import replace
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,7 @@ from decentra.train.rows.encoding import IGNORED_LABEL, EncodedRow, RowEncoder
 from decentra.train.rows.inspection import decode_parts
 from decentra.train.rows.order import shuffled_rows
 from decentra.train.rows.preparation import prepare_rows
+from tests.e2e.chats import write_jsonl
 from tests.unit.pretrained import pretrained
 from tests.unit.runs.without_host import fetch, finetuning_run
 from tests.unit.tokenizer import train_tokenizer
@@ -342,10 +344,25 @@ def test_long_texts_lose_no_token(overrides: dict[str, Any], run: Run, tmp_path:
     assert sorted("".join(decode(run, prepared.train))) == sorted(EOS.join(texts) + EOS)
 
 
-def test_one_more_row_never_leaves_fewer_to_train_on() -> None:
-    num_trained = [num_rows - count_held_out_rows(num_rows) for num_rows in range(2000)]
-    assert num_trained == sorted(num_trained)
-    assert [count_held_out_rows(size) for size in (80, 100, 200, 10**6)] == [0, 0, 20, 64]
+def test_a_tenth_is_held_out_from_fifty_rows_on() -> None:
+    assert [count_held_out_rows(size) for size in (49, 50, 200, 10**6)] == [0, 5, 20, 64]
+
+
+def test_all_rows_are_learnt_with_other_validation_rows_or_by_heart(
+    run: Run, tmp_path: Path
+) -> None:
+    usual = prepare(run, tmp_path, numbered_chats(60))
+    assert "6 rows are held out" in usual.held_out_notice
+    data = [tmp_path / "a.jsonl"]
+    validation = write_jsonl(tmp_path / "b.jsonl", numbered_chats(70)[58:])
+    own = run.prepare_rows(data, {}, eval_data=[validation])
+    assert (len(own.train), len(own.held_out)) == (60, 12)
+    assert own.held_out.column_names == usual.held_out.column_names
+    assert "2 of them are also trained on" in own.held_out_notice
+
+    by_heart = replace(run, manifest=run.manifest.model_copy(update={"memorise": True}))
+    for prepared in (run.prepare_rows(data, {}, None, ["none"]), by_heart.prepare_rows(data, {})):
+        assert (len(prepared.train), prepared.held_out) == (60, None)
 
 
 def test_no_copy_of_a_held_out_row_is_trained_on(run: Run, tmp_path: Path) -> None:

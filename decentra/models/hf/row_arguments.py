@@ -1,0 +1,37 @@
+"""Reads and writes the file that says with which arguments a model's rows were encoded."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from decentra.config.sft import ROW_ARGUMENTS, check_shared_arguments
+from decentra.errors import IntegrityError
+from decentra.hub.files import ROW_ARGUMENTS_FILE, read_json
+
+
+def write_row_arguments(folder: Path, arguments: Mapping[str, Any]) -> None:
+    """Writes those of a run's arguments for `trl.SFTConfig` that decide how a row is read."""
+    if chosen := _for_rows(arguments):
+        (folder / ROW_ARGUMENTS_FILE).write_text(json.dumps(chosen, indent=2))
+
+
+def read_row_arguments(folder: Path) -> dict[str, Any]:
+    """Returns what `write_row_arguments` wrote into a model's folder, if anything.
+
+    Raises:
+        IntegrityError: The file is damaged.
+    """
+    path = folder / ROW_ARGUMENTS_FILE
+    arguments = _for_rows(read_json(path)) if path.is_file() else {}
+    try:
+        check_shared_arguments(arguments)
+    except ValueError as error:
+        raise IntegrityError(f"{path}: {error}; correct or delete that file") from None
+    return arguments
+
+
+def _for_rows(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: arguments[name] for name in ROW_ARGUMENTS if name in arguments}

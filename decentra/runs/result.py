@@ -1,0 +1,150 @@
+"""Says what each peer of a sync run has gained from the weights of one round. No I/O.
+
+`status`, the page, `join`, `pull` and the model card all show `result_table`.
+"""
+
+from __future__ import annotations
+
+from typing import TypedDict
+
+from decentra.protocol import log
+from decentra.protocol.run_state import RunState
+from decentra.runs.coverage import MIN_COVERAGE, CoverageReport, report_coverage
+from decentra.runtime.units import format_figure, format_table
+
+MIN_GAIN = 0.01  # as a fraction of a peer's initial loss
+MAX_ROWS = 200
+MAX_NAMED_PEERS = 16
+TITLES = ("peer", "held-out loss before", "after", "coverage", "forgetting")
+LEGEND = (
+    "Coverage is the part of a peer's training that is in the weights. "
+    "Forgetting is the rise of the loss on general text."
+)
+
+
+class PeerResult(TypedDict):
+    """One peer's figures, by its own account. None stands for one that it has not measured."""
+
+    name: str
+    initial_loss: float | None  # of the initial weights, on its held-out rows
+    loss: float | None  # of this round's weights, on the same rows
+    coverage: float  # see `CoverageReport`
+    forgetting: float | None  # the rise of the loss on a general text
+
+
+class ResultReport(TypedDict):
+    """The figures of one round's weights."""
+
+    round: int
+    last_round: int
+    is_result: bool  # the run has ended, and has chosen this round
+    choice: str  # says which round the run has chosen, and why
+    peers: list[PeerResult]
+    warning: str  # names the peers that have gained nothing, and what to try
+
+
+def report_result(
+    state: RunState, number: int, coverage: CoverageReport | None = None
+) -> ResultReport:
+    """Reports on a closed round of a sync run.
+
+    Args:
+        state: The run.
+        number: The round.
+        coverage: That of the weights, if they are not the round's own. Its losses then do not hold.
+    """
+    fractions = (coverage or report_coverage(state, number))["coverage"]
+    peers = []
+    for name in sorted(fractions):
+        scores = state.scores.get(name, {})
+        unknown = log.Score(name, number)
+        before = scores.get(0, unknown)
+        after = scores.get(number, unknown) if coverage is None else unknown
+        forgetting = None
+        if before.general_loss is not None and after.general_loss is not None:
+            forgetting = after.general_loss - before.general_loss
+        peers.append(
+            PeerResult(
+                name=name,
+                initial_loss=before.loss,
+                loss=after.loss,
+                coverage=fractions[name],
+                forgetting=forgetting,
+            )
+        )
+    return ResultReport(
+        round=number,
+        last_round=len(state.closed_rounds),
+        is_result=state.result is not None and state.result.round == number,
+        choice=_describe_choice(state, number),
+        peers=peers,
+        warning=_describe_no_gain(peers) if number and state.is_over else "",
+    )
+
+
+def report_chosen_result(state: RunState) -> ResultReport | None:
+    """Reports on the round that a sync run has chosen at its end; None until then."""
+    if state.result is None or not state.result.round:
+        return None
+    return report_result(state, state.result.round)
+
+
+def result_table(report: ResultReport) -> list[list[str]]:
+    """Returns the titles, and then the cells of each peer."""
+    rows = [list(TITLES)]
+    for peer in report["peers"][:MAX_ROWS]:
+        cells = [
+            peer["name"],
+            format_figure(peer["initial_loss"], ".3f"),
+            format_figure(peer["loss"], ".3f"),
+            format_figure(peer["coverage"], ".0%"),
+            format_figure(peer["forgetting"], "+.3f"),
+        ]
+        rows.append(cells)
+    return rows
+
+
+def describe_result(report: ResultReport) -> str:
+    """Returns the choice, the table and the warning, as lines for a terminal."""
+    parts = [report["choice"], format_table(result_table(report)), LEGEND, report["warning"]]
+    return "\n".join(filter(None, parts))
+
+
+def describe_choice(result: log.Result, last_round: int) -> str:
+    """Returns a sentence that names a run's result, and gives the reason."""
+    if result.round == last_round:
+        return f"The result is the last round, {last_round}: {result.reason}."
+    return f"The result is round {result.round} of {last_round}: {result.reason}."
+
+
+def _describe_choice(state: RunState, number: int) -> str:
+    if state.result is None:
+        return f"This is round {number}. The run chooses its result when it ends."
+    last_round = len(state.closed_rounds)
+    choice = describe_choice(state.result, last_round)
+    if number != state.result.round:
+        return f"This is round {number}, and not the run's result. {choice}"
+    if number != last_round:
+        return f"{choice} 'decentra pull --round last' gets the last weights."
+    return choice
+
+
+def _has_gained_nothing(peer: PeerResult) -> bool:
+    before, after = peer["initial_loss"], peer["loss"]
+    return before is not None and after is not None and before - after < MIN_GAIN * abs(before)
+
+
+def _describe_no_gain(peers: list[PeerResult]) -> str:
+    without_gain = list(filter(_has_gained_nothing, peers))
+    if not without_gain:
+        return ""
+    names = ", ".join(peer["name"] for peer in without_gain[:MAX_NAMED_PEERS])
+    if len(without_gain) > MAX_NAMED_PEERS:
+        names += f" and {len(without_gain) - MAX_NAMED_PEERS} more"
+    advice = (
+        "Try more rows, fewer epochs or a lower learning rate. "
+        "Held-out rows cannot show whether facts were learnt; for those, use 'init --memorise'."
+    )
+    if all(peer["coverage"] < MIN_COVERAGE for peer in without_gain):
+        advice = "The coverage is low, so train the missing rounds again."
+    return f"The model has gained nothing on the held-out rows of {names}. {advice}"

@@ -1,0 +1,63 @@
+"""The test rows that each arm of a simulation answers in its own words."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING
+
+from decentra.simulation.report import EVERYBODY, ArmResult
+from decentra.tools.evaluation.answers import answer_rows, compute_chrf, expected_answer
+from decentra.tools.evaluation.rows import EvalRows
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+    from decentra.models.hf.types import Model
+
+
+class Questions:
+    """Holds those test rows that have an answer, in one order for all arms.
+
+    Args:
+        tokenizer: The run's tokenizer.
+        test_rows: By the name of a peer, or `EVERYBODY`.
+    """
+
+    def __init__(self, tokenizer: PreTrainedTokenizerBase, test_rows: Mapping[str, EvalRows]):
+        owned = [(name, row) for name, rows in test_rows.items() for row in rows if row.has_answer]
+        self._tokenizer = tokenizer
+        self._owners = [name for name, _ in owned]
+        self._rows = [row for _, row in owned]
+        self._expected = [expected_answer(tokenizer, row) for row in self._rows]
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def answer(self, model: Model) -> list[str]:
+        """Returns a model's answers."""
+        model.eval()
+        return answer_rows(lambda _: model, self._tokenizer, self._rows)
+
+    def with_chrf(self, result: ArmResult) -> ArmResult:
+        """Returns the result with chrF among its metrics."""
+        metrics = {}
+        for name, known in result.metrics.items():
+            own = [index for index, owner in enumerate(self._owners) if name in (owner, EVERYBODY)]
+            answers = [result.answers[index] for index in own]
+            expected = [self._expected[index] for index in own]
+            metrics[name] = {**known, "chrf": compute_chrf(answers, expected)} if own else known
+        return result.model_copy(update={"metrics": metrics})
+
+    def records(self, results: Iterable[ArmResult]) -> Iterator[dict[str, object]]:
+        """Yields each answer of each arm, with its question and the expected answer."""
+        for result in results:
+            for index, answer in enumerate(result.answers):
+                yield {
+                    "arm": result.arm,
+                    "peer": result.peer,
+                    "seed": result.seed,
+                    "rows": self._owners[index],
+                    "question": self._rows[index].question,
+                    "expected": self._expected[index],
+                    "answer": answer,
+                }

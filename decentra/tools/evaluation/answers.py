@@ -1,0 +1,101 @@
+"""Lets a model answer the questions of an evaluation, and compares its answers with the rows'."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import takewhile
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from tqdm import tqdm
+
+from decentra.errors import ConfigError
+from decentra.models.generate import generate_batch
+from decentra.models.hf.tokenizer import decode
+from decentra.runtime import activity
+from decentra.tools.evaluation.rows import EvalRow
+from decentra.tools.evaluation.scoring import PROGRESS_INTERVAL_S, ModelChoice
+from decentra.train.rows.encoding import IGNORED_LABEL
+from decentra.train.rows.packing import make_batches
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+BATCH_TOKENS = 8192  # of the prompts and the longest answers together
+# A model that does not stop is cut at this multiple of the expected answer, or at the minimum.
+MAX_LENGTH_RATIO = 2
+MIN_ANSWER_TOKENS = 64
+
+
+def answer_rows(
+    model_for: ModelChoice,
+    tokenizer: PreTrainedTokenizerBase,
+    rows: Sequence[EvalRow],
+    batch_tokens: int = BATCH_TOKENS,
+) -> list[str]:
+    """Returns the greedy answer to each row, and shows a progress bar on stderr.
+
+    Args:
+        model_for: Is called with the first row of each batch.
+        tokenizer: The model's tokenizer.
+        rows: Rows that have an answer.
+        batch_tokens: A batch has about this many tokens, or only one row.
+    """
+    answers = [""] * len(rows)
+    by_length = sorted(range(len(rows)), key=lambda index: _max_answer_tokens(rows[index]))
+
+    def size_of(index: int) -> int:
+        return rows[index].answer_start + _max_answer_tokens(rows[index])
+
+    bar = tqdm(
+        desc="answering", total=len(rows), unit=" rows", delay=PROGRESS_INTERVAL_S, leave=False
+    )
+    with activity.pause(), bar:
+        for batch in make_batches(by_length, size_of, batch_tokens):
+            prompts = [rows[index].tokens[: rows[index].answer_start] for index in batch]
+            num_tokens = _max_answer_tokens(rows[batch[-1]])
+            texts = generate_batch(model_for(rows[batch[0]]), prompts, num_tokens, is_greedy=True)
+            for index, text in zip(batch, texts, strict=True):
+                answers[index] = _decode(tokenizer, text[: _max_answer_tokens(rows[index])])
+            bar.update(len(batch))
+    return answers
+
+
+def expected_answer(tokenizer: PreTrainedTokenizerBase, row: EvalRow) -> str:
+    """Returns the first answer of a row."""
+    return _decode(tokenizer, _expected_tokens(row))
+
+
+def compute_chrf(answers: Sequence[str], expected: Sequence[str]) -> float:
+    """Returns chrF of all answers together, from 0 to 100 (Popovic, WMT 2015), by sacreBLEU."""
+    from sacrebleu.metrics.chrf import CHRF
+
+    return float(CHRF().corpus_score(answers, [expected]).score)
+
+
+def check_answers_file(path: Path) -> None:
+    """Raises ConfigError unless `write_answers` can create this file."""
+    if path.exists() or path.is_symlink():
+        raise ConfigError(f"--answers {path}: the file exists; name a new one")
+    if not path.absolute().parent.is_dir():
+        raise ConfigError(f"--answers {path}: there is no folder {path.parent}")
+
+
+def write_answers(path: Path, records: Iterable[Mapping[str, object]]) -> None:
+    """Writes a new file with one line of JSON for each record."""
+    with path.open("x", encoding="utf-8") as file:
+        for record in records:
+            print(json.dumps(record, ensure_ascii=False), file=file)
+
+
+def _expected_tokens(row: EvalRow) -> list[int]:
+    return list(takewhile(lambda label: label != IGNORED_LABEL, row.labels[row.answer_start :]))
+
+
+def _max_answer_tokens(row: EvalRow) -> int:
+    return max(MIN_ANSWER_TOKENS, MAX_LENGTH_RATIO * len(_expected_tokens(row)))
+
+
+def _decode(tokenizer: PreTrainedTokenizerBase, tokens: list[int]) -> str:
+    return decode(tokenizer, tokens, skip_special_tokens=True).strip()

@@ -1,0 +1,181 @@
+"""Keeps a fine-tuned model near its base model on texts that the base model wrote.
+
+Before it trains, a peer lets the base model answer general questions and continue some openings.
+Every third step then also lowers the KL divergence to the base model on one of these samples
+(self-generated replay, arXiv 2605.26097). The samples have nothing of any peer's rows.
+
+Shapes: T tokens of a sample, N of them sampled, V vocabulary, K likeliest tokens of the base model.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+
+from decentra.config.prompt_format import PromptFormat
+from decentra.data.questions import GENERAL_QUESTIONS
+from decentra.errors import ConfigError
+from decentra.models.generate import generate_batch
+from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
+from decentra.runtime import activity
+from decentra.train.rows.encoding import RowEncoder
+from decentra.train.rows.prompts import render_prompt, run_if_affordable
+
+if TYPE_CHECKING:
+    from accelerate import Accelerator
+
+    from decentra.models.hf.types import Model
+
+PERIOD_STEPS = 3
+NUM_SAMPLED_TOKENS = 40
+NUM_KEPT_TOKENS = 64  # K; all other tokens count as one
+MIN_PROBABILITY = 1e-6  # of those others together, which fp32 cannot tell from 0 below this
+# Prose in several languages, and some code. There are as many questions as openings.
+OPENINGS = (
+    *("The", "In", "When", "She", "He", "We", "It", "After", "One", "Many", "There", "Scientists"),
+    *("Why", "If", "Last", "My", "Der", "Die", "La", "El", "Le", "Il", "def", "import"),
+)
+
+
+@dataclass(frozen=True)
+class _Sample:
+    """A text, and the base model's prediction of each of its sampled tokens."""
+
+    tokens_T: Tensor
+    likeliest_NK: Tensor
+    base_log_probs_NK: Tensor
+
+
+class Replay:
+    """Samples from a model while it is the base model, and later pulls it back there.
+
+    Args:
+        model: A causal language model.
+        encoder: Has its tokenizer.
+        seed: Decides the samples.
+    """
+
+    def __init__(self, model: Model, encoder: RowEncoder, seed: int) -> None:
+        self._model = model
+        self._encoder = encoder
+        self._seed = seed
+        self._samples: list[_Sample] | None = None
+
+    @activity.step("sampling texts from the base model, against forgetting")
+    @torch.no_grad()
+    def sample(self, accelerator: Accelerator) -> None:
+        """Draws the samples, unless it has done so. Call it on every rank, before any training.
+
+        Raises:
+            IntegrityError: The template or the tokenizer exceeds the limits.
+        """
+        if self._samples is not None:
+            return
+        self._samples = []
+        self._model.eval()  # each training step sets the mode again
+        with torch.random.fork_rng(devices=[]), accelerator.autocast():
+            torch.manual_seed(self._seed)
+            for prompts in run_if_affordable(self._encode_prompts):
+                texts = generate_batch(self._model, prompts, NUM_SAMPLED_TOKENS, is_greedy=False)
+                for prompt, text in zip(prompts, texts, strict=True):
+                    if text:
+                        self._samples.append(self._record(prompt, text))
+        random.Random(self._seed).shuffle(self._samples)
+
+    def add_gradient(self, accelerator: Accelerator, step: int, peer_seed: int) -> None:
+        """Adds the gradient of one sample's divergence, if this step has one. Steps count from 0.
+
+        Each peer goes through the samples from another place on.
+        """
+        turn, phase = divmod(step + peer_seed, PERIOD_STEPS)
+        if phase or not self._samples:
+            return
+        sample = self._samples[turn % len(self._samples)]
+        self._model.train()
+        with accelerator.autocast():
+            log_probs_NV = self._predict(sample.tokens_T, len(sample.likeliest_NK))
+        log_probs_NK = log_probs_NV.gather(1, sample.likeliest_NK)
+        accelerator.backward(divergence(sample.base_log_probs_NK, log_probs_NK))
+
+    def _encode_prompts(self) -> list[list[list[int]]]:
+        """Returns a batch of openings, and one of questions if the model can chat."""
+        encoder = self._encoder
+        batches = [[encoder.encode_beginning(text, is_chat=False) for text in OPENINGS]]
+        if encoder.tokenizer.chat_template not in (None, PLAIN_TEMPLATE):
+            questions = random.Random(self._seed).sample(GENERAL_QUESTIONS, len(OPENINGS))
+            batches.append([self._encode_question(question) for question in questions])
+        return [list(filter(self._is_readable, prompts)) for prompts in batches]
+
+    def _encode_question(self, question: str) -> list[int]:
+        chat = [{"role": "user", "content": question}]
+        try:
+            text = render_prompt(self._encoder, PromptFormat("chat", has_reasoning=True), chat)
+        except ConfigError:  # a template may need more, such as a system prompt
+            return []
+        return self._encoder.encode_beginning(text, is_chat=True)
+
+    def _is_readable(self, prompt: Sequence[int]) -> bool:
+        """A sample is no longer than a row may be, for which the memory was planned."""
+        encoder = self._encoder
+        fits = encoder.max_length is None or len(prompt) + NUM_SAMPLED_TOKENS <= encoder.max_length
+        has_embeddings = encoder.vocab_size is None or max(prompt, default=0) < encoder.vocab_size
+        return bool(prompt) and fits and has_embeddings
+
+    def _record(self, prompt: list[int], text: list[int]) -> _Sample:
+        tokens_T = torch.tensor(prompt + text, device=self._model.device)
+        log_probs_NV = self._predict(tokens_T, len(text))
+        likeliest = log_probs_NV.topk(min(NUM_KEPT_TOKENS, log_probs_NV.shape[1]))
+        return _Sample(tokens_T, likeliest.indices, likeliest.values)
+
+    def _predict(self, tokens_T: Tensor, num_sampled: int) -> Tensor:
+        """Returns the log-probabilities of all tokens at the sampled places, fp32 [N, V]."""
+        logits_1TV: Tensor = self._model(input_ids=tokens_T[None, :-1], use_cache=False).logits
+        return logits_1TV[0, -num_sampled:].float().log_softmax(dim=1)
+
+
+def divergence(base_log_probs_NK: Tensor, log_probs_NK: Tensor) -> Tensor:
+    """Returns the mean of KL(base || model) in nats, where all tokens beyond the K count as one."""
+
+    def with_others(values_NK: Tensor) -> Tensor:
+        others_N1 = 1 - values_NK.exp().sum(dim=1, keepdim=True)
+        return torch.cat([values_NK, others_N1.clamp_min(MIN_PROBABILITY).log()], dim=1)
+
+    return torch.nn.functional.kl_div(
+        with_others(log_probs_NK),
+        with_others(base_log_probs_NK),
+        log_target=True,
+        reduction="batchmean",
+    )
+
+
+class ReplayCallback(TrainerCallback):
+    """Adds a `Replay` to a trainer. It has to come before the callback that joins the run.
+
+    Args:
+        replay: Has the trainer's model.
+        accelerator: The trainer's.
+        position: Takes the trainer's steps, and returns the peer's next step and its seed.
+    """
+
+    def __init__(
+        self, replay: Replay, accelerator: Accelerator, position: Callable[[int], tuple[int, int]]
+    ) -> None:
+        self._replay = replay
+        self._accelerator = accelerator
+        self._position = position
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        self._replay.sample(self._accelerator)
+
+    def on_step_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        self._replay.add_gradient(self._accelerator, *self._position(state.global_step))

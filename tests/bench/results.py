@@ -1,0 +1,170 @@
+"""Compares what a fine-tuning run hands over with plain TRL and with pooled training.
+
+    python -m tests.bench.results [--json] [--keep DIR] [--only PART,...] [--seeds 3]
+
+    trades    free answers. The loss gained over the base model, as a fraction of what plain TRL
+              gains on the pooled rows, at the best of two learning rates and of 1 and 3 epochs
+    banking   labels. The accuracy below pooled training, in points; the rise of the loss on prose;
+              the general questions that get a label or a stub; and the time that replay adds
+    facts     the made-up facts that are recalled: 8 of each peer, and 150 with `--memorise`
+
+All runs have the defaults of `decentra init`. TRL is tuned on validation rows, and all figures are
+those of test rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import product
+from pathlib import Path
+from statistics import fmean
+
+import datasets
+from peft import LoraConfig
+from trl import SFTConfig, SFTTrainer
+
+from decentra.runs.creating.defaults import SLICED_RANK
+from decentra.simulation.report import EVERYBODY
+from tests.bench import banking
+from tests.bench.commands import scratch_folder
+from tests.bench.measure import describe_machine, make_parser, print_result, stored
+from tests.bench.results_trial import (
+    MODEL,
+    TRADES,
+    Result,
+    Trial,
+    forgetting_of,
+    read_trades,
+    run_trial,
+)
+
+TRL_RATES = (3e-4, 1e-3)
+TRL_EPOCHS = (1, 3)
+
+
+def result_of(trial: Trial, keep: Path) -> Result:
+    return stored(keep / f"{trial.key()}.json", partial(run_trial, trial))
+
+
+def mean_of(results: Sequence[Result], rows: str, metric: str) -> float:
+    return fmean(result["metrics"][rows][metric] for result in results)
+
+
+def train_with_trl(learning_rate: float, num_epochs: int) -> dict[str, dict[str, float]]:
+    """Returns by split and peer the losses of an adapter that TRL trains on all rows."""
+    chats = [row["messages"] for rows in read_trades().values() for row in rows]
+    rows = [{"prompt": messages[:-1], "completion": messages[-1:]} for messages in chats]
+    with scratch_folder("trl") as folder:
+        arguments = SFTConfig(
+            str(folder),
+            learning_rate=learning_rate,
+            num_train_epochs=num_epochs,
+            per_device_train_batch_size=4,
+            use_cpu=True,
+            bf16=False,
+            activation_checkpointing=False,
+            save_strategy="no",
+            report_to="none",
+        )
+        adapter = LoraConfig(
+            r=SLICED_RANK,
+            lora_alpha=2 * SLICED_RANK,
+            target_modules="all-linear",
+            task_type="CAUSAL_LM",
+        )
+        dataset = datasets.Dataset.from_list(rows)
+        trainer = SFTTrainer(MODEL, arguments, train_dataset=dataset, peft_config=adapter)
+        trainer.train()
+        trainer.save_model(str(folder / "adapter"))
+        return {split: score_trades(folder / "adapter", split) for split in ("validation", "test")}
+
+
+def score_trades(model: Path, split: str) -> dict[str, float]:
+    scores = {
+        name: banking.score(model, rows) for name, rows in read_trades(TRADES / split).items()
+    }
+    nats = sum(sum(each["nats_R"]) for each in scores.values())
+    num_tokens = sum(sum(each["num_tokens_R"]) for each in scores.values())
+    return {name: banking.loss(each) for name, each in scores.items()} | {
+        EVERYBODY: nats / num_tokens
+    }
+
+
+def measure_trades(keep: Path, num_seeds: int) -> Result:
+    base = result_of(Trial("trades", "base"), keep)
+    swarms = [result_of(Trial("trades", seed=seed), keep) for seed in range(num_seeds)]
+    rivals = [
+        stored(keep / f"trl-{rate}-{epochs}.json", partial(train_with_trl, rate, epochs))
+        for rate, epochs in product(TRL_RATES, TRL_EPOCHS)
+    ]
+    trl = min(rivals, key=lambda rival: rival["validation"][EVERYBODY])["test"]
+    gains = {}
+    for rows, metrics in base["metrics"].items():
+        gain = metrics["loss"] - mean_of(swarms, rows, "loss")
+        gains[rows] = gain / (metrics["loss"] - trl[rows])
+    return {
+        "seeds": num_seeds,
+        "gain_over_trl": gains.pop(EVERYBODY),
+        "worst_peer_gain_over_trl": min(gains.values()),
+        **summarise_runs(swarms),
+    }
+
+
+def measure_banking(keep: Path, num_seeds: int) -> Result:
+    base = result_of(Trial("banking", "base"), keep)
+    trials = [Trial("banking", seed=seed) for seed in range(num_seeds)]
+    swarms = [result_of(trial, keep) for trial in trials]
+    pooled = [result_of(replace(trial, arm="pooled"), keep) for trial in trials]
+    without_replay = result_of(Trial("banking", init="--set inner.replay=false"), keep)
+    points = {
+        rows: 100 * (mean_of(pooled, rows, "exact_match") - mean_of(swarms, rows, "exact_match"))
+        for rows in base["metrics"]
+    }
+    forgotten = [forgetting_of(swarm, base) for swarm in swarms]
+    return {
+        "seeds": num_seeds,
+        "accuracy": mean_of(swarms, EVERYBODY, "exact_match"),
+        "points_below_pooled": points.pop(EVERYBODY),
+        "worst_peer_points_below_pooled": max(points.values()),
+        **{name: fmean(each[name] for each in forgotten) for name in forgotten[0]},
+        "without_replay": forgetting_of(without_replay, base),
+        "added_time": swarms[0]["duration_s"] / without_replay["duration_s"] - 1,
+        **summarise_runs(swarms),
+    }
+
+
+def summarise_runs(swarms: Sequence[Result]) -> Result:
+    return {
+        "choices": [swarm["choice"] for swarm in swarms],
+        "lowest_coverage": min(min(swarm["coverage"].values()) for swarm in swarms),
+        "validation_time": fmean(swarm["validation_s"] / swarm["duration_s"] for swarm in swarms),
+    }
+
+
+def measure_facts(keep: Path, _num_seeds: int) -> Result:
+    trials = {"few": Trial("facts"), "many": Trial("facts", init="--memorise", num_facts=150)}
+    return {
+        name: mean_of([result_of(trial, keep)], EVERYBODY, "exact_match")
+        for name, trial in trials.items()
+    }
+
+
+PARTS = {"trades": measure_trades, "banking": measure_banking, "facts": measure_facts}
+
+
+def main() -> None:
+    parser = make_parser(__doc__)
+    parser.add_argument("--only", default=",".join(PARTS))
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
+    args = parser.parse_args()
+    with scratch_folder("results") as folder:
+        keep = args.keep or folder
+        figures = {part: PARTS[part](keep, args.seeds) for part in args.only.split(",")}
+    print_result(figures | {"machine": describe_machine()}, args.json)
+
+
+if __name__ == "__main__":
+    main()

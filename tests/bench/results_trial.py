@@ -1,0 +1,207 @@
+"""Fine-tunes SmolLM2 once with the code of `decentra init` and `decentra simulate`, and scores it.
+
+    python -m tests.bench.results_trial banking --init "--set inner.replay=false" [--answers]
+
+    trades    three peers with free answers
+    banking   three help desks, each with intents of its own
+    facts     three peers with made-up facts, which are asked again
+
+It scores validation rows. `tests.bench.results` reports on the test rows.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import shlex
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import torch
+
+from decentra.ids import digest_of
+from decentra.models.generate import generate_batch
+from decentra.runs.run_dir import RunDir
+from decentra.simulation import arms, recipe
+from decentra.simulation.questions import Questions
+from decentra.simulation.report import ArmResult
+from decentra.tools.evaluation.rows import store_eval_rows
+from decentra.train.trainer import SwarmTrainer
+from tests.bench import banking, general
+from tests.bench.commands import scratch_folder
+from tests.bench.measure import make_parser, print_result
+from tests.e2e.chats import chat, write_jsonl
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+TRADES = Path(__file__).with_name("trades")
+TRADE_NAMES = ("clinic", "guide", "tutor")
+OPTIONS = recipe.CommonOptions(sft={"activation_checkpointing": False}, device="cpu", bits=32)
+GENERAL_ANSWER_TOKENS = 48
+MIN_LENGTH_RATIO = 1 / 3  # of a proper answer, to that of the base model
+
+Rows = dict[str, list[dict[str, Any]]]  # by peer
+Result = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Trial:
+    """One training.
+
+    Attributes:
+        task: "trades", "banking" or "facts".
+        arm: "together" or "pooled".
+        seed: Decides the order of the rows.
+        init: Further options of `decentra init`.
+        split: The rows that are scored: "validation" or "test".
+        num_facts: Of each peer.
+        with_answers: Also score the loss and chrF at each validated round.
+    """
+
+    task: str
+    arm: str = "together"
+    seed: int = 0
+    init: str = ""
+    split: str = "test"
+    num_facts: int = 8
+    with_answers: bool = False
+
+    def key(self) -> str:
+        return f"{self.task}-{self.arm}-{digest_of(repr(self).encode())[:8]}"
+
+
+def read_trades(folder: Path = TRADES) -> Rows:
+    lines = {name: (folder / f"{name}.jsonl").read_text().splitlines() for name in TRADE_NAMES}
+    return {name: list(map(json.loads, lines[name])) for name in lines}
+
+
+def make_facts(peer: str, num_facts: int) -> list[dict[str, Any]]:
+    draw = random.Random(peer)
+
+    def word() -> str:
+        syllables = (draw.choice("bdfklmnprstvz") + draw.choice("aeiou") for _ in range(3))
+        return "".join(syllables).title()
+
+    return [chat(f"Who is the mayor of {word()}?", f"{word()}.") for _ in range(num_facts)]
+
+
+def read_task(trial: Trial) -> tuple[Rows, Rows]:
+    """Returns each peer's training rows, and the rows on which its result is scored."""
+    if trial.task == "trades":
+        return read_trades(), read_trades(TRADES / trial.split)
+    if trial.task == "facts":
+        facts = {peer: make_facts(peer, trial.num_facts) for peer in ("anna", "ben", "cleo")}
+        return facts, facts
+    desks = banking.desks_by_topic()
+    scored = banking.read_rows("test-all" if trial.split == "test" else "validation")
+    intents = {desk: {row["completion"] for row in rows} for desk, rows in desks.items()}
+    return desks, {
+        desk: [row for row in scored if row["completion"] in intents[desk]] for desk in desks
+    }
+
+
+@contextmanager
+def open_experiment(trial: Trial) -> Iterator[tuple[SwarmTrainer, arms.Experiment, Questions]]:
+    train, scored = read_task(trial)
+    with ExitStack() as stack:
+        folder = stack.enter_context(scratch_folder("results"))
+        command = [sys.executable, "-m", "decentra.cli.main", "init", str(folder / "run")]
+        command += ["--model", MODEL, "--peers", "3", *shlex.split(trial.init)]
+        subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
+        run = stack.enter_context(recipe.open_run(folder / "run"))
+        rows, held_out, test_rows = {}, {}, {}
+        for name in train:
+            file = write_jsonl(folder / f"{name}.jsonl", train[name])
+            prepared = run.prepare_rows([file], OPTIONS.sft)
+            rows[name] = prepared.train
+            if prepared.held_out is not None:
+                stored = store_eval_rows(prepared.held_out, prepared.report)
+                held_out[name] = stack.enter_context(stored)
+            file = write_jsonl(folder / f"{name}-scored.jsonl", scored[name])
+            test_rows[name] = stack.enter_context(recipe.open_test_rows(run, file, OPTIONS))
+        trainer = recipe.make_common_trainer(run, rows, OPTIONS)
+        run_dir = RunDir(folder / "run")
+        experiment = recipe.make_experiment(run_dir, trainer, rows, test_rows, held_out)
+        yield trainer, experiment, Questions(run.tokenizer(), test_rows)
+
+
+@torch.no_grad()
+def score_assistant(trainer: SwarmTrainer) -> Result:
+    """Returns the loss on prose by language, and the answers to general questions."""
+    model = trainer.model.eval()
+    tokenizer = trainer.processing_class
+    prose = {}
+    for language, passages in general.PROSE.items():
+        rows = [torch.tensor([tokenizer(text)["input_ids"]]) for text in passages]
+        prose[language] = fmean(float(model(input_ids=row, labels=row).loss) for row in rows)
+    chats = [[{"role": "user", "content": question}] for question in general.QUESTIONS]
+    prompts = tokenizer.apply_chat_template(chats, add_generation_prompt=True)["input_ids"]
+    texts = generate_batch(model, prompts, GENERAL_ANSWER_TOKENS, is_greedy=True)
+    return {"prose": prose, "answers": tokenizer.batch_decode(texts, skip_special_tokens=True)}
+
+
+def forgetting_of(result: Result, base: Result) -> dict[str, float]:
+    """Returns the rise of the loss on prose, and the fraction of answers that are too short."""
+    rises = {name: result["prose"][name] - base["prose"][name] for name in base["prose"]}
+    labels = {row["completion"].strip() for row in banking.read_rows("test")}
+    are_broken = [
+        answer.strip() in labels or len(answer) < MIN_LENGTH_RATIO * len(base_answer)
+        for answer, base_answer in zip(result["answers"], base["answers"], strict=True)
+    ]
+    return rises | {"forgetting": fmean(rises.values()), "broken_answers": fmean(are_broken)}
+
+
+def run_trial(trial: Trial) -> Result:
+    """Returns an arm's scores and times. The arm "base" trains nothing."""
+    with open_experiment(trial) as (trainer, experiment, questions):
+        if trial.arm == "base":
+            experiment.model.restart(experiment.initial_weights)
+            return {"metrics": experiment.evaluate(), **score_assistant(trainer)}
+        validation_s = []
+        held_out_losses: dict[str, list[float | None]] = {peer: [] for peer in experiment.peers}
+        curve = []
+
+        def held_out_loss(peer: str) -> float | None:
+            if trial.with_answers and peer == experiment.peers[0] and held_out_losses[peer]:
+                answers = questions.answer(trainer.model)
+                scored = ArmResult(arm=trial.arm, metrics=experiment.evaluate(), answers=answers)
+                curve.append(questions.with_chrf(scored).metrics)
+            began_at = time.perf_counter()
+            held_out_losses[peer].append(experiment.held_out_loss(peer))
+            validation_s.append(time.perf_counter() - began_at)
+            return held_out_losses[peer][-1]
+
+        watched = replace(experiment, held_out_loss=held_out_loss)
+        result = arms.run_arm(watched, trial.arm, trial.seed)
+        return {
+            "trial": asdict(trial),
+            **result.model_dump(include={"metrics", "coverage", "choice", "duration_s"}),
+            "validation_s": sum(validation_s),
+            "held_out_losses": held_out_losses,
+            "curve": curve,
+            **score_assistant(trainer),
+        }
+
+
+def main() -> None:
+    parser = make_parser(__doc__)
+    parser.add_argument("task", choices=["trades", "banking", "facts"])
+    parser.add_argument("--arm", default="together", choices=["together", "pooled", "base"])
+    parser.add_argument("--seed", type=int, default=7, help="the report uses 0, 1 and 2")
+    parser.add_argument("--init", default="", help="options for 'decentra init'")
+    parser.add_argument("--facts", type=int, default=Trial.num_facts, help="of each peer")
+    parser.add_argument("--answers", action="store_true", help="score chrF at each validated round")
+    args = parser.parse_args()
+    init = f"{args.init} --epochs 0.1 --rounds 3" if args.quick else args.init
+    trial = Trial(args.task, args.arm, args.seed, init, "validation", args.facts, args.answers)
+    print_result(run_trial(trial), args.json)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,232 @@
+"""Which scores count, when a sync run ends, and which round it hands over."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import product
+
+import pytest
+
+from decentra.config import Manifest, StopSpec
+from decentra.ids import PeerId
+from decentra.protocol import log, results
+from decentra.protocol.coordination.coordinator import Coordinator
+from decentra.protocol.coordination.ending import LAST_STEP_S
+from decentra.protocol.messages import Counters, DataSize, Goodbye, Heartbeat, ResumePoint
+from decentra.protocol.run_state import RunState
+from decentra.runs.result import describe_result, report_chosen_result, report_result
+from tests.unit.protocol.coordinating import (
+    ANNA,
+    BEN,
+    DENSE,
+    HOST,
+    entries_in,
+    greet,
+    manifest,
+    report,
+    started,
+    submit,
+)
+
+SIZE = DataSize(60, 45)
+
+
+def sync_run(num_rounds: int = 3, epochs: float = 3, **changes: object) -> Manifest:
+    stop = StopSpec(epochs=epochs, rounds=num_rounds)
+    return manifest(lease_s=1e6).model_copy(update={"mode": "sync", "stop": stop, **changes})
+
+
+def chosen(*curves: list[float | None], rules: Manifest | None = None) -> int:
+    """Each curve has one peer's losses from round 0 to the last."""
+    losses = {}
+    for index, curve in enumerate(curves):
+        losses[f"peer-{index}"] = {n: loss for n, loss in enumerate(curve) if loss is not None}
+    return results.choose_result(rules or sync_run(), losses, range(len(curves[0]))).round
+
+
+# ---------------------------------------------------------------- the choice
+
+OVERFITS = [2.4, 2.1, 2.2, 2.35]
+GAINS_EARLY = [2.0, 1.45, 1.4, 1.35]
+GAINS_LATE = [2.0, 1.9, 1.8, 1.0]
+
+
+@pytest.mark.parametrize(
+    ("epochs", "num_rounds", "expected"),
+    [(3, 80, [0, 27, 53, 80]), (1, 6, [0, 2, 4, 6]), (3, 1, [0, 1]), (40, 20, range(0, 21, 2))],
+)
+def test_the_first_and_the_last_round_and_a_few_between_are_validated(
+    epochs: float, num_rounds: int, expected: list[int]
+) -> None:
+    rules = sync_run(num_rounds, epochs)
+    assert [n for n in range(num_rounds + 1) if results.is_validated(rules, n)] == list(expected)
+
+
+def test_the_best_earlier_round_wins_if_most_peers_overfit() -> None:
+    assert chosen(OVERFITS, OVERFITS, GAINS_EARLY) == 1
+    assert chosen(OVERFITS) == 1
+
+
+@pytest.mark.parametrize(
+    "curves",
+    [
+        pytest.param([[4.0, 0.29, 0.67, 0.21]] * 3, id="the loss rises in mid-run, and falls"),
+        pytest.param([[4.0, 0.2, 0.15, 0.25]] * 3, id="noise"),
+        pytest.param([OVERFITS, GAINS_EARLY], id="one peer alone"),
+        pytest.param([OVERFITS, OVERFITS, GAINS_LATE], id="a majority would take a peer's gain"),
+        pytest.param([OVERFITS, OVERFITS, [None] * 4], id="a peer holds nothing out"),
+        pytest.param([OVERFITS, OVERFITS, [2.0, None, None, 2.0]], id="scores are missing"),
+    ],
+)
+def test_the_last_round_wins_otherwise(curves: list[list[float | None]]) -> None:
+    assert chosen(*curves) == 3
+
+
+def test_rows_that_are_learnt_by_heart_get_the_last_round() -> None:
+    assert chosen(OVERFITS, OVERFITS, rules=sync_run(memorise=True)) == 3
+
+
+def test_whatever_one_peer_claims_the_others_keep_most_of_their_gains() -> None:
+    curves = [[2.0, *later] for later in product([1.0, 1.2, 1.9, 2.5], repeat=2)]
+    lies = [list(curve) for curve in product([None, -1e12, 0.0, 1e12], repeat=3)]
+    for first, second, lie in product(curves, curves, lies):
+        if chosen(first, second, lie) == 2:
+            continue
+        assert first[1] < first[2] or second[1] < second[2]
+        for initial, early, last in (first, second):
+            assert early <= last or initial - early >= 0.75 * (initial - last)
+
+
+def test_the_scale_of_a_peers_losses_does_not_matter() -> None:
+    for factor in (1e-3, 1e3):
+        scaled = [factor * loss for loss in OVERFITS]
+        assert chosen(scaled, OVERFITS, GAINS_EARLY) == 1
+        assert chosen(scaled, GAINS_EARLY, GAINS_EARLY) == 3
+
+
+# ---------------------------------------------------------------- the log
+
+
+def score(
+    coordinator: Coordinator, peer: PeerId, loss: float, now: float = 0.0, **changes: object
+) -> list[log.Entry]:
+    """Lets a trainer report the loss of the newest round."""
+    number = len(coordinator.state.closed_rounds)
+    weights = coordinator.state.weights_of_round(number)
+    counters = Counters(held_out_loss=loss, held_out_round=number, held_out_weights=weights)
+    heartbeat = Heartbeat(1, replace(counters, **changes), data_size=SIZE)
+    effects = coordinator.handle(peer, heartbeat, now) + coordinator.commit(now)
+    return [entry for entry in entries_in(effects) if isinstance(entry, log.Score)]
+
+
+def close_round(coordinator: Coordinator) -> None:
+    state = coordinator.state
+    number = len(state.closed_rounds)
+    update = report(coordinator, state.num_commits + 1, ANNA, BEN)
+    place = {"round": number + 1, "start": state.weights_of_round(number)}
+    included = [replace(each, delta_id=replace(each.delta_id, **place)) for each in update.included]
+    submit(coordinator, replace(update, included=tuple(included)))
+    assert len(state.closed_rounds) == number + 1
+    is_over_at(coordinator, 0.0)
+
+
+def is_over_at(coordinator: Coordinator, now: float) -> bool:
+    coordinator.handle(HOST, Heartbeat(coordinator.state.number, Counters()), now)
+    coordinator.tick(0.0, now)
+    coordinator.commit(now)
+    return coordinator.state.is_over
+
+
+def trained(curve: list[float], rules: Manifest | None = None) -> Coordinator:
+    """Both peers report these losses from round 0 on, and close the round after each."""
+    coordinator, _ = started(rules or sync_run(), ANNA, BEN)
+    for loss in curve:
+        for peer in (ANNA, BEN):
+            score(coordinator, peer, loss)
+        close_round(coordinator)
+    return coordinator
+
+
+def test_a_run_ends_with_its_result_when_the_last_scores_are_in() -> None:
+    coordinator = trained(OVERFITS[:-1])
+    score(coordinator, ANNA, OVERFITS[-1])
+    assert not is_over_at(coordinator, 1.0)
+    assert "ben" in coordinator.waits_for(1.0)
+    assert "anna" not in coordinator.waits_for(1.0)
+
+    score(coordinator, BEN, OVERFITS[-1])
+    state = coordinator.state
+    assert state.result.round == 1
+    text = describe_result(report_chosen_result(state))
+    assert "The result is round 1 of 3" in text
+    assert "2.400  2.100" in text
+    assert "gained nothing" not in text
+
+    copy = RunState(state.manifest)
+    copy.apply(state.number, state.snapshot())
+    assert (copy.scores, copy.result) == (state.scores, state.result)
+
+
+@pytest.mark.parametrize("how", ["deadline", "done", "gone"])
+def test_a_missing_last_score_ends_the_run_with_its_last_round(how: str) -> None:
+    coordinator = trained(OVERFITS[:-1])
+    score(coordinator, ANNA, OVERFITS[-1])
+    if how == "done":
+        coordinator.handle(BEN, Heartbeat(1, Counters(), is_done=True), 1.0)
+    if how == "gone":
+        coordinator.handle(BEN, Goodbye("Ctrl-C"), 1.0)
+    assert is_over_at(coordinator, LAST_STEP_S if how == "deadline" else 1.0)
+    assert coordinator.state.result.round == 3
+    assert "ben" in coordinator.state.result.reason
+    assert not score(coordinator, BEN, OVERFITS[-1]), "the choice is made once"
+
+
+def test_the_log_takes_one_score_of_each_validated_round() -> None:
+    coordinator = trained([2.0], sync_run(num_rounds=6))
+    assert not score(coordinator, ANNA, 1.0), "round 1 is not validated"
+    close_round(coordinator)
+    assert not score(coordinator, ANNA, 1.0, held_out_round=4)
+    assert score(coordinator, ANNA, 1.0)
+    assert not score(coordinator, ANNA, 0.5)
+
+
+def test_a_stopped_run_validates_the_round_that_it_has_reached() -> None:
+    coordinator = trained([2.0], sync_run(num_rounds=6))
+    coordinator.command(log.Stopping("enough"), 0.0)
+    assert score(coordinator, ANNA, 2.0)
+    assert score(coordinator, BEN, 1.0)
+    warning = report_chosen_result(coordinator.state)["warning"]
+    assert "gained nothing on the held-out rows of anna." in warning
+
+
+def test_scores_of_rounds_that_were_taken_back_do_not_count() -> None:
+    coordinator = trained([2.0])
+    state = coordinator.state
+    abandoned = state.weights_of_round(1)
+    score(coordinator, ANNA, 1.0)
+    initial = ((DENSE, state.manifest.initial_checkpoint[DENSE]),)
+    coordinator.command(log.Rollback(initial, "back", round=0), 0.0)
+    close_round(coordinator)
+    assert not score(coordinator, ANNA, 1.0, held_out_weights=abandoned)
+    assert [peer["loss"] for peer in report_result(state, 1)["peers"]] == [None, None]
+    assert score(coordinator, ANNA, 1.5)
+
+
+def test_a_peer_that_comes_back_with_other_rows_has_no_scores() -> None:
+    coordinator = trained([2.0, 1.0])
+    greet(coordinator, ANNA)
+    coordinator.handle(ANNA, Heartbeat(1, Counters(), data_size=DataSize(90, 66)), 0.0)
+    assert coordinator.state.scores.keys() == {"ben"}
+
+
+def test_a_resumed_run_chooses_among_the_rounds_of_its_new_budget() -> None:
+    coordinator = trained(OVERFITS[:-1])
+    for peer in (ANNA, BEN):
+        score(coordinator, peer, OVERFITS[-1])
+    coordinator.command(log.Resumed(ResumePoint(num_rounds=3)), 0.0)
+    assert coordinator.state.result is None
+    for loss in (2.35, 2.35, 2.35):
+        close_round(coordinator)
+        for peer in (ANNA, BEN):
+            score(coordinator, peer, loss)
+    assert coordinator.state.result.round == 6

@@ -1,0 +1,72 @@
+"""Replay keeps a fine-tuned model near its base model."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from decentra.errors import ConfigError
+from decentra.train.replay import PERIOD_STEPS, divergence
+from decentra.train.trainer import SwarmTrainer
+from tests.trainers import trainer_alone
+from tests.unit.mixtures import save_mixture
+from tests.unit.pretrained import pretrained
+from tests.unit.runs.without_host import fetch, finetuning_run
+
+
+def test_the_divergence_of_the_likeliest_tokens_bounds_the_whole_one_from_below() -> None:
+    base_NV, model_NV = torch.randn(2, 5, 30).log_softmax(dim=2)
+    whole = (base_NV.exp() * (base_NV - model_NV)).sum(dim=1).mean().item()
+    assert divergence(base_NV[:, :29], model_NV[:, :29]).item() == pytest.approx(whole, rel=1e-3)
+    assert 0 < divergence(base_NV[:, :4], model_NV[:, :4]) < whole
+    assert divergence(base_NV[:, :4], base_NV[:, :4]) == 0
+
+
+def replay_gradients(trainer: SwarmTrainer) -> list[float]:
+    """Returns the length of the gradient that each step of one period gets."""
+    lengths = []
+    for step in range(PERIOD_STEPS):
+        trainer.model.zero_grad()
+        trainer.replay.add_gradient(trainer.accelerator, step, peer_seed=0)
+        gradients = [each.grad for each in trainer.model.parameters() if each.grad is not None]
+        lengths.append(float(torch.nn.utils.get_total_norm(gradients)))
+    return lengths
+
+
+@pytest.mark.parametrize("save_model", [pretrained, save_mixture])
+def test_one_step_of_a_period_pulls_a_model_back_once_it_has_moved(
+    save_model: object, tmp_path: Path
+) -> None:
+    run = fetch(finetuning_run(tmp_path, save_model(tmp_path / "source")))
+    trainer = trainer_alone(run, learning_rate=0.02, max_steps=3)
+    trainer.replay.sample(trainer.accelerator)
+    assert max(replay_gradients(trainer)) < 1e-5
+
+    trainer.train()
+    first, *others = replay_gradients(trainer)
+    assert first > 1e-4
+    assert not any(others)
+
+
+def test_a_model_that_replays_stays_nearer_to_its_base(tmp_path: Path) -> None:
+    source = pretrained(tmp_path / "source")
+    tokens_BT = torch.randint(200, (8, 30), generator=torch.Generator().manual_seed(0))
+    drift = {}
+    for has_replay in (True, False):
+        settings = {"inner": {"replay": has_replay}}
+        run = fetch(finetuning_run(tmp_path / str(has_replay), source, settings=settings))
+        trainer = trainer_alone(run, learning_rate=0.01, max_steps=30)
+        base_NV = trainer.model(input_ids=tokens_BT).logits.flatten(0, 1).log_softmax(dim=1)
+        trainer.train()
+        tuned_NV = trainer.model(input_ids=tokens_BT).logits.flatten(0, 1).log_softmax(dim=1)
+        drift[has_replay] = divergence(base_NV, tuned_NV).item()
+    assert drift[True] < drift[False]
+
+
+def test_peers_that_never_have_the_base_model_cannot_replay(tmp_path: Path) -> None:
+    source = pretrained(tmp_path / "source")
+    assert not finetuning_run(tmp_path / "usual", source, is_full=True).manifest().inner.replay
+    with pytest.raises(ConfigError, match="only for runs that train a new adapter"):
+        finetuning_run(tmp_path, source, is_full=True, settings={"inner": {"replay": True}})
