@@ -19,6 +19,8 @@ from torch import Tensor, nn
 
 from decentra.cli.main import main
 
+ONLY_ROWS = ("--set", "inner.replay=false")  # for `init`; replayed texts would be recorded too
+
 
 def recording(folder: Path, pad_s: float = 0.0) -> tuple[str, ...]:
     """Returns the arguments of Python that start decentra with a record in this folder."""

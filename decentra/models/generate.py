@@ -46,7 +46,7 @@ def generate(
         ConfigError: The model has no embedding for a token of the prompt.
     """
     check_tokens(model, prompt_T)
-    sampling = _sampling_arguments(temperature, top_k)
+    sampling = _sampling_arguments(model, temperature, top_k)
     length = len(prompt_T) + num_tokens
     limit = max(2, count_positions(model.config) or length)
 
@@ -97,7 +97,7 @@ def generate_batch(
         max_new_tokens=num_tokens,
         pad_token_id=0,  # it follows only an EOS token
         use_cache=True,
-        **_sampling_arguments(0.0 if is_greedy else 1.0, BATCH_TOP_K),
+        **_sampling_arguments(model, 0.0 if is_greedy else 1.0, BATCH_TOP_K),
     )
     eos_tokens = _eos_tokens(model)
     texts = []
@@ -107,10 +107,13 @@ def generate_batch(
     return texts
 
 
-def _sampling_arguments(temperature: float, top_k: int | None) -> dict[str, Any]:
-    if not temperature:
-        return {"do_sample": False, "repetition_penalty": 1.0}
-    return {"do_sample": True, "temperature": temperature, "top_k": top_k or 0}
+def _sampling_arguments(model: Model, temperature: float, top_k: int | None) -> dict[str, Any]:
+    arguments: dict[str, Any] = {"do_sample": False, "repetition_penalty": 1.0}
+    if temperature:
+        arguments = {"do_sample": True, "temperature": temperature, "top_k": top_k or 0}
+    if getattr(model.config, "output_router_logits", False):
+        arguments["output_router_logits"] = False  # the router's loss fails with cached tokens
+    return arguments
 
 
 def _eos_tokens(model: Model) -> list[int | None]:

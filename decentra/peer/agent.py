@@ -403,7 +403,10 @@ class Agent:
         if is_waiting and clock.is_notable and wait != self._announced_wait:
             self._announced_wait = wait
             reason = clock.waits_for
-            if has_delivered:
+            state = self.view.state
+            if has_delivered and state.open_round == state.last_round and self.name in state.scores:
+                reason += ". Stay if you can: the run chooses its result with your last score"
+            elif has_delivered:
                 reason += ". The host has stored your slice, so this round does not need you"
             self.ports.events.emit("waiting", reason=reason)
 

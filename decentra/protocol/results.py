@@ -21,6 +21,7 @@ MIN_VALIDATIONS = 3
 MAX_VALIDATIONS = 10
 CLEAR_DIFFERENCE = 0.03  # as a fraction of a peer's initial loss; a smaller one may be noise
 MIN_KEPT_GAIN = 3 / 4
+ROUNDING = 0.005  # two measurements of one loss differ by less, also in 16 bits
 
 Losses = Mapping[int, float]  # one peer's held-out losses, by round
 
@@ -41,20 +42,38 @@ def wants_score(state: RunState, number: int) -> bool:
     return is_validated(state.manifest, number) or (state.is_stopping and number == last)
 
 
-def new_scores(state: RunState, name: str, counters: Counters) -> list[log.Score]:
-    """Returns the scores in a trainer's counters that the log lacks. It takes one for a round."""
+def new_scores(
+    state: RunState, name: str, counters: Counters, *, is_enrolling: bool
+) -> list[log.Score]:
+    """Returns the scores in a trainer's counters that the log lacks. It takes one for a round.
+
+    Args:
+        state: The run.
+        name: The trainer.
+        counters: Its newest report.
+        is_enrolling: It has just connected. If its initial loss has changed, it has other held-out
+            rows or another precision, and its scores begin anew.
+    """
     if name not in state.participants or state.participants[name].data_size is None:
         return []
     stats = counters.stats
-    reported = {}
-    number = counters.held_out_round
-    if wants_score(state, number) and counters.held_out_weights == state.weights_of_round(number):
-        reported[number] = log.Score(name, number, counters.held_out_loss, stats.general_loss)
-    initial_losses = (counters.initial_held_out_loss, stats.initial_general_loss)
-    if wants_score(state, 0) and initial_losses != (None, None):
-        reported[0] = log.Score(name, 0, *initial_losses)
     known = state.scores.get(name, {})
-    return [score for number, score in sorted(reported.items()) if number not in known]
+    scores = []
+    initial = log.Score(name, 0, counters.initial_held_out_loss, stats.initial_general_loss)
+    is_news = 0 not in known or (is_enrolling and _differ(initial.loss, known[0].loss))
+    if is_news and wants_score(state, 0) and initial != log.Score(name, 0):
+        scores.append(initial)
+    number = counters.held_out_round
+    is_new = number > 0 and number not in known and wants_score(state, number)
+    if is_new and counters.held_out_weights == state.weights_of_round(number):
+        scores.append(log.Score(name, number, counters.held_out_loss, stats.general_loss))
+    return scores
+
+
+def _differ(first: float | None, second: float | None) -> bool:
+    if first is None or second is None:
+        return first != second
+    return not math.isclose(first, second, rel_tol=ROUNDING)
 
 
 def owes_last_score(state: RunState, name: str) -> bool:
@@ -95,6 +114,8 @@ def choose_result(manifest: Manifest, losses: Mapping[str, Losses], rounds: rang
         return log.Result(last, f"no held-out loss compares the rounds for {_listed(unscored)}")
 
     reason = "no earlier round is clearly better for most peers"
+    if rounds[0]:
+        reason = f"no other round after {rounds[0]} is clearly better for most peers"
     candidates = []
     for number in rounds[1:-1]:
         if not losses or not all(number in each for each in losses.values()):

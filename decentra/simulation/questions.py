@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
+from decentra.models.hf.tokenizer import decode
 from decentra.simulation.report import EVERYBODY, ArmResult
 from decentra.tools.evaluation.answers import answer_rows, compute_chrf, expected_answer
-from decentra.tools.evaluation.rows import EvalRows
+from decentra.tools.evaluation.rows import EvalRow, EvalRows
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -57,7 +58,12 @@ class Questions:
                     "peer": result.peer,
                     "seed": result.seed,
                     "rows": self._owners[index],
-                    "question": self._rows[index].question,
+                    "question": self._question_of(self._rows[index]),
                     "expected": self._expected[index],
                     "answer": answer,
                 }
+
+    def _question_of(self, row: EvalRow) -> str:
+        """A held-out row has only its tokens."""
+        prompt = row.tokens[: row.answer_start]
+        return row.question or decode(self._tokenizer, prompt, skip_special_tokens=True)

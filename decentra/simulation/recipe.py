@@ -101,7 +101,7 @@ def simulate_recipe(
             test_rows[name] = stack.enter_context(open_test_rows(run, location, options))
             activity.print_line(f"test rows of {Path(location).name}: {test_rows[name].report}")
         if not test_rows:
-            raise DataError("no peer has enough rows to hold any out; give test rows with --test")
+            raise DataError("no peer holds rows out; give test rows with --test")
         if notice := _describe_overlap(rows, test_rows if test else {}):
             activity.print_line(notice)
 

@@ -248,7 +248,8 @@ class SwarmCallback(TrainerCallback):
     def _prepare_evaluation(self, swarm: Swarm, model: Model) -> None:
         """Gives the model the weights to evaluate until `on_evaluate`, unless the run is over."""
         lacks_initial_loss = swarm.initial_held_out_loss is None and not self._has_tried_base
-        if lacks_initial_loss and hasattr(model, "disable_adapter") and not swarm.is_over:
+        can_show_base = hasattr(model, "disable_adapter") and self.evaluator is None
+        if lacks_initial_loss and can_show_base and not swarm.is_over:
             # This is outside the schedule, so the run's weights follow after the next step.
             self._has_tried_base = True
             self._evaluation.enter_context(_without_adapter(model))

@@ -369,8 +369,9 @@ class Swarm:
         try:
             with activity.step("waiting for the run's weights and its peers"):
                 self._session.begin()
-                has_joined = not self.is_over
-                self._wait_for_step()
+                has_joined = self._session.ending is None and self._session.stop is None
+                if not self.is_over:  # else it may have come back for its last score
+                    self._wait_for_step()
         except BaseException:
             self.leave()
             raise

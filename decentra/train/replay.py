@@ -78,15 +78,23 @@ class Replay:
         if self._samples is not None:
             return
         self._samples = []
+        num_left_out = 0
         self._model.eval()  # each training step sets the mode again
         with torch.random.fork_rng(devices=[]), accelerator.autocast():
             torch.manual_seed(self._seed)
-            for prompts in run_if_affordable(self._encode_prompts):
+            for wanted in run_if_affordable(self._encode_prompts):
+                prompts = list(filter(self._is_readable, wanted))
+                num_left_out += len(wanted) - len(prompts)
                 texts = generate_batch(self._model, prompts, NUM_SAMPLED_TOKENS, is_greedy=False)
                 for prompt, text in zip(prompts, texts, strict=True):
                     if text:
                         self._samples.append(self._record(prompt, text))
         random.Random(self._seed).shuffle(self._samples)
+        if num_left_out:
+            activity.print_line(
+                f"replay leaves out {num_left_out} prompts, which do not fit max_length or the "
+                "chat template, so the model may forget more"
+            )
 
     def add_gradient(self, accelerator: Accelerator, step: int, peer_seed: int) -> None:
         """Adds the gradient of one sample's divergence, if this step has one. Steps count from 0.
@@ -110,7 +118,7 @@ class Replay:
         if encoder.tokenizer.chat_template not in (None, PLAIN_TEMPLATE):
             questions = random.Random(self._seed).sample(GENERAL_QUESTIONS, len(OPENINGS))
             batches.append([self._encode_question(question) for question in questions])
-        return [list(filter(self._is_readable, prompts)) for prompts in batches]
+        return batches
 
     def _encode_question(self, question: str) -> list[int]:
         chat = [{"role": "user", "content": question}]

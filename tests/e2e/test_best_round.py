@@ -6,7 +6,9 @@ import random
 from pathlib import Path
 
 import pytest
+import torch
 
+from decentra import SidecarOptions, Swarm
 from decentra.protocol import log
 from decentra.runs.run_dir import RunDir
 from tests.e2e.chats import chat, write_jsonl
@@ -68,3 +70,26 @@ def test_a_run_that_overfits_hands_over_an_earlier_round(
     with pytest.warns(match=f"the run's result is round {best}, and this is its last round"):
         from_peer = decentra("pull", joined["state_dir"], tmp_path / "own", "--json")
     assert from_peer.json["weights"] == last["weights"]
+
+
+@pytest.mark.parametrize("skips_last_score", [False, True])
+def test_an_own_loop_validates_the_runs_rounds(tmp_path: Path, skips_last_score: bool) -> None:
+    """Each slice has one step, so no step lies between a round and the next."""
+    model = torch.nn.Linear(8, 8)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    Swarm.create(tmp_path / "run", model, rounds=NUM_ROUNDS, peers=1)
+    losses = {0: 3.0, 2: 2.0, 4: 1.0, 6: 2.5}
+    with LocalCluster(tmp_path) as cluster:
+        invite = cluster.invite_of(cluster.host(RunDir(tmp_path / "run")).start())
+        sidecar = SidecarOptions(dir=tmp_path / "peer", through_host=True)
+        with Swarm(invite, model, optimizer, sidecar=sidecar) as swarm:
+            swarm.evaluate(lambda: losses[swarm.num_rounds])
+            for x_BD in swarm.batches(list(torch.randn(NUM_ROUNDS, 4, 8))):
+                model(x_BD).square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                if not (skips_last_score and swarm.is_over):
+                    swarm.evaluate(lambda: losses[swarm.num_rounds])
+    assert swarm.has_last_weights
+    assert swarm.held_out_curve == list(losses.items())[: 3 if skips_last_score else 4]
+    assert swarm.result["result"]["round"] == (NUM_ROUNDS if skips_last_score else 4)

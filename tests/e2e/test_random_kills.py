@@ -16,7 +16,7 @@ from decentra.protocol import log
 from decentra.runs.run_dir import RunDir
 from tests.e2e.chats import chat, write_jsonl
 from tests.e2e.processes import Command, LocalCluster, final_weights, read_log
-from tests.recording_peer import recorded_batches, recording
+from tests.recording_peer import ONLY_ROWS, recorded_batches, recording
 from tests.unit.mixtures import save_mixture
 
 NAMES = ("anna", "ben", "cleo", "dora")
@@ -80,6 +80,7 @@ def test_each_row_is_in_a_synchronous_run_once_an_epoch(tmp_path: Path) -> None:
     base = save_mixture(tmp_path / "base")
     with LocalCluster(tmp_path) as cluster:
         budget = ("--epochs", str(NUM_EPOCHS), "--rounds", str(NUM_ROUNDS))
+        budget += ONLY_ROWS
         cluster.run("init", run.root, "--model", base, "--mode", "sync", "--peers", "2", *budget)
         host = cluster.host(run).start()
         invite = cluster.invite_of(host)
@@ -128,7 +129,7 @@ def start_recording_peer(cluster: LocalCluster, invite: str, name: str) -> Comma
     """Its rows differ in length, so that the tokens of a delta tell slices apart."""
     rows = [chat(f"{name} {n}?", "yes" + " dog" * (n % 13)) for n in range(NUM_ROWS[name])]
     data = write_jsonl(cluster.root / f"{name}.jsonl", rows)
-    peer = cluster.peer("join", invite, name, "--data", str(data))
+    peer = cluster.peer("join", invite, name, "--data", str(data), "--eval-data", "none")
     peer.module = recording(cluster.root / f"record-{name}", STEP_S)
     return peer.start()
 

@@ -178,6 +178,7 @@ def host_finetuning(cluster: LocalCluster, model: str, *options: str) -> tuple[C
     base = pretrained(folder) if model == "dense" else save_mixture(folder, "qwen3_moe")
     run = RunDir(cluster.root / "run")
     settings = repeat_option("--set", ["stop.peers=1"])
+    settings += ["--epochs", "0.6", "--rounds", "6"]  # round 2 is validated, within 12 steps
     cluster.run("init", run.root, "--model", base, *settings, *options)
     chats = [chat(f"dog {number}?", "lazy") for number in range(120)]
     return cluster.host(run).start(), str(write_jsonl(cluster.root / "chats.jsonl", chats))

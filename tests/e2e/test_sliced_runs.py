@@ -12,7 +12,7 @@ from decentra.runs.run_dir import RunDir
 from tests.e2e.chats import chat, write_jsonl
 from tests.e2e.command_line import loopback_options
 from tests.e2e.processes import STATUS_POLL_S, Command, LocalCluster
-from tests.recording_peer import recorded_batches, recording
+from tests.recording_peer import ONLY_ROWS, recorded_batches, recording
 from tests.unit.pretrained import pretrained
 
 pytestmark = pytest.mark.timeout(600)
@@ -29,7 +29,8 @@ class Friends:
         self.cluster = cluster
         self.run = RunDir(cluster.root / "run")
         base = pretrained(cluster.root / "base")
-        cluster.run("init", self.run.root, "--model", base, "--epochs", "1", "--rounds", "4")
+        budget = ("--epochs", "1", "--rounds", "4")
+        cluster.run("init", self.run.root, "--model", base, *budget, *ONLY_ROWS)
         options = [*loopback_options(), "--invite", "anna,ben", "--json"]
         host = cluster.command("host", "host", str(self.run.root), *options).start()
         cluster.invite_of(host)
@@ -39,6 +40,7 @@ class Friends:
         rows = [chat(f"{name} {number}?", "yes") for number in range(NUM_ROWS)]
         data = write_jsonl(self.cluster.root / f"{name}.jsonl", rows)
         words = ["join", self.invites[name], "--data", str(data), "--through-host", "--json"]
+        words += ["--eval-data", "none"]
         peer = self.cluster.command(f"{name}-{len(self.cluster.commands)}", *words, *options)
         peer.module = recording(self.cluster.root / f"record-{name}", step_s)
         return peer.start()

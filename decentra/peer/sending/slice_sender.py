@@ -137,8 +137,7 @@ class SliceSender(Sender):
     def _weights_to_validate(self) -> Digest:
         state = self._view.state
         number = len(state.closed_rounds)
-        is_wanted = results.wants_score(state, number) and self.replica.is_up_to_date
-        return state.weights_of_round(number) if is_wanted else NO_DIGEST
+        return state.weights_of_round(number) if results.wants_score(state, number) else NO_DIGEST
 
     def _start(self) -> object:
         return dict(self._view.state.fragment_states), frozenset(self.trainer_sync.trackers)

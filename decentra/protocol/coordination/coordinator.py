@@ -256,12 +256,15 @@ class Coordinator:
 
     def _on_heartbeat(self, peer: PeerId, heartbeat: Heartbeat, now: float) -> list[Effect]:
         enrolment = self.clock.enrol(peer, heartbeat.data_size)
-        delivered_before = set(self.peers[peer].delivered)
+        before = self.peers[peer]
         self.membership.on_heartbeat(peer, heartbeat)
+        is_enrolling = before.may_enrol and not self.peers[peer].may_enrol
         # A stored slice may be merged in a later term, which has never heard of its trainer.
-        newly_delivered = set(self.peers[peer].delivered) - delivered_before
+        newly_delivered = set(self.peers[peer].delivered) - set(before.delivered)
         effects = self._write(enrolment, now) + self._declare_formats(newly_delivered, now)
-        scores = results.new_scores(self.state, self.peers[peer].name, heartbeat.counters)
+        scores = results.new_scores(
+            self.state, before.name, heartbeat.counters, is_enrolling=is_enrolling
+        )
         return effects + self._write_all(scores, now)
 
     def _on_goodbye(self, peer: PeerId, goodbye: Goodbye, now: float) -> list[Effect]:

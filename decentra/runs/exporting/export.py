@@ -22,8 +22,9 @@ from decentra.models.hf.format_file import write_prompt_format
 from decentra.models.hf.pretrained import load_model_config
 from decentra.models.hf.row_arguments import write_row_arguments
 from decentra.models.hf.tokenizer import check_chat_template_files
-from decentra.protocol import log
+from decentra.protocol import log, timing
 from decentra.protocol.auth.invite import Invite
+from decentra.protocol.coordination.ending import LAST_STEP_S
 from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import report_coverage, without_experts
 from decentra.runs.exporting.fetch_weights import (
@@ -44,7 +45,7 @@ from decentra.runtime import activity
 from decentra.storage.output_folder import OutputFolder
 
 BASE_FOLDER = "base"  # inside the export, for a base model that only the host has
-LAST_ROUNDS_TIMEOUT_S = 120.0
+LAST_ROUNDS_TIMEOUT_S = LAST_STEP_S + timing.CALL_S
 LAST_ROUNDS_POLL_S = 1.0
 
 RoundChoice = int | Literal["last"] | None  # None stands for the run's result

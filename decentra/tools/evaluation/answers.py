@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,12 +12,12 @@ from tqdm import tqdm
 
 from decentra.errors import ConfigError
 from decentra.models.generate import generate_batch
+from decentra.models.hf.architecture import count_positions
 from decentra.models.hf.tokenizer import decode
 from decentra.runtime import activity
 from decentra.tools.evaluation.rows import EvalRow
 from decentra.tools.evaluation.scoring import PROGRESS_INTERVAL_S, ModelChoice
 from decentra.train.rows.encoding import IGNORED_LABEL
-from decentra.train.rows.packing import make_batches
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -40,26 +40,42 @@ def answer_rows(
         model_for: Is called with the first row of each batch.
         tokenizer: The model's tokenizer.
         rows: Rows that have an answer.
-        batch_tokens: A batch has about this many tokens, or only one row.
+        batch_tokens: A batch has at most this many tokens with its padding, or only one row.
     """
     answers = [""] * len(rows)
-    by_length = sorted(range(len(rows)), key=lambda index: _max_answer_tokens(rows[index]))
-
-    def size_of(index: int) -> int:
-        return rows[index].answer_start + _max_answer_tokens(rows[index])
-
     bar = tqdm(
         desc="answering", total=len(rows), unit=" rows", delay=PROGRESS_INTERVAL_S, leave=False
     )
     with activity.pause(), bar:
-        for batch in make_batches(by_length, size_of, batch_tokens):
+        for batch in _batches(model_for, rows, batch_tokens):
             prompts = [rows[index].tokens[: rows[index].answer_start] for index in batch]
-            num_tokens = _max_answer_tokens(rows[batch[-1]])
+            num_tokens = max(_max_answer_tokens(rows[index]) for index in batch)
             texts = generate_batch(model_for(rows[batch[0]]), prompts, num_tokens, is_greedy=True)
             for index, text in zip(batch, texts, strict=True):
                 answers[index] = _decode(tokenizer, text[: _max_answer_tokens(rows[index])])
             bar.update(len(batch))
     return answers
+
+
+def _batches(
+    model_for: ModelChoice, rows: Sequence[EvalRow], max_tokens: int
+) -> Iterator[list[int]]:
+    """Yields indices of rows. No row's prompt takes the positions that another's answer needs."""
+    if not rows:
+        return
+    max_width = count_positions(model_for(rows[0]).config) or max_tokens
+    batch: list[int] = []
+    for index in sorted(range(len(rows)), key=lambda index: _width([rows[index]])):
+        width = _width([rows[each] for each in (*batch, index)])
+        if batch and (width > max_width or width * (len(batch) + 1) > max_tokens):
+            yield batch
+            batch = []
+        batch.append(index)
+    yield batch
+
+
+def _width(rows: Sequence[EvalRow]) -> int:
+    return max(row.answer_start for row in rows) + max(map(_max_answer_tokens, rows))
 
 
 def expected_answer(tokenizer: PreTrainedTokenizerBase, row: EvalRow) -> str:

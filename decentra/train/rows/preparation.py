@@ -38,6 +38,7 @@ from decentra.train.rows.packing import cut_into_pieces, make_batches, pack, pac
 from decentra.train.rows.prompts import count_formats
 
 MIN_TOKENS_TO_HOLD_OUT = 8192  # stands for `MIN_ROWS_TO_HOLD_OUT` where rows are packed
+MAX_VALIDATION_ROWS = 256  # the end of a run waits only some minutes for a peer's score
 BOOKKEEPING_COLUMNS = ["key", "is_packed", "is_joined"]
 PROGRESS_INTERVAL_S = 5.0
 BATCH_TOKENS = 250_000
@@ -126,9 +127,13 @@ def prepare_rows(
 
 
 def with_validation_rows(prepared: PreparedRows, validation: PreparedRows) -> PreparedRows:
-    """Returns the training rows of the first, which all rows of the second validate."""
+    """Returns the training rows of the first, which the rows of the second validate."""
     rows = validation.train
-    notice = f"{len(rows)} rows of --eval-data validate the model; {validation.report}"
+    notice = f"{len(rows)} rows of --eval-data validate the model"
+    if len(rows) > MAX_VALIDATION_ROWS:
+        notice = f"a sample of {MAX_VALIDATION_ROWS} of the {notice}"
+        rows = rows.select(np.argsort(read_column(rows, "key"))[:MAX_VALIDATION_ROWS])
+    notice += f"; {validation.report}"
     is_trained = np.isin(read_column(rows, "key"), read_column(prepared.train, "key"))
     if is_trained.any():
         notice += f". {is_trained.sum()} of them are also trained on, which favours later rounds"

@@ -55,6 +55,13 @@ STATUS: dict[str, Any] = {
     "clipping": "Recent deltas were clipped.",
     "round_length": "",
     "coverage_warnings": [],
+    "result": {
+        "choice": "The result is round 27 of 80.",
+        "peers": [
+            {"name": "ben", "initial_loss": 2, "loss": 1.577, "coverage": 1, "forgetting": 0}
+        ],
+        "warning": "",
+    },
     "mode": "sync",
     "traffic": "A relay carries traffic of 1 peer.",
     "is_over": False,
@@ -198,6 +205,8 @@ def test_a_phone_draws_the_page_and_follows_the_run() -> None:
         await tab.get_by_text(STATUS["clipping"]).wait_for()
         await tab.get_by_text("should be online together").wait_for()
         await tab.get_by_text(STATUS["traffic"]).wait_for()
+        await tab.get_by_text(STATUS["result"]["choice"]).wait_for()
+        await tab.get_by_role("cell", name="1.577").wait_for()
         await tab.get_by_role("cell", name=PEER["route"]).wait_for()
         await tab.get_by_role("cell", name="anna <b>", exact=True).wait_for()  # not read as HTML
         for title in ("Held-out loss", "Training loss", "reward"):

@@ -17,8 +17,10 @@ import torch
 import transformers
 from huggingface_hub import constants
 
+from decentra.runs.run_dir import RunDir
 from tests.e2e.chats import chat, write_jsonl
 from tests.e2e.in_process import decentra
+from tests.e2e.processes import LocalCluster
 from tests.unit.pretrained import pretrained
 
 FACTS = [
@@ -157,7 +159,11 @@ def test_an_answer_stands_beside_the_question_that_it_answers(tmp_path: Path) ->
 
 
 def test_rows_are_read_as_the_run_read_them(tmp_path: Path) -> None:
-    decentra("init", tmp_path / "run", "--model", "base", "--sft", "max_length=24")
-    command = ("eval", tmp_path / "run", *TABLE, "--no-base", "--examples", "0", "--json")
-    assert decentra(*command).json["num_left_out"] > 0
+    decentra("init", tmp_path / "run", "--model", "base", "--sft", "max_length=32")
+    data = write_jsonl(tmp_path / "rows.jsonl", [chat("Who?", "Ben"), chat("Who? " * 12, "Ben")])
+    with LocalCluster(tmp_path) as cluster:
+        invite = cluster.invite_of(cluster.host(RunDir(tmp_path / "run")).start())
+        cluster.run("pull", invite, tmp_path / "model")
+    command = ("eval", tmp_path / "model", "--data", data, "--no-base", "--examples", "0", "--json")
+    assert decentra(*command).json["num_left_out"] == 1
     assert decentra(*command, "--sft", "max_length=100").json["num_left_out"] == 0

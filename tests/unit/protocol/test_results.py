@@ -114,6 +114,8 @@ def score(
     number = len(coordinator.state.closed_rounds)
     weights = coordinator.state.weights_of_round(number)
     counters = Counters(held_out_loss=loss, held_out_round=number, held_out_weights=weights)
+    if number == 0:
+        counters = replace(counters, initial_held_out_loss=loss)
     heartbeat = Heartbeat(1, replace(counters, **changes), data_size=SIZE)
     effects = coordinator.handle(peer, heartbeat, now) + coordinator.commit(now)
     return [entry for entry in entries_in(effects) if isinstance(entry, log.Score)]
@@ -217,6 +219,15 @@ def test_a_peer_that_comes_back_with_other_rows_has_no_scores() -> None:
     greet(coordinator, ANNA)
     coordinator.handle(ANNA, Heartbeat(1, Counters(), data_size=DataSize(90, 66)), 0.0)
     assert coordinator.state.scores.keys() == {"ben"}
+
+
+def test_a_peer_that_comes_back_with_another_initial_loss_begins_its_scores_anew() -> None:
+    coordinator = trained([2.0, 1.0])
+    for initial_loss, expected in ((2.001, {0, 1, 2}), (2.3, {0})):
+        greet(coordinator, ANNA)
+        score(coordinator, ANNA, 1.0, initial_held_out_loss=initial_loss)
+        assert coordinator.state.scores["anna"].keys() == expected
+    assert [each.round for each in score(coordinator, ANNA, 1.0, initial_held_out_loss=9.0)] == [2]
 
 
 def test_a_resumed_run_chooses_among_the_rounds_of_its_new_budget() -> None:

@@ -41,6 +41,8 @@ def test_one_step_of_a_period_pulls_a_model_back_once_it_has_moved(
 ) -> None:
     run = fetch(finetuning_run(tmp_path, save_model(tmp_path / "source")))
     trainer = trainer_alone(run, learning_rate=0.02, max_steps=3)
+    if run.manifest.has_experts:
+        trainer.model.config.output_router_logits = True  # as some checkpoints have it
     trainer.replay.sample(trainer.accelerator)
     assert max(replay_gradients(trainer)) < 1e-5
 

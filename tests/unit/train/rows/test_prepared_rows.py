@@ -321,7 +321,7 @@ def test_a_text_file_is_one_document_however_long(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("strategy", ["bfd", "bfd_split", "wrapped"])
 def test_packed_chats_stay_whole_within_max_length(strategy: str, run: Run, tmp_path: Path) -> None:
-    rows = [*numbered_chats(70), {"messages": [user("Who?"), assistant("word " * 200)]}]
+    rows = [*numbered_chats(40), {"messages": [user("Who?"), assistant("word " * 200)]}]
     unpacked = prepare(run, tmp_path, rows, max_length=100)
     packed = prepare(run, tmp_path, rows, max_length=100, packing=True, packing_strategy=strategy)
     chats = []
