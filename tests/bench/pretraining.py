@@ -46,6 +46,7 @@ ROUND_STEPS = {30: 26, 100: 85}
 SEEDS = (2, 3)
 RIVAL_SEED = 0
 TUNED_STEPS = 30  # DiLoCo's rates are tried in rounds of this length
+DILOCO_RATE = 0.001  # for all other trials: it ties there with the best, and is ahead early on
 
 RIVAL_OPTIONS = (
     "--num-experts 8 --set codec.name=fp32 --set rounds.overlap=false --set outer.clipping=false"
@@ -85,17 +86,15 @@ class Rival:
 
 DILOCO = Rival(f"{ADAMW} --set outer.optimizer=nesterov", 4, (0.0006, 0.001, 0.0018))
 ONE_MACHINE = Rival(NO_OUTER_STEP, 4, (0.0007, 0.0014, 0.0028), is_one_machine=True)
-DATA_PARALLEL = Rival(f"{ADAMW} {NO_OUTER_STEP}", 16, (0.002,), is_one_machine=True)
+DATA_PARALLEL = Rival(f"{ADAMW} {NO_OUTER_STEP}", 16, (0.001, 0.002, 0.004), is_one_machine=True)
 
 
 def _result_of(trial: Trial, folder: Path) -> Result:
     return stored(folder / f"{trial.key()}.json", partial(run_trial, trial))
 
 
-def tuned_diloco(factor: float = 1.0) -> Rival:
-    """Returns DiLoCo with its best rate, times a factor."""
-    best_rate = DILOCO.best_result(Trial(TUNED_STEPS))["learning_rate"]
-    return replace(DILOCO, learning_rates=[float(f"{factor * best_rate:.2g}")])
+def diloco_at(learning_rate: float) -> Rival:
+    return replace(DILOCO, learning_rates=[float(f"{learning_rate:.2g}")])
 
 
 def steps_to_reach(loss: float, curve: Sequence[Sequence[float]]) -> float:
@@ -125,7 +124,8 @@ def compare_rounds(inner_steps: int, keep: Path) -> dict[str, Any]:
     """Returns the row in which DiLoCo has rounds of this many steps."""
     trial = Trial(inner_steps)
     swarms = [_result_of(Trial(ROUND_STEPS[inner_steps], seed=seed), keep) for seed in SEEDS]
-    diloco = (DILOCO if inner_steps == TUNED_STEPS else tuned_diloco()).best_result(trial)
+    rival = DILOCO if inner_steps == TUNED_STEPS else diloco_at(DILOCO_RATE)
+    diloco = rival.best_result(trial)
     one_machine = ONE_MACHINE.best_result(trial)
     data_parallel = DATA_PARALLEL.best_result(trial)
     loss = fmean(swarm["loss"] for swarm in swarms)
@@ -159,7 +159,7 @@ def _summary_of(result: Result) -> Result:
 def compare_once(trial: Trial, keep: Path) -> dict[str, float]:
     """Returns the losses of one seed of the swarm, and of DiLoCo without new tuning.
 
-    For another model, DiLoCo's best rate changes by the same factor as the rate of `init`.
+    For another model, DiLoCo's rate changes by the same factor as the rate of `init`.
     """
     round_steps = ROUND_STEPS[trial.inner_steps]
     swarm = _result_of(replace(trial, inner_steps=round_steps), keep)
@@ -167,7 +167,7 @@ def compare_once(trial: Trial, keep: Path) -> dict[str, float]:
     if trial.init:
         usual = _result_of(Trial(round_steps, seed=SEEDS[0]), keep)
         factor = swarm["learning_rate"] / usual["learning_rate"]
-    diloco = tuned_diloco(factor).best_result(trial)
+    diloco = diloco_at(factor * DILOCO_RATE).best_result(trial)
     return {
         "loss": swarm["loss"],
         "learning_rate": swarm["learning_rate"],
