@@ -86,7 +86,7 @@ class Rival:
 
 DILOCO = Rival(f"{ADAMW} --set outer.optimizer=nesterov", 4, (0.0006, 0.001, 0.0018))
 ONE_MACHINE = Rival(NO_OUTER_STEP, 4, (0.0007, 0.0014, 0.0028), is_one_machine=True)
-DATA_PARALLEL = Rival(f"{ADAMW} {NO_OUTER_STEP}", 16, (0.001, 0.002, 0.004), is_one_machine=True)
+DATA_PARALLEL = Rival(f"{ADAMW} {NO_OUTER_STEP}", 16, (0.002,), is_one_machine=True)
 
 
 def _result_of(trial: Trial, folder: Path) -> Result:

@@ -36,7 +36,7 @@ BENCHMARKS = {
     "facts": "experts --only facts,step,whole",
     "counts": "experts --only counts,needs",
     "pretraining": "pretraining --keep KEEP",
-    "pretraining_real": "pretraining_real",
+    "pretraining_real": "pretraining_real --init '--set model.config.num_hidden_layers=1'",
     "crowd": "crowd",
     "round": "round",
     "round_slow": "round --rate-mbit 50 --rtt-ms 50",
