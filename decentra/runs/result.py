@@ -26,8 +26,8 @@ class PeerResult(TypedDict):
     """One peer's figures, by its own account. None stands for one that it has not measured."""
 
     name: str
-    initial_loss: float | None  # of the initial weights, on its held-out rows
-    loss: float | None  # of this round's weights, on the same rows
+    initial_loss: float | None  # the initial weights' loss on its held-out rows
+    loss: float | None  # this round's loss on the same rows
     coverage: float  # see `CoverageReport`
     forgetting: float | None  # the rise of the loss on a general text
 

@@ -21,7 +21,7 @@ from decentra.data.report import RowReport
 from decentra.errors import ConfigError, DataError
 
 MAX_TOPICS = 10_000
-MAX_LISTED_TOPICS = 10  # of one peer
+MAX_LISTED_TOPICS = 10  # a peer's line lists at most this many
 
 
 class Partition:

@@ -1,4 +1,4 @@
-"""The test rows that each arm of a simulation answers in its own words."""
+"""Generates and scores each arm's answers to the test rows of a simulation."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ from decentra.train.rows.encoding import IGNORED_LABEL
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-BATCH_TOKENS = 8192  # of the prompts and the longest answers together
+BATCH_TOKENS = 8192  # this counts prompts, answers and padding
 # A model that does not stop is cut at this multiple of the expected answer, or at the minimum.
 MAX_LENGTH_RATIO = 2
 MIN_ANSWER_TOKENS = 64
