@@ -31,6 +31,7 @@ from tests.bench import banking
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
 from tests.bench.results_trial import (
+    FAST_SFT,
     MODEL,
     TRADES,
     Result,
@@ -64,9 +65,10 @@ def train_with_trl(learning_rate: float, num_epochs: int) -> dict[str, dict[str,
             per_device_train_batch_size=4,
             use_cpu=True,
             bf16=False,
-            activation_checkpointing=False,
+            max_length=None,
             save_strategy="no",
             report_to="none",
+            **FAST_SFT,
         )
         adapter = LoraConfig(
             r=SLICED_RANK,

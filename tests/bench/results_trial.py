@@ -42,7 +42,9 @@ from tests.e2e.chats import chat, write_jsonl
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TRADES = Path(__file__).with_name("trades")
 TRADE_NAMES = ("clinic", "guide", "tutor")
-OPTIONS = recipe.CommonOptions(sft={"activation_checkpointing": False}, device="cpu", bits=32)
+# These save a CPU time, and change no result.
+FAST_SFT = {"padding_free": True, "activation_checkpointing": False}
+OPTIONS = recipe.CommonOptions(sft=FAST_SFT, device="cpu", bits=32)
 GENERAL_ANSWER_TOKENS = 48
 MIN_LENGTH_RATIO = 1 / 3  # of a proper answer, to that of the base model
 

@@ -80,8 +80,9 @@ def test_only_two_hidden_nodes_need_the_relay(tmp_path: Path) -> None:
             assert (await ben.daemon.connections()).get(anna.peer_id) is Route.RELAYED
 
             # Whichever side wants to send, the hidden one dials out.
-            for caller, callee, hidden in ((anna, public, anna), (public, ben, ben)):
-                await hidden.daemon.disconnect(public.peer_id)
+            for caller, callee in ((anna, public), (public, ben)):
+                # The callee notices a moment later. A caller would still use the old connection.
+                await caller.daemon.disconnect(callee.peer_id)
                 assert await echoes(caller, callee)
                 assert (await caller.daemon.connections()).get(callee.peer_id) is Route.DIRECT
 
