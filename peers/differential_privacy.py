@@ -108,7 +108,7 @@ def train(invite: str, name: str) -> None:
     try:
         with decentra.Swarm(invite, model, optimizer, name=name) as swarm:
             for pictures, labels in swarm.batches(loader, NUM_STEPS):
-                # The loss has no noise, so it is not given to `swarm.loss`.
+                # The loss has no noise, so it is not given to `swarm.log`.
                 private_step(cross_entropy(model(pictures), labels), optimizer)
     finally:
         print(f"{name}: spent epsilon {engine.get_epsilon(DELTA):.2f} at delta {DELTA:g}")

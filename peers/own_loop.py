@@ -83,7 +83,7 @@ def train(invite: str, style: str) -> None:
             pictures, labels = sample_batch(glyphs)
             loss = cross_entropy(model(pictures), labels)
             loss.backward()
-            swarm.loss = loss.item()  # for `decentra status` and `decentra history`
+            swarm.log({"loss": loss.item()})  # for `decentra status` and `decentra history`
             optimizer.step()
             optimizer.zero_grad()
 

@@ -28,13 +28,11 @@ class OrderHandler:
         state: The state of the run, which is only read.
         submit: Gives an order to the coordinator, and returns once its entries are on disk.
         rollbacks: Finds the weights for a rollback.
-        wall_clock: Returns Unix time.
     """
 
     state: RunState
     submit: Callable[[Order], Awaitable[None]]
     rollbacks: Rollbacks
-    wall_clock: Callable[[], float]
 
     async def carry_out(self, kind: str, argument: str) -> str:
         """Carries out an order. See `Service.command`."""
@@ -80,7 +78,7 @@ class OrderHandler:
                 "the run is still ending; resume it once 'decentra status' says that it is "
                 "finished, for which its host has to run"
             )
-        point = ResumePoint(state.num_rounds, state.num_tokens, self.wall_clock())
+        point = ResumePoint(state.num_rounds, state.num_tokens)
         await self.submit(log.Resumed(point))
         if state.manifest.is_sync:
             return self._describe_next_rounds()

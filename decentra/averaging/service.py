@@ -253,7 +253,7 @@ class Service:
         now = _now()
         if not jobs or now >= self._ticked_at + timing.TICK_S:
             self._ticked_at = now
-            jobs.append(_Job(partial(self.coordinator.tick, self.wall_clock())))
+            jobs.append(_Job(self.coordinator.tick))
         return jobs
 
     def _decide(self, jobs: Sequence[_Job]) -> list[Effect]:
@@ -500,7 +500,7 @@ class Service:
         """
         state = self.coordinator.state
         rollbacks = Rollbacks(state, self.kept, self.host_peer)
-        handler = OrderHandler(state, self.order, rollbacks, self.wall_clock)
+        handler = OrderHandler(state, self.order, rollbacks)
         return await handler.carry_out(kind, argument)
 
     async def order(self, order: Order) -> None:

@@ -89,8 +89,6 @@ def describe_budget(manifest: Manifest) -> str:
         limits.append(f"{stop.rounds} rounds")
     if stop.tokens is not None:
         limits.append(f"{format_count(stop.tokens)} tokens")
-    if stop.date is not None:
-        limits.append(f"until Unix time {stop.date:.0f}")
     text = ", or ".join(limits) or "until 'decentra stop'"
     if (stop.peers or 1) > 1:
         text += f"; the run waits for {stop.peers} peers at its start (init --peers)"

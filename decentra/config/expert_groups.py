@@ -7,7 +7,6 @@ from itertools import pairwise
 from math import ceil
 
 from decentra.config.sections import PlacementSpec
-from decentra.ids import consecutive_runs
 
 MAX_MOVABLE_GROUPS = 8  # there are more if a peer trains fewer experts than such a group has
 MAX_FIXED_GROUPS = 32  # the end of each share may add one
@@ -16,37 +15,24 @@ Experts = tuple[int, ...]
 
 
 def even_shares(num_experts: int, placement: PlacementSpec) -> list[Experts]:
-    """Splits the experts that are not frozen into `num_shares` shares, none of them empty."""
-    frozen = set(placement.frozen_experts)
-    trainable = tuple(expert for expert in range(num_experts) if expert not in frozen)
-    num_shares = min(placement.num_shares or 1, len(trainable))
-    return _split_evenly(trainable, num_shares)
+    """Splits the experts into `num_shares` shares, none of them empty."""
+    return _split_evenly(range(num_experts), min(placement.num_shares or 1, num_experts))
 
 
 def fixed_groups(num_experts: int, placement: PlacementSpec, max_size: int) -> list[Experts]:
     """Splits each share into groups, so that no group reaches into two shares."""
     group_size = min(max_size, ceil(num_experts / MAX_FIXED_GROUPS))
     groups = []
-    for experts in (*even_shares(num_experts, placement), placement.frozen_experts):
-        # A fragment's name can only express consecutive experts.
-        for consecutive in consecutive_runs(experts):
-            groups += _split_evenly(consecutive, ceil(len(consecutive) / group_size))
-    return sorted(groups)
+    for share in even_shares(num_experts, placement):
+        groups += _split_evenly(share, ceil(len(share) / group_size))
+    return groups
 
 
-def movable_groups(num_experts: int, placement: PlacementSpec, max_size: int) -> list[Experts]:
-    """Fills groups in order, and starts a new one between a frozen and a trained expert."""
+def movable_groups(num_experts: int, max_size: int) -> list[Experts]:
+    """Fills groups of one size in order. The last one may be smaller."""
     group_size = min(max_size, ceil(num_experts / MAX_MOVABLE_GROUPS))
-    frozen = set(placement.frozen_experts)
-    groups = [[0]]
-    for expert in range(1, num_experts):
-        group = groups[-1]
-        is_alike = (group[0] in frozen) == (expert in frozen)
-        if is_alike and len(group) < group_size:
-            group.append(expert)
-        else:
-            groups.append([expert])
-    return [tuple(group) for group in groups]
+    experts = tuple(range(num_experts))
+    return [experts[start : start + group_size] for start in range(0, num_experts, group_size)]
 
 
 def _split_evenly(experts: Sequence[int], num_parts: int) -> list[Experts]:

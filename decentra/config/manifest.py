@@ -70,7 +70,7 @@ class RunKind(StrEnum):
 class Manifest(FrozenConfig):
     """The frozen rules of a run. Their digest is the run's id."""
 
-    format: Literal[7] = 7  # that of 0.2.0, and the first that later versions must read
+    format: Literal[8] = 8  # that of 0.2.0, and the first that later versions must read
     nonce: int = Field(
         0,
         ge=0,
@@ -188,16 +188,6 @@ class Manifest(FrozenConfig):
         is_dense = self.kind is RunKind.RECIPE and not self.has_experts
         if is_dense and self.model.is_pretrained and self.placement.has_fixed_shares:
             raise ValueError("placement.num_shares: the model has no experts to share out")
-
-        num_experts = self.model.num_experts
-        for expert in self.placement.frozen_experts:
-            if not 0 <= expert < num_experts:
-                raise ValueError(
-                    f"placement.frozen_experts names expert {expert}; "
-                    f"the model has experts 0 to {num_experts - 1}"
-                )
-        if len(set(self.placement.frozen_experts)) == num_experts:
-            raise ValueError("placement.frozen_experts names all experts; leave one to train")
 
     # ------------------------------------------------------------ identity
 
@@ -331,18 +321,18 @@ class Manifest(FrozenConfig):
         shares = even_shares(self.model.num_experts, self.placement)
         if self.placement.experts_per_peer is None:
             return len(shares[owner_index % len(shares)])
-        num_trainable = sum(len(share) for share in shares)
-        return min(self.placement.experts_per_peer, num_trainable)
+        return min(self.placement.experts_per_peer, self.model.num_experts)
 
     def expert_groups(self) -> tuple[tuple[int, ...], ...]:
         """Returns the groups of experts that are placed together and travel as one fragment.
 
         Groups keep the overhead of a round with 128 experts as low as with 8. No group is larger
-        than `experts_per_peer`, and no group mixes frozen and trained experts. A fixed share
-        consists of complete groups.
+        than `experts_per_peer`. A fixed share consists of complete groups.
         """
-        split = fixed_groups if self.placement.has_fixed_shares else movable_groups
-        return tuple(split(self.model.num_experts, self.placement, max_size=self.experts_per_peer))
+        num_experts = self.model.num_experts
+        if self.placement.has_fixed_shares:
+            return tuple(fixed_groups(num_experts, self.placement, self.experts_per_peer))
+        return tuple(movable_groups(num_experts, self.experts_per_peer))
 
 
 def describe_wrong_mode(setting: str, mode: Mode) -> str:

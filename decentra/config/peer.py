@@ -126,19 +126,10 @@ class PeerConfig(_LinkConfig):
         None,
         description="precision of frozen weights; default: the highest that fits",
     )
-    min_peers: int | None = Field(
-        None,
-        ge=1,
-        description="wait for this number of peers before training",
-    )
     max_steps: int | None = Field(
         None,
         ge=1,
         description="stop after this many steps, and leave once the other peers have them",
-    )
-    personalise: bool = Field(
-        False,
-        description="after the run's end, train on alone, and keep that model if it is better",
     )
 
     @model_validator(mode="after")
@@ -149,10 +140,6 @@ class PeerConfig(_LinkConfig):
             raise ValueError("eval_data goes with this peer's own rows: give them with --data")
         if NO_EVAL_DATA in self.eval_data and len(self.eval_data) > 1:
             raise ValueError(f"eval_data: expected either files or '{NO_EVAL_DATA}', got both")
-        if self.personalise and not self.data:
-            raise ValueError("personalise trains on this peer's own rows: give them with --data")
-        if self.personalise and self.has_own_end:
-            raise ValueError("personalise begins at the run's end: set no limit on steps or epochs")
         return self
 
     @field_validator("name")

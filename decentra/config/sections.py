@@ -150,11 +150,6 @@ class RoundSpec(FrozenConfig):
         description="sync: the host keeps the updates of the first rounds up to this size, for "
         "'rollback --to' and 'pull --round'",
     )
-    overlap: bool = Field(
-        True,
-        description="async: keep training during a round. If peers wait for it instead, "
-        "one that joins or is late can slow down ten or more rounds",
-    )
 
     @model_validator(mode="after")
     def _check(self) -> RoundSpec:
@@ -260,10 +255,6 @@ class PlacementSpec(FrozenConfig):
         gt=0,
         description="async: an expert that no peer has trained for this long moves to another peer",
     )
-    frozen_experts: tuple[int, ...] = Field(
-        (),
-        description="experts that keep their initial weights; their router rows are still trained",
-    )
 
     @property
     def has_fixed_shares(self) -> bool:
@@ -295,7 +286,6 @@ class StopSpec(FrozenConfig):
     )
     rounds: int | None = Field(None, ge=1, description="the number of rounds (see --rounds)")
     tokens: int | None = Field(None, ge=1, description="async: tokens that all peers trained on")
-    date: float | None = Field(None, description="Unix time in seconds")
     peers: int | None = Field(
         None,
         ge=1,

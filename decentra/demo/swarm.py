@@ -198,7 +198,8 @@ class Demo:
 
     @activity.step("creating the run")
     def _create_run(self, source: Path | None, settings: Sequence[str]) -> RunDir:
-        defaults: list[str] = []
+        # Otherwise the first peer would use up rounds while the others load their libraries.
+        defaults = [f"stop.peers={len(self._peer_names)}"]
         if source is None:
             defaults += DEMO_SETTINGS
             if self._num_rounds >= MIN_ROUNDS_FOR_FIXED_END:
@@ -248,8 +249,6 @@ class Demo:
             await asyncio.to_thread(_write_texts, texts, domain)
             arguments = ["join", self._root / INVITE_FILE, *PEER_OPTIONS.split()]
             arguments += ["--name", name, "--dir", self._root / name, "--data", texts]
-            # Otherwise the first peer would use up rounds while the others load their libraries.
-            arguments += ["--min-peers", str(len(self._peer_names))]
             peer = ChildCommand(name, arguments, self._root / "logs")
             self._peers.append(peer)
             self._domain_of[name] = domain

@@ -156,7 +156,7 @@ async def _run_swarm(root: Path, device: str) -> list[Finding]:
 
 
 def _make_peer(root: Path, name: str, device: str) -> ChildCommand:
-    arguments = ["join", root / "invite", *PEER_OPTIONS.split(), "--min-peers", "2"]
+    arguments = ["join", root / "invite", *PEER_OPTIONS.split()]
     arguments += ["--name", name, "--dir", root / name, "--device", device]
     arguments += ["--bits", str(BITS), "--sft", "activation_checkpointing=true"]
     arguments += ["--data", write_domain("prose", root, slice(TEXT_BYTES))]

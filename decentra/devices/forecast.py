@@ -444,7 +444,7 @@ def host_round_s(manifest: Manifest) -> float:
 def round_s(manifest: Manifest) -> float:
     """Returns the seconds of training in a round if no peer has an open port.
 
-    It is 0 if the number of steps is fixed, as it is without overlap.
+    It is 0 if the steps decide when a round ends, as in a sync run.
     """
     min_interval_s = manifest.rounds.min_interval_s
     return max(min_interval_s, host_round_s(manifest)) if min_interval_s else 0.0
@@ -473,7 +473,7 @@ def _with_rounds(manifest: Manifest, **changes: float) -> Manifest:
 def with_round_defaults(manifest: Manifest, layout: Layout) -> Manifest:
     """Returns the manifest with its sizes, and with default times for home links.
 
-    Rounds that overlap with training are so far apart that packets take half of a peer's uplink.
+    The rounds of an async run are so far apart that packets take half of a peer's uplink.
     """
     manifest = with_log_sizes(manifest, layout)
     rounds = manifest.rounds
@@ -487,7 +487,7 @@ def with_round_defaults(manifest: Manifest, layout: Layout) -> Manifest:
     longest_round_s = max(min_interval_s, round(last_round_bytes / up_bytes_per_s, 1))
     return _with_rounds(
         manifest,
-        min_interval_s=min_interval_s if rounds.overlap and not manifest.is_sync else 0.0,
+        min_interval_s=0.0 if manifest.is_sync else min_interval_s,
         straggler_timeout_s=max(rounds.straggler_timeout_s, longest_round_s),
     )
 

@@ -16,7 +16,6 @@ from decentra.config import Manifest, manifest_from_bytes
 from decentra.errors import ConfigError
 from decentra.host.service import service_identity
 from decentra.ids import Digest
-from decentra.protocol import serialization
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.signed_log import SignedLog
 from decentra.protocol.messages import next_number
@@ -91,7 +90,7 @@ def _copy_state(peer: Folder, state: ReplicaState, run: RunDir, manifest: Manife
     weights = [digest for files in state.files for digest in files.digests]
     _copy_blobs(stored, BlobStore(run.host / peer_state.BLOBS_DIR), weights)
     # Pending changes are unsigned, and would make the host take any weights for the log's.
-    Folder(run.host).replace(STATE_FILE, serialization.to_bytes(replace(state, pending=())))
+    Folder(run.host).replace(STATE_FILE, replace(state, pending=()).to_bytes())
 
 
 def _copy_blobs(source: BlobStore, target: BlobStore, digests: Iterable[Digest]) -> None:

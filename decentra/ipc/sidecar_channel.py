@@ -31,7 +31,7 @@ class SidecarChannel:
     Attributes:
         launch: Starts a sidecar.
         timeout_s: The longest silence that a waiting trainer accepts.
-        ranks: The distributed job, known after `open`.
+        ranks: The distributed job, from `open` until `close`.
         memory_M: fp32 [M elements of the model], shared with the sidecar. Empty on other ranks.
         is_open: True from `open` until `close`.
     """
@@ -97,9 +97,11 @@ class SidecarChannel:
         return decode_trainer_event(line) if line else None
 
     def close(self, timeout_s: float) -> None:
-        """Ends the sidecar as `SidecarProcess.close` does, and releases the memory."""
+        """Ends the sidecar as `SidecarProcess.close` does, and releases memory and ranks."""
         if self._sidecar is not None:
             self._sidecar.close(timeout_s)
         self._sidecar = None
+        self.ranks.disconnect()
+        self.ranks = Ranks()
         self.memory_M = torch.empty(0)
         self.is_open = False

@@ -203,7 +203,7 @@ class TrainerProxy:
         Args:
             layout: The run's layout.
             seed: See `Swarm.seed`.
-            state_dir: See `Swarm.state_dir`.
+            state_dir: This peer's state directory.
 
         Raises:
             ManifestMismatch: The trainer's model is not the run's.

@@ -400,8 +400,7 @@ def _trainable_experts(manifest: Manifest, states: Sequence[FragmentState]) -> s
     experts: set[int] = set()
     for state in states:
         experts.update(_experts_in(state))
-    experts &= set(range(manifest.model.num_experts))
-    return experts - set(manifest.placement.frozen_experts)
+    return experts & set(range(manifest.model.num_experts))
 
 
 def _without_trainer(experts: set[int], trainers: Sequence[PeerView]) -> list[int]:

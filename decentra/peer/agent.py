@@ -347,7 +347,7 @@ class Agent:
         self.replica.follow(continuation)
         self._trust.revoked |= state.revoked
         entries = [verified.entry for verified in continuation.entries]
-        self.inboxes.follow(entries, loop_time())
+        self.inboxes.follow(loop_time())
 
         first = entries[0] if continuation.is_jump else None
         if (

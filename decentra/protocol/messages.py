@@ -146,11 +146,10 @@ class DataSize:
 
 @dataclass(frozen=True, slots=True)
 class ResumePoint:
-    """The counts and the Unix time at which a run was last resumed; all 0 if it never was."""
+    """The counts at which a run was last resumed; all 0 if it never was."""
 
     num_rounds: Count = 0
     num_tokens: Total = 0
-    time_s: Seconds = 0.0
 
 
 NEVER_RESUMED = ResumePoint()

@@ -28,32 +28,24 @@ def rendezvous(*parts: str) -> int:
     return int.from_bytes(digest[:8], "big")
 
 
-def check_experts(
-    experts: Sequence[int], groups: Sequence[Group], frozen: Collection[int] = ()
-) -> tuple[int, ...]:
+def check_experts(experts: Sequence[int], groups: Sequence[Group]) -> tuple[int, ...]:
     """Checks the experts that a peer asks for, and completes their groups.
 
     Args:
         experts: The request, in any order.
         groups: The run's groups of experts.
-        frozen: Experts that no peer gets.
 
     Returns:
         The experts of all groups that the request touches, sorted.
 
     Raises:
-        ConfigError: An expert does not exist, or is frozen.
+        ConfigError: An expert does not exist.
     """
     num_experts = sum(len(group) for group in groups)
     for expert in experts:
         if not 0 <= expert < num_experts:
             raise ConfigError(
                 f"expert {expert} is out of range: this run has experts 0 to {num_experts - 1}"
-            )
-        if expert in frozen:
-            raise ConfigError(
-                f"expert {expert} is frozen in this run (placement.frozen_experts), "
-                "so it is not trained; choose another"
             )
     wanted = set(experts)
     completed: list[int] = []
@@ -68,7 +60,6 @@ def place(
     count: int,
     groups: Sequence[Group],
     present: Placement,
-    frozen: Collection[int] = (),
 ) -> tuple[int, ...]:
     """Chooses whole groups for a newcomer.
 
@@ -77,7 +68,6 @@ def place(
         count: The number of experts to reach.
         groups: The run's groups of experts.
         present: The experts of the present peers.
-        frozen: Experts that no peer gets.
 
     Returns:
         The experts, sorted. They are fewer than `count` only if the run has no more.
@@ -85,8 +75,7 @@ def place(
     others = {other: experts for other, experts in present.items() if other != peer}
     holders = {}  # only for the groups that can still be chosen
     for group in groups:
-        if group[0] not in frozen:
-            holders[group] = [other for other, experts in others.items() if group[0] in experts]
+        holders[group] = [other for other, experts in others.items() if group[0] in experts]
     num_in_common = Counter[PeerId]()  # chosen groups that each other peer holds too
 
     def drawbacks(group: Group) -> tuple[int, int, int]:
@@ -107,7 +96,6 @@ def grow_share(
     count: int,
     groups: Sequence[Group],
     shares: Iterable[Collection[int]],
-    frozen: Collection[int] = (),
 ) -> tuple[int, ...]:
     """Adds whole groups to a fixed share: those with the fewest owners, among equals the lowest.
 
@@ -116,7 +104,6 @@ def grow_share(
         count: The number of experts to reach.
         groups: The run's groups of experts.
         shares: The experts of every owner, present or not.
-        frozen: Experts that no peer gets.
 
     Returns:
         The share, sorted. It has fewer than `count` experts only if the run has no more.
@@ -124,7 +111,7 @@ def grow_share(
     num_owners = _count_holders(shares)
     share = set(owned)
     for group in sorted(groups, key=lambda group: (num_owners[group[0]], group)):
-        if len(share) < count and group[0] not in frozen:
+        if len(share) < count:
             share.update(group)
     return tuple(sorted(share))
 

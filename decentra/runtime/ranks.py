@@ -43,6 +43,14 @@ class Ranks:
             group = dist.new_group(backend="gloo", timeout=RANK_TIMEOUT)
         return cls(dist.get_rank(), dist.get_world_size(), group)
 
+    def disconnect(self) -> None:
+        """Ends the group of this object, which then must be dropped. It waits for no other rank.
+
+        gloo's threads end only with the last reference, and may abort a process that exits first.
+        """
+        if self.group is not None and dist.is_initialized():
+            dist.destroy_process_group(self.group)
+
     @property
     def is_first(self) -> bool:
         """Whether this is rank 0, which has the sidecar."""

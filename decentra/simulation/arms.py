@@ -20,7 +20,7 @@ from tqdm import tqdm
 from decentra.config import Manifest
 from decentra.deltas.outer.optimizers import OuterOptimizer
 from decentra.errors import ConfigError
-from decentra.ids import digest_of, experts_of, peer_seed
+from decentra.ids import digest_of, peer_seed
 from decentra.protocol.messages import DataSize
 from decentra.runs.result import describe_choice
 from decentra.runs.run_dir import RunDir
@@ -177,9 +177,7 @@ def _train_together(
 def _train_on_one_machine(
     experiment: Experiment, validation: Validation | None, learner: Learner
 ) -> Costs:
-    frozen = set(experiment.manifest.placement.frozen_experts)
-    fragments = experiment.model.layout.fragments
-    trained = [each.id for each in fragments if frozen.isdisjoint(experts_of(each.module))]
+    trained = [fragment.id for fragment in experiment.model.layout.fragments]
     experiment.model.load(experiment.initial_weights, trained)
     began_at = time.perf_counter()
     num_rounds = experiment.manifest.stop.num_slices

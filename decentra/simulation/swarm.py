@@ -177,6 +177,7 @@ class SimulatedSwarm:
         self.weights = dict(weights)
         self.num_rounds = 0
         self.costs = Costs()
+        self.has_late_updates = not manifest.is_sync  # they come half a round late
         self._previous_weights = weights
         self._manifest = manifest
         self._model = model
@@ -254,8 +255,7 @@ class SimulatedSwarm:
         """Returns the seconds that the peer's steps took."""
         size = DataSize(0, peer.learner.num_steps)
         peer.steps = size.steps_of(self.num_rounds, self._manifest.stop.num_slices)
-        is_late = self._manifest.rounds.overlap and not self._manifest.is_sync
-        delay_steps = len(peer.steps) // 2 if is_late else 0
+        delay_steps = len(peer.steps) // 2 if self.has_late_updates else 0
         began_at = time.perf_counter()
         self._make_steps(peer, peer.steps[:delay_steps], self._previous_weights)
         while peer.shifts:
@@ -347,15 +347,14 @@ class SimulatedSwarm:
 def share_out(manifest: Manifest, names: Sequence[str]) -> placement.Placement:
     """Returns the experts that peers get if they join in this order, and ask for no others."""
     groups = manifest.expert_groups()
-    frozen = manifest.placement.frozen_experts
     shares: dict[PeerId, tuple[int, ...]] = {}
     if manifest.placement.has_fixed_shares:
         for index, peer in enumerate(map(PeerId, names)):
             size = manifest.default_share_size(index)
-            shares[peer] = placement.grow_share((), size, groups, shares.values(), frozen)
+            shares[peer] = placement.grow_share((), size, groups, shares.values())
         return shares
     for peer in map(PeerId, names):
-        shares[peer] = placement.place(peer, manifest.experts_per_peer, groups, shares, frozen)
-    taken = set(frozen).union(*shares.values())
+        shares[peer] = placement.place(peer, manifest.experts_per_peer, groups, shares)
+    taken = set[int]().union(*shares.values())
     orphans = [group for group in groups if group[0] not in taken]
     return {**shares, **placement.adopt(orphans, shares)}

@@ -22,7 +22,7 @@ from decentra.runtime.system import sync_dir
 MAX_CHECKED_BYTES = 32 << 20
 
 _APPLICATION_ID = 0x44454354  # "DECT"
-_FORMAT = 17  # that of 0.2.0, and the first that later versions must read
+_FORMAT = 18  # that of 0.2.0, and the first that later versions must read
 # A row of `line` is a log entry. `is_beginning` marks the snapshots.
 _SCHEMA = (
     "CREATE TABLE IF NOT EXISTS line("

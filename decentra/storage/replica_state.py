@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 
+from decentra.errors import RejectedPayload, VersionMismatch
 from decentra.ids import Digest, FragmentId
 from decentra.protocol import log, serialization
 from decentra.storage.files import Folder
 from decentra.storage.fragment_files import FragmentFiles
 
 STATE_FILE = "state"
+STATE_FORMAT = 1  # that of 0.2.0
 MAX_STATE_BYTES = 1 << 27
+
+_FIRST_LINE = re.compile(rb"decentra state ([0-9]{1,9})\n")
 
 
 @dataclass(frozen=True)
@@ -55,14 +60,31 @@ class ReplicaState:
     files: tuple[FragmentFiles, ...]
     pending: tuple[PendingChange, ...] = ()
 
+    def to_bytes(self) -> bytes:
+        """Returns the file. Its first line has the format, whatever follows in a later one."""
+        return f"decentra state {STATE_FORMAT}\n".encode() + serialization.to_bytes(self)
+
 
 def read_replica_state(folder: Folder) -> ReplicaState | None:
     """Returns the state in a peer's folder, or None if it has none.
 
     Raises:
         RejectedPayload: The file is damaged.
+        VersionMismatch: It has another format.
     """
     raw = folder.read(STATE_FILE)
     if raw is None:
         return None
-    return serialization.from_bytes(ReplicaState, raw, max_bytes=MAX_STATE_BYTES)
+    first_line = _FIRST_LINE.match(raw)
+    if first_line is None:
+        raise RejectedPayload(
+            "malformed", f"the file '{STATE_FILE}' does not begin with its format"
+        )
+    if int(first_line[1]) != STATE_FORMAT:
+        raise VersionMismatch(
+            f"the file '{STATE_FILE}' in the state directory has format {int(first_line[1])}, and "
+            f"this version reads {STATE_FORMAT}. Use the version of decentra that wrote it"
+        )
+    return serialization.from_bytes(
+        ReplicaState, raw[first_line.end() :], max_bytes=MAX_STATE_BYTES
+    )

@@ -18,7 +18,8 @@ from decentra.runtime import activity
 from decentra.swarm.batches import sampler_owner
 from decentra.swarm.counting import length_of
 from decentra.swarm.resuming import resume_rows, resume_schedule, steps_per_epoch
-from decentra.swarm.swarm import DEFAULT_STOP_REASON, Swarm
+from decentra.swarm.swarm import DEFAULT_STOP_REASON
+from decentra.swarm.trainer_swarm import TrainerSwarm
 
 if TYPE_CHECKING:
     from transformers import Trainer
@@ -73,18 +74,15 @@ class SwarmCallback(TrainerCallback):
 
     Args:
         invite: The invite that `decentra host` printed, or a file with it.
-        evaluator: With one, the curves begin with the base model, and show its forgetting.
         **options: Keyword arguments of `Swarm`.
 
     Attributes:
-        swarm: Set when the training begins. `swarm.reason` says why it ended.
+        swarm: The `Swarm`, from the beginning of the training on. `swarm.reason` says why it ended.
     """
 
-    def __init__(
-        self, invite: str | Path, *, evaluator: Evaluator | None = None, **options: Any
-    ) -> None:
-        self.swarm: Swarm | None = None
-        self.evaluator = evaluator
+    def __init__(self, invite: str | Path, **options: Any) -> None:
+        self.swarm: TrainerSwarm | None = None
+        self.evaluator: Evaluator | None = None  # the recipe's, which also measures forgetting
         self._invite = invite
         self._options = options
         self._stop_reason = ""
@@ -132,7 +130,7 @@ class SwarmCallback(TrainerCallback):
         num_rows = length_of(getattr(kwargs["train_dataloader"], "dataset", None))
         options: dict[str, Any] = {"total_steps": state.max_steps, "num_rows": num_rows}
         options |= self._options
-        self.swarm = Swarm(self._invite, kwargs["model"], kwargs["optimizer"], **options)
+        self.swarm = TrainerSwarm(self._invite, kwargs["model"], kwargs["optimizer"], **options)
         if self._stop_reason:
             self.swarm.stop(self._stop_reason)
         if self.evaluator is None:
@@ -174,11 +172,11 @@ class SwarmCallback(TrainerCallback):
         if length_of(kwargs["train_dataloader"]) is not None:  # a stream has no epochs
             if self._first_step is not None:  # the Trainer does not know of the skipped rows
                 state.epoch = state.global_step / steps_per_epoch(args, kwargs["train_dataloader"])
-            swarm.update_stats(epochs=state.epoch)
+            swarm.figures.update(epochs=state.epoch)
         if swarm.result and args.do_eval and state.global_step == state.max_steps:
             swarm.finish()  # the last round of slices has closed inside this step
             self._evaluated_weights = "last"
-        elif args.eval_strategy == "no" and (is_last_step or swarm.is_evaluation_due):
+        elif args.eval_strategy == "no" and (is_last_step or swarm.evaluations.is_due):
             if args.do_eval:
                 self._prepare_evaluation(swarm, kwargs["model"])
             elif self.evaluator is not None:
@@ -196,11 +194,11 @@ class SwarmCallback(TrainerCallback):
         with self._evaluation:
             loss = kwargs["metrics"].get("eval_loss")
             if self._evaluated_weights == "first":
-                self.swarm.initial_held_out_loss = loss
+                self.swarm.evaluations.initial_loss = loss
             elif self._evaluated_weights == "last":
-                self.swarm.held_out_loss = loss
+                self.swarm.evaluations.loss = loss
             elif self._evaluated_weights == "newest":
-                self.swarm.record_evaluation(loss, self._measure_general_loss())
+                self.swarm.evaluations.record(loss, self._measure_general_loss())
             self._evaluated_weights = None
         if control.should_training_stop:  # after the last step, or by early stopping
             self.swarm.finish()
@@ -232,7 +230,7 @@ class SwarmCallback(TrainerCallback):
         else:
             self.swarm.finish()
 
-    def _check_step(self, swarm: Swarm) -> None:
+    def _check_step(self, swarm: TrainerSwarm) -> None:
         """A `Trainer` reads ahead and counts its epochs, so it can be moved only as it begins."""
         if self._first_step is None or swarm.is_over:
             return
@@ -245,24 +243,24 @@ class SwarmCallback(TrainerCallback):
                 "for you, write callback.train(trainer) instead of trainer.train()"
             )
 
-    def _prepare_evaluation(self, swarm: Swarm, model: Model) -> None:
+    def _prepare_evaluation(self, swarm: TrainerSwarm, model: Model) -> None:
         """Gives the model the weights to evaluate until `on_evaluate`, unless the run is over."""
-        lacks_initial_loss = swarm.initial_held_out_loss is None and not self._has_tried_base
+        lacks_initial_loss = swarm.evaluations.initial_loss is None and not self._has_tried_base
         can_show_base = hasattr(model, "disable_adapter") and self.evaluator is None
         if lacks_initial_loss and can_show_base and not swarm.is_over:
             # This is outside the schedule, so the run's weights follow after the next step.
             self._has_tried_base = True
             self._evaluation.enter_context(_without_adapter(model))
             self._evaluated_weights = "first"
-        elif self._evaluation.enter_context(swarm.run_weights()):
+        elif self._evaluation.enter_context(swarm.evaluations.run_weights()):
             self._evaluated_weights = "newest"
         else:
             self._evaluation.close()
 
-    def _evaluate_forgetting(self, swarm: Swarm) -> None:
-        with swarm.run_weights() as has_run_weights:
+    def _evaluate_forgetting(self, swarm: TrainerSwarm) -> None:
+        with swarm.evaluations.run_weights() as has_run_weights:
             if has_run_weights:
-                swarm.record_evaluation(None, self._measure_general_loss())
+                swarm.evaluations.record(None, self._measure_general_loss())
 
     def _measure_general_loss(self) -> float | None:
         return None if self.evaluator is None else self.evaluator.general_loss()
@@ -272,31 +270,33 @@ def _is_metric(name: str, value: object) -> bool:
     return isinstance(value, Real) and not _BOOKKEEPING.fullmatch(name)
 
 
-def _join_and_evaluate_base(swarm: Swarm, evaluator: Evaluator, *, has_trained: bool) -> None:
+def _join_and_evaluate_base(
+    swarm: TrainerSwarm, evaluator: Evaluator, *, has_trained: bool
+) -> None:
     """A peer that joins late to train all weights never has the base model, and skips it."""
 
     def evaluate_base() -> None:
         with activity.step("evaluating the base model"):
-            swarm.initial_held_out_loss = evaluator.held_out_loss()
-            swarm.update_stats(initial_general_loss=evaluator.general_loss())
+            swarm.evaluations.initial_loss = evaluator.held_out_loss()
+            swarm.figures.update(initial_general_loss=evaluator.general_loss())
 
-    swarm.update_stats(num_held_out_rows=evaluator.num_held_out_rows)
+    swarm.figures.update(num_held_out_rows=evaluator.num_held_out_rows)
     if evaluator.has_base_weights and not has_trained:
         evaluate_base()
         swarm.join()
         return
     swarm.join()
-    with swarm.initial_weights() as has_initial_weights:
+    with swarm.evaluations.initial_weights() as has_initial_weights:
         if has_initial_weights:
             evaluate_base()
 
 
-def _validate_if_due(swarm: Swarm, evaluator: Evaluator) -> None:
+def _validate_if_due(swarm: TrainerSwarm, evaluator: Evaluator) -> None:
     """A peer may join at a validated round, which its first step can already end."""
-    if swarm.is_sync and swarm.is_evaluation_due:
-        with swarm.run_weights() as has_run_weights:
+    if swarm.is_sync and swarm.evaluations.is_due:
+        with swarm.evaluations.run_weights() as has_run_weights:
             if has_run_weights:
-                swarm.record_evaluation(evaluator.held_out_loss(), evaluator.general_loss())
+                swarm.evaluations.record(evaluator.held_out_loss(), evaluator.general_loss())
 
 
 def _vary_order(args: TrainingArguments, loader: Any, peer_seed: int) -> None:

@@ -1,8 +1,16 @@
-"""Decides when a trainer evaluates an async run's weights, and whether they overfit. No I/O."""
+"""Evaluates the run's weights in a trainer: when, with which result, and whether they overfit."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+
+from decentra.protocol.messages import NO_DIGEST
+from decentra.swarm.figures import PeerFigures
+from decentra.swarm.session import SidecarSession
 
 MIN_INTERVAL_S = 1.0
 # Evaluation takes this share of the time at first. With the base model's and the last evaluation,
@@ -15,8 +23,117 @@ OVERFITTING_RISE = 0.05  # relative to the lowest held-out loss
 NUM_OVERFITTING_EVALUATIONS = 2  # a single high loss on a few rows may be noise
 
 
+class Evaluations:
+    """The held-out losses of one trainer. Use it on every rank.
+
+    Args:
+        session: Swaps the run's weights into the model.
+        figures: Gets the losses on general text, and whether the model overfits.
+        wait_for_slice: Returns when the trainer may step again, after an evaluation.
+
+    Attributes:
+        loss: The newest held-out loss of the run's weights.
+        round: The round of the weights that were evaluated last during the training.
+        weights: Their digest.
+        initial_loss: The held-out loss of the weights that the run began with.
+        curve: The round and the held-out loss of each evaluation during the training.
+        schedule: Their times.
+    """
+
+    def __init__(
+        self, session: SidecarSession, figures: PeerFigures, wait_for_slice: Callable[[], None]
+    ) -> None:
+        self.loss: float | None = None
+        self.round = 0
+        self.weights = NO_DIGEST
+        self.initial_loss: float | None = None
+        self.curve: list[tuple[int, float]] = []
+        self.schedule = EvaluationSchedule()
+        self._session = session
+        self._figures = figures
+        self._wait_for_slice = wait_for_slice
+
+    @property
+    def is_due(self) -> bool:
+        """Whether an evaluation of the run's weights is due."""
+        session = self._session
+        if session.ending is not None or session.stop is not None:
+            return False
+        if session.is_sync:
+            initial_losses = (self.initial_loss, self._figures.stats.initial_general_loss)
+            is_known = session.pace.num_rounds == 0 and initial_losses != (None, None)
+            wanted = session.pace.weights_to_validate
+            return not is_known and wanted not in (NO_DIGEST, session.evaluated_weights)
+        is_due = self.schedule.is_due(time.monotonic(), session.metrics.get("rounds", 0))
+        return session.channel.ranks.is_true_on_any(is_due)
+
+    def evaluate(self, measure_loss: Callable[[], float]) -> None:
+        """Implements `Swarm.evaluate`."""
+        if self._session.has_last_weights:
+            self.loss = float(measure_loss())
+        elif self.is_due:
+            with self.run_weights() as has_run_weights:
+                if has_run_weights:
+                    self.record(measure_loss())
+
+    def record(self, held_out_loss: float | None, general_loss: float | None = None) -> None:
+        """Reports the losses of the weights that `run_weights` gave the model last.
+
+        Args:
+            held_out_loss: On this peer's held-out data, if it has any.
+            general_loss: On a general text, if the base model's loss on it is known.
+        """
+        is_sync = self._session.is_sync
+        figures = self._figures
+        self.round = self._session.evaluated_round
+        self.weights = self._session.evaluated_weights
+        figures.update(general_loss=general_loss)
+        if held_out_loss is None:
+            return
+        self.loss = float(held_out_loss)
+        while self.curve and self.curve[-1][0] > self.round:
+            self.curve.pop()  # the run was rolled back
+        self.curve.append((self.round, self.loss))
+        if self.initial_loss is None and not (is_sync and self.round):
+            self.initial_loss = self.loss
+        if is_sync:  # its losses rise in mid-run and fall again
+            return
+
+        losses = [loss for _, loss in self.curve if math.isfinite(loss)]
+        figures.update(best_held_out_loss=min(losses, default=None))
+        overfits = is_overfitting(losses, figures.stats.epochs)
+        figures.stats = replace(figures.stats, is_overfitting=overfits)
+
+    @contextmanager
+    def run_weights(self) -> Iterator[bool]:
+        """Gives the model the run's newest weights for the block, and its own again afterwards.
+
+        Yields:
+            False if the training is over, in which case the model keeps its own weights.
+        """
+        began_at = time.monotonic()
+        try:
+            with self._session.run_weights() as has_run_weights:
+                yield has_run_weights
+        finally:
+            num_rounds = self._session.metrics.get("rounds", 0)
+            self.schedule.record(began_at, time.monotonic(), num_rounds)
+        self._wait_for_slice()
+
+    @contextmanager
+    def initial_weights(self) -> Iterator[bool]:
+        """Works like `run_weights`, but does not delay the next evaluation.
+
+        Yields:
+            Whether the model holds the weights of round 0.
+        """
+        with self._session.run_weights() as has_run_weights:
+            yield has_run_weights and self._session.evaluated_round == 0
+        self._wait_for_slice()
+
+
 class EvaluationSchedule:
-    """Spaces the evaluations by what they cost. The first one is due after the first round.
+    """Spaces an async run's evaluations by their cost. The first is due after the first round.
 
     Times are readings of a monotonic clock.
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from decentra.errors import DecentraError, ExitCode
 from decentra.ids import FragmentId
 from decentra.ipc import messages
 from decentra.ipc.messages import Pace
@@ -37,8 +38,7 @@ class _Conversation:
     """The state of the conversation with one sidecar. A restart begins a new one.
 
     Attributes:
-        has_weights: `StartTraining` has arrived.
-        is_training: Enough peers have joined as well.
+        is_training: `StartTraining` has arrived.
         is_on_hold: Between `HoldSteps` and `ReleaseSteps`.
         step_limit: From `StepLimit`.
         evaluation: The request whose weights are in the model now.
@@ -47,7 +47,6 @@ class _Conversation:
         memory_due_at: The `time.monotonic` from which the next `SpareMemory` is due.
     """
 
-    has_weights: bool = False
     is_training: bool = False
     is_on_hold: bool = False
     step_limit: int | None = None
@@ -68,7 +67,6 @@ class SidecarSession:
         model: The tensors that peers share.
         channel: The way to the sidecar, not yet open.
         make_report: Returns the trainer's current totals.
-        min_peers: Training starts when the run has this many peers.
 
     Attributes:
         seed: From `StartTraining`.
@@ -89,7 +87,6 @@ class SidecarSession:
         model: SharedModel,
         channel: SidecarChannel,
         make_report: Callable[[], messages.StepReport],
-        min_peers: int,
     ) -> None:
         self.channel = channel
         self.seed = 0
@@ -106,7 +103,6 @@ class SidecarSession:
 
         self._model = model
         self._make_report = make_report
-        self._min_peers = min_peers
         self._conversation = _Conversation()
         # The trainer's announcements. A restarted sidecar gets them again.
         self._completion: messages.TrainerFinished | None = None
@@ -118,6 +114,28 @@ class SidecarSession:
         if self.ending is None or not self.ending.result:
             return ()
         return self._conversation.final_fragments or ()
+
+    @property
+    def is_sync(self) -> bool:
+        """Whether each round takes a slice of every peer's steps. Known after `begin`."""
+        return self.pace.budget_epochs is not None
+
+    @property
+    def has_last_weights(self) -> bool:
+        """Whether the training has ended by itself, and the model holds the run's weights."""
+        return not self.channel.is_open and bool(self.final_fragments) and not self.stop
+
+    @property
+    def reason(self) -> str:
+        """Why the training is over. Empty until then."""
+        cause = self.stop or self.ending
+        return self.end_reason if cause is None else cause.reason
+
+    def make_error(self) -> DecentraError:
+        """Returns the error for a training that has ended without a result."""
+        error = DecentraError(self.reason)
+        error.exit_code = ExitCode.FAILED if self.ending is None else self.ending.exit_code
+        return error
 
     def begin(self) -> None:
         """Starts the sidecar, and waits until the training can start, is stopped, or has ended."""
@@ -227,7 +245,7 @@ class SidecarSession:
         self, wait_s: float, silent_since: float = math.inf
     ) -> messages.TrainerEvent | None:
         unhandled_stop = self.stop_request if self.stop is None else None
-        if self.pace.budget_epochs is not None:
+        if self.is_sync:
             silent_since = math.inf  # the run would wait for a peer that gave up on its host
         return self.channel.receive(wait_s, unhandled_stop, silent_since)
 
@@ -245,8 +263,7 @@ class SidecarSession:
             case messages.StartTraining():
                 self.seed = event.seed
                 self.state_dir = event.state_dir
-                conversation.has_weights = True
-                self._start_training_if_ready()
+                self._start_training()
             case messages.TransferRequest():
                 self._serve_transfers(event)
             case messages.EvaluationRequest():
@@ -254,13 +271,12 @@ class SidecarSession:
             case messages.RunMetrics():
                 self.metrics = event.values
                 self._warn_of_unshared_parameters()
-                self._start_training_if_ready()
             case ShardGrant() if self.cursor is not None:
                 self.cursor.on_grant(event)
             case Pace():
                 self.pace = event
                 self.end_reason = self.end_reason or event.end_reason
-                if not conversation.has_weights and event.budget_epochs is not None:
+                if not conversation.is_training and event.budget_epochs is not None:
                     self._send_report()  # its total of steps may follow from the epochs
             case messages.StepLimit():
                 conversation.step_limit = event.max_steps
@@ -303,13 +319,8 @@ class SidecarSession:
         self._model.detach()
         self._start_sidecar()
 
-    def _start_training_if_ready(self) -> None:
-        conversation = self._conversation
-        if conversation.is_training or not conversation.has_weights:
-            return
-        if self.metrics.get("peers", 1) < self._min_peers and self.stop is None:
-            return
-        conversation.is_training = True
+    def _start_training(self) -> None:
+        self._conversation.is_training = True
         self._model.overwrites.remember()
         if self._completion is not None:
             self.channel.send(self._completion)

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import math
-import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, SupportsFloat, TypeVar
@@ -19,8 +17,7 @@ from torch.optim import Optimizer
 from decentra.config import Settings, merge_settings
 from decentra.config.manifest import Mode
 from decentra.config.peer import SidecarOptions
-from decentra.config.prompt_format import PromptFormat
-from decentra.errors import ConfigError, DecentraError, ExitCode
+from decentra.errors import ConfigError
 from decentra.ids import STATISTICS
 from decentra.ipc.messages import StepReport, StopCalled
 from decentra.ipc.sidecar import DEFAULT_NAME, EXIT_TIMEOUT_S, launch_sidecar
@@ -29,16 +26,11 @@ from decentra.models.hf.quantization import keep_differentiable
 from decentra.models.optimizer import has_overflowed
 from decentra.models.sharing.sharding import is_sharded
 from decentra.models.sharing.shared import SharedModel, shared_tensors
-from decentra.monitoring.progress_bar import format_bar
-from decentra.protocol.bounds import clamp_count, clamp_rate, loss_or_none
-from decentra.protocol.evaluation import TrainingStats
-from decentra.protocol.messages import NO_DIGEST
-from decentra.protocol.shards import ShardCursor
 from decentra.runtime import activity
 from decentra.swarm.batches import BatchCursor, StepWatch, shuffling_seed
 from decentra.swarm.counting import StepCounter, length_of
-from decentra.swarm.evaluation import EvaluationSchedule, is_overfitting
-from decentra.swarm.logged_metrics import with_metrics
+from decentra.swarm.evaluation import Evaluations
+from decentra.swarm.figures import PeerFigures
 from decentra.swarm.session import SidecarSession
 
 if TYPE_CHECKING:
@@ -78,27 +70,9 @@ class Swarm:
         total_steps: The optimizer steps that this loop will make. A sync run needs it: each
             round takes a slice of them, and the loop waits for that round inside its optimizer's
             step. `batches` sets it for you.
-        steps_per_epoch: Instead of `total_steps`, for a loop that trains until `is_over`: the
-            steps of one pass over its rows. The run's budget then says how many passes it makes.
-        num_rows: The rows of this peer's data, for `decentra status`.
-        wait_for_others: Wait for slower peers at the end, so that all have the same model. If
-            False, leave as soon as the others have this peer's last steps. In a sync run
-            they get only whole slices then, and none before the first round: that is a trial.
-        min_peers: `join` waits until the run has this many peers.
         timeout_s: How long the host may be silent. After that `join` raises and `finish` warns.
             Once it has reached a sync run, a peer waits for the host until `stop` or Ctrl-C.
-        prompt_format: `PreparedRows.prompt_format`, in which `decentra generate` then asks.
         sidecar: State directory, addresses and logging, as in `SidecarOptions(up="5mbit")`.
-
-    Attributes:
-        loss: The training loss. Set it now and then, or give it to `log`.
-        expert_tokens: Set it to the total tokens routed to each expert of a mixture. By default
-            every expert counts all tokens.
-        held_out_loss: The held-out loss of the run's weights, from `evaluate`.
-        held_out_curve: The round and the held-out loss of each evaluation during the training.
-        initial_held_out_loss: The held-out loss of the weights that the run began with.
-        stats: The rows, epochs and losses on general text that `decentra status` shows.
-            `batches` and `SwarmCallback` fill in what they know; `update_stats` sets more.
 
     Raises:
         ConfigError: The model cannot be shared, or the optimizer is not supported.
@@ -114,28 +88,15 @@ class Swarm:
         name: str = DEFAULT_NAME,
         num_experts: int | None = None,
         total_steps: int | None = None,
-        steps_per_epoch: float | None = None,
-        num_rows: int | None = None,
-        wait_for_others: bool = True,
-        min_peers: int = 1,
         timeout_s: float = 120.0,
-        prompt_format: PromptFormat | None = None,
         sidecar: SidecarOptions | None = None,
     ) -> None:
-        self.loss: float | None = None
-        self.expert_tokens: Mapping[int, int] = {}
-        self.held_out_loss: float | None = None
-        self.held_out_curve: list[tuple[int, float]] = []
-        self.initial_held_out_loss: float | None = None
-        self.stats = TrainingStats(prompt_format=prompt_format)
-        self.update_stats(num_rows=num_rows)
-        self._evaluated_round = 0
-        self._evaluated_weights = NO_DIGEST
-        for steps in (total_steps, steps_per_epoch):
-            if steps is not None and not 1 <= steps < math.inf:
-                raise ConfigError(f"expected total_steps or steps_per_epoch from 1 on, got {steps}")
+        if total_steps is not None and not 1 <= total_steps < math.inf:
+            raise ConfigError(f"expected total_steps from 1 on, got {total_steps}")
         self._total_steps = total_steps
-        self._steps_per_epoch = steps_per_epoch
+        self._steps_per_epoch: float | None = None
+        self._waits_for_others = True
+        self._figures = PeerFigures()
 
         # The wrappers of accelerate and of Opacus call no step hooks.
         optimizer = getattr(optimizer, "optimizer", optimizer)
@@ -154,9 +115,8 @@ class Swarm:
             launch_sidecar, str(invite), name, num_experts, sidecar or SidecarOptions()
         )
         channel = SidecarChannel(launch, timeout_s)
-        self._session = SidecarSession(self._model, channel, self._make_report, min_peers)
-        self._evaluations = EvaluationSchedule()
-        self._waits_for_others = wait_for_others
+        self._session = SidecarSession(self._model, channel, self._make_report)
+        self._evaluations = Evaluations(self._session, self._figures, self._wait_for_slice)
         self._hooks = ExitStack()
         self._batch_cursor = BatchCursor()
 
@@ -229,14 +189,7 @@ class Swarm:
     @property
     def reason(self) -> str:
         """Why the training is over. Empty until then."""
-        cause = self._session.stop or self._session.ending
-        return self._session.end_reason if cause is None else cause.reason
-
-    @property
-    def exit_code(self) -> ExitCode:
-        """The exit code of the error that ended the training, if there is no `result`."""
-        ending = self._session.ending
-        return ExitCode.FAILED if ending is None else ending.exit_code
+        return self._session.reason
 
     @property
     def result(self) -> dict[str, Any]:
@@ -245,25 +198,9 @@ class Swarm:
         return {} if ending is None else ending.result
 
     @property
-    def has_last_weights(self) -> bool:
-        """Whether the training has ended by itself, and the model holds the run's weights."""
-        session = self._session
-        return not session.channel.is_open and bool(session.final_fragments) and not session.stop
-
-    @property
     def seed(self) -> int:
         """A seed for the order of the data that differs from peer to peer. Known after `join`."""
         return self._session.seed
-
-    @property
-    def state_dir(self) -> Path:
-        """This peer's state directory, on the machine of its first rank. Known after `join`."""
-        return Path(self._session.state_dir)
-
-    @property
-    def is_sync(self) -> bool:
-        """Whether each round takes a slice of every peer's steps. Known after `join`."""
-        return self._session.pace.budget_epochs is not None
 
     @property
     def num_steps(self) -> int:
@@ -285,11 +222,6 @@ class Swarm:
         return self._session.pace.num_rounds
 
     @property
-    def is_inside_slice(self) -> bool:
-        """Whether this peer has begun a slice, which it would train again if it left now."""
-        return self._session.pace.slice_start not in (None, self.next_step)
-
-    @property
     def progress(self) -> float:
         """The fraction of the run's budget that is done, for a learning rate schedule.
 
@@ -301,11 +233,6 @@ class Swarm:
         num_spent_budgets = (pace.slice_start or 0) // self._sliced_steps  # before a `resume`
         return min(1.0, self.next_step / self._sliced_steps - num_spent_budgets)
 
-    def describe_progress(self) -> str:
-        """Returns a bar with the run's progress and time left; "" if the run has no budget."""
-        clock = self._session.pace.clock
-        return format_bar(clock.progress, clock.time_left_s)
-
     def metrics(self) -> dict[str, float]:
         """Returns the figures of `decentra status` that are known so far, for logging.
 
@@ -313,20 +240,21 @@ class Swarm:
         epochs, held-out loss and forgetting. In an async run, `swarm/is_overfitting` is 0 or 1.
         `swarm/evaluation_s` is the time that the `swarm/evaluations` during the training took.
         """
-        stats = self.stats
+        stats = self._figures.stats
+        evaluations = self._evaluations
         clock = self._session.pace.clock
-        judges_overfitting = bool(self.held_out_curve) and not self.is_sync
+        judges_overfitting = bool(evaluations.curve) and not self._session.is_sync
         figures = self._session.metrics | {
             "progress": clock.progress,
             "time_left_s": clock.time_left_s,
             "num_rows": stats.num_rows,
             "epochs": stats.epochs,
-            "held_out_loss": self.held_out_loss,
-            "initial_held_out_loss": self.initial_held_out_loss,
+            "held_out_loss": evaluations.loss,
+            "initial_held_out_loss": evaluations.initial_loss,
             "general_loss": stats.general_loss,
             "forgetting": stats.forgetting,
-            "evaluations": len(self.held_out_curve) or None,
-            "evaluation_s": self._evaluations.spent_s or None,
+            "evaluations": len(evaluations.curve) or None,
+            "evaluation_s": evaluations.schedule.spent_s or None,
             "is_overfitting": int(stats.is_overfitting) if judges_overfitting else None,
         }
         return {f"swarm/{name}": value for name, value in figures.items() if value is not None}
@@ -341,15 +269,7 @@ class Swarm:
                 up to 32 names, which are cut to 64 characters.
                 A metric is unknown while its value is NaN or beyond 1e12.
         """
-        others = dict(metrics)
-        if "loss" in others:
-            self.loss = float(others.pop("loss"))
-        self.stats = replace(self.stats, logged=with_metrics(self.stats.logged, others))
-
-    def update_stats(self, **figures: float | None) -> None:
-        """Sets fields of `stats`, such as `num_rows`. Values are brought within their bounds."""
-        bounded: dict[str, Any] = {name: _bounded(name, value) for name, value in figures.items()}
-        self.stats = replace(self.stats, **bounded)
+        self._figures.log(metrics)
 
     # Joining and leaving.
 
@@ -376,8 +296,7 @@ class Swarm:
             self.leave()
             raise
         if not has_joined:
-            error = DecentraError(self.reason)
-            error.exit_code = self.exit_code
+            error = self._session.make_error()
             self.leave()
             raise error
         self._register_hooks()
@@ -489,7 +408,7 @@ class Swarm:
             watch.count_batch(has_stepped=self.num_steps > steps_before)
             if repeats:
                 watch.check_progress()
-            if self.is_sync and not self.is_over:
+            if self._session.is_sync and not self.is_over:
                 watch.check_accumulation(has_skipped_batches=self.next_step != self.num_steps)
 
     def step(self, num_tokens: int | None = None) -> None:
@@ -526,35 +445,6 @@ class Swarm:
         self._wait_for_step()
         self._model.overwrites.remember()
 
-    def wait_for_shard(self, cursor: ShardCursor) -> bool:
-        """Keeps a cursor supplied with shards of the run's public dataset, from this call on.
-
-        Call it before each row, on every rank. `train.rows.public` does.
-
-        Returns:
-            Whether the cursor has unread rows. It has none only if the training is over.
-        """
-        self._session.cursor = cursor
-        if not cursor.unread():
-            with activity.step("waiting for the host to deal a shard of the dataset"):
-                self.wait_until(lambda: bool(cursor.unread()))
-        return bool(cursor.unread())
-
-    def wait_until(self, condition: Callable[[], bool]) -> bool:
-        """Waits between two steps, as for data. Exchanges go on, and `stop` is noticed.
-
-        Args:
-            condition: It is asked several times a second, and has to agree on all ranks.
-
-        Returns:
-            True once the condition holds; False if the training is over before that.
-        """
-        has_held = self._session.serve_until(condition)
-        self._wait_for_slice()
-        return has_held
-
-    # Evaluation.
-
     def evaluate(self, evaluate: Callable[[], float]) -> None:
         """Evaluates the run's weights now and then, so `decentra status` shows their progress.
 
@@ -567,84 +457,7 @@ class Swarm:
             evaluate: Returns the model's loss on held-out data. While it runs, the model holds the
                 run's weights.
         """
-        if self.has_last_weights:
-            self.held_out_loss = evaluate()
-            return
-        if not self.is_evaluation_due:
-            return
-        with self.run_weights() as has_run_weights:
-            if has_run_weights:
-                self.record_evaluation(evaluate())
-
-    def record_evaluation(
-        self, held_out_loss: float | None, general_loss: float | None = None
-    ) -> None:
-        """Reports the losses of the weights that `run_weights` gave the model last.
-
-        Args:
-            held_out_loss: On this peer's held-out data, if it has any.
-            general_loss: On a general text, if `stats` has the base model's loss on it.
-        """
-        self._evaluated_round = self._session.evaluated_round
-        self._evaluated_weights = self._session.evaluated_weights
-        self.update_stats(general_loss=general_loss)
-        if held_out_loss is None:
-            return
-        self.held_out_loss = float(held_out_loss)
-        while self.held_out_curve and self.held_out_curve[-1][0] > self._evaluated_round:
-            self.held_out_curve.pop()  # the run was rolled back
-        self.held_out_curve.append((self._evaluated_round, self.held_out_loss))
-        if self.initial_held_out_loss is None and not (self.is_sync and self._evaluated_round):
-            self.initial_held_out_loss = self.held_out_loss
-        if self.is_sync:  # its losses rise in mid-run and fall again
-            return
-
-        losses = [loss for _, loss in self.held_out_curve if math.isfinite(loss)]
-        self.update_stats(best_held_out_loss=min(losses, default=None))
-        self.stats = replace(self.stats, is_overfitting=is_overfitting(losses, self.stats.epochs))
-
-    @property
-    def is_evaluation_due(self) -> bool:
-        """Whether an evaluation of the run's weights is due. Ask on every rank."""
-        session = self._session
-        if session.ending is not None or session.stop is not None:
-            return False
-        if self.is_sync:
-            initial_losses = (self.initial_held_out_loss, self.stats.initial_general_loss)
-            is_known = self.num_rounds == 0 and initial_losses != (None, None)
-            wanted = session.pace.weights_to_validate
-            return not is_known and wanted not in (NO_DIGEST, session.evaluated_weights)
-        is_due = self._evaluations.is_due(time.monotonic(), session.metrics.get("rounds", 0))
-        return session.channel.ranks.is_true_on_any(is_due)
-
-    @contextmanager
-    def run_weights(self) -> Iterator[bool]:
-        """Gives the model the run's newest weights for the block, and its own again afterwards.
-
-        Use it on every rank.
-
-        Yields:
-            False if the training is over, in which case the model keeps its own weights.
-        """
-        began_at = time.monotonic()
-        try:
-            with self._session.run_weights() as has_run_weights:
-                yield has_run_weights
-        finally:
-            num_rounds = self._session.metrics.get("rounds", 0)
-            self._evaluations.record(began_at, time.monotonic(), num_rounds)
-        self._wait_for_slice()
-
-    @contextmanager
-    def initial_weights(self) -> Iterator[bool]:
-        """Works like `run_weights`, but does not delay the next evaluation.
-
-        Yields:
-            Whether the model holds the weights of round 0.
-        """
-        with self._session.run_weights() as has_run_weights:
-            yield has_run_weights and self._session.evaluated_round == 0
-        self._wait_for_slice()
+        self._evaluations.evaluate(evaluate)
 
     # Internals.
 
@@ -660,7 +473,7 @@ class Swarm:
 
     @property
     def _lacks_total(self) -> bool:
-        return self.is_sync and self._sliced_steps is None
+        return self._session.is_sync and self._sliced_steps is None
 
     def _declare_loader(self, loader: object, num_steps: int | None, batches_per_step: int) -> None:
         self._total_steps = self._total_steps or num_steps or None
@@ -668,17 +481,17 @@ class Swarm:
         if self._total_steps is None and num_batches:
             self._steps_per_epoch = self._steps_per_epoch or num_batches / batches_per_step
         num_rows = length_of(getattr(loader, "dataset", None))
-        self.update_stats(num_rows=self.stats.num_rows or num_rows)
+        self._figures.update(num_rows=self._figures.stats.num_rows or num_rows)
 
     def _follow_run(
         self, loader: Iterable[Batch], batches_per_step: int, *, repeats: bool
     ) -> Iterator[Batch]:
         """Yields the batches of `next_step` until the training is over, or else for one pass."""
-        cursor = self._batch_cursor if self.is_sync else BatchCursor()
+        cursor = self._batch_cursor if self._session.is_sync else BatchCursor()
         cursor.open(loader)
         seed = None
         is_private = self._counter.expected_batch_size is not None  # Opacus' batches are secret
-        if self.is_sync and not is_private:
+        if self._session.is_sync and not is_private:
             seed = shuffling_seed(loader, self.seed, self._session.channel.ranks.rank)
         num_batches = length_of(loader)
 
@@ -692,7 +505,7 @@ class Swarm:
             epoch = cursor.epoch
             for batch in cursor.rest_of_pass(seed):
                 if num_batches:
-                    self.update_stats(epochs=cursor.epoch + cursor.index / num_batches)
+                    self._figures.update(epochs=cursor.epoch + cursor.index / num_batches)
                 yield batch
                 if self.is_over or cursor.step_offset != self._session.pace.step_offset:
                     break
@@ -739,7 +552,7 @@ class Swarm:
             self.log({"learning_rate": self._model.optimizer.param_groups[0].get("lr") or 0.0})
         self._counter.count_step(self._session.channel.ranks.num_ranks, num_tokens)
         if self._steps_per_epoch is not None:
-            self.update_stats(epochs=self.next_step / self._steps_per_epoch)
+            self._figures.update(epochs=self.next_step / self._steps_per_epoch)
         if self._session.channel.is_open:
             with activity.step("waiting for the round"):
                 self._session.after_step(self._counter.num_steps)
@@ -774,33 +587,17 @@ class Swarm:
         return StepReport(
             num_steps=self._counter.num_steps,
             num_tokens=self._counter.num_tokens,
-            expert_tokens=dict(self.expert_tokens),
-            loss=_as_float(self.loss),
+            expert_tokens=dict(self._figures.expert_tokens),
+            loss=self._figures.loss,
             total_steps=self._sliced_steps,
             has_own_end=not self._waits_for_others,
-            held_out_loss=_as_float(self.held_out_loss),
-            initial_held_out_loss=_as_float(self.initial_held_out_loss),
-            held_out_round=self._evaluated_round,
-            held_out_weights=self._evaluated_weights,
-            stats=self.stats,
+            held_out_loss=self._evaluations.loss,
+            initial_held_out_loss=self._evaluations.initial_loss,
+            held_out_round=self._evaluations.round,
+            held_out_weights=self._evaluations.weights,
+            stats=self._figures.stats,
             shards=None if cursor is None else cursor.report(),
         )
-
-
-def _bounded(name: str, value: float | None) -> float | None:
-    """Returns the nearest value that this field of `TrainingStats` can have."""
-    if value is None:
-        return None
-    if name.startswith("num_"):
-        return clamp_count(int(value))
-    if name.endswith("_loss"):
-        return loss_or_none(float(value))
-    return clamp_rate(float(value))
-
-
-def _as_float(value: float | None) -> float | None:
-    """Users may assign a scalar tensor."""
-    return None if value is None else float(value)
 
 
 def _refuse_running_statistics(model: SharedModel) -> None:

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Any
 
 import torch
 from torch.nn.functional import cross_entropy
+from trl import SFTTrainer
 
 from decentra.config import Manifest
 from decentra.swarm.callback import Evaluator
-
-if TYPE_CHECKING:
-    from decentra.train.trainer import SwarmTrainer
 
 MAX_PASSAGE_TOKENS = 48
 # Written for decentra, so no model has been trained on them: a story, an explanation, an argument.
@@ -34,10 +32,10 @@ class GeneralTextLoss:
     Shapes: B passages, T tokens, V entries of the vocabulary.
     """
 
-    def __init__(self, trainer: SwarmTrainer) -> None:
-        self._trainer = trainer
-        passages = trainer.processing_class(list(GENERAL_PASSAGES))["input_ids"]
-        max_length = trainer.args.max_length or MAX_PASSAGE_TOKENS
+    def __init__(self, trainer: SFTTrainer) -> None:
+        self._trainer: Any = trainer  # its attributes are typed as optional
+        passages = self._trainer.processing_class(list(GENERAL_PASSAGES))["input_ids"]
+        max_length = self._trainer.args.max_length or MAX_PASSAGE_TOKENS
         length = min(MAX_PASSAGE_TOKENS, max_length, *map(len, passages))
         self._tokens_BT = torch.tensor([tokens[:length] for tokens in passages])
 
@@ -55,14 +53,15 @@ class GeneralTextLoss:
         return float(cross_entropy(predictions, tokens_BT[:, 1:].flatten()))
 
 
-def make_evaluator(trainer: SwarmTrainer, manifest: Manifest) -> Evaluator:
+def make_evaluator(trainer: SFTTrainer, manifest: Manifest) -> Evaluator:
     """Returns what measures the held-out loss and, of a pretrained model, the forgetting.
 
     Args:
-        trainer: A `trl.SFTTrainer`.
+        trainer: Its `eval_dataset` has the held-out rows.
         manifest: The run that its model comes from.
     """
-    num_held_out_rows = len(trainer.eval_dataset or ())
+    held_out: Any = trainer.eval_dataset
+    num_held_out_rows = len(held_out or ())
 
     def held_out_loss() -> float | None:
         return float(trainer.evaluate()["eval_loss"]) if num_held_out_rows else None

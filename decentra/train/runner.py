@@ -25,7 +25,6 @@ from transformers.utils import logging
 
 from decentra.config import PeerConfig
 from decentra.config.peer import SidecarOptions
-from decentra.data.splits import ROWS_PER_HELD_OUT_ROW
 from decentra.errors import ConfigError, DecentraError, is_raised_by_decentra
 from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, SidecarProcess
 from decentra.models.evaluate import evenly_spaced_indices
@@ -34,12 +33,11 @@ from decentra.runtime import activity, interrupts
 from decentra.runtime.ranks import Ranks, is_failed_collective, lost_rank_error
 from decentra.runtime.units import format_bytes
 from decentra.swarm.callback import SwarmCallback
-from decentra.swarm.swarm import Swarm
+from decentra.swarm.trainer_swarm import TrainerSwarm
 from decentra.train.recipe import make_trainer
 from decentra.train.run import fetch_run
 from decentra.train.trainer import SwarmTrainer
 
-MIN_JUDGING_ROWS = 10
 MAX_SCORED_OWN_ROWS = 100
 PROGRESS_INTERVAL_S = 5.0  # below `activity.MAX_SILENCE_S`, with time for one more step
 
@@ -49,7 +47,6 @@ class TrainingOutcome:
     """The result of the recipe.
 
     Attributes:
-        trainer: Its model has the run's last weights.
         swarm: The swarm, which is over. It has the peer's result and held-out losses.
         num_steps: The optimizer steps of this process.
         losses: The finite training losses from all over the training, oldest first.
@@ -57,8 +54,7 @@ class TrainingOutcome:
         own_rows_loss: Without held-out rows, the final model's loss on this peer's training rows.
     """
 
-    trainer: SwarmTrainer
-    swarm: Swarm
+    swarm: TrainerSwarm
     num_steps: int
     losses: list[float]
     signal_name: str
@@ -111,7 +107,7 @@ class _ProgressPrinter(TrainerCallback):
         activity.print_line("; ".join(filter(None, parts)))
 
 
-def _describe_swarm(swarm: Swarm) -> Iterator[str]:
+def _describe_swarm(swarm: TrainerSwarm) -> Iterator[str]:
     metrics = swarm.metrics()
     if "swarm/rounds" in metrics:
         counts = f"rounds {metrics['swarm/rounds']:.0f}, peers {metrics['swarm/peers']:.0f}"
@@ -158,13 +154,11 @@ def run_recipe(
             sidecar.close(ABORT_TIMEOUT_S)  # the signal came while the swarm was joining
         interrupts.end()
     if not swarm.result and not signals.signal_name:
-        error = DecentraError(swarm.reason)
-        error.exit_code = swarm.exit_code
-        raise error
+        raise swarm.make_error()
     logged = [float(entry["loss"]) for entry in trainer.state.log_history if "loss" in entry]
     losses = list(filter(math.isfinite, logged))
     return TrainingOutcome(
-        trainer, swarm, trainer.state.global_step, losses, signals.signal_name, own_rows_loss
+        swarm, trainer.state.global_step, losses, signals.signal_name, own_rows_loss
     )
 
 
@@ -183,24 +177,17 @@ def _make_printing_trainer(
     }
     swarm_options = {
         "name": config.name or DEFAULT_NAME,
-        "min_peers": config.min_peers or 1,
         "wait_for_others": not config.has_own_end,
         "num_experts": config.num_experts,
         "sidecar": restart_options,
     }
     trainer = make_trainer(invite, config.model_copy(update=resolved), swarm_options)
-    if config.personalise and len(trainer.eval_dataset or ()) < MIN_JUDGING_ROWS:
-        raise ConfigError(
-            f"--personalise compares two models on at least {MIN_JUDGING_ROWS} held-out rows, and "
-            f"this peer has fewer: bring {ROWS_PER_HELD_OUT_ROW * MIN_JUDGING_ROWS} different "
-            "rows, give --eval-data, or leave the option out"
-        )
     trainer.remove_callback(PrinterCallback)  # it prints dictionaries to stdout
     trainer.add_callback(_ProgressPrinter(trainer))
     return trainer
 
 
-def _train(trainer: SwarmTrainer) -> Swarm:
+def _train(trainer: SwarmTrainer) -> TrainerSwarm:
     assert trainer.plan is not None
     with mapping_out_of_memory(trainer.plan):
         trainer.train()
@@ -211,7 +198,7 @@ def _train(trainer: SwarmTrainer) -> Swarm:
     return swarm
 
 
-def _evaluate_own_rows(trainer: SwarmTrainer, swarm: Swarm) -> float | None:
+def _evaluate_own_rows(trainer: SwarmTrainer, swarm: TrainerSwarm) -> float | None:
     """A peer that is too small to hold rows out is the likeliest to be served badly."""
     if trainer.eval_dataset is not None or not swarm.has_last_weights:
         return None

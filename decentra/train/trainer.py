@@ -28,7 +28,7 @@ from decentra.models.scratch import training_loss
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.callback import SwarmCallback
-from decentra.swarm.swarm import Swarm
+from decentra.swarm.trainer_swarm import TrainerSwarm
 from decentra.train.evaluation import make_evaluator
 from decentra.train.expert_tokens import ExpertTokensCallback
 from decentra.train.optimizer_state import OptimizerStateCallback
@@ -54,7 +54,7 @@ class SwarmTrainer(SFTTrainer):
         plan: The plan that they follow.
         stream: Yields the rows of a public dataset. `train_dataset` is then only a sample.
         prompt_format: The format of the rows. The run and each saved model record it.
-        swarm_options: Keyword arguments of `decentra.Swarm`. With None, it trains alone for
+        swarm_options: Keyword arguments of `TrainerSwarm`. With None, it trains alone for
             `max_steps`.
         **arguments: Those of `SFTTrainer`.
 
@@ -87,7 +87,7 @@ class SwarmTrainer(SFTTrainer):
         *,
         run: Run,
         plan: DevicePlan | None = None,
-        stream: Callable[[Swarm], Iterator[Row]] | None = None,
+        stream: Callable[[TrainerSwarm], Iterator[Row]] | None = None,
         prompt_format: PromptFormat | None = None,
         swarm_options: Mapping[str, Any] | None = None,
         **arguments: Any,
@@ -131,13 +131,13 @@ class SwarmTrainer(SFTTrainer):
                 self.args.max_steps = ENDLESS_STEPS
             self.swarm_callback = SwarmCallback(
                 run.invite,
-                evaluator=make_evaluator(self, self.manifest),
                 total_steps=None,
                 num_rows=None if stream else len(self.train_dataset),
                 steps_per_epoch=self.steps_per_epoch,
                 prompt_format=prompt_format,
                 **swarm_options,
             )
+            self.swarm_callback.evaluator = make_evaluator(self, self.manifest)
             self.add_callback(self.swarm_callback)
             self.add_callback(OptimizerStateCallback(self.swarm_callback, self.manifest.run_id()))
             if self.manifest.has_experts and not self.manifest.placement.has_fixed_shares:
@@ -145,7 +145,7 @@ class SwarmTrainer(SFTTrainer):
                 self.add_callback(ExpertTokensCallback(*reports))
 
     @property
-    def swarm(self) -> Swarm | None:
+    def swarm(self) -> TrainerSwarm | None:
         """The swarm, from the beginning of the training on. None while it trains alone."""
         return None if self.swarm_callback is None else self.swarm_callback.swarm
 
@@ -242,11 +242,11 @@ class SwarmTrainer(SFTTrainer):
 
     def _report_expert_tokens(self, num_tokens: dict[int, int]) -> None:
         if self.swarm is not None:
-            self.swarm.expert_tokens = num_tokens
+            self.swarm.figures.expert_tokens = num_tokens
 
     def _report_idle_experts(self, num_idle: int) -> None:
         if self.swarm is not None:
-            self.swarm.update_stats(num_idle_experts=num_idle)
+            self.swarm.figures.update(num_idle_experts=num_idle)
 
     def _position(self, num_steps: int) -> tuple[int, float]:
         """Returns the peer's steps in the whole run and the progress, after `num_steps` here."""
@@ -270,7 +270,7 @@ class SwarmTrainer(SFTTrainer):
             return shuffled_rows(self.train_dataset, seed + swarm.num_rounds, first_row=0)
         return self._rows_of_slices(swarm, seed)
 
-    def _rows_of_slices(self, swarm: Swarm, seed: int) -> Iterator[Row]:
+    def _rows_of_slices(self, swarm: TrainerSwarm, seed: int) -> Iterator[Row]:
         """Yields the rows of each step that the run asks for, also if it goes back or skips.
 
         A step that overflows in fp16 does not count, so its rows come again, with a lower scale.

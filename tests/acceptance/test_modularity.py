@@ -20,7 +20,7 @@ from decentra.models.scratch import build_model, make_config
 from decentra.tools.soup import select_greedy_soup
 from decentra.tools.upcycle import UpcycledReader, plan_upcycling
 from tests.acceptance.workbench import NUM_STEPS, NUM_WINDOWS, SEQ_LEN, SHAPE, Snapshot, Workbench
-from tests.training import WindowSampler
+from tests.support.training import WindowSampler
 
 pytestmark = [pytest.mark.trial, pytest.mark.timeout(1200)]
 

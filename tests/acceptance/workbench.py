@@ -10,8 +10,8 @@ from decentra.data.domains import read_embedded_domain
 from decentra.models.checkpoints import StateDict
 from decentra.models.evaluate import compute_mean_loss
 from decentra.models.scratch import build_model, make_config
-from tests.training import WindowSampler, train
-from tests.unit.tiny import copy_state, model_with
+from tests.support.tiny import copy_state, model_with
+from tests.support.training import WindowSampler, train
 
 SEQ_LEN = 128
 NUM_STEPS = 200  # the unit in which experiments count their training

@@ -20,7 +20,7 @@ from decentra.hub.config_keys import filter_config
 from decentra.models.hf.pretrained import config_from_bytes, load_model, load_model_config
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.models.scratch import make_config
-from tests.unit.pretrained import pretrained
+from tests.support.pretrained import pretrained
 
 KERNEL = "publisher/attention@" + "1" * 40
 HOSTILE = {

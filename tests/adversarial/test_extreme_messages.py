@@ -6,9 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-import io
 import json
-import math
 import time
 import urllib.request
 from contextlib import suppress
@@ -20,17 +18,13 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from rich.console import Console
 
 from decentra.averaging import frames, rpc
 from decentra.averaging.client import GrpcSession
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.errors import DecentraError, Refused
 from decentra.monitoring import page
-from decentra.monitoring.history_report import describe_history, summarise_history
-from decentra.monitoring.prometheus import format_metrics
 from decentra.monitoring.status import build_status
-from decentra.monitoring.terminal import render_status
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import serialization
 from decentra.protocol.auth import credentials
@@ -48,10 +42,10 @@ from decentra.protocol.messages import (
     UpdateReport,
 )
 from decentra.protocol.validation import MAX_DELTA_TOKENS, MAX_UPDATE_BYTES
-from decentra.runs.reading.sources import fetch_history
 from decentra.runtime.transport.protobuf import dump
 from decentra.storage.files import Folder
-from tests.adversarial.extremes import (
+from tests.adversarial.readers import check_readers, check_strict_json
+from tests.support.extremes import (
     EXPENSIVE,
     INTEGERS,
     MESSAGES,
@@ -62,7 +56,7 @@ from tests.adversarial.extremes import (
     pack,
     parts_of,
 )
-from tests.adversarial.hosting import Guest, Hosted, hosted, new_run, run_scenario, until
+from tests.support.hosting import Guest, Hosted, hosted, new_run, run_scenario, until
 
 DENSE = "dense/0"
 KEYS = [Keypair.from_seed(bytes([number]) * 32) for number in (1, 2)]
@@ -267,41 +261,6 @@ def download(address: str) -> str:
     with opener.open(address, timeout=30) as reply:
         body = reply.readline() if address.endswith("events") else reply.read()
     return body.decode()
-
-
-def check_strict_json(text: str) -> None:
-    """Fails for NaN and Infinity, which browsers do not parse."""
-    json.loads(text, parse_constant=pytest.fail)
-
-
-def check_status(status: dict[str, Any]) -> None:
-    check_strict_json(json.dumps(status))
-    check_strict_json(json.dumps(page.public_status(status)))
-
-    terminal = io.StringIO()
-    Console(file=terminal, markup=False).print(render_status(status, with_modules=True))
-    assert all(line.isprintable() for line in terminal.getvalue().split("\n"))
-
-    for line in format_metrics(status).splitlines():
-        if not line.startswith("#"):
-            _, _, value = line.rpartition(" ")
-            assert math.isfinite(float(value))
-
-
-async def check_readers(host: Hosted) -> None:
-    """Does what `status`, `history` and `pull` do with the service."""
-    host.running.evaluations.sample()
-    invite = host.invite()
-    observer = await host.admit(invite, "pull", Role.OBSERVER)
-    status = build_status(await observer.client.status(host.state.manifest))
-    check_status(status)
-
-    history = await fetch_history(invite)
-    describe_history(history, summarise_history(history, host.run.root / "losses.csv"))
-
-    status = await observer.client.status(history.manifest, with_counters=False)
-    assert status.diagnostics.evaluations == ()
-    assert all(peer.counters == Counters() for peer in status.swarm.peers)
 
 
 async def check_page(host: Hosted) -> None:

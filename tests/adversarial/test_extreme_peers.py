@@ -60,7 +60,9 @@ from decentra.protocol.validation import MAX_DELTA_TOKENS
 from decentra.runs.exporting.export import pull
 from decentra.runs.reading import peer_survey
 from decentra.runtime.transport.protobuf import dump
-from tests.adversarial.extremes import (
+from tests.adversarial.readers import check_readers, check_status
+from tests.support import coordinating
+from tests.support.extremes import (
     ADDRESSES,
     EXPENSIVE,
     MESSAGES,
@@ -69,12 +71,10 @@ from tests.adversarial.extremes import (
     extreme_instance,
     pack,
 )
-from tests.adversarial.hosting import DEADLINE_S, Guest, Hosted, hosted, new_run, run_scenario
-from tests.adversarial.test_extreme_messages import check_readers, check_status
-from tests.e2e.processes import Command, LocalCluster
-from tests.integration.averaging.local_service import chunks_of
-from tests.integration.gossip.local_nodes import RUN, eventually, local_nodes
-from tests.unit.protocol import coordinating
+from tests.support.hosting import DEADLINE_S, Guest, Hosted, hosted, new_run, run_scenario
+from tests.support.local_nodes import RUN, eventually, local_nodes
+from tests.support.local_service import chunks_of
+from tests.support.processes import Command, LocalCluster
 
 pytestmark = pytest.mark.hypothesis
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from decentra.protocol.auth.invite import PREFIX, Invite
 from decentra.protocol.messages import Role
 from decentra.runtime.logs import redacted
-from tests.adversarial.hosting import hosted, new_run, run_scenario
+from tests.support.hosting import hosted, new_run, run_scenario
 
 INVITE = Invite("ab" * 32, bytes(32), (), ("127.0.0.1:1",), b"a secret token")
 

@@ -22,8 +22,7 @@ from decentra.protocol.requests import PutUpdates
 from tests.sim import hostile
 from tests.sim.clock import run
 from tests.sim.world import World, start_run
-from tests.training import SFT_ARGUMENTS
-from tests.unit.protocol.coordinating import (
+from tests.support.coordinating import (
     DENSE,
     HOST,
     entries_in,
@@ -33,6 +32,7 @@ from tests.unit.protocol.coordinating import (
     submit,
     with_shares,
 )
+from tests.support.training import SFT_ARGUMENTS
 
 MALLORY = PeerId("mallory")
 HONEST = (PeerId("anna"), PeerId("ben"), PeerId("cleo"))
@@ -139,7 +139,7 @@ def test_the_limit_does_not_grow_once_the_run_is_stopping() -> None:
     for sequence_number in (1, 2):
         update = report(coordinator, sequence_number, MALLORY, magnitude=seen[-1])
         assert committed(submit(coordinator, update))
-        coordinator.tick(0.0, 1.0)
+        coordinator.tick(1.0)
         assert coordinator.state.is_stopping
         seen.append(coordinator.state.fragment_states[DENSE].limit)
     assert seen[0].rms < seen[1].rms == seen[2].rms
@@ -151,7 +151,7 @@ def test_a_claim_of_tokens_does_not_end_the_run() -> None:
     claim = IncludedDelta(MALLORY, delta_id, 1 << 39)
     update = report(coordinator, 1, included=(claim,), tokens=(1 << 39,))
     assert committed(submit(coordinator, update))
-    coordinator.tick(0.0, 1.0)
+    coordinator.tick(1.0)
     assert not coordinator.state.is_stopping
 
 

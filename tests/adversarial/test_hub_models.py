@@ -30,8 +30,8 @@ from decentra.runs.exporting.trained_model import TrainedModel
 from decentra.runs.reading.fetch import fetch_model
 from decentra.train import Run, create_run
 from decentra.train.runner import ask_about_tokenizer
-from tests.unit.pretrained import TEMPLATE, pretrained
-from tests.unit.runs.test_continued_adapters import save_adapter
+from tests.support.adapters import save_adapter
+from tests.support.pretrained import TEMPLATE, pretrained
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(ignoring|no chat template)")
 

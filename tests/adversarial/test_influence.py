@@ -19,8 +19,8 @@ from decentra.deltas.fragments.layout import Fragment, Slot, build_layout
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.deltas.outer.clipping import MAX_INFLUENCE, Clipper, WeightedDelta, magnitude_of
 from decentra.ids import FragmentId, PeerId, expert_module
-from tests.attacks import ATTACKS, Attack
-from tests.unit.peer.merging import unclipped_update
+from tests.support.attacks import ATTACKS, Attack
+from tests.support.merging import unclipped_update
 
 FRAGMENT = build_layout([("up.weight", (64, 128)), ("norm.weight", (16,))])[FragmentId("dense/0")]
 MANIFEST = parse_config(

@@ -19,7 +19,7 @@ from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.messages import Diagnostics, Hello, PeerView, Role, SwarmView
 from decentra.protocol.names import Subject, SubjectKind, candidates, skeleton
 from decentra.protocol.run_state import RunState
-from tests.adversarial.hosting import hosted, new_run, run_scenario
+from tests.support.hosting import hosted, new_run, run_scenario
 
 PEER = Keypair.from_seed(bytes(32)).peer_id
 

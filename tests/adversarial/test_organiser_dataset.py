@@ -21,7 +21,7 @@ from decentra.data.public import DatasetReader, locate
 from decentra.data.remote_file import RemoteFile
 from decentra.errors import ConfigError, DataError
 from decentra.runs.creating.dataset_listing import list_dataset
-from tests.public_data import COMMIT, FileServer, numbered_text, serve_files, write_parquet
+from tests.support.public_data import COMMIT, FileServer, numbered_text, serve_files, write_parquet
 
 FILE = {"name": "a.parquet", "num_bytes": 100, "num_rows": 100}
 FIELDS = {"source": "https://example.org/", "columns": ["text"], "num_shards": 4, "files": [FILE]}

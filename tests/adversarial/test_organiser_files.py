@@ -35,10 +35,10 @@ from decentra.runs.loading import load_for_inference
 from decentra.runs.reading.fetch import fetch_model
 from decentra.runs.run_dir import RunDir
 from decentra.train import Run, create_run
-from tests.e2e.in_process import decentra
-from tests.e2e.processes import LocalCluster
-from tests.unit.mixtures import save_mixture
-from tests.unit.pretrained import pretrained
+from tests.support.in_process import decentra
+from tests.support.mixtures import save_mixture
+from tests.support.pretrained import pretrained
+from tests.support.processes import LocalCluster
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*ignoring")
 

@@ -16,7 +16,7 @@ from decentra.protocol.messages import NO_PEER, NO_TERM
 from decentra.runs.reading.folder_reader import open_peer_folder
 from decentra.storage.fragment_files import FragmentFiles
 from decentra.storage.replica_state import STATE_FILE, ReplicaState
-from tests.adversarial.extremes import MESSAGES, PATHS, parts_of
+from tests.support.extremes import MESSAGES, PATHS, parts_of
 
 DENSE = FragmentId("dense/0")
 DIGEST = digest_of(b"weights")
@@ -67,6 +67,6 @@ def test_a_manifest_with_a_path_is_refused(fields: dict[str, object]) -> None:
 def test_a_foreign_folder_whose_state_names_a_path_is_refused(tmp_path: Path) -> None:
     files = FragmentFiles(DENSE, checkpoints=((1, Digest("../notes.txt")),))
     state = ReplicaState((), (files,))
-    (tmp_path / STATE_FILE).write_bytes(serialization.to_bytes(state))
+    (tmp_path / STATE_FILE).write_bytes(state.to_bytes())
     with pytest.raises(RejectedPayload, match="checkpoints"), open_peer_folder(tmp_path):
         pass

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from decentra.errors import ConfigError
 from decentra.swarm.swarm import Swarm
 from peers.differential_privacy import make_model, private_step, randomize_generator
-from tests.integration.swarm.harness import (
+from tests.support.in_process_swarm import (
     DENSE,
     InProcessSwarm,
     joined,

@@ -22,11 +22,11 @@ from decentra.protocol.messages import Route
 from decentra.runs.reading.reader import open_reader
 from decentra.runtime.transport.reach import Scope
 from decentra.runtime.transport.relay_limits import RelayLimits
-from tests.adversarial.hosting import hosted
-from tests.e2e.processes import LocalCluster
-from tests.integration.gossip.local_nodes import eventually, local_nodes
-from tests.integration.gossip.test_gossip_relay import TIMEOUT_S
+from tests.support.hosting import hosted
+from tests.support.local_nodes import eventually, local_nodes
+from tests.support.processes import LocalCluster
 
+TIMEOUT_S = 20.0
 NUM_PIPES = 200  # more than the budgets for strangers' streams and connections
 
 

@@ -14,8 +14,8 @@ from decentra.gossip.exchange import Exchange
 from decentra.ids import FragmentId, PeerId, digest_of
 from decentra.protocol.messages import DeltaId, Goodbye, Hello, Role, UpdateReport
 from decentra.protocol.requests import DeltaHeader, GetBlob, PutDeltas, PutLog, PutUpdates
-from tests.adversarial.hosting import Guest, Hosted, hosted, new_run, run_scenario, until
-from tests.integration.averaging.local_service import chunks_of
+from tests.support.hosting import Guest, Hosted, hosted, new_run, run_scenario, until
+from tests.support.local_service import chunks_of
 
 DENSE = FragmentId("dense/0")
 MAX_WEIGHTS_BYTES = 1 << 20

@@ -36,7 +36,14 @@ from decentra.protocol.addresses import relayed_address
 from decentra.protocol.messages import Counters, Heartbeat
 from decentra.runtime.transport import listener
 from decentra.runtime.transport.budget import Budget, holder_of_address
-from tests.integration.averaging.local_service import (
+from tests.support.local_nodes import (
+    INVITE,
+    EventWaiter,
+    local_nodes,
+    positions_in_dht,
+    publish,
+)
+from tests.support.local_service import (
     ALICE,
     BOB,
     MALLORY,
@@ -48,14 +55,7 @@ from tests.integration.averaging.local_service import (
     run,
     until,
 )
-from tests.integration.gossip.local_nodes import (
-    INVITE,
-    EventWaiter,
-    local_nodes,
-    positions_in_dht,
-    publish,
-)
-from tests.stranger import HABITS, Counts, flood, hold_once
+from tests.support.stranger import HABITS, Counts, flood, hold_once
 
 NUM_CONNECTIONS = 700  # far more than the budget of a port
 PROTOCOL = "/test/echo"

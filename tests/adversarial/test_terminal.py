@@ -21,8 +21,8 @@ from decentra.models.hf.pretrained import load_model
 from decentra.monitoring.metrics import to_csv
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.runtime.logs import TrainerLogRenderer, redacted
-from tests.e2e.in_process import decentra
-from tests.unit.pretrained import pretrained
+from tests.support.in_process import decentra
+from tests.support.pretrained import pretrained
 
 WRITES_CLIPBOARD = "\x1b]52;c;cm0gLXJmIH4K\x07"
 

@@ -17,8 +17,8 @@ from decentra.ids import RunId
 from decentra.protocol.auth.invite import Invite
 from decentra.runs.peer_state import claim_state_dir, state_dir
 from decentra.storage.output_folder import LIST_FILE, SCRATCH_PREFIX, OutputFolder
-from tests.e2e.in_process import decentra
-from tests.unit.pretrained import pretrained
+from tests.support.in_process import decentra
+from tests.support.pretrained import pretrained
 
 
 def write(folder: Path, files: Mapping[str, str]) -> None:

@@ -33,7 +33,7 @@ from decentra.tools.adapter_routing import RoutedAdapterModel, combine_adapters
 from tests.bench.measure import describe_machine, make_parser, print_result, report_progress
 from tests.bench.pretrained_base import base_model, greedy_answers
 from tests.bench.questions import FACT_TEMPLATES, FACTS, GENERAL_QUESTIONS, SYLLABLES, Fact
-from tests.e2e.chats import write_jsonl
+from tests.support.chats import write_jsonl
 
 NUM_STEPS = 16
 LEARNING_RATE = 1e-3

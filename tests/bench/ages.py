@@ -57,10 +57,10 @@ from tests.bench.measure import (
     print_result,
     report_progress,
 )
-from tests.e2e.command_line import CLI, loopback_options
-from tests.e2e.event_log import EventLog
-from tests.runs import ENDLESS, scratch_run
 from tests.sim.clock import run as run_on_virtual_time
+from tests.support.command_line import CLI, loopback_options
+from tests.support.event_log import EventLog
+from tests.support.runs import ENDLESS, scratch_run
 
 SETTINGS = (
     "name=ages",

@@ -13,7 +13,7 @@ import numpy as np
 
 from decentra.tools.evaluation import compare as evaluation
 from decentra.tools.evaluation import scores as product
-from tests.e2e.chats import write_jsonl
+from tests.support.chats import write_jsonl
 
 BANKING = Path(__file__).with_name("banking77")
 DESKS = ("desk-300", "desk-150", "desk-60")

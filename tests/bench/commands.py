@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.e2e.command_line import CLI, MANY_USES, loopback_options
+from tests.support.command_line import CLI, MANY_USES, loopback_options
 
 # These change no result.
 FASTER_ON_A_CPU = ("--sft=padding_free=true", "--sft=activation_checkpointing=false")

@@ -36,12 +36,12 @@ from tests.bench.measure import (
     report_progress,
     tree_memory_bytes,
 )
-from tests.e2e.processes import Command, LocalCluster, read_log
 from tests.netlab.crowd_swarm import cut_power
 from tests.sim.clock import now, run
 from tests.sim.invariants import check_final_weights
 from tests.sim.small_run import DENSE, HOST, model_shapes
 from tests.sim.world import World
+from tests.support.processes import Command, LocalCluster, read_log
 
 SIMULATED_SIZES = (25, 200)
 REAL_SIZES = (8, 64)

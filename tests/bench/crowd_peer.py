@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 import decentra
-from tests.e2e.plain_loop import print_line, weights_digest
+from tests.support.plain_loop import print_line, weights_digest
 
 WIDTH = 256
 STEP_S = 0.5

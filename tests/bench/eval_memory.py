@@ -9,7 +9,7 @@ import json
 import resource
 
 from tests.bench.commands import run_decentra, scratch_folder
-from tests.unit.pretrained import pretrained
+from tests.support.pretrained import pretrained
 
 SIZES = (5000, 100_000)  # ascending, since the peak is that of all commands so far
 

@@ -56,10 +56,10 @@ from tests.bench.measure import (
     process_tree,
     report_progress,
 )
-from tests.e2e.chats import write_jsonl
-from tests.e2e.command_line import CLI
-from tests.runs import ENDLESS
-from tests.unit.mixtures import save_mixture
+from tests.support.chats import write_jsonl
+from tests.support.command_line import CLI
+from tests.support.mixtures import save_mixture
+from tests.support.runs import ENDLESS
 
 GRANITE = "ibm-granite/granite-3.1-1b-a400m-instruct"
 PEERS = ("anna", "ben", "cleo", "dev")
@@ -156,13 +156,15 @@ def known_facts(adapter: Path) -> dict[str, int]:
 def measure_facts(model: str, folder: Path, num_steps: int) -> dict[str, Any]:
     data = {peer: write_jsonl(folder / f"{peer}.jsonl", made_up_facts(peer)) for peer in PEERS}
     run = folder / "run"
-    options = ["--bits", "4", "--min-peers", str(len(PEERS)), "--max-steps", str(num_steps)]
+    options = ["--bits", "4", "--max-steps", str(num_steps)]
     with hosted_run(
         run,
         "--model",
         model,
         "--mode",
         "async",
+        "--peers",
+        str(len(PEERS)),
         "--set",
         ENDLESS,
         "--sft",

@@ -35,12 +35,12 @@ from decentra.runs.creating.defaults import EPOCHS
 from decentra.runs.run_dir import RunDir
 from tests.bench.banking import Task, accuracy, banking, compare, loss, score
 from tests.bench.commands import run_decentra, run_process, scratch_folder
-from tests.bench.launcher import ORGANISER, Launcher, final_result
 from tests.bench.measure import describe_machine, leave_out, make_parser, print_result, stored
-from tests.e2e.chats import write_jsonl
-from tests.e2e.command_line import CLI, REPOSITORY
 from tests.netlab.namespaces import KernelLab, lab_unavailable_reason
-from tests.unit.pretrained import pretrained
+from tests.support.chats import write_jsonl
+from tests.support.command_line import CLI, REPOSITORY
+from tests.support.launcher import ORGANISER, Launcher, final_result
+from tests.support.pretrained import pretrained
 
 Result = dict[str, Any]
 

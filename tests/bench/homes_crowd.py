@@ -16,12 +16,12 @@ from typing import Any
 
 from tests.bench.homes_peer import IDLE_S, STEP_S
 from tests.bench.measure import load_average, report_progress, tree_memory_bytes
-from tests.e2e.processes import Command, final_weights
 from tests.netlab.crowd_swarm import DEADLINE_S, CrowdSwarm, cut_power
 from tests.netlab.distant_homes import DistantHomesLab
 from tests.netlab.homes import HomesLab, Uplink
 from tests.netlab.homes_swarm import RELAY
 from tests.netlab.lab_swarm import ORGANISER
+from tests.support.processes import Command, final_weights
 
 SIZES = (8, 24)
 QUICK_SIZES = (6,)

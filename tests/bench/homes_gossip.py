@@ -16,15 +16,15 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from decentra.protocol import serialization, timing
+from decentra.protocol import timing
 from decentra.runs.run_dir import RunDir
 from decentra.storage.contacts import read_contacts
 from decentra.storage.files import Folder
 from decentra.storage.replica_state import STATE_FILE, read_replica_state
-from tests.e2e.processes import Command, LocalCluster, final_weights, parse_entries, read_log
 from tests.netlab.homes import HomesLab, Uplink
 from tests.netlab.homes_swarm import RELAY, RelayedSwarm
 from tests.netlab.lab_swarm import ORGANISER
+from tests.support.processes import Command, LocalCluster, final_weights, parse_entries, read_log
 
 DEADLINE_S = 300.0
 
@@ -98,9 +98,7 @@ def _wait_until_acquainted(cluster: LocalCluster, peers: Sequence[Command]) -> N
 def measure_spread(root: Path, num_peers: int = 8) -> Spread:
     """Kills all peers but a trainer, and later the host, and starts those peers again."""
     with _cluster(root) as cluster:
-        run = cluster.init(
-            "rounds.overlap=false", "rounds.inner_steps=1", "rounds.min_interval_s=1"
-        )
+        run = cluster.init("rounds.inner_steps=1", "rounds.min_interval_s=1")
         host = cluster.host(run).start()
         invite = cluster.invite_of(host)
         anna = cluster.peer("join", invite, "anna").start()
@@ -150,9 +148,7 @@ def measure_spread(root: Path, num_peers: int = 8) -> Spread:
 def pull_without_last_update(root: Path) -> bool:
     """Returns whether `pull` gives a peer's weights although its log has gone further."""
     with _cluster(root) as cluster:
-        run = cluster.init(
-            "rounds.overlap=false", "rounds.inner_steps=1", "rounds.min_interval_s=1"
-        )
+        run = cluster.init("rounds.inner_steps=1", "rounds.min_interval_s=1")
         host = cluster.host(run).start()
         invite = cluster.invite_of(host)
         anna = cluster.peer("join", invite, "anna").start()
@@ -170,7 +166,7 @@ def pull_without_last_update(root: Path) -> bool:
         assert state is not None
         assert later is not None
         with_later_log = replace(state, entries=later.entries, pending=())
-        folder.replace(STATE_FILE, serialization.to_bytes(with_later_log))
+        folder.replace(STATE_FILE, with_later_log.to_bytes())
         _, expected = _saved_weights(root, store.name)
         assert expected != final_weights(parse_entries(later.entries))
 

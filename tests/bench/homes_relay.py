@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from decentra.protocol import log
-from tests.e2e.processes import final_weights
 from tests.netlab.homes import HomesLab, Uplink
 from tests.netlab.homes_swarm import RELAY, RelayedSwarm
 from tests.netlab.lab_swarm import ORGANISER
+from tests.support.processes import final_weights
 
 DEADLINE_S = 300.0
 OUTAGE_S = 10.0

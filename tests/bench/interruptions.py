@@ -24,9 +24,9 @@ from tests.bench import banking
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import make_parser, print_result, report_progress
 from tests.bench.splits_trial import DENSE_MODEL
-from tests.e2e.chats import write_jsonl
-from tests.e2e.processes import Command, LocalCluster, read_log
-from tests.unit.pretrained import pretrained
+from tests.support.chats import write_jsonl
+from tests.support.pretrained import pretrained
+from tests.support.processes import Command, LocalCluster, read_log
 
 ROUNDS_PER_EVENING = 10
 EXCUSED_AFTER_ROUND = 30

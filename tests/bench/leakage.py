@@ -42,7 +42,7 @@ from decentra.runs.creating.defaults import ALL_WEIGHTS_LR, LORA_RANK
 from decentra.runs.run_dir import RunDir
 from peers.differential_privacy import EPSILON, make_private, private_step
 from tests.bench.measure import describe_machine, make_parser, print_result
-from tests.pretraining import DOMAINS, Pretraining
+from tests.support.pretraining import DOMAINS, Pretraining
 
 VOCAB_SIZE = 4096
 BATCH_SIZE = 8

@@ -34,8 +34,8 @@ import decentra
 from decentra.config import parse_settings
 from decentra.runs.run_dir import RunDir
 from tests.bench.commands import scratch_folder
-from tests.bench.launcher import Launcher, final_result
 from tests.bench.measure import load_average, make_parser, print_result
+from tests.support.launcher import Launcher, final_result
 
 WIDTH = 2048
 QUICK_WIDTH = 64

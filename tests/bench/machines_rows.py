@@ -15,10 +15,10 @@ from typing import Any
 import psutil
 
 from decentra.runs.run_dir import RunDir
-from tests.e2e.command_line import repeat_option
-from tests.e2e.processes import TINY, Command, LocalCluster
-from tests.public_data import ROW_MARK, numbered_text, serve_files, write_parquet
-from tests.recording_peer import recorded_batches, recording
+from tests.support.command_line import repeat_option
+from tests.support.processes import TINY, Command, LocalCluster
+from tests.support.public_data import ROW_MARK, numbered_text, serve_files, write_parquet
+from tests.support.recording_peer import recorded_batches, recording
 
 NAMES = ("anna", "ben", "cleo", "dora")
 NUM_ROWS = 12_000
@@ -46,7 +46,8 @@ def measure(folder: Path, *, is_quick: bool) -> dict[str, Any]:
 
     with serve_files(folder / "files") as server, LocalCluster(folder) as cluster:
         run = RunDir(folder / "run")
-        cluster.run("init", run.root, "--dataset", server.url, *repeat_option("--set", SETTINGS))
+        settings = repeat_option("--set", [*SETTINGS, f"stop.peers={len(NAMES)}"])
+        cluster.run("init", run.root, "--dataset", server.url, *settings)
         dataset = run.manifest().dataset
         assert dataset is not None
         invite = cluster.invite_of(cluster.host(run).start())
@@ -56,14 +57,13 @@ def measure(folder: Path, *, is_quick: bool) -> dict[str, Any]:
             description = f"{goal:.0f} rows"
             cluster.wait_for(description, lambda: len(rows_trained(record)) >= goal, DEADLINE_S, 1)
 
-        options = ["--dataset", server.url, "--min-peers", str(len(NAMES))]
+        options = ["--dataset", server.url]
         peers = [cluster.peer("join", invite, name, *options) for name in NAMES]
         for peer in peers:
             peer.module = recording(record, PAD_S)
             peer.start()
         wait_for_rows(0.2)
         _cut_power(peers[0])
-        peers[0].args = peers[0].args[:-2]  # it need not wait for others again
         peers[0].start()
         wait_for_rows(0.5)
         _cut_power(peers[1])

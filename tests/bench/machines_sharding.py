@@ -9,18 +9,15 @@ from pathlib import Path
 from typing import Any
 
 import decentra
-from decentra.config import parse_settings
 from decentra.runs.run_dir import RunDir
-from tests.bench.launcher import Launcher
 from tests.bench.measure import report_progress
 from tests.bench.ranks_peer import make_mixture, make_stack
+from tests.support.launcher import Launcher
 
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
 PEER_MODULE = ("-m", "tests.bench.ranks_peer")
 TIMEOUT_S = 1200.0
-INNER_STEPS = 10
-# The peers wait for each round. A round does not wait for a straggler, so two runs may differ.
-SETTINGS = ("rounds.min_interval_s=0", "rounds.overlap=false")
+SLICE_STEPS = 10
 NUM_LARGE_LAYERS = 72  # 302 M parameters
 
 
@@ -41,9 +38,7 @@ def measure(folder: Path, *, is_quick: bool) -> dict[str, Any]:
 def train_beside_plain_peer(folder: Path, strategy: str, num_steps: int) -> list[dict[str, Any]]:
     """Returns the results of both ranks and of the plain peer."""
     run = RunDir(folder / "run")
-    decentra.Swarm.create(
-        run.root, make_mixture(), inner_steps=INNER_STEPS, settings=parse_settings(SETTINGS)
-    )
+    decentra.Swarm.create(run.root, make_mixture(), rounds=num_steps // SLICE_STEPS)
     with Launcher(folder) as launcher:
         _, invite = launcher.start_host(run)
         arguments = [*PEER_MODULE, "--steps", str(num_steps), invite]
@@ -65,7 +60,7 @@ def measure_memory(folder: Path, *, is_quick: bool) -> dict[str, Any]:
     run = RunDir(folder / "run")
     model = make_stack(num_layers)
     num_params = sum(parameter.numel() for parameter in model.parameters())
-    decentra.Swarm.create(run.root, model, inner_steps=2, settings=parse_settings(SETTINGS))
+    decentra.Swarm.create(run.root, model, rounds=1, peers=1)
     del model
     with Launcher(folder) as launcher:
         _, invite = launcher.start_host(run)

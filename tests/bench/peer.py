@@ -23,7 +23,9 @@ def main(invite: str, manifest_path: str, name: str, state_dir: str, address: st
     unfreeze_experts(model)
     listen = (f"/ip4/{address}/tcp/0",)
     sidecar = decentra.SidecarOptions(dir=state_dir, listen=listen, verbose=True, log_json=True)
-    with torch.no_grad(), decentra.Swarm(invite, model, name=name, sidecar=sidecar) as swarm:
+    num_steps = manifest.stop.num_slices  # one in each round
+    swarm = decentra.Swarm(invite, model, name=name, total_steps=num_steps, sidecar=sidecar)
+    with torch.no_grad(), swarm:
         while not swarm.is_over:
             for parameter in model.parameters():
                 parameter.mul_(1.001)  # the changes then vary in size, as real ones do

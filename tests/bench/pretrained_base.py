@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.bench.measure import leave_out
-from tests.smollm2 import ModelUnavailable, smollm2
-from tests.unit.pretrained import pretrained
+from tests.support.pretrained import pretrained
+from tests.support.smollm2 import ModelUnavailable, smollm2
 
 
 def base_model(folder: Path, *, is_tiny: bool = False) -> Path:

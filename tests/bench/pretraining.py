@@ -38,7 +38,7 @@ from decentra.ids import experts_of
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
 from tests.bench.pretraining_trial import TOKENIZER_FILE, Result, Trial, run_trial
-from tests.pretraining import describe_run, scratch_manifest
+from tests.support.pretraining import describe_run, scratch_manifest
 
 RIVAL_RESULTS = Path(__file__).parent / "rivals"
 # By DiLoCo's steps in a round: the swarm's, with which it sends as much as topk256 in DiLoCo's.
@@ -49,7 +49,7 @@ TUNED_STEPS = 30  # DiLoCo's rates are tried in rounds of this length
 DILOCO_RATE = 0.001  # for all other trials: it ties there with the best, and is ahead early on
 
 RIVAL_OPTIONS = (
-    "--num-experts 8 --set codec.name=fp32 --set rounds.overlap=false --set outer.clipping=false"
+    "--num-experts 8 --set codec.name=fp32 --set outer.clipping=false"
     " --sft max_length=128 --sft warmup_steps=30"
 )
 ADAMW = "--set inner.optimizer=adamw"
@@ -76,7 +76,8 @@ class Rival:
         for rate in self.learning_rates:
             batch = f"--sft per_device_train_batch_size={self.batch_size}"
             options = f"{RIVAL_OPTIONS} {self.options} {batch} --sft learning_rate={rate}"
-            trial = replace(swarm, init=f"{options} {swarm.init}".strip(), seed=RIVAL_SEED)
+            init = f"{options} {swarm.init}".strip()
+            trial = replace(swarm, init=init, seed=RIVAL_SEED, has_late_updates=False)
             if self.is_one_machine:  # its rounds only decide which weights are averaged
                 trial = replace(trial, inner_steps=min(ROUND_STEPS), num_peers=1)
             results.append(_result_of(trial, RIVAL_RESULTS))

@@ -21,8 +21,8 @@ from decentra.runs.run_dir import RunDir
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import describe_machine, make_parser, print_result, tree_memory_bytes
 from tests.bench.pretraining_trial import Trial, run_trial, text_bytes_of, write_texts
-from tests.e2e.processes import Command, LocalCluster
 from tests.netlab.crowd_swarm import cut_power
+from tests.support.processes import Command, LocalCluster
 
 KILLED = Trial(inner_steps=30, num_steps=600)
 TOKENS_PER_STEP = 512  # of each of four peers, as `init` chooses

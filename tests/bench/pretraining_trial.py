@@ -28,7 +28,7 @@ from decentra.simulation import arms, recipe
 from decentra.simulation.report import EVERYBODY
 from decentra.simulation.swarm import Weights
 from tests.bench.measure import make_parser, print_result, report_progress
-from tests.e2e.chats import write_jsonl
+from tests.support.chats import write_jsonl
 
 DOCUMENT_BYTES = 8192  # only the beginning of a file is read, so that no file dominates
 NUM_HELD_OUT_DOCUMENTS = 128
@@ -51,6 +51,7 @@ class Trial:
         seed: Decides the order of the rows. All trials have the same initial weights.
         num_peers: The peers, which share the text.
         num_steps: The steps of each peer.
+        has_late_updates: Peers train on during a round, as in a real run. DiLoCo's peers wait.
     """
 
     inner_steps: int
@@ -58,6 +59,7 @@ class Trial:
     seed: int = 1
     num_peers: int = 4
     num_steps: int = 3000
+    has_late_updates: bool = True
 
     def key(self) -> str:
         """Returns a name for the result. Another Python or torch has other text, and so another."""
@@ -164,6 +166,7 @@ def _train(trial: Trial, experiment: arms.Experiment) -> Result:
         return experiment.evaluate()[EVERYBODY]["loss"]
 
     swarm = arms.make_swarm(experiment, arms.start_arm(experiment, "together", trial.seed))
+    swarm.has_late_updates = trial.has_late_updates
     curve = []
     while not swarm.is_over:
         swarm.run_round()

@@ -23,7 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 import decentra
 from decentra.data.domains import read_embedded_domain
 from tests.bench.measure import proc_bytes
-from tests.training import WindowSampler
+from tests.support.training import WindowSampler
 
 SEQ_LEN = 64
 BATCH_SIZE = 4
@@ -85,7 +85,9 @@ def train_mixture(args: argparse.Namespace) -> dict[str, Any]:
         return float(model(held_out_BT, labels=held_out_BT).loss)
 
     initial_loss = held_out_loss()
-    with decentra.Swarm(args.invite, model, optimizer, name=args.name, min_peers=2) as swarm:
+    swarm = decentra.Swarm(args.invite, model, optimizer, name=args.name, total_steps=args.steps)
+    with swarm:
+        swarm.evaluate(held_out_loss)
         for _ in range(args.steps):
             tokens_BT = windows.next_batch(BATCH_SIZE)
             model(tokens_BT, labels=tokens_BT).loss.backward()
@@ -96,7 +98,7 @@ def train_mixture(args: argparse.Namespace) -> dict[str, Any]:
         "weights": weights_digest(model),
         "loss": held_out_loss(),
         "initial_loss": initial_loss,
-        "num_evaluations": len(swarm.held_out_curve),
+        "num_evaluations": swarm.metrics().get("swarm/evaluations", 0),
     }
 
 
@@ -113,7 +115,7 @@ def exchange_stack(args: argparse.Namespace) -> dict[str, Any]:
     pid = os.getpid()
     Path("/proc/self/clear_refs").write_text("5")  # the peak begins anew
     before_bytes = proc_bytes(pid, "status", "VmRSS")
-    with decentra.Swarm(args.invite, model, name=args.name) as swarm:
+    with decentra.Swarm(args.invite, model, name=args.name, total_steps=args.steps) as swarm:
         for _ in range(args.steps):
             for shard in shards:
                 shard.add_(1e-3)

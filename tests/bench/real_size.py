@@ -38,7 +38,6 @@ import torch
 
 from decentra.deltas.fragments.layout import Layout
 from tests.bench.commands import run_decentra, run_process
-from tests.bench.launcher import Launcher, final_result
 from tests.bench.measure import (
     describe_machine,
     make_parser,
@@ -47,9 +46,10 @@ from tests.bench.measure import (
     tree_memory_bytes,
 )
 from tests.bench.round import BACK_TO_BACK_ROUNDS
-from tests.e2e.command_line import CLI, data_options
-from tests.e2e.event_log import EventLog, unix_time_s
-from tests.runs import scratch_run
+from tests.support.command_line import CLI, data_options
+from tests.support.event_log import EventLog, unix_time_s
+from tests.support.launcher import Launcher, final_result
+from tests.support.runs import scratch_run
 
 NUM_EXPERTS = 64
 NUM_ROUNDS_AWAY = 2

@@ -24,7 +24,7 @@ import psutil
 
 from tests.bench.measure import describe_machine, report_progress
 from tests.documents.generate import RESULTS, read_results, write_documents
-from tests.e2e.command_line import REPOSITORY
+from tests.support.command_line import REPOSITORY
 
 # The module and the options of each benchmark. KEEP stands for the folder of its finished parts.
 BENCHMARKS = {

@@ -37,7 +37,7 @@ from decentra.train.trainer import SwarmTrainer
 from tests.bench import banking, general
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import make_parser, print_result
-from tests.e2e.chats import chat, write_jsonl
+from tests.support.chats import chat, write_jsonl
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TRADES = Path(__file__).with_name("trades")

@@ -4,8 +4,8 @@
     python -m tests.bench.round --json --rate-mbit 50 --rtt-ms 50
 
 Figures:
-    decentra_s           The median time between two rounds that have deltas of all peers. They
-                         are trusted, and reduce. The host runs beside them.
+    decentra_s           The median time between two rounds of a sync run. Its host runs beside the
+                         peers, and reduces.
     hivemind_s           The median time of `DecentralizedAverager.step` in fp16, which includes
                          matchmaking.
     torchft_s            The median time of a sync of `torchft.DiLoCo`, in fp32 over gloo.
@@ -37,7 +37,6 @@ from typing import Any
 
 import torch
 
-from tests.bench.launcher import ORGANISER, Launcher, read_json_line
 from tests.bench.measure import (
     anonymous_bytes,
     describe_machine,
@@ -47,11 +46,12 @@ from tests.bench.measure import (
     print_result,
     report_progress,
 )
-from tests.e2e.command_line import REPOSITORY
-from tests.e2e.event_log import EventLog, unix_time_s
 from tests.netlab.wan import Link, WanLab, wan_unavailable_reason
-from tests.pretraining import describe_run, scratch_manifest
-from tests.runs import scratch_run
+from tests.support.command_line import REPOSITORY
+from tests.support.event_log import EventLog, unix_time_s
+from tests.support.launcher import ORGANISER, Launcher, read_json_line
+from tests.support.pretraining import describe_run, scratch_manifest
+from tests.support.runs import scratch_run
 
 BENCH_FOLDER = Path(__file__).parent
 TORCHFT_PYTHON = REPOSITORY / ".venv-torchft" / "bin" / "python"
@@ -60,6 +60,7 @@ LIGHTHOUSE_PORT = 29510
 LIGHTHOUSE_START_S = 2.0
 NUM_ROUNDS = 7
 NUM_WARMUP_ROUNDS = 2
+BUDGET_ROUNDS = 100  # the measurement ends before them
 DEADLINE_S = 900.0
 RIVAL_DEADLINE_S = 400.0
 POLL_S = 0.5
@@ -95,8 +96,6 @@ MODELS: dict[int, dict[str, int]] = {
         "moe_intermediate_size": 384,
     },
 }
-# Rounds follow each other at once. Otherwise the pauses for home links would be measured.
-BACK_TO_BACK_ROUNDS = ("rounds.min_interval_s=0", "rounds.up=1gbit", "outer.optimizer=mean")
 
 
 @dataclass(frozen=True)
@@ -147,18 +146,17 @@ def measure_decentra(setup: Setup, shape: dict[str, Any], codec: str) -> dict[st
         codec: The name of the codec.
     """
     settings = [
-        *BACK_TO_BACK_ROUNDS,
         *(f"model.config.{key}={value}" for key, value in shape.items()),
         "name=bench",
-        "rounds.inner_steps=1",
-        "rounds.overlap=false",
+        "mode=sync",
+        f"stop.rounds={BUDGET_ROUNDS}",
+        f"stop.peers={setup.num_peers}",
         f"placement.experts_per_peer={shape['num_experts']}",
         f"codec.name={codec}",
-        "rounds.straggler_timeout_s=300",
     ]
     with make_launcher(setup) as launcher:
         run, _ = scratch_run(launcher.folder / "run", settings)
-        _, invite = launcher.start_host(run, "--trusted", "--verbose")
+        _, invite = launcher.start_host(run, "--verbose")
         manifest_path = str(run.root / "manifest.json")
         for name in setup.peer_names:
             options = [str(launcher.folder / name), launcher.address(name)]

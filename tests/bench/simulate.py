@@ -22,8 +22,8 @@ from tests.bench.commands import FASTER_ON_A_CPU, run_decentra, scratch_folder
 from tests.bench.experts import PEERS, made_up_facts
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
 from tests.bench.splits_trial import DENSE_MODEL
-from tests.e2e.chats import write_jsonl
-from tests.e2e.command_line import CLI
+from tests.support.chats import write_jsonl
+from tests.support.command_line import CLI
 
 NUM_TRAIN_ROWS = {"de": 200, "fr": 100, "es": 60}
 NUM_TEST_ROWS = 100

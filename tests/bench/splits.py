@@ -39,7 +39,6 @@ from tests.bench.commands import (
     run_decentra,
     scratch_folder,
 )
-from tests.bench.launcher import Launcher, final_result
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
 from tests.bench.splits_trial import (
     DENSE_MODEL,
@@ -49,9 +48,10 @@ from tests.bench.splits_trial import (
     accuracy_by_desk,
     run_trial,
 )
-from tests.e2e.chats import write_jsonl
-from tests.e2e.command_line import CLI
-from tests.unit.pretrained import pretrained
+from tests.support.chats import write_jsonl
+from tests.support.command_line import CLI
+from tests.support.launcher import Launcher, final_result
+from tests.support.pretrained import pretrained
 
 SPLITS = ("like-3", "topics-3", "like-10", "topics-10")
 TEST_ROWS = "test-all"

@@ -44,12 +44,12 @@ from decentra.train.evaluation import GeneralTextLoss
 from decentra.train.rows.encoding import IGNORED_LABEL
 from decentra.train.run import Run
 from decentra.train.trainer import SwarmTrainer
-from tests.attacks import ATTACKS
 from tests.bench import bf16_products
 from tests.bench.banking import BANKING, accuracy, desks_by_topic, loss, read_rows
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import make_parser, print_result, stored
-from tests.e2e.chats import write_jsonl
+from tests.support.attacks import ATTACKS
+from tests.support.chats import write_jsonl
 
 DENSE_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MIXTURE = "ibm-granite/granite-3.1-1b-a400m-instruct"

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.bench.measure import EXIT_LEFT_OUT
-from tests.e2e.command_line import REPOSITORY
+from tests.support.command_line import REPOSITORY
 
 # The quick modes of the others take many minutes, and `make report` runs them in full.
 QUICK_BENCHMARKS = ("ages", "experts", "flower", "leakage", "real_size", "round", "splits")

@@ -15,7 +15,7 @@ from typing import Any
 import jinja2
 
 from tests.documents import plots, reference
-from tests.e2e.command_line import REPOSITORY
+from tests.support.command_line import REPOSITORY
 
 README = REPOSITORY / "README.md"
 DOCS = REPOSITORY / "docs"

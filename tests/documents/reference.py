@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from decentra.cli.help import GROUPS
 from decentra.config import Manifest, PeerConfig
 from decentra.errors import ExitCode
-from tests.unit.cli_lines import root_command
+from tests.support.cli_lines import root_command
 
 # `decentra init` computes these keys of a manifest from its options and the model.
 COMPUTED_KEYS = {

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from decentra.protocol.auth.invite import parse_invite
-from tests.e2e.processes import MODES, LocalCluster
+from tests.support.processes import MODES, LocalCluster
 
 PUBLIC_ADDRESS = "203.0.113.7"  # reserved for documentation, so nothing answers
 

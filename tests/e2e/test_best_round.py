@@ -11,10 +11,10 @@ import torch
 from decentra import SidecarOptions, Swarm
 from decentra.protocol import log
 from decentra.runs.run_dir import RunDir
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.in_process import decentra
-from tests.e2e.processes import LocalCluster, read_log
-from tests.e2e.test_finetune import start_host
+from tests.e2e.tuning import start_host
+from tests.support.chats import chat, write_jsonl
+from tests.support.in_process import decentra
+from tests.support.processes import LocalCluster, read_log
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -90,6 +90,6 @@ def test_an_own_loop_validates_the_runs_rounds(tmp_path: Path, skips_last_score:
                 optimizer.zero_grad()
                 if not (skips_last_score and swarm.is_over):
                     swarm.evaluate(lambda: losses[swarm.num_rounds])
-    assert swarm.has_last_weights
-    assert swarm.held_out_curve == list(losses.items())[: 3 if skips_last_score else 4]
+    assert swarm.metrics()["swarm/evaluations"] == (3 if skips_last_score else 4)
+    assert swarm.metrics()["swarm/held_out_loss"] == losses[4 if skips_last_score else 6]
     assert swarm.result["result"]["round"] == (NUM_ROUNDS if skips_last_score else 4)

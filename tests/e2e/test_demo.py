@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from decentra.protocol.auth.invite import PREFIX
-from tests.e2e.command_line import CLI, repeat_option
+from tests.support.command_line import CLI, repeat_option
 
 SMALL_MODEL = (
     "model.config.hidden_size=32",

@@ -13,24 +13,15 @@ from trl import SFTConfig, SFTTrainer
 
 from decentra.runs.run_dir import RunDir
 from decentra.train.rows.order import shuffled_rows
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.command_line import repeat_option
-from tests.e2e.processes import Command, LocalCluster
-from tests.unit.pretrained import pretrained
-from tests.unit.runs.without_host import fetch
+from tests.e2e.tuning import BASE_FOLDER, start_host
+from tests.support.chats import chat, write_jsonl
+from tests.support.command_line import repeat_option
+from tests.support.processes import LocalCluster
+from tests.support.without_host import fetch
 
 pytestmark = pytest.mark.slow
 
 CHATS = {"anna": ("a dog?", "lazy"), "ben": ("a fox?", "quick and brown")}
-BASE_FOLDER = "my model"
-
-
-def start_host(cluster: LocalCluster, *init_options: str) -> Command:
-    """Creates and serves a run that trains all weights of a tiny model."""
-    base = pretrained(cluster.root / BASE_FOLDER)
-    run = RunDir(cluster.root / "run")
-    cluster.run("init", run.root, "--model", base, "--full", *init_options)
-    return cluster.host(run).start()
 
 
 def greedy_answer(model: Any, tokenizer: Any, question: str) -> str:
@@ -78,13 +69,13 @@ def test_two_peers_teach_one_model_their_chats(tmp_path: Path) -> None:
     with LocalCluster(tmp_path) as cluster:
         settings = repeat_option("--set", ["mode=async", "stop.rounds=100", "outer.lr=1"])
         settings += repeat_option("--set", ["rounds.min_interval_s=0", "rounds.inner_steps=5"])
-        host = start_host(cluster, "--sft", "learning_rate=4e-4", *settings)
+        host = start_host(cluster, "--sft", "learning_rate=4e-4", "--peers", "2", *settings)
         invite = cluster.invite_of(host)
         peers = []
         for name, (question, answer) in CHATS.items():
             data_folder = tmp_path / name
             write_jsonl(data_folder / "chats.jsonl", [chat(question, answer)])
-            options = ["--name", name, "--data", str(data_folder), "--min-peers", "2", "--json"]
+            options = ["--name", name, "--data", str(data_folder), "--json"]
             peers.append(cluster.command(name, "join", invite, *options).start())
         for peer in peers:
             peer.wait_for_success(240)

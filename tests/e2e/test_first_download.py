@@ -8,10 +8,10 @@ import pytest
 
 from decentra.runs.peer_state import FILES_DIR
 from decentra.runs.run_dir import RunDir
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.processes import LocalCluster
-from tests.runs import ENDLESS
-from tests.unit.pretrained import pretrained
+from tests.support.chats import chat, write_jsonl
+from tests.support.pretrained import pretrained
+from tests.support.processes import LocalCluster
+from tests.support.runs import ENDLESS
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(600)]
 

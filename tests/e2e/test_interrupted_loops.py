@@ -17,8 +17,8 @@ from transformers import Trainer, TrainingArguments
 from decentra import Swarm, SwarmCallback
 from decentra.errors import ConfigError
 from decentra.runs.run_dir import RunDir
-from tests.e2e.command_line import REPOSITORY
-from tests.e2e.processes import LocalCluster
+from tests.support.command_line import REPOSITORY
+from tests.support.processes import LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(400)]
 

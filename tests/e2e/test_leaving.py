@@ -8,8 +8,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.altered import altered
-from tests.e2e.processes import LocalCluster
+from tests.support.altered import altered
+from tests.support.processes import LocalCluster
 
 pytestmark = pytest.mark.timeout(200)
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.chats import write_held_out
-from tests.e2e.processes import LocalCluster, final_weights, read_log
+from tests.support.chats import write_held_out
+from tests.support.processes import LocalCluster, final_weights, read_log
 
 pytestmark = [pytest.mark.trial, pytest.mark.timeout(200)]
 

@@ -12,8 +12,8 @@ import pytest
 
 from decentra.protocol.addresses import is_relayed
 from decentra.protocol.auth.invite import parse_invite
-from tests.e2e.command_line import data_options
-from tests.e2e.processes import Command, LocalCluster
+from tests.support.command_line import data_options
+from tests.support.processes import Command, LocalCluster
 
 pytestmark = [pytest.mark.trial, pytest.mark.timeout(400)]
 

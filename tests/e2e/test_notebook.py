@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from decentra.runs.run_dir import RunDir
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.command_line import REPOSITORY
-from tests.e2e.processes import LocalCluster
-from tests.unit.pretrained import pretrained
+from tests.support.chats import chat, write_jsonl
+from tests.support.command_line import REPOSITORY
+from tests.support.pretrained import pretrained
+from tests.support.processes import LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(900)]
 

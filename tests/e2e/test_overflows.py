@@ -14,9 +14,9 @@ from decentra.errors import TrainingError
 from decentra.runs.run_dir import RunDir
 from decentra.train.recipe import make_trainer
 from decentra.train.trainer import SwarmTrainer
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.processes import LocalCluster
-from tests.unit.pretrained import pretrained
+from tests.support.chats import chat, write_jsonl
+from tests.support.pretrained import pretrained
+from tests.support.processes import LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(400)]
 

@@ -9,9 +9,9 @@ import pytest
 from decentra.protocol import log
 from decentra.protocol.coordination.ending import BUDGET_USED
 from decentra.runs.run_dir import RunDir
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.processes import Command, LocalCluster, read_log
-from tests.e2e.test_finetune import start_host
+from tests.e2e.tuning import start_host
+from tests.support.chats import chat, write_jsonl
+from tests.support.processes import Command, LocalCluster, read_log
 
 pytestmark = [pytest.mark.trial, pytest.mark.timeout(600)]
 

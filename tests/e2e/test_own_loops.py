@@ -21,22 +21,20 @@ from torch.utils.data import Dataset
 import decentra
 from decentra.config import parse_settings
 from decentra.runs.run_dir import RunDir
-from tests.bench.launcher import Launcher
 from tests.e2e import unequal_peers
-from tests.e2e.command_line import REPOSITORY
-from tests.e2e.plain_loop import Mixture, make_model, weights_digest
-from tests.e2e.processes import Command, LocalCluster
+from tests.support.command_line import REPOSITORY
+from tests.support.launcher import Launcher
+from tests.support.plain_loop import Mixture, make_model, weights_digest
+from tests.support.processes import Command, LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
-PLAIN_LOOP = Path(__file__).parent / "plain_loop.py"
+PLAIN_LOOP = REPOSITORY / "tests" / "support" / "plain_loop.py"
 EXAMPLES = REPOSITORY / "peers"
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
 OTHER_CLASSES = ("--first-class", "5")
-# The loops wait for each round, so the protocol sets the pace of a test.
 SETTINGS = (
     "rounds.min_interval_s=0",
-    "rounds.overlap=false",
     "rounds.heartbeat_s=1",
     "rounds.lease_s=4",
     "rounds.straggler_timeout_s=8",
@@ -112,7 +110,7 @@ def test_two_loops_train_half_of_the_experts_each(
 ) -> None:
     """With `--other-torch`, the two loops use different versions of torch."""
     other_torch = request.config.getoption("--other-torch")
-    run = create_and_serve(cluster, Mixture(), experts="experts")
+    run = create_and_serve(cluster, Mixture(), experts="experts", peers=2)
     anna = run.loop("anna", "--mixture")
     ben = run.loop("ben", "--mixture", *OTHER_CLASSES)
     if other_torch:
@@ -299,9 +297,7 @@ def test_private_peers_keep_their_budget_and_report_no_loss(cluster: LocalCluste
     expected_batch_size = 62  # 750 rows in 12 batches
     scripts = {}
     for name, length in num_steps.items():
-        script = shortened_example("differential_privacy", cluster.root / name, length)
-        script.write_text(script.read_text().replace("name=name", "name=name, min_peers=2"))
-        scripts[name] = script
+        scripts[name] = shortened_example("differential_privacy", cluster.root / name, length)
 
     run = serve_example(cluster, scripts["even"])
     peers = [cluster.script(scripts[name], name, run.invite, name).start() for name in scripts]

@@ -10,12 +10,12 @@ import pytest
 from transformers import AutoModelForCausalLM
 
 from decentra.runs.run_dir import RunDir
-from tests.e2e.chats import write_jsonl
-from tests.e2e.command_line import REPOSITORY, repeat_option
 from tests.e2e.preference_peer import probe
-from tests.e2e.processes import Command, LocalCluster
-from tests.runs import ENDLESS
-from tests.unit.pretrained import pretrained
+from tests.support.chats import write_jsonl
+from tests.support.command_line import REPOSITORY, repeat_option
+from tests.support.pretrained import pretrained
+from tests.support.processes import Command, LocalCluster
+from tests.support.runs import ENDLESS
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(900)]
 
@@ -25,7 +25,6 @@ SETTINGS = (
     ENDLESS,
     "rounds.min_interval_s=0",
     "rounds.inner_steps=3",
-    "rounds.overlap=false",
 )
 START_DEADLINE_S = 300.0
 

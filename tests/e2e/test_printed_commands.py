@@ -16,11 +16,11 @@ import pytest
 from decentra.errors import ExitCode
 from decentra.protocol import log
 from decentra.runs.run_dir import RunDir
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.command_line import CLI
-from tests.e2e.in_process import decentra
-from tests.e2e.processes import Command, LocalCluster, final_weights, read_log
-from tests.unit.pretrained import pretrained
+from tests.support.chats import chat, write_jsonl
+from tests.support.command_line import CLI
+from tests.support.in_process import decentra
+from tests.support.pretrained import pretrained
+from tests.support.processes import Command, LocalCluster, final_weights, read_log
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -14,12 +14,12 @@ from transformers import AutoTokenizer
 from decentra.runs.run_dir import RunDir
 from tests.bench.machines_rows import measure, rows_trained
 from tests.bench.machines_sharding import TORCHRUN
-from tests.e2e.chats import chat
-from tests.e2e.command_line import repeat_option
-from tests.e2e.processes import MODES, TINY, LocalCluster
-from tests.public_data import ROW_MARK, numbered_text, serve_files, write_parquet
-from tests.recording_peer import recorded_batches, recording
-from tests.unit.pretrained import pretrained
+from tests.support.chats import chat
+from tests.support.command_line import repeat_option
+from tests.support.pretrained import pretrained
+from tests.support.processes import MODES, TINY, LocalCluster
+from tests.support.public_data import ROW_MARK, numbered_text, serve_files, write_parquet
+from tests.support.recording_peer import recorded_batches, recording
 
 pytestmark = [pytest.mark.trial, pytest.mark.timeout(900)]
 

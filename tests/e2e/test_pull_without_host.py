@@ -21,8 +21,8 @@ from decentra.runs.reading.sources import open_source
 from decentra.runs.run_dir import RunDir
 from decentra.storage.files import Folder
 from decentra.storage.replica_state import STATE_FILE, ReplicaState, read_replica_state
-from tests.e2e.in_process import decentra
-from tests.e2e.processes import LocalCluster
+from tests.support.in_process import decentra
+from tests.support.processes import LocalCluster
 
 pytestmark = [pytest.mark.trial, pytest.mark.timeout(400)]
 

@@ -14,10 +14,10 @@ from transformers import AutoTokenizer
 
 from decentra.protocol import log
 from decentra.runs.run_dir import RunDir
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.processes import Command, LocalCluster, final_weights, read_log
-from tests.recording_peer import ONLY_ROWS, recorded_batches, recording
-from tests.unit.mixtures import save_mixture
+from tests.support.chats import chat, write_jsonl
+from tests.support.mixtures import save_mixture
+from tests.support.processes import Command, LocalCluster, final_weights, read_log
+from tests.support.recording_peer import ONLY_ROWS, recorded_batches, recording
 
 NAMES = ("anna", "ben", "cleo", "dora")
 NUM_FAULTS = 12
@@ -42,7 +42,6 @@ def test_no_entry_is_lost_and_all_peers_end_with_the_weights_of_the_log(tmp_path
     rng = random.Random(0)
     with LocalCluster(tmp_path) as cluster:
         run = cluster.init("rounds.min_interval_s=0.5")
-        assert run.manifest().rounds.overlap
         host = cluster.host(run).start()
         invite = cluster.invite_of(host)
         peers = [cluster.peer("join", invite, name).start() for name in NAMES]

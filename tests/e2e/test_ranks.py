@@ -15,11 +15,11 @@ import pytest
 
 from decentra.runs.run_dir import RunDir
 from tests.bench import machines_sharding
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.command_line import repeat_option
-from tests.e2e.processes import Command, LocalCluster
-from tests.unit.mixtures import save_mixture
-from tests.unit.pretrained import pretrained
+from tests.support.chats import chat, write_jsonl
+from tests.support.command_line import repeat_option
+from tests.support.mixtures import save_mixture
+from tests.support.pretrained import pretrained
+from tests.support.processes import Command, LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -67,12 +67,12 @@ def wait_for_training(cluster: LocalCluster, host: Command, job: Command, num_st
 @pytest.mark.trial
 def test_join_starts_ranks_whose_share_grows(cluster: LocalCluster) -> None:
     """The plain peer leaves early, so the ranks adopt its experts while they train."""
-    run = cluster.init()
+    run = cluster.init("stop.peers=2")
     host = cluster.host(run).start()
     invite = cluster.invite_of(host)
-    options = ("--ranks", "2", "--min-peers", "2", "--max-restarts", "0")
+    options = ("--ranks", "2", "--max-restarts", "0")
     job = cluster.peer("join", invite, "job", *options).start()
-    plain = cluster.peer("join", invite, "plain", "--min-peers", "2", "--max-steps", "15").start()
+    plain = cluster.peer("join", invite, "plain", "--max-steps", "15").start()
     wait_for_training(cluster, host, job, num_starts=1)
     assert sorted(ranks_of(job)) == [0, 1]
     assert all(invite not in rank.cmdline() for rank in ranks_of(job).values())

@@ -11,12 +11,12 @@ import peft
 import pytest
 
 from decentra.runs.run_dir import RunDir
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.command_line import REPOSITORY
-from tests.e2e.in_process import decentra
-from tests.e2e.processes import STATUS_POLL_S, Command, LocalCluster
-from tests.unit.mixtures import save_mixture
-from tests.unit.pretrained import pretrained
+from tests.support.chats import chat, write_jsonl
+from tests.support.command_line import REPOSITORY
+from tests.support.in_process import decentra
+from tests.support.mixtures import save_mixture
+from tests.support.pretrained import pretrained
+from tests.support.processes import STATUS_POLL_S, Command, LocalCluster
 
 INVITE_PATTERN = re.compile(r"decentra2_[\w-]+")
 INVITE_FILE = "INVITE"

@@ -1,4 +1,4 @@
-"""A real peer goes on where it stopped, and personalises the final model."""
+"""A real peer goes on where it stopped."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from decentra.runs.run_dir import RunDir
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.command_line import repeat_option
-from tests.e2e.processes import LocalCluster
-from tests.unit.pretrained import pretrained
+from tests.support.chats import chat, write_jsonl
+from tests.support.command_line import repeat_option
+from tests.support.pretrained import pretrained
+from tests.support.processes import LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(600)]
 
@@ -67,15 +67,3 @@ def test_a_restart_goes_on_with_new_rows_at_the_runs_rate(tmp_path: Path) -> Non
     after_warmup = result["rates"][1:]
     assert after_warmup == sorted(after_warmup, reverse=True)
     assert 0 < result["rates"][8] < after_warmup[0]
-
-
-@pytest.mark.parametrize("num_ranks", ["1", "2"])
-def test_join_personalises_after_the_end(num_ranks: str, tmp_path: Path) -> None:
-    with LocalCluster(tmp_path) as cluster:
-        invite, data = host_run(cluster, "stop.epochs=0.5")
-        options = ("--data", data, "--personalise", "--ranks", num_ranks)
-        peer = cluster.peer("join", invite, "peer", *options)
-        result = peer.start().wait_for_success(DEADLINE_S)
-        assert result["weights"] == cluster.run("pull", invite, tmp_path / "pulled")["weights"]
-        assert result["personalised"] != result["model"]
-        cluster.run("generate", result["personalised"], "dog 7?")

@@ -9,7 +9,7 @@ import pytest
 from safetensors.torch import load_file
 
 from decentra.runs.peer_state import OPTIMIZER_FILE
-from tests.e2e.processes import LocalCluster
+from tests.support.processes import LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(900)]
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from decentra.protocol import log
-from tests.altered import altered
-from tests.e2e.chats import write_held_out
-from tests.e2e.in_process import decentra
-from tests.e2e.processes import MODES, LocalCluster, read_log
+from tests.support.altered import altered
+from tests.support.chats import write_held_out
+from tests.support.in_process import decentra
+from tests.support.processes import MODES, LocalCluster, read_log
 
 
 def senders_after_rollback(entries: list[log.NumberedEntry]) -> set[str]:

@@ -16,12 +16,12 @@ from torch import Tensor
 from transformers import AutoModelForCausalLM
 
 from decentra.runs.run_dir import RunDir
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.command_line import repeat_option
-from tests.e2e.in_process import decentra
-from tests.e2e.processes import Command, LocalCluster
-from tests.runs import ENDLESS
-from tests.unit.mixtures import NUM_EXPERTS, save_mixture
+from tests.support.chats import chat, write_jsonl
+from tests.support.command_line import repeat_option
+from tests.support.in_process import decentra
+from tests.support.mixtures import NUM_EXPERTS, save_mixture
+from tests.support.processes import Command, LocalCluster
+from tests.support.runs import ENDLESS
 
 pytestmark = pytest.mark.slow
 
@@ -137,9 +137,9 @@ def test_peers_train_their_own_experts_and_one_can_be_taken_out(tmp_path: Path) 
 def test_peers_train_the_full_weights_of_their_experts(is_shared: bool, tmp_path: Path) -> None:
     init_options = ["--full", "--shared"] if is_shared else ["--full"]
     with LocalCluster(tmp_path) as cluster:
-        host = start_host(cluster, "mixtral", *init_options)
+        host = start_host(cluster, "mixtral", "--set", "stop.peers=2", *init_options)
         invite = cluster.invite_of(host)
-        options = ["--data", write_data(cluster), "--max-steps", "8", "--min-peers", "2"]
+        options = ["--data", write_data(cluster), "--max-steps", "8"]
         options += ["--num-experts", "1", "--bits", "8"]
         anna = start_peer(cluster, invite, "anna", *options)
         ben = start_peer(cluster, invite, "ben", *options)

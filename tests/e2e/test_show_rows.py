@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from decentra.runs.run_dir import RunDir
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.in_process import decentra
-from tests.e2e.processes import LocalCluster
-from tests.unit.pretrained import pretrained
+from tests.support.chats import chat, write_jsonl
+from tests.support.in_process import decentra
+from tests.support.pretrained import pretrained
+from tests.support.processes import LocalCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.trial]
 

@@ -12,11 +12,11 @@ from safetensors.torch import load_file
 from decentra.runs.run_dir import RunDir
 from decentra.simulation import recipe
 from decentra.simulation.arms import run_arm
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.command_line import loopback_options
-from tests.e2e.processes import LocalCluster
-from tests.unit.mixtures import save_mixture
-from tests.unit.pretrained import pretrained
+from tests.support.chats import chat, write_jsonl
+from tests.support.command_line import loopback_options
+from tests.support.mixtures import save_mixture
+from tests.support.pretrained import pretrained
+from tests.support.processes import LocalCluster
 
 pytestmark = pytest.mark.timeout(600)
 

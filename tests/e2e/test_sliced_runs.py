@@ -9,11 +9,11 @@ import pytest
 from safetensors.torch import load_file
 
 from decentra.runs.run_dir import RunDir
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.command_line import loopback_options
-from tests.e2e.processes import STATUS_POLL_S, Command, LocalCluster
-from tests.recording_peer import ONLY_ROWS, recorded_batches, recording
-from tests.unit.pretrained import pretrained
+from tests.support.chats import chat, write_jsonl
+from tests.support.command_line import loopback_options
+from tests.support.pretrained import pretrained
+from tests.support.processes import STATUS_POLL_S, Command, LocalCluster
+from tests.support.recording_peer import ONLY_ROWS, recorded_batches, recording
 
 pytestmark = pytest.mark.timeout(600)
 

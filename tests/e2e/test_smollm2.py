@@ -10,7 +10,7 @@ from transformers import AutoConfig, AutoTokenizer
 from decentra.hub.files import hash_file
 from decentra.tools.merge import merge
 from decentra.tools.merge_methods import MergeConfig
-from tests.smollm2 import ModelUnavailable, smollm2
+from tests.support.smollm2 import ModelUnavailable, smollm2
 
 pytestmark = pytest.mark.trial
 

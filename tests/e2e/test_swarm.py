@@ -13,8 +13,8 @@ import pytest
 from decentra.protocol import log
 from decentra.runs.exporting.weight_average import ROUNDS_PER_AVERAGED_ROUND, num_averaged_rounds
 from decentra.runs.run_dir import RunDir
-from tests.e2e.chats import write_held_out
-from tests.e2e.processes import LocalCluster, final_weights, read_log
+from tests.support.chats import write_held_out
+from tests.support.processes import LocalCluster, final_weights, read_log
 
 NAMES = ("anna", "ben", "cleo")
 CURVE_NAMES = {*NAMES, "held-out"}

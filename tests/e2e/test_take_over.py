@@ -14,8 +14,8 @@ from decentra.runs.reading.sources import open_source
 from decentra.runs.run_dir import RunDir
 from decentra.storage.contacts import Contact, read_contacts
 from decentra.storage.files import Folder
-from tests.e2e.lost_host import SIDECAR_RESTART, LostHost
-from tests.e2e.processes import (
+from tests.support.lost_host import SIDECAR_RESTART, LostHost
+from tests.support.processes import (
     MODES,
     STATUS_POLL_S,
     LocalCluster,

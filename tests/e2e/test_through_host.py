@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.processes import Command, LocalCluster
+from tests.support.processes import Command, LocalCluster
 
 pytestmark = [pytest.mark.trial, pytest.mark.timeout(280)]
 

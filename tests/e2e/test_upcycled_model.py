@@ -10,11 +10,11 @@ from transformers import AutoModelForCausalLM
 
 from decentra.models.folder import open_checkpoint
 from decentra.runs.run_dir import RunDir
-from tests.e2e.chats import write_held_out, write_jsonl
-from tests.e2e.command_line import repeat_option
-from tests.e2e.processes import LocalCluster
-from tests.unit.tiny import DENSE_CONFIG, model_with, save_model, tiny_model
-from tests.unit.tokenizer import save_tokenizer
+from tests.support.chats import write_held_out, write_jsonl
+from tests.support.command_line import repeat_option
+from tests.support.processes import LocalCluster
+from tests.support.tiny import DENSE_CONFIG, model_with, save_model, tiny_model
+from tests.support.tokenizer import save_tokenizer
 
 SETTINGS = (
     "name=upcycled",
@@ -42,11 +42,13 @@ def train_and_pull(cluster: LocalCluster, base: Path, target: Path) -> None:
         "--full",
         "--placement",
         "movable",
+        "--peers",
+        "2",
         *repeat_option("--set", SETTINGS),
     )
     host = cluster.host(run).start()
     invite = cluster.invite_of(host)
-    options = ["--min-peers", "2", "--data", str(data)]
+    options = ["--data", str(data)]
     peers = [
         cluster.peer("join", invite, "peer-0", *options).start(),
         cluster.peer("join", invite, "peer-1", *options).start(),

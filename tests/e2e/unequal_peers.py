@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader
 
 import decentra
 from decentra.runs.run_dir import RunDir
-from tests.bench.launcher import Launcher, final_result
+from tests.support.launcher import Launcher, final_result
 
 NUM_STEPS = {"a": 100, "b": 600}
 NUM_ROUNDS = 60
@@ -112,7 +112,7 @@ def train_with_trainer(model: nn.Module, optimizer: Optimizer, invite: str, name
             args,
             train_dataset=training_rows(name),
             optimizers=(optimizer, None),
-            callbacks=[decentra.SwarmCallback(invite, name=name, min_peers=2)],
+            callbacks=[decentra.SwarmCallback(invite, name=name)],
         )
         trainer.train()
 

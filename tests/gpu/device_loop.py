@@ -42,7 +42,6 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("steps", type=int)
     parser.add_argument("--invite", help="default: train without a swarm")
     parser.add_argument("--name", default="anna")
-    parser.add_argument("--min-peers", type=int, default=1)
     parser.add_argument("--compile", metavar="BACKEND")
     return parser.parse_args()
 
@@ -82,8 +81,7 @@ def main() -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-4)
     swarm: Any = nullcontext()
     if args.invite:
-        options = {"name": args.name, "min_peers": args.min_peers}
-        swarm = decentra.Swarm(args.invite, model, optimizer, **options)
+        swarm = decentra.Swarm(args.invite, model, optimizer, name=args.name)
     with swarm:
         result = train(args, model, optimizer)
         result["num_rounds"] = swarm.metrics().get("swarm/rounds", 0) if args.invite else 0

@@ -25,13 +25,13 @@ from decentra.models.moe.frozen import FrozenStorage
 from decentra.runs.loading import load_base
 from decentra.runs.run_dir import RunDir
 from decentra.runtime.units import GIB
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.in_process import decentra as run_command
-from tests.e2e.processes import Command, LocalCluster
 from tests.gpu import device_loop, measured_command
-from tests.runs import scratch_run
-from tests.unit.mixtures import save_mixture
-from tests.unit.pretrained import pretrained
+from tests.support.chats import chat, write_jsonl
+from tests.support.in_process import decentra as run_command
+from tests.support.mixtures import save_mixture
+from tests.support.pretrained import pretrained
+from tests.support.processes import Command, LocalCluster
+from tests.support.runs import scratch_run
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(3600)]
 
@@ -87,8 +87,6 @@ class Loops:
         inner_steps = 3 if is_tiny else 50
         model = device_loop.make_model(size)
         settings = ["rounds.up=1gbit", "rounds.min_interval_s=0"]
-        if is_tiny:  # or the steps are over before the first round
-            settings.append("rounds.overlap=false")
         decentra.Swarm.create(
             cluster.root / "run", model, inner_steps=inner_steps, settings=parse_settings(settings)
         )
@@ -109,7 +107,7 @@ def loops(cluster: LocalCluster, device: torch.device, is_tiny: bool) -> Loops:
 
 
 def test_two_loops_end_with_the_same_weights_on_the_device(loops: Loops) -> None:
-    options = ("--invite", loops.invite, "--min-peers", "2")
+    options = ("--invite", loops.invite)
     peers = [loops.start(name, *options) for name in ("anna", "ben")]
     anna, ben = (peer.wait_for_success(DEADLINE_S) for peer in peers)
     print(f"\ntwo loops: {anna}")
@@ -208,18 +206,18 @@ def test_speed_of_experts_beside_peft(
 
 
 def pretrain(cluster: LocalCluster, device: torch.device, size: str, num_peers: int) -> float:
-    """Returns the held-out loss after a fixed number of steps of each peer."""
+    """Returns the held-out loss after each peer has read the same amount of text."""
     name = f"run-{num_peers}"
-    settings = [f"model.config={SCRATCH_CONFIGS[size]}", "rounds.up=1gbit", "rounds.overlap=false"]
+    settings = [f"model.config={SCRATCH_CONFIGS[size]}", "mode=sync", f"stop.peers={num_peers}"]
     settings += [f"placement.experts_per_peer={max(2, 8 // num_peers)}", "sft.warmup_steps=2"]
     if size == "tiny":
-        settings += ["stop.rounds=2", "rounds.inner_steps=2", "sft.max_length=8"]
+        settings += ["stop.rounds=2", "stop.epochs=0.001", "sft.max_length=8"]
     else:
-        settings += ["stop.rounds=30", "rounds.inner_steps=20"]
+        settings += ["stop.rounds=30", "stop.epochs=1"]
     scratch_run(cluster.root / name, settings)
     invite = serve(cluster, name)
 
-    options = ("--device", str(device), "--min-peers", str(num_peers))
+    options = ("--device", str(device))
     names = [f"{name}-peer-{number}" for number in range(num_peers)]
     peers = [cluster.peer("join", invite, each, *options).start() for each in names]
     results = [peer.wait_for_success(DEADLINE_S) for peer in peers]

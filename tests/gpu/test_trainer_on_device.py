@@ -24,9 +24,9 @@ from decentra.models.scratch import build_model, make_config
 from decentra.models.sharing.shared import SharedModel, shared_tensors
 from decentra.runs.loading import load_base, load_for_inference
 from decentra.runtime.ranks import Ranks
-from tests.trainers import tiny_scratch_run, trainer_alone
-from tests.training import backward
-from tests.unit.mixtures import save_mixture
+from tests.support.mixtures import save_mixture
+from tests.support.trainers import tiny_scratch_run, trainer_alone
+from tests.support.training import backward
 
 pytestmark = pytest.mark.gpu
 

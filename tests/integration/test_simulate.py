@@ -16,10 +16,10 @@ from decentra.deltas.outer.optimizers import AdaptiveSum, Mean
 from decentra.errors import ConfigError
 from decentra.simulation.partition import Partition
 from decentra.simulation.report import EVERYBODY, SimulationReport
-from tests.e2e.command_line import REPOSITORY
-from tests.e2e.in_process import decentra
-from tests.unit.mixtures import save_mixture
-from tests.unit.pretrained import pretrained
+from tests.support.command_line import REPOSITORY
+from tests.support.in_process import decentra
+from tests.support.mixtures import save_mixture
+from tests.support.pretrained import pretrained
 
 COLUMNS = ("--columns", "prompt=Question,answer=Topic")
 SHORT = ("--epochs", "0.2", "--rounds", "2")
@@ -169,17 +169,6 @@ def test_a_sum_is_refused_in_an_async_run_also_as_an_instance() -> None:
     Swarm.create("run", model, settings={"stop": {"rounds": 2}})
     with pytest.raises(ConfigError, match="only for sync runs"):
         simulate_digits(model, outer_optimizer=AdaptiveSum())
-
-
-def test_one_machine_does_not_train_frozen_experts(tmp_path: Path) -> None:
-    model = ["--model", save_mixture(tmp_path / "base"), "--peers", "1", *SHORT]
-    model += ["--sft", "learning_rate=0.01"]
-    data = ("--data", "anna.csv", "--data", "ben.csv", "--test", "test.csv", *COLUMNS)
-    results = []
-    for run, frozen in {"all": [], "some": [0, 1]}.items():
-        decentra("init", run, *model, "--set", f"placement.frozen_experts={frozen}")
-        results.append(decentra("simulate", run, *data, "--arms", "pooled", "--json").json["peers"])
-    assert results[0] != results[1]
 
 
 def test_the_base_model_and_all_answers_are_shown_and_trained_test_rows_are_named() -> None:

@@ -12,9 +12,9 @@ from decentra.ids import PeerId
 from decentra.protocol import log
 from tests.bench import homes_peer
 from tests.bench.measure import process_tree
-from tests.e2e.processes import Command
 from tests.netlab.homes import HomesLab
 from tests.netlab.homes_swarm import RelayedSwarm
+from tests.support.processes import Command
 
 DEADLINE_S = 600.0
 

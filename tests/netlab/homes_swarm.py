@@ -10,9 +10,9 @@ from typing import Any
 
 import psutil
 
-from tests.e2e.processes import folder_with_run_key
 from tests.netlab.homes import HomesLab
 from tests.netlab.lab_swarm import LabSwarm
+from tests.support.processes import folder_with_run_key
 
 RELAY = "relay"
 START_S = 180.0  # a relay may start p2pd many times

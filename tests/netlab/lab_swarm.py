@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any, Self
 
 from decentra.protocol import log
-from tests.e2e.command_line import MANY_USES, data_options
-from tests.e2e.processes import DEADLINE_S, Command, LocalCluster, read_log
 from tests.netlab.namespaces import NetworkLab
-from tests.runs import ENDLESS, scratch_run
+from tests.support.command_line import MANY_USES, data_options
+from tests.support.processes import DEADLINE_S, Command, LocalCluster, read_log
+from tests.support.runs import ENDLESS, scratch_run
 
 ORGANISER = "org"
 

@@ -8,11 +8,11 @@ from pathlib import Path
 from decentra.storage.contacts import read_contacts
 from decentra.storage.files import Folder
 from decentra.storage.replica_state import read_replica_state
-from tests.e2e.lost_host import SIDECAR_RESTART, LostHost
-from tests.e2e.processes import final_weights
 from tests.netlab.homes import HomesLab, Uplink
 from tests.netlab.homes_swarm import RELAY, RelayedSwarm
 from tests.netlab.lab_swarm import ORGANISER
+from tests.support.lost_host import SIDECAR_RESTART, LostHost
+from tests.support.processes import final_weights
 
 DEADLINE_S = 120.0
 TRAINERS = ("anna", "ben")

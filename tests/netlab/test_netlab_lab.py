@@ -13,7 +13,6 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.e2e.command_line import REPOSITORY
 from tests.netlab.namespaces import (
     KernelLab,
     NetworkLab,
@@ -22,6 +21,7 @@ from tests.netlab.namespaces import (
     remove_abandoned_namespaces,
 )
 from tests.netlab.wan import Link, WanLab, wan_unavailable_reason
+from tests.support.command_line import REPOSITORY
 
 NO_LAB_REASON = lab_unavailable_reason(needs_filter=True)
 NO_WAN_REASON = wan_unavailable_reason()

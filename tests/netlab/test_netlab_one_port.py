@@ -13,8 +13,6 @@ from typing import Any
 import pytest
 
 from decentra.runs.run_dir import RunDir
-from tests.e2e.command_line import MANY_USES, data_options
-from tests.e2e.processes import Command, LocalCluster
 from tests.netlab.home_router import (
     HAS_MINIUPNPD,
     OUTSIDE,
@@ -24,7 +22,9 @@ from tests.netlab.home_router import (
 )
 from tests.netlab.lab_swarm import MODES, ORGANISER, SETTINGS
 from tests.netlab.namespaces import lab_unavailable_reason
-from tests.runs import scratch_run
+from tests.support.command_line import MANY_USES, data_options
+from tests.support.processes import Command, LocalCluster
+from tests.support.runs import scratch_run
 
 NO_LAB_REASON = lab_unavailable_reason(needs_filter=True) or (
     None if shutil.which("nft") else "nft is missing"

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 import decentra
-from tests.e2e import plain_loop
-from tests.e2e.command_line import data_options
-from tests.e2e.processes import Command, LocalCluster, final_weights, read_log
 from tests.netlab.lab_swarm import MODES, ORGANISER, SETTINGS
 from tests.netlab.namespaces import KernelLab, lab_unavailable_reason
-from tests.runs import scratch_run
+from tests.support import plain_loop
+from tests.support.command_line import data_options
+from tests.support.processes import Command, LocalCluster, final_weights, read_log
+from tests.support.runs import scratch_run
 
 NO_LAB_REASON = lab_unavailable_reason()
 pytestmark = [

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.processes import final_weights
 from tests.netlab.lab_swarm import MODES, ORGANISER, LabSwarm
 from tests.netlab.namespaces import KernelLab, NetworkLab, lab_namespaces, lab_unavailable_reason
 from tests.netlab.wan import Link, WanLab, wan_unavailable_reason
+from tests.support.processes import final_weights
 
 NO_LAB_REASON = lab_unavailable_reason(needs_filter=True)
 NO_WAN_REASON = wan_unavailable_reason()

@@ -304,7 +304,7 @@ def simulate(seed: int) -> Outcome:
     """Runs the history of one seed."""
     rng = random.Random(seed)
     has_epochs = seed % 2 == 1
-    options: dict[str, Any] = {"stop": {"date": 1e9 + 1e5}, "rounds": {"overlap": seed % 4 != 0}}
+    options: dict[str, Any] = {}
     if has_epochs:
         options = with_epochs(LAYOUTS[seed % 3], rounds=rng.choice([4, 6, 10]))
         options["outer"]["max_weight"] = 100

@@ -7,13 +7,11 @@ import asyncio
 import pytest
 
 from decentra.averaging import service
-from decentra.deltas.fragments import layout
-from decentra.deltas.fragments.vectors import FLOAT_BYTES
-from decentra.peer.reducing import async_inboxes, reducer
+from decentra.peer.reducing import reducer
 from decentra.protocol.messages import Counters, Heartbeat
 from tests.sim.clock import run
 from tests.sim.invariants import check_equal_weights
-from tests.sim.small_run import ANNA, BEN, CLEO, DENSE, HOST, expert_shapes, model_shapes
+from tests.sim.small_run import ANNA, BEN, CLEO, DENSE, expert_shapes, model_shapes
 from tests.sim.world import World, start_run
 
 
@@ -60,34 +58,6 @@ def test_a_slow_trainer_does_not_set_the_pace() -> None:
     assert run(rounds_per_minute(10)) >= 0.8 * usual
 
 
-@pytest.mark.parametrize("gap_s", [1.0, 2.5, 4.0])
-def test_trainers_that_join_during_a_round_get_into_step(
-    monkeypatch: pytest.MonkeyPatch, gap_s: float
-) -> None:
-    """A round is three transfers in a row: to the reducers, to the host, and back to all."""
-    monkeypatch.setattr(layout, "MIN_ELEMENTS", 1)
-    monkeypatch.setattr(async_inboxes, "SMALL_PACKET_BYTES", 0)
-    world = World(
-        latency_s=0.025,
-        step_s=0.1,
-        shapes=[(f"layers.{layer}.w", (32, 256)) for layer in range(8)],
-        model={"num_experts": 1},
-        rounds={"inner_steps": 1, "min_interval_s": 0, "straggler_timeout_s": 60, "overlap": False},
-    )
-    model_bytes = FLOAT_BYTES * world.layout.num_elements
-
-    async def scenario() -> None:
-        for name in (HOST, ANNA, BEN, CLEO, "dora"):
-            machine = world.start_host() if name == HOST else world.start(name)
-            machine.uplink.bytes_per_s = model_bytes
-            machine.downlink.bytes_per_s = model_bytes
-            await asyncio.sleep(gap_s)
-        await world.until_rounds(5)
-        assert await count_rounds(world, 30) >= 30 / 3
-
-    run(scenario())
-
-
 def test_one_pause_of_a_trainer_costs_no_reducer_its_task(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reducer, "MAX_BATCH_ELEMENTS", 0)
 
@@ -107,7 +77,7 @@ def test_a_slow_trainer_does_not_set_the_pace_if_trainers_take_turns() -> None:
     """Reducers must remember it between its turns, and not compare others with rested peers."""
 
     async def num_rounds(slowdown: float) -> int:
-        world = await start_run(rounds={"overlap": False})
+        world = await start_run()
         world.start("t0", step_s=world.step_s * slowdown, is_trusted=False)
         for number in range(1, 20):
             world.start(f"t{number}", is_trusted=False)

@@ -28,7 +28,6 @@ from decentra.protocol.coordination.coordinator import Coordinator, RosterOrder
 from decentra.protocol.messages import Hello, Role, next_number
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.run_state import RunState
-from decentra.protocol.serialization import to_bytes
 from decentra.storage.replica_state import STATE_FILE, read_replica_state
 from tests.sim import probes
 from tests.sim.clock import now
@@ -385,7 +384,7 @@ class World:
         self.log_store.append(state.entries, first=first)
         self.machines[peer] = Machine(peer, Role.STORAGE, self.step_s)
         self.machines[peer].disk.files = dict(disk.files)
-        self.machines[peer].disk.files[STATE_FILE] = to_bytes(replace(state, pending=()))
+        self.machines[peer].disk.files[STATE_FILE] = replace(state, pending=()).to_bytes()
         self.start_host()
         return True
 

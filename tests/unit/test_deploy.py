@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from decentra.config import Manifest, PeerConfig, load_toml
-from tests.unit.cli_lines import commands_in_comments, find_problem, root_command
+from tests.support.cli_lines import commands_in_comments, find_problem, root_command
 
 ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.documents.generate import render_documents
-from tests.unit.cli_lines import commands_in_markdown, find_problem, read
+from tests.support.cli_lines import commands_in_markdown, find_problem, read
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = (

@@ -9,8 +9,8 @@ import torch
 
 from decentra.config import PeerConfig, load_toml
 from decentra.gossip.p2p.address import parse_multiaddr
-from tests.runs import scratch_run
-from tests.unit.cli_lines import commands_in_comments, find_problem
+from tests.support.cli_lines import commands_in_comments, find_problem
+from tests.support.runs import scratch_run
 
 torch.set_num_threads(1)
 

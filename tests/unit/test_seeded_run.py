@@ -20,8 +20,8 @@ import torch
 
 from decentra.ids import digest_of
 from decentra.models.evaluate import evaluate
-from tests.pretraining import Pretraining
-from tests.unit.tiny import CONFIG
+from tests.support.pretraining import Pretraining
+from tests.support.tiny import CONFIG
 
 RECORD = Path(__file__).parent / "stored" / "seeded_runs.json"
 NUM_ROUNDS = 6

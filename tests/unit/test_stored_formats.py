@@ -3,8 +3,8 @@
 Tags and the names of fields are the format on disk and on the wire, so a rename changes it. A new
 format gets examples of its own beside these.
 
-The folders `run` and `peer` are from three rounds of a real peer on a linear layer. They lack
-private keys and credentials, so they can be read and not continued. Until a format is released,
+The folders `run` and `peer` are from three rounds of a real peer on a linear layer. Their private
+keys were made for this example, and protect nothing. Until a format is released,
 `python -m tests.unit.test_stored_formats` writes its examples anew.
 """
 
@@ -34,30 +34,18 @@ from decentra.protocol.messages import DataSize, ResumePoint, Role, Term
 from decentra.protocol.shards import DealtShard
 from decentra.runs.run_dir import RunDir
 from decentra.storage.fragment_store import digest_of_weights
-from tests.digests import fake_digest
-from tests.e2e.in_process import decentra
-from tests.e2e.plain_loop import weights_digest
-from tests.e2e.processes import LocalCluster
+from tests.support.digests import fake_digest
+from tests.support.in_process import decentra
+from tests.support.plain_loop import weights_digest
+from tests.support.processes import LocalCluster
 
 STORED = Path(__file__).parent / "stored"
 DENSE = FragmentId("dense/0")
 ANNA = PeerId("anna")
 FRAGMENT = build_layout([("up.weight", (8, 128)), ("norm.weight", (8,))])[DENSE]
 STORED_CODECS = ("int8", "int4", "int2", "topk256")
-PUBLIC_FILES = (
-    "*/manifest.json",
-    "peer/blobs/*",
-    "peer/files/*",
-    "peer/layout",
-    "peer/run-public-key",
-    "peer/state",
-    "run/initial_checkpoint/*",
-    "run/host/blobs/*",
-    "run/host/evaluations.log",
-    "run/host/log.db",
-    "run/host/run.public",
-    "run/host/state",
-)
+# Files that a process makes anew, or that describe the machine.
+LEFT_OUT = shutil.ignore_patterns("log", "*lock", "trainer.log", "port.json", "model*", "*.db-*")
 
 LIMIT = Magnitude(0.01, 0.02)
 RIGHTS = log.Rights("invite", is_personal=True)
@@ -92,7 +80,7 @@ ENTRIES: list[log.Entry] = [
     log.Revocation(ANNA, "it lied"),
     log.Stopping("enough"),
     log.Ended("enough", log.Result(1, "it is best")),
-    log.Resumed(ResumePoint(1, 9, 1e9)),
+    log.Resumed(ResumePoint(1, 9)),
 ]
 
 
@@ -149,36 +137,53 @@ def test_a_folder_of_another_format_is_refused(command: str, name: str, tmp_path
     decentra(command, folder, *target).refused(ExitCode.VERSION, "another version of decentra")
 
 
-def train_example(root: Path) -> str:
-    """Makes the folders `run` and `peer`, and returns the digest of the loop's last weights."""
+def test_a_state_file_of_another_format_is_refused(tmp_path: Path) -> None:
+    folder = shutil.copytree(STORED / "peer", tmp_path / "peer")
+    (folder / "state").write_bytes(b"decentra state 2\nanything")
+    decentra("pull", folder, tmp_path / "model").refused(ExitCode.VERSION, "has format 2")
+
+
+@pytest.mark.slow
+def test_the_stored_run_and_its_peer_can_be_resumed(tmp_path: Path) -> None:
+    for name in ("run", "peer"):
+        shutil.copytree(STORED / name, tmp_path / name)
+    assert decentra("resume", tmp_path / "run").code == 0
+    first_weights, last_weights = train_example(tmp_path)
+    assert first_weights == (STORED / "trained.txt").read_text() != last_weights
+
+    pulled = decentra("pull", tmp_path / "run", tmp_path / "model", "--json")
+    assert pulled.json["coverage"] == {ANNA: 1.0}
+    assert weights_digest(load_file(tmp_path / "model" / "model.safetensors")) == last_weights
+
+
+def train_example(root: Path) -> tuple[str, str]:
+    """Hosts `run` for one budget, and returns the digests of its peer's first and last weights."""
     model = torch.nn.Linear(16, 8)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    Swarm.create(root / "run", model, mode="sync", rounds=3, peers=1)
     with LocalCluster(root) as cluster:
         host = cluster.host(RunDir(root / "run")).start()
         sidecar = SidecarOptions(dir=root / "peer", through_host=True)
         with Swarm(cluster.invite_of(host), model, optimizer, name=ANNA, sidecar=sidecar) as swarm:
+            first_weights = weights_digest(model.state_dict())
             cluster.wait_for("the run's files", lambda: len(list(root.glob("peer/files/*"))) == 2)
             for x_BD in swarm.batches(list(torch.randn(12, 4, 16))):
                 model(x_BD).square().mean().backward()
                 optimizer.step()
                 optimizer.zero_grad()
         host.interrupt()
-    return weights_digest(model.state_dict())
+    return first_weights, weights_digest(model.state_dict())
 
 
 def write_examples() -> None:
     (STORED / "log.txt").write_bytes(b"".join(line + b"\n" for line in log_lines()))
     with TemporaryDirectory() as temporary:
         root = Path(temporary)
-        (STORED / "trained.txt").write_text(train_example(root))
+        Swarm.create(root / "run", torch.nn.Linear(16, 8), mode="sync", rounds=3, peers=1)
+        _, last_weights = train_example(root)
+        (STORED / "trained.txt").write_text(last_weights)
         for name in ("run", "peer"):
             shutil.rmtree(STORED / name)
-        for pattern in PUBLIC_FILES:
-            for path in root.glob(pattern):
-                target = STORED / path.relative_to(root)
-                target.parent.mkdir(parents=True, exist_ok=True)
-                shutil.copyfile(path, target)
+            shutil.copytree(root / name, STORED / name, ignore=LEFT_OUT)
 
 
 if __name__ == "__main__":

@@ -117,16 +117,6 @@ TrustTokenizerOpt = Annotated[
         help="use the run's tokenizer and chat template where they are not the Hub's",
     ),
 ]
-MinPeersOpt = Annotated[
-    int | None, typer.Option(min=1, help="wait for this number of peers before training")
-]
-PersonaliseOpt = Annotated[
-    bool,
-    typer.Option(
-        "--personalise",
-        help="after the run's end, train on alone, and keep that model if it fits --data better",
-    ),
-]
 AttachOpt = Annotated[
     str | None,
     typer.Option(
@@ -162,8 +152,6 @@ def join(
     sft: SftOpt = None,
     bits: BitsOpt = None,
     trust_tokenizer: TrustTokenizerOpt = False,
-    min_peers: MinPeersOpt = None,
-    personalise: PersonaliseOpt = False,
     attach: AttachOpt = None,
     as_json: JsonOpt = False,
     verbose: VerboseOpt = False,
@@ -195,8 +183,6 @@ def join(
         "sft": parse_sft_arguments(sft),
         "bits": bits,
         "trust_tokenizer": trust_tokenizer or None,
-        "min_peers": min_peers,
-        "personalise": personalise or None,
     }
     options = PeerOptions(
         config=peer_config(config, overrides),
@@ -239,11 +225,10 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
             "losses": outcome.losses,
             "seconds": seconds,
             "model": result.model,
-            "personalised": result.personalised,
             "own_rows_loss": outcome.own_rows_loss,
             "result": result.summary.get("result"),
             "held_out_loss": result.held_out_loss,
-            "initial_held_out_loss": swarm.initial_held_out_loss,
+            "initial_held_out_loss": swarm.evaluations.initial_loss,
         }
         print_json(swarm.result | summary | swarm.metrics())
         return
@@ -253,10 +238,10 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
             "To take part, join again without --max-steps"
         )
         return
-    if result.held_out_loss is not None and swarm.initial_held_out_loss is not None:
+    if result.held_out_loss is not None and swarm.evaluations.initial_loss is not None:
         activity.print_line(
             "the shared model's loss on text that you did not train on: "
-            f"{result.held_out_loss:.3f}, {swarm.initial_held_out_loss:.3f} at first"
+            f"{result.held_out_loss:.3f}, {swarm.evaluations.initial_loss:.3f} at first"
         )
     if outcome.own_rows_loss is not None:
         activity.print_line(
@@ -270,8 +255,6 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
     where = "'decentra pull INVITE my-model' gets the model"
     if result.model is not None:
         where = f"The model is in {result.model}"
-    if result.personalised not in (None, result.model):
-        where += f", and your personalised one in {result.personalised}"
     activity.print_line(
         f"left after {outcome.num_steps} steps in {seconds:.0f} s: {reason}. {where}"
     )

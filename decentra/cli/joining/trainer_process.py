@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -37,12 +37,10 @@ class JoinResult:
     Attributes:
         outcome: The outcome of its training in the run.
         saved: If the run is over, what `decentra pull --json` says of its saved model.
-        personalised: With `--personalise`, the folder of the model that fits its rows better.
     """
 
     outcome: TrainingOutcome
     saved: Mapping[str, Any] | None = None
-    personalised: str | None = None
 
     @property
     def model(self) -> str | None:
@@ -60,7 +58,7 @@ class JoinResult:
         swarm = self.outcome.swarm
         result = self.summary.get("result")
         if result is None:
-            return swarm.held_out_loss
+            return swarm.evaluations.loss
         losses: dict[str, float | None] = {peer["name"]: peer["loss"] for peer in result["peers"]}
         return losses.get(swarm.result["name"])
 
@@ -130,10 +128,7 @@ def train_beside_first_rank(invite: str, options: PeerOptions) -> None:
     parsed_invite, options = identify_peer(invite, options)
     job.connect(options.config.device)  # rank 0 comes when it has the run's files
     try:
-        outcome = run_recipe(
-            invite, options.config, sidecar=None, restart_options=options.for_sidecar()
-        )
-        _save_results(parsed_invite, outcome, options)
+        run_recipe(invite, options.config, sidecar=None, restart_options=options.for_sidecar())
     except OutOfMemory as error:
         _restart_with_fallback(error, parsed_invite, [])
     finally:
@@ -164,7 +159,7 @@ def _check_options(manifest: Manifest, config: PeerConfig) -> None:
             f"--num-experts {config.num_experts}: this run has {manifest.model.num_experts}"
         )
     if config.experts is not None:
-        check_experts(config.experts, manifest.expert_groups(), manifest.placement.frozen_experts)
+        check_experts(config.experts, manifest.expert_groups())
     if not config.data and manifest.dataset is None:
         raise ConfigError("this run trains on its peers' own data: give yours with --data")
 
@@ -236,20 +231,12 @@ def _restart_with_fallback(error: OutOfMemory, invite: Invite, words: list[str])
 
 
 def _save_results(invite: Invite, outcome: TrainingOutcome, options: PeerOptions) -> JoinResult:
-    """Saves the model of a run that is over, and then personalises it. All ranks call it."""
-    from decentra.train.personalise import personalise
-
+    """Saves the model if the run is over."""
     result = outcome.swarm.result
     if not result.get("is_over") or outcome.signal_name:
         return JoinResult(outcome)
     root = Path(result["state_dir"]).absolute()
-    saved = _save_model(invite, root, options) if job.rank() == 0 else None
-    joined = JoinResult(outcome, saved)
-    if not options.config.personalise:
-        return joined
-    folder = root / f"personalised-{invite.run_id[:8]}"
-    has_improved = personalise(outcome.trainer, folder, JoinResult(outcome).held_out_loss)
-    return replace(joined, personalised=str(folder) if has_improved else joined.model)
+    return JoinResult(outcome, _save_model(invite, root, options))
 
 
 @activity.announce("saving the model")

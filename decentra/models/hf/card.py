@@ -12,6 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import yaml
+from huggingface_hub import RepoCard
+
 from decentra.hub.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json
 from decentra.hub.sanitiser import ADAPTER_CONFIG, TOKENIZER_CONFIG
 
@@ -19,9 +22,8 @@ UNKNOWN_LICENCE = "unknown"  # the Hub's identifier
 MAX_FRONT_MATTER_CHARS = 1 << 16
 
 _LICENCE_ID = re.compile(r"[a-z0-9][a-z0-9.+_-]{0,63}")
-_LICENCE_ENTRY = re.compile(r"""^license:\s*(?:-\s+)?["']?([\w.+-]{1,64})""", re.M | re.ASCII)
+_YAML_ANCHOR = re.compile(r"(?<!\w)&[\w-]")
 _HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}", re.ASCII)
-_OWN_BASE_ENTRY = re.compile(rf"^base_model: ({_HUB_NAME.pattern})\ntags: \[decentra\]", re.M)
 _FIGURE = re.compile(r"[-+]?[0-9.]*%?")
 # Markdown, HTML, and what a renderer would turn into a link.
 _MARKUP = re.compile(r"[\\`*_{}\[\]<>#|~&!$@:]|^[-+=]|(?<=www)\.", re.IGNORECASE)
@@ -116,23 +118,35 @@ def escape(text: str) -> str:
 
 
 def read_licence(folder: Path) -> str | None:
-    """Returns the licence in the front matter of a folder's card, or None if it names none."""
-    match = _LICENCE_ENTRY.search(_read_front_matter(folder))
-    return match[1] if match else None
+    """Returns the first licence in the metadata of a folder's card, or None if it names none."""
+    match _read_metadata(folder).get("license"):
+        case str(licence) | [str(licence), *_] if _LICENCE_ID.fullmatch(licence.lower()):
+            return licence
+    return None
 
 
 def read_base_model(folder: Path) -> str | None:
     """Returns the model on the Hub with which the run of a pulled folder began, or None."""
-    match = _OWN_BASE_ENTRY.search(_read_front_matter(folder))
-    return match[1] if match else None
+    match _read_metadata(folder):
+        case {"base_model": str(name), "tags": ["decentra", *_]} if _HUB_NAME.fullmatch(name):
+            return name
+    return None
 
 
-def _read_front_matter(folder: Path) -> str:
+def _read_metadata(folder: Path) -> dict[str, Any]:
+    """Metadata that is damaged, too long, or could expand without bound counts as none."""
     if not (folder / README_FILE).is_file():
-        return ""
+        return {}
     with (folder / README_FILE).open(encoding="utf-8-sig", errors="replace") as file:
-        start = file.read(MAX_FRONT_MATTER_CHARS)
-    return start.lstrip().partition("\n---")[0]
+        start = file.read(MAX_FRONT_MATTER_CHARS).lstrip()
+    block, end, _ = start.partition("\n---")
+    if not block.startswith("---\n") or not end or _YAML_ANCHOR.search(block):
+        return {}
+    try:
+        data: Any = RepoCard(block + end).data
+        return dict(data.to_dict())
+    except (yaml.YAMLError, ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        return {}
 
 
 def _yaml_string(word: str) -> str:

@@ -6,7 +6,7 @@ Times are seconds of the event loop.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 
 from decentra.config import Manifest
 from decentra.deltas.fragments.layout import Fragment
@@ -15,8 +15,7 @@ from decentra.ids import FragmentId, PeerId
 from decentra.peer.reducing.inboxes import Inboxes, RoundDeltas
 from decentra.peer.reducing.merge import MergeJob, ReceivedDelta
 from decentra.peer.view import RunView
-from decentra.protocol import log, timing, validation
-from decentra.protocol.messages import DeltaId
+from decentra.protocol import timing, validation
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.stragglers import StragglerPolicy
 
@@ -79,21 +78,15 @@ class DeltaInbox:
                 self._allowed_at[peer] = max(self.allowed_at(peer), oldest_credit_at) + interval_s
         return selected
 
-    def due_at(self, awaited: Collection[PeerId], ahead: Collection[PeerId] = ()) -> float:
-        """Returns when to merge, if no further delta arrives.
-
-        Args:
-            awaited: The fragment's trainers.
-            ahead: See `AsyncInboxes.trainers_ahead`. They still count in what a minority is.
-        """
+    def due_at(self, awaited: Collection[PeerId]) -> float:
+        """Returns when to merge, if no further delta of these trainers arrives."""
         senders = [peer for peer, delta in self.deltas.items() if delta.packet]
         if not senders:
             return math.inf
         first_at = min(self.deltas[peer].arrived_at for peer in senders)
         arrived = self._arrival_times()
-        expected = [peer for peer in awaited if peer not in ahead]
-        is_complete = self._stragglers.is_enough(expected, arrived, first_at)
-        cut_off_at = first_at if is_complete else self._stragglers.deadline(expected, arrived)
+        is_complete = self._stragglers.is_enough(awaited, arrived, first_at)
+        cut_off_at = first_at if is_complete else self._stragglers.deadline(awaited, arrived)
         due_at = max(cut_off_at, self._minority_due_at(awaited))
         return max(due_at, min(map(self.allowed_at, senders)))
 
@@ -121,8 +114,6 @@ class AsyncInboxes(Inboxes):
         self._small_delta_at = -math.inf  # when the newest small delta arrived
         self._clippers: dict[FragmentId, Clipper] = {}
         self._inboxes: dict[FragmentId, DeltaInbox] = {}
-        # For each trainer, all deltas in the newest update with its own.
-        self._merged_with: dict[PeerId, Mapping[PeerId, DeltaId]] = {}
 
     def of(self, fragment: FragmentId) -> DeltaInbox:
         """Returns a fragment's inbox."""
@@ -141,31 +132,6 @@ class AsyncInboxes(Inboxes):
         self.changed.set()
         return True
 
-    def trainers_ahead(self, fragment: FragmentId) -> set[PeerId]:
-        """Returns the trainers whose delta for this round is in an earlier update of the fragment.
-
-        A trainer's deltas can be in time at one reducer and late at another. Without overlap, it
-        then waits for the other trainers at the second. If they waited for it at the first, they
-        would take turns with it from then on. So a fragment follows the rounds of the others.
-        """
-        state = self._view.state
-        if state.manifest.rounds.overlap:
-            return set()
-        waiting = self.of(fragment).deltas
-        same_round: dict[PeerId, DeltaId] = {}
-        for sender, delta in waiting.items():
-            offered = delta.header.delta_id
-            merged = self._merged_with.get(sender, {})
-            if merged.get(sender) == DeltaId(offered.process, offered.sequence_number):
-                same_round |= merged
-        ahead = set()
-        for peer in same_round.keys() - waiting.keys():
-            newest = state.newest_delta(peer, fragment)
-            # Only the newest counts: a hostile sender could offer an old id in every round.
-            if newest and DeltaId(newest.process, newest.sequence_number) == same_round[peer]:
-                ahead.add(peer)
-        return ahead
-
     async def due(self, fragments: Sequence[FragmentId], now: float) -> list[FragmentId]:
         due = []
         later = []
@@ -174,7 +140,7 @@ class AsyncInboxes(Inboxes):
             inbox = self.of(fragment)
             if not inbox.deltas:
                 continue
-            due_at = inbox.due_at(self._trainers_in_turn(fragment), self.trainers_ahead(fragment))
+            due_at = inbox.due_at(self._trainers_in_turn(fragment))
             if due_at <= now:
                 due.append(fragment)
             else:
@@ -211,9 +177,7 @@ class AsyncInboxes(Inboxes):
     def select(self, fragment: Fragment, now: float) -> RoundDeltas:
         view = self._view
         self._drop_stale(fragment.id)
-        ahead = self.trainers_ahead(fragment.id)
-        awaited = [peer for peer in self._trainers_in_turn(fragment.id) if peer not in ahead]
-        deltas = self.of(fragment.id).select(awaited, now)
+        deltas = self.of(fragment.id).select(self._trainers_in_turn(fragment.id), now)
 
         trainers = view.trainers(fragment.id)
         new_clipper = Clipper(fragment, view.state.manifest.outer.max_weight)
@@ -236,16 +200,11 @@ class AsyncInboxes(Inboxes):
                 del waiting[sender]
 
     def forget_peer(self, peer: PeerId) -> None:
-        self._merged_with.pop(peer, None)
         for inbox in self._inboxes.values():
             inbox.forget_peer(peer)
 
-    def follow(self, entries: Sequence[log.Entry], now: float) -> None:
-        """Ends the rounds of the fragments that these new entries have moved."""
-        for entry in entries:
-            for _, deltas in log.updates_in(entry):
-                merged = {each.peer: DeltaId(each.process, each.sequence_number) for each in deltas}
-                self._merged_with |= dict.fromkeys(merged, merged)
+    def follow(self, now: float) -> None:
+        """Ends the rounds of the fragments that new entries have moved."""
         for fragment, inbox in self._inboxes.items():
             start = self._view.state.fragment_states[fragment].entry
             if start != inbox.start:

@@ -16,7 +16,7 @@ from decentra.ids import FragmentId, PeerId
 from decentra.peer.reducing.merge import MergeJob, ReceivedDelta
 from decentra.peer.tasks import Signal
 from decentra.peer.view import RunView
-from decentra.protocol import log, validation
+from decentra.protocol import validation
 from decentra.protocol.requests import DeltaHeader
 
 
@@ -61,8 +61,8 @@ class Inboxes(ABC):
         """Takes back what `select` has lent to a job, and drops the deltas that were damaged."""
 
     @abstractmethod
-    def follow(self, entries: Sequence[log.Entry], now: float) -> None:
-        """Drops from memory the deltas that these new entries have merged or made void."""
+    def follow(self, now: float) -> None:
+        """Drops from memory the deltas that new entries have merged or made void."""
 
     @abstractmethod
     def forget_peer(self, peer: PeerId) -> None:

@@ -17,7 +17,7 @@ from decentra.peer.network.session import ServiceSession
 from decentra.peer.ports import Ports
 from decentra.peer.reducing.inboxes import Inboxes, RoundDeltas
 from decentra.peer.reducing.merge import MergeJob, ReceivedDelta
-from decentra.protocol import log, roster
+from decentra.protocol import roster
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.run_state import RunState
 from decentra.storage.slices import SliceHeader, StoredSlice, read_slice, slice_file, write_slice
@@ -73,7 +73,7 @@ class SyncInboxes(Inboxes):
     def end_merge(self, job: MergeJob, damaged: Sequence[PeerId]) -> None:
         """Does nothing: a damaged delta counts as an empty one, so that its round closes."""
 
-    def follow(self, entries: Sequence[log.Entry], now: float) -> None:
+    def follow(self, now: float) -> None:
         for sender, deltas in self._arriving.items():
             for fragment, delta in list(deltas.items()):
                 if not self._counts(sender, delta.header):

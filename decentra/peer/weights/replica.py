@@ -27,7 +27,7 @@ from decentra.peer.weights.backlog import Backlog
 from decentra.peer.weights.fetcher import Fetcher, ReadyChange
 from decentra.peer.weights.trainer_sync import TrainerSync
 from decentra.peer.weights.weight_table import WeightTable
-from decentra.protocol import log, serialization, timing
+from decentra.protocol import log, timing
 from decentra.protocol.auth.signed_log import Continuation
 from decentra.protocol.messages import NO_DIGEST
 from decentra.protocol.requests import GetBlob
@@ -419,4 +419,4 @@ class Replica:
 
 def _write_state(ports: Ports, state: ReplicaState) -> None:
     ports.blobs.flush()
-    ports.disk.replace(STATE_FILE, serialization.to_bytes(state))
+    ports.disk.replace(STATE_FILE, state.to_bytes())

@@ -116,7 +116,7 @@ def check_hello(membership: Membership, hello: Hello, now: float) -> None:
     if hello.experts is not None:
         groups = state.manifest.expert_groups()
         try:
-            placement.check_experts(hello.experts, groups, state.manifest.placement.frozen_experts)
+            placement.check_experts(hello.experts, groups)
         except ConfigError as error:
             raise Refused(str(error)) from None
     if hello.role is Role.TRAINER:

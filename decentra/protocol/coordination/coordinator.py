@@ -224,9 +224,9 @@ class Coordinator:
                 return self._write(order, now)
         return []
 
-    def tick(self, wall_s: float, now: float) -> list[Effect]:
-        """Handles all deadlines. `wall_s` is Unix time, and only matters for `stop.date`."""
-        effects = self._write(self.ending.due_stop(wall_s, now), now)
+    def tick(self, now: float) -> list[Effect]:
+        """Handles all deadlines."""
+        effects = self._write(self.ending.due_stop(), now)
         self.membership.expire(now)
         self.clipping.keep_only(self.peers)
         effects += self._rebalance_experts(now)

@@ -15,7 +15,6 @@ from decentra.protocol.coordination.membership import Membership
 
 BUDGET_USED = "the run has reached the end of its budget"
 LAST_STEP_S = timing.EXPIRY_S / 2
-DATE_GRACE_S = 6 * timing.CALL_S  # a wall clock that is wrong for a moment does not end a run
 
 
 def describe_over(reason: str) -> str:
@@ -36,30 +35,15 @@ class Ending:
 
     membership: Membership
     _stopping_since: float | None = None
-    _past_date_since: float | None = None
 
-    def due_stop(self, wall_s: float, now: float) -> log.Stopping | None:
-        """Returns the entry that stops the run, once a condition of the manifest's `stop` holds.
-
-        Args:
-            wall_s: Unix time, which is compared with `stop.date`.
-            now: Monotonic time.
-        """
+    def due_stop(self) -> log.Stopping | None:
+        """Returns the entry that stops the run, once its budget is used up."""
         state = self.membership.state
         if state.is_stopping:
             return None
-        stop = state.manifest.stop
-        # A run that was resumed after its last day goes on without one.
-        if stop.date is None or not state.resumed.time_s < stop.date <= wall_s:
-            self._past_date_since = None
-        elif self._past_date_since is None:
-            self._past_date_since = now
-
         # Slices whose weights the host cannot get are rolled back, and trained again.
         if state.progress == 1 and not (state.manifest.is_sync and self._must_wait_for_host()):
             return log.Stopping(BUDGET_USED)
-        if self._past_date_since is not None and now >= self._past_date_since + DATE_GRACE_S:
-            return log.Stopping("the run's last day is over")
         return None
 
     def on_entry(self, entry: log.Entry) -> None:

@@ -88,25 +88,22 @@ class ExpertPlacer:
 
     def _orphans(self, trainers: list[PeerRecord]) -> list[int]:
         manifest = self.membership.state.manifest
-        covered = set(manifest.placement.frozen_experts)
-        for trainer in trainers:
-            covered.update(trainer.experts)
+        covered = {expert for trainer in trainers for expert in trainer.experts}
         return [expert for expert in range(manifest.model.num_experts) if expert not in covered]
 
     def _fixed_share(self, hello: Hello) -> tuple[int, ...]:
         """Returns what the trainer owns, together with what it asks for beyond that."""
         state = self.membership.state
-        frozen = state.manifest.placement.frozen_experts
         groups = state.manifest.expert_groups()
         member = state.members[hello.peer]
         owned = member.experts
         shares = [share.experts for share in state.shares()]
         usual_size = len(owned) or state.manifest.default_share_size(len(shares))
-        usual = placement.grow_share(owned, usual_size, groups, shares, frozen)
+        usual = placement.grow_share(owned, usual_size, groups, shares)
         if hello.experts is not None:
-            wanted = placement.check_experts((*owned, *hello.experts), groups, frozen)
+            wanted = placement.check_experts((*owned, *hello.experts), groups)
         elif hello.num_experts is not None:
-            wanted = placement.grow_share(owned, hello.num_experts, groups, shares, frozen)
+            wanted = placement.grow_share(owned, hello.num_experts, groups, shares)
         else:
             return usual
 
@@ -126,21 +123,19 @@ class ExpertPlacer:
 
     def _movable_experts(self, hello: Hello, now: float) -> tuple[int, ...]:
         manifest = self.membership.state.manifest
-        frozen = manifest.placement.frozen_experts
         groups = manifest.expert_groups()
         if hello.experts is not None:
-            return placement.check_experts(hello.experts, groups, frozen)
+            return placement.check_experts(hello.experts, groups)
 
-        num_trainable = manifest.model.num_experts - len(set(frozen))
         num_wanted = manifest.experts_per_peer if hello.num_experts is None else hello.num_experts
-        num_wanted = min(num_wanted, num_trainable)
+        num_wanted = min(num_wanted, manifest.model.num_experts)
         # A peer that comes back keeps its experts, since it has their optimizer state. It also
         # keeps those that it adopted, until `rebalance` takes them back.
         current = self.membership.state.members[hello.peer].experts
         has_adopted = hello.num_experts is None and len(current) > num_wanted
         if has_adopted or placement.is_placed(len(current), num_wanted, groups):
             return current
-        return placement.place(hello.peer, num_wanted, groups, self._held_experts(now), frozen)
+        return placement.place(hello.peer, num_wanted, groups, self._held_experts(now))
 
     def _held_experts(self, now: float) -> placement.Placement:
         """Returns the experts of the peers that are present or expected back in a moment."""

@@ -34,7 +34,6 @@ _EARLY_KEYS = (
 _UNUSED_KEYS = {
     "sync": (
         ("rounds", "inner_steps"),
-        ("rounds", "overlap"),
         ("rounds", "min_interval_s"),
         ("rounds", "straggler_timeout_s"),
         ("placement", "adoption_timeout_s"),

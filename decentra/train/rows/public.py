@@ -21,7 +21,7 @@ from decentra.errors import ConfigError, DataError
 from decentra.protocol.shards import ShardCursor
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
-from decentra.swarm.swarm import Swarm
+from decentra.swarm.trainer_swarm import TrainerSwarm
 from decentra.train.rows.encoding import EncodedRow, TokenSequence
 from decentra.train.rows.packing import pack
 from decentra.train.rows.preparation import (
@@ -77,7 +77,7 @@ class PublicRows:
             raise DataError(f"no row can be trained on; {report}")
         self.prompt_format = usual_format(self._formats)
 
-    def stream(self, swarm: Swarm) -> Iterator[TokenSequence]:
+    def stream(self, swarm: TrainerSwarm) -> Iterator[TokenSequence]:
         """Yields the sequences of this peer's shards until the training is over.
 
         Args:
@@ -125,7 +125,7 @@ def _report_rows(rows: Iterable[tuple[str, EncodedRow]], num_rows: int) -> Itera
 
 
 def _read_shards(
-    reader: DatasetReader, swarm: Swarm, encode: RowsEncoder
+    reader: DatasetReader, swarm: TrainerSwarm, encode: RowsEncoder
 ) -> Iterator[tuple[str, EncodedRow]]:
     """Yields each row with its origin. From then on the row counts as read."""
     cursor = ShardCursor(reader.dataset)

@@ -61,7 +61,7 @@ from decentra.protocol.messages import (
 from decentra.protocol.requests import DeltaHeader, GetBlob, PutDeltas, PutLog
 from decentra.runtime.transport import limits
 from decentra.runtime.transport.protobuf import dump
-from tests.integration.averaging.local_service import (
+from tests.support.local_service import (
     ALICE,
     BLOB,
     BOB,

@@ -39,9 +39,9 @@ from decentra.protocol.messages import (
 )
 from decentra.storage.files import BlobStore
 from decentra.storage.log_store import LogStore
-from tests.integration.averaging.local_service import RUN_KEY, SERVICE_KEY, run_inline
-from tests.recorder import Recorder
 from tests.sim.clock import run
+from tests.support.local_service import RUN_KEY, SERVICE_KEY, run_inline
+from tests.support.recorder import Recorder
 
 DENSE = FragmentId("dense/0")
 FRAGMENTS = (DENSE, FragmentId("router/0"), FragmentId("expert.0/0"))

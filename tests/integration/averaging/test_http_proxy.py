@@ -19,7 +19,7 @@ from decentra.protocol.addresses import relayed_address
 from decentra.runtime.transport.hostnames import split_address
 from decentra.runtime.transport.streams import splice
 from tests.integration.averaging.interception import man_in_the_middle
-from tests.integration.averaging.local_service import (
+from tests.support.local_service import (
     BOB,
     HOST,
     connect_and_await_plan,

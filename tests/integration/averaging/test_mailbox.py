@@ -9,8 +9,8 @@ from decentra.averaging.mailbox import MAX_WAITING_ENTRIES, Mailbox
 from decentra.ids import PeerId
 from decentra.protocol import log
 from decentra.protocol.messages import PeerView, Plan, Rejected, Role, SwarmView
-from tests.integration.averaging.local_service import ALICE, BOB
 from tests.sim.clock import run
+from tests.support.local_service import ALICE, BOB
 
 ANNA = ALICE.peer_id
 BEN = BOB.peer_id

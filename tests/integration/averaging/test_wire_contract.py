@@ -11,9 +11,9 @@ import sys
 from pathlib import Path
 
 from decentra.protocol.messages import Role
-from tests.adversarial.extremes import MESSAGES
-from tests.adversarial.hosting import hosted, new_run, run_scenario
 from tests.documents.wire import FILES, PROTO
+from tests.support.extremes import MESSAGES
+from tests.support.hosting import hosted, new_run, run_scenario
 
 WITHOUT_DECENTRA = """
 import runpy, sys

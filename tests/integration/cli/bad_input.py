@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from decentra.runs.run_dir import RunDir
-from tests.e2e import in_process
-from tests.e2e.command_line import data_options
-from tests.e2e.in_process import CommandResult
-from tests.e2e.processes import Command, LocalCluster
+from tests.support import in_process
+from tests.support.command_line import data_options
+from tests.support.in_process import CommandResult
+from tests.support.processes import Command, LocalCluster
 
 # The documented exit codes.
 USAGE = 2

@@ -9,8 +9,8 @@ import pytest
 from decentra.protocol.auth.credentials import Token
 from decentra.protocol.auth.keys import Keypair
 from decentra.runs.run_dir import RunDir
-from tests.e2e.processes import LocalCluster
 from tests.integration.cli.bad_input import HostedRun, free_port
+from tests.support.processes import LocalCluster
 
 
 @pytest.fixture(scope="module")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.cli.bad_input import INTEGRITY, USAGE, HostedRun, decentra, join
-from tests.unit.tiny import save_model, tiny_model
+from tests.support.tiny import save_model, tiny_model
 
 pytestmark = pytest.mark.timeout(180)
 

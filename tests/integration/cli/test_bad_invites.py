@@ -11,7 +11,6 @@ from decentra.protocol.auth.credentials import token_of
 from decentra.protocol.auth.invite import Invite, parse_invite
 from decentra.protocol.auth.keys import Keypair
 from decentra.runs.run_dir import RunDir
-from tests.e2e.processes import LocalCluster
 from tests.integration.cli.bad_input import (
     INTEGRITY,
     REFUSED,
@@ -23,6 +22,7 @@ from tests.integration.cli.bad_input import (
     join,
     new_invite,
 )
+from tests.support.processes import LocalCluster
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -10,10 +10,10 @@ import pytest
 from decentra.protocol.auth.invite import parse_invite
 from decentra.protocol.auth.keys import Keypair, save_key
 from decentra.runs.run_dir import RunDir
-from tests.e2e.command_line import loopback_options
-from tests.e2e.in_process import CommandResult
-from tests.e2e.processes import LocalCluster
 from tests.integration.cli.bad_input import INTEGRITY, USAGE, VERSION, HostedRun, decentra
+from tests.support.command_line import loopback_options
+from tests.support.in_process import CommandResult
+from tests.support.processes import LocalCluster
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from decentra.runtime.event_loop import locked_dir
-from tests.e2e.command_line import data_options
 from tests.integration.cli.bad_input import ANY_LOOPBACK_PORT, REFUSED, USAGE, HostedRun, join
+from tests.support.command_line import data_options
 
 pytestmark = pytest.mark.timeout(180)
 

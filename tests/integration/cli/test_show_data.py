@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.in_process import CommandResult, decentra
-from tests.unit.pretrained import pretrained
+from tests.support.in_process import CommandResult, decentra
+from tests.support.pretrained import pretrained
 
 
 @pytest.fixture(scope="module")

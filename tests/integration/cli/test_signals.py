@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from decentra.runtime.activity import LOADING_LIBRARIES
-from tests.e2e.signals import run_with_signal
+from tests.support.signals import run_with_signal
 
 LEAVES_WHEN_ASKED = """
 from decentra.runtime.event_loop import run_main

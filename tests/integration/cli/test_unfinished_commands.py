@@ -9,8 +9,8 @@ import psutil
 import pytest
 
 from decentra.runs.run_dir import RunDir
-from tests.e2e.signals import run_with_signal
 from tests.integration.cli.bad_input import UNREACHABLE, HostedRun, decentra, new_invite
+from tests.support.signals import run_with_signal
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -26,9 +26,9 @@ from decentra.protocol.auth.invite import Invite, parse_invite
 from decentra.protocol.auth.keys import Keypair, save_key
 from decentra.runs.peer_state import state_dir
 from decentra.runs.run_dir import expiry_after
-from tests.e2e.in_process import decentra
 from tests.integration.averaging.interception import man_in_the_middle
-from tests.runs import scratch_run
+from tests.support.in_process import decentra
+from tests.support.runs import scratch_run
 
 torch.set_num_threads(1)
 

@@ -27,7 +27,7 @@ from decentra.gossip.p2p.guard import (
     install_guard,
 )
 from decentra.protocol.auth.keys import Keypair
-from tests.integration.gossip.local_nodes import (
+from tests.support.local_nodes import (
     INVITE,
     eventually,
     local_nodes,

@@ -24,7 +24,8 @@ from decentra.protocol.auth.credentials import (
 from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.messages import DeltaId, Role
 from decentra.protocol.requests import DeltaHeader, GetBlob, GetSwarm, PutDeltas
-from tests.integration.averaging.local_service import (
+from tests.support.local_nodes import RUN, LocalNodes, local_nodes
+from tests.support.local_service import (
     BLOB,
     FRAGMENT,
     MALLORY,
@@ -33,7 +34,6 @@ from tests.integration.averaging.local_service import (
     FakePeer,
     chunks_of,
 )
-from tests.integration.gossip.local_nodes import RUN, LocalNodes, local_nodes
 
 GET_BLOB = GetBlob(digest_of(BLOB))
 

@@ -20,7 +20,7 @@ from decentra.errors import ConfigError, PortTaken, Unreachable
 from decentra.gossip.p2p.address import claim_ports, parse_multiaddr
 from decentra.gossip.p2p.daemon import Stream
 from decentra.gossip.p2p.node import GossipNode
-from tests.integration.gossip.local_nodes import (
+from tests.support.local_nodes import (
     ANY_LOOPBACK_PORT,
     EventWaiter,
     eventually,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from decentra.gossip.p2p.address import claim_ports, parse_multiaddr
 from decentra.runtime.transport.hostnames import LOOPBACK
-from tests.integration.gossip.local_nodes import (
+from tests.support.local_nodes import (
     ANY_LOOPBACK_PORT,
     FAST_TIMING,
     EventWaiter,

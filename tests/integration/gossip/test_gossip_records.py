@@ -17,7 +17,7 @@ from decentra.ids import RunId
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import Keypair
 from decentra.storage.contacts import Contact
-from tests.integration.gossip.local_nodes import INVITE, RUN, local_nodes, positions_in_dht, publish
+from tests.support.local_nodes import INVITE, RUN, local_nodes, positions_in_dht, publish
 
 pack = MSGPackSerializer.dumps
 

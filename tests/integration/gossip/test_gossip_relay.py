@@ -19,7 +19,7 @@ from decentra.protocol.addresses import is_hidden
 from decentra.protocol.messages import Route
 from decentra.runtime.transport.relay_limits import RelayLimits
 from decentra.runtime.transport.streams import CHUNK_BYTES
-from tests.integration.gossip.local_nodes import (
+from tests.support.local_nodes import (
     EventWaiter,
     LocalNodes,
     eventually,

@@ -12,8 +12,8 @@ from decentra.ids import digest_of
 from decentra.peer import app
 from decentra.runs.peer_state import BLOBS_DIR
 from decentra.runtime.event_loop import run_in_background
-from tests.adversarial.hosting import hosted, new_run, run_scenario, until
-from tests.recorder import Recorder
+from tests.support.hosting import hosted, new_run, run_scenario, until
+from tests.support.recorder import Recorder
 
 
 def test_the_sweep_waits_until_the_weights_are_loaded(

@@ -20,7 +20,6 @@ from decentra.host.invites import Guests
 from decentra.host.service import RunningService, averaging_service, service_identity
 from decentra.host.take_over import take_over
 from decentra.ids import digest_of
-from decentra.protocol import serialization
 from decentra.protocol.auth.credentials import Token, TrustChain, token_of
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import Keypair
@@ -36,8 +35,8 @@ from decentra.storage.replica_state import (
     ReplicaState,
     read_replica_state,
 )
-from tests.recorder import Recorder
-from tests.runs import scratch_run
+from tests.support.recorder import Recorder
+from tests.support.runs import scratch_run
 
 TIMEOUT_S = 60
 PROCESS = "process"
@@ -227,12 +226,12 @@ def test_a_take_over_believes_only_what_is_signed_in_a_peers_folder(
 
         *earlier, last = signed_log.tail
         forged = replace(state, entries=(*earlier, bytes(SIGNATURE_BYTES) + last[SIGNATURE_BYTES:]))
-        peer.replace(STATE_FILE, serialization.to_bytes(forged))
+        peer.replace(STATE_FILE, forged.to_bytes())
         with pytest.raises(IntegrityError):
             take_over(successor, peer.root)
         assert not successor.host.exists()
 
-        peer.replace(STATE_FILE, serialization.to_bytes(state))
+        peer.replace(STATE_FILE, state.to_bytes())
         take_over(successor, peer.root)
         assert read_replica_state(Folder(successor.host)) == replace(state, pending=())
 

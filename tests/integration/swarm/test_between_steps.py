@@ -16,7 +16,7 @@ from decentra.ids import FragmentId, experts_of
 from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.counting import TokenCounter
-from tests.integration.swarm.harness import (
+from tests.support.in_process_swarm import (
     DEADLINE_S,
     DENSE,
     InProcessSwarm,
@@ -245,14 +245,16 @@ async def test_a_trainer_evaluates_the_runs_weights_and_goes_on_with_its_own(
         await pair.proxy.evaluation_wanted.wait()
         await pair.show(7.0)
         await measuring
-        assert pair.loop.held_out_loss == pair.loop.initial_held_out_loss == 7.0
+        assert pair.loop.evaluations.loss == pair.loop.evaluations.initial_loss == 7.0
         assert model.weight.item() == 1.0
 
         snapshot = await pair.snapshot()
         assert snapshot.live_N.item() == 1.25, "the update is applied afterwards"
         assert not snapshot.is_replaced
         assert pair.proxy.totals.held_out_losses == (7.0, 7.0)
-        assert pair.loop.held_out_curve == [(pair.proxy.totals.held_out_round, 7.0)] == [(3, 7.0)]
+        assert (
+            pair.loop.evaluations.curve == [(pair.proxy.totals.held_out_round, 7.0)] == [(3, 7.0)]
+        )
         await in_thread(pair.loop.evaluate, lambda: pytest.fail("it evaluates again at once"))
 
 
@@ -268,7 +270,7 @@ async def test_an_evaluation_overwrites_no_update_that_is_on_its_way(tmp_path: P
         await pair.show(7.0)
         await measuring
 
-        assert pair.loop.held_out_loss == 7.0
+        assert pair.loop.evaluations.loss == 7.0
         assert model.weight.item() == 1.75
 
 
@@ -310,7 +312,7 @@ async def test_the_runs_weights_may_arrive_while_a_large_model_is_on_hold(
             await wait_until(lambda: model.weight.item() == 7.0)
         await showing
         await measuring
-        assert pair.loop.held_out_loss == 7.0
+        assert pair.loop.evaluations.loss == 7.0
 
 
 # Counting.

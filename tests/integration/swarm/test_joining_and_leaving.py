@@ -17,7 +17,7 @@ from decentra.ipc.messages import Pace
 from decentra.models.sharing.shared import shared_tensors
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.swarm import Swarm
-from tests.integration.swarm.harness import (
+from tests.support.in_process_swarm import (
     DEADLINE_S,
     DENSE,
     InProcessSwarm,
@@ -37,12 +37,11 @@ from tests.integration.swarm.harness import (
 
 
 @in_event_loop
-async def test_join_waits_for_min_peers(tmp_path: Path) -> None:
+async def test_joining_twice_does_nothing(tmp_path: Path) -> None:
     model = one_weight()
-    loop = InProcessSwarm("", model, min_peers=3)
-    async with joined(loop, layout_of(model, tmp_path), num_peers=3):
-        assert loop.metrics()["swarm/peers"] == 3
-        assert loop.join() is loop, "a second call does nothing"
+    loop = InProcessSwarm("", model)
+    async with joined(loop, layout_of(model, tmp_path)):
+        assert loop.join() is loop
 
 
 def test_join_gives_up_on_a_silent_host() -> None:
@@ -302,5 +301,5 @@ async def test_a_new_sidecar_is_asked_for_the_weights_that_the_old_one_owed(tmp_
         await asyncio.wait_for(pair.proxy.evaluation_wanted.wait(), DEADLINE_S)
         await pair.show(7.0)
         await measuring
-        assert pair.loop.held_out_loss == 7.0
+        assert pair.loop.evaluations.loss == 7.0
         await pair.proxy.close()

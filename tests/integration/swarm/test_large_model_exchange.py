@@ -14,7 +14,7 @@ from torch import nn
 from decentra.deltas.fragments import layout as layout_module
 from decentra.ipc.memory_policy import GIB, RESERVE_BYTES, must_hold_steps
 from decentra.swarm import session
-from tests.integration.swarm.harness import (
+from tests.support.in_process_swarm import (
     DEADLINE_S,
     DENSE,
     Pair,

@@ -22,8 +22,8 @@ from decentra.models.moe.frozen import FrozenStorage
 from decentra.models.moe.packing import pack_fragment
 from decentra.models.scratch import make_config
 from decentra.models.size import assign_modules
-from tests.integration.swarm.harness import Pair, in_event_loop, in_thread, paired
-from tests.unit.mixtures import frozen_matrix
+from tests.support.in_process_swarm import Pair, in_event_loop, in_thread, paired
+from tests.support.mixtures import frozen_matrix
 
 CONFIG = {"hidden_size": 64, "num_hidden_layers": 2, "moe_intermediate_size": 32, "num_experts": 4}
 EXPERT_1 = FragmentId("expert.1/0")

@@ -17,7 +17,7 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 from decentra.errors import ConfigError
 from decentra.ipc.messages import Pace
 from decentra.swarm.resuming import resume_rows, resume_schedule
-from tests.integration.swarm.harness import (
+from tests.support.in_process_swarm import (
     Pair,
     in_event_loop,
     in_thread,

@@ -13,9 +13,9 @@ from transformers import AutoModelForCausalLM
 
 from decentra.hub.sanitiser import ADAPTER_WEIGHTS
 from decentra.tools.adapter_routing import ADAPTERS_FOLDER, INDEX_FILE, MAX_EXAMPLES, STATES_FILE
-from tests.e2e.chats import write_held_out
-from tests.e2e.in_process import decentra
-from tests.unit.pretrained import pretrained
+from tests.support.chats import write_held_out
+from tests.support.in_process import decentra
+from tests.support.pretrained import pretrained
 
 QUESTIONS = {
     "anna": "What is the capital of Zubrovia?",

@@ -18,10 +18,10 @@ import transformers
 from huggingface_hub import constants
 
 from decentra.runs.run_dir import RunDir
-from tests.e2e.chats import chat, write_jsonl
-from tests.e2e.in_process import decentra
-from tests.e2e.processes import LocalCluster
-from tests.unit.pretrained import pretrained
+from tests.support.chats import chat, write_jsonl
+from tests.support.in_process import decentra
+from tests.support.pretrained import pretrained
+from tests.support.processes import LocalCluster
 
 FACTS = [
     (f"Who keeps hive {'x ' * size}?", "Marta" if size % 3 else "old Ben") for size in range(12)

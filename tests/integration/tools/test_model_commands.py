@@ -10,12 +10,12 @@ import torch
 
 from decentra.data.domains import read_embedded_domain
 from decentra.models.folder import open_checkpoint
-from tests.e2e.chats import write_held_out
-from tests.e2e.in_process import decentra
-from tests.training import WindowSampler, train
-from tests.unit.mixtures import FAMILIES, save_mixture
-from tests.unit.tiny import DENSE_CONFIG, model_with, save_model, tiny_model
-from tests.unit.tokenizer import save_tokenizer
+from tests.support.chats import write_held_out
+from tests.support.in_process import decentra
+from tests.support.mixtures import FAMILIES, save_mixture
+from tests.support.tiny import DENSE_CONFIG, model_with, save_model, tiny_model
+from tests.support.tokenizer import save_tokenizer
+from tests.support.training import WindowSampler, train
 
 SEQ_LEN = 64
 SIZES = {"num_bytes": 60_000, "held_out_bytes": 8192}

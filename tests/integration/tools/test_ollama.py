@@ -21,9 +21,9 @@ from decentra.errors import ConfigError
 from decentra.hub.download import resolve_model
 from decentra.hub.files import CONFIG_FILE, README_FILE, read_json
 from decentra.tools.serving import write_modelfile
-from tests import smollm2
-from tests.integration.gossip.local_nodes import eventually
-from tests.unit.runs.without_host import finetuning_run, merge, random_state
+from tests.support import smollm2
+from tests.support.local_nodes import eventually
+from tests.support.without_host import finetuning_run, merge, random_state
 
 pytestmark = [
     pytest.mark.trial,

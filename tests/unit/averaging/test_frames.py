@@ -23,7 +23,7 @@ from decentra.protocol.messages import (
     SwarmView,
     UpdateReport,
 )
-from tests.digests import fake_digest
+from tests.support.digests import fake_digest
 
 ALICE = PeerId("alice")
 PLAN = Plan(current_trainers=(ALICE,))

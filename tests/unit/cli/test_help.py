@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from decentra.cli.help import GROUPS
-from tests.e2e.in_process import decentra
-from tests.unit.cli_lines import find_problem, root_command
+from tests.support.cli_lines import find_problem, root_command
+from tests.support.in_process import decentra
 
 HEAVY_MODULES = ("torch", "hivemind", "grpc", "sympy", "matplotlib", "uvloop", "cryptography")
 LIST_HEAVY_IMPORTS = f"""

@@ -11,8 +11,8 @@ import torch
 from decentra import Swarm
 from decentra.errors import ConfigError, ExitCode
 from decentra.runs.run_dir import RunDir
-from tests.e2e.in_process import decentra
-from tests.unit.pretrained import pretrained
+from tests.support.in_process import decentra
+from tests.support.pretrained import pretrained
 
 
 @pytest.mark.parametrize("budget", [("--rounds", "40"), ("--set", "stop.rounds=40")])

@@ -25,7 +25,7 @@ from decentra.deltas.outer.round import Round, SliceRound, reduce_round
 from decentra.ids import PeerId
 from decentra.models.optimizer import PERIOD_STEPS, make_optimizer
 from decentra.protocol.limits import MIN_RMS
-from tests.training import ARGUMENTS
+from tests.support.training import ARGUMENTS
 from tests.unit.deltas.compression.helpers import fragment_of, through_packet, vector
 
 FRAGMENT = fragment_of({"embed.weight": (6, 4), "norm": (4,), "up.weight": (65, 64)})

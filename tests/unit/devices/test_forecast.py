@@ -17,7 +17,7 @@ from decentra.devices.forecast import (
     lr_warning,
     up_bytes_per_round,
 )
-from tests.pretraining import describe_run
+from tests.support.pretraining import describe_run
 
 
 def test_a_peer_with_fewer_experts_needs_less_memory_and_upload() -> None:

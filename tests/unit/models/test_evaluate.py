@@ -10,8 +10,8 @@ import torch
 from decentra.errors import DataError
 from decentra.models.evaluate import evaluate
 from decentra.models.scratch import training_loss
-from tests.training import as_batch
-from tests.unit.tiny import tiny_model
+from tests.support.tiny import tiny_model
+from tests.support.training import as_batch
 
 
 def test_uniform_logits_cost_the_log_of_the_vocabulary_size() -> None:

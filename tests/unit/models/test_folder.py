@@ -21,9 +21,9 @@ from decentra.models.folder import (
 from decentra.models.scratch import make_config
 from decentra.tools.merge import merge
 from decentra.tools.merge_methods import MergeConfig
-from tests.unit.mixtures import FAMILIES, save_mixture
-from tests.unit.pretrained import TEMPLATE, pretrained
-from tests.unit.tiny import CONFIG, save_model, tiny_model
+from tests.support.mixtures import FAMILIES, save_mixture
+from tests.support.pretrained import TEMPLATE, pretrained
+from tests.support.tiny import CONFIG, save_model, tiny_model
 
 TOKENS_BT = torch.randint(0, 64, (2, 20), generator=torch.Generator().manual_seed(0))
 

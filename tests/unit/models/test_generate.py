@@ -7,7 +7,7 @@ import torch
 
 from decentra.errors import ConfigError
 from decentra.models.generate import generate
-from tests.unit.tiny import tiny_model
+from tests.support.tiny import tiny_model
 
 # Its positions are a table, so it fails on a longer text.
 GPT2 = {

@@ -20,8 +20,8 @@ from decentra.models.folder import open_checkpoint
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.tools.merge import merge
 from decentra.tools.merge_methods import MergeConfig
-from tests.unit.tiny import model_with
-from tests.unit.tokenizer import save_tokenizer, train_tokenizer
+from tests.support.tiny import model_with
+from tests.support.tokenizer import save_tokenizer, train_tokenizer
 
 torch.set_num_threads(1)
 

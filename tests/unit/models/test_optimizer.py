@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from decentra.models.moe.experts import named_projections
 from decentra.models.optimizer import PERIOD_STEPS, make_optimizer
 from decentra.models.scratch import training_loss
-from tests.training import ARGUMENTS, as_batch
-from tests.unit.tiny import tiny_model
+from tests.support.tiny import tiny_model
+from tests.support.training import ARGUMENTS, as_batch
 
 
 def total_step(gradients: list[Tensor], *, is_orthogonal: bool, beta2: float = 0.95) -> Tensor:

@@ -17,10 +17,10 @@ from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.moe.experts import fused_modules
 from decentra.models.scratch import EARLY_EXIT_WEIGHT, Z_LOSS_WEIGHT, make_config, training_loss
 from decentra.models.slicing import slice_config
-from tests.training import WindowSampler, as_batch, train
-from tests.unit.mixtures import FAMILIES, NUM_EXPERTS
-from tests.unit.pretrained import SHAPE
-from tests.unit.tiny import CONFIG, DENSE_CONFIG, copy_state, model_with, tiny_model
+from tests.support.mixtures import FAMILIES, NUM_EXPERTS
+from tests.support.pretrained import SHAPE
+from tests.support.tiny import CONFIG, DENSE_CONFIG, copy_state, model_with, tiny_model
+from tests.support.training import WindowSampler, as_batch, train
 
 TOKENS_BT1 = torch.randint(0, 256, (4, 17), generator=torch.Generator().manual_seed(0))
 

@@ -14,8 +14,8 @@ from decentra.storage.fragment_files import AppliedUpdate, RoundIndex
 from decentra.storage.fragment_store import FragmentStore, digest_of_weights
 from decentra.storage.kept_rounds import KeptRounds
 from decentra.storage.round_history import RoundHistory
-from tests.unit.monitoring.test_evaluations import EvaluatingRun
-from tests.unit.storage.test_fragment_store import FRAGMENT
+from tests.unit.monitoring.evaluating_run import EvaluatingRun
+from tests.unit.storage.small_fragment import FRAGMENT
 
 
 def kept_in(blobs: BlobStore) -> KeptRounds:

@@ -2,88 +2,21 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from decentra.config import AdmissionSpec, Manifest, ModelSpec, RunKind
-from decentra.ids import Digest, FragmentId, PeerId
-from decentra.monitoring.evaluation_log import MAX_POINTS_PER_PEER, EvaluationLog
+from decentra.config import RunKind
+from decentra.ids import PeerId
+from decentra.monitoring.evaluation_log import MAX_POINTS_PER_PEER
 from decentra.monitoring.evaluations import loss_unit, summarise_evaluations
-from decentra.monitoring.history_report import describe_history, summarise_history
 from decentra.monitoring.metrics import MAX_SHOWN_METRICS, run_curves, to_csv
 from decentra.monitoring.page import public_status
 from decentra.monitoring.prometheus import format_metrics
-from decentra.monitoring.status import RunReport, build_status
-from decentra.protocol.coordination.views import RunStatus
-from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
-from decentra.protocol.messages import Counters, Diagnostics, Heartbeat
-from decentra.runs.reading.reader import History
+from decentra.protocol.evaluation import PeerEvaluation
 from decentra.storage.evaluations import EVALUATIONS_FILE
-from decentra.storage.files import Folder
-from tests.recorder import Recorder
-from tests.unit.monitoring.test_status import rendered
-from tests.unit.protocol.coordinating import started
-
-DENSE = FragmentId("dense/0")
-DENSE_RUN = Manifest(
-    name="dense",
-    admission=AdmissionSpec(mode="open"),
-    model=ModelSpec(num_experts=1),
-    initial_checkpoint={DENSE: Digest("0" * 64)},
-)
-STATS = TrainingStats(
-    num_rows=236,
-    num_held_out_rows=14,
-    epochs=3.1,
-    logged=(("learning_rate", 0.002),),
-    general_loss=3.25,
-    initial_general_loss=3.0,
-    best_held_out_loss=0.88,
-)
-
-
-class EvaluatingRun:
-    """A coordinator with three trainers, and the log of their evaluations."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = Folder(folder)
-        self.coordinator, _ = started(DENSE_RUN, "dora", "fred", "gus")
-        self.log = self.open_log()
-
-    def open_log(self) -> EvaluationLog:
-        log = EvaluationLog(self.coordinator, self.folder, Recorder())
-        log.load()
-        return log
-
-    def advance_to(self, num_rounds: int) -> None:
-        states: Any = self.coordinator.state.fragment_states
-        states[DENSE] = replace(states[DENSE], num_updates=num_rounds)
-
-    def report(
-        self, name: str, at_round: int, loss: float | None, training_loss: float = 0.4, **stats: Any
-    ) -> None:
-        counters = Counters(
-            num_steps=5,
-            loss=training_loss,
-            held_out_loss=loss,
-            initial_held_out_loss=None if loss is None else 4.5,
-            held_out_round=at_round,
-            stats=replace(STATS, **stats),
-        )
-        self.coordinator.handle(PeerId(name), Heartbeat(1, counters), 2.0)
-        self.log.sample()
-
-    def status(self) -> RunReport:
-        swarm = self.coordinator.views.complete()
-        diagnostics = Diagnostics(evaluations=self.log.newest())
-        return build_status(RunStatus(self.coordinator.state, swarm, diagnostics))
-
-    def history(self) -> str:
-        history = History(DENSE_RUN, [], self.log.read())
-        return describe_history(history, summarise_history(history, None))
+from tests.support.rendering import rendered
+from tests.unit.monitoring.evaluating_run import DENSE_RUN, EvaluatingRun
 
 
 @pytest.fixture

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import io
 import json
 from dataclasses import replace
 from typing import Any
 
 import pytest
-from rich.console import Console
 
 from decentra.config import Manifest, ModelSpec
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.monitoring.page import public_status
 from decentra.monitoring.plot import plot_curves
 from decentra.monitoring.status import RunReport, build_status, headline
-from decentra.monitoring.terminal import render_status
 from decentra.protocol.coordination.admission import Applicant
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.views import RunStatus
@@ -31,7 +28,8 @@ from decentra.protocol.messages import (
 )
 from decentra.protocol.run_state import RunState
 from decentra.runtime.units import format_bytes, format_count
-from tests.unit.protocol.coordinating import greet, report, started, submit, with_shares
+from tests.support.coordinating import greet, report, started, submit, with_shares
+from tests.support.rendering import rendered
 
 TRAINER = PeerId("12D3KooWTrainer1")
 DENSE = FragmentId("dense/0")
@@ -68,12 +66,6 @@ def small_run(*, has_trained: bool) -> RunReport:
 def status_of(coordinator: Coordinator, now_s: float) -> RunReport:
     diagnostics = Diagnostics(coordinator.waits_for(now_s))
     return build_status(RunStatus(coordinator.state, coordinator.views.complete(), diagnostics))
-
-
-def rendered(status: RunReport, width: int = 200, *, with_modules: bool = False) -> str:
-    output = io.StringIO()
-    Console(file=output, width=width).print(render_status(status, with_modules=with_modules))
-    return output.getvalue()
 
 
 def test_tokens_come_from_the_log_when_a_restarted_host_has_no_counters() -> None:

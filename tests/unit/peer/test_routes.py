@@ -13,8 +13,8 @@ from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.signed_log import SignedLog
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.messages import Counters, PeerView, Plan, Role, Route, SwarmView
-from tests.unit.monitoring.test_status import rendered
-from tests.unit.protocol.coordinating import ANNA, BEN, CLEO, HOST, manifest, started
+from tests.support.coordinating import ANNA, BEN, CLEO, HOST, manifest, started
+from tests.support.rendering import rendered
 
 GONE = PeerId("gone")
 

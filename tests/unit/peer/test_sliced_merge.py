@@ -20,8 +20,8 @@ from decentra.peer.reducing.merge import MergeJob, ReceivedDelta, merge_all
 from decentra.protocol.messages import DeltaId
 from decentra.protocol.requests import DeltaHeader
 from decentra.storage.files import BlobStore
+from tests.support.merging import job_of
 from tests.unit.deltas.compression.helpers import fragment_of
-from tests.unit.peer.merging import job_of
 
 BLOCK = 64
 MAX_PEERS = 16

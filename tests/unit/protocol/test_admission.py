@@ -13,7 +13,7 @@ from decentra.protocol.auth.credentials import Token
 from decentra.protocol.coordination.admission import Applicant
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.messages import Role, Share
-from tests.unit.protocol.coordinating import (
+from tests.support.coordinating import (
     ANNA,
     BEN,
     CLEO,

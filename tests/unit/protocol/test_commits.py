@@ -12,8 +12,7 @@ from decentra.protocol import log
 from decentra.protocol.coordination.effects import Write
 from decentra.protocol.limits import first_limit
 from decentra.protocol.messages import DeltaId, IncludedDelta
-from tests.digests import fake_digest
-from tests.unit.protocol.coordinating import (
+from tests.support.coordinating import (
     ANNA,
     BEN,
     CLEO,
@@ -29,6 +28,7 @@ from tests.unit.protocol.coordinating import (
     started,
     submit,
 )
+from tests.support.digests import fake_digest
 
 ANNAS_DELTA = IncludedDelta(ANNA, DeltaId("p", 1, term_id="1"), num_tokens=5)
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from decentra.config import StopSpec
 from decentra.ids import FragmentId, is_trained, module_of_fragment
 from decentra.protocol import log
 from decentra.protocol.coordination.coordinator import Coordinator
-from decentra.protocol.coordination.ending import DATE_GRACE_S, LAST_STEP_S
-from decentra.protocol.messages import Counters, Heartbeat, ResumePoint
-from tests.unit.protocol.coordinating import (
+from decentra.protocol.coordination.ending import LAST_STEP_S
+from decentra.protocol.messages import Counters, Heartbeat
+from tests.support.coordinating import (
     ANNA,
     BEN,
     DENSE,
@@ -25,21 +24,9 @@ NOT_DONE = Heartbeat(1, Counters())
 def is_over_at(coordinator: Coordinator, now: float) -> bool:
     """The host has the newest weights."""
     coordinator.handle(HOST, Heartbeat(coordinator.state.number, Counters()), now)
-    coordinator.tick(0.0, now)
+    coordinator.tick(now)
     coordinator.commit(now)
     return coordinator.state.is_over
-
-
-def test_a_wall_clock_that_is_wrong_for_a_moment_does_not_stop_a_run() -> None:
-    last_day_s = 1e9
-    coordinator, _ = started(manifest().model_copy(update={"stop": StopSpec(date=last_day_s)}))
-    coordinator.tick(wall_s=last_day_s, now=0.0)
-    coordinator.tick(wall_s=0.0, now=1.0)
-    coordinator.tick(wall_s=last_day_s, now=DATE_GRACE_S)
-    assert not coordinator.state.is_stopping
-
-    coordinator.tick(wall_s=last_day_s, now=2 * DATE_GRACE_S)
-    assert coordinator.state.is_stopping
 
 
 def test_a_run_ends_when_all_trainers_are_done() -> None:
@@ -107,12 +94,3 @@ def test_a_run_ends_only_when_the_host_has_the_last_weights() -> None:
     coordinator.commit(1.0)
     assert not coordinator.state.is_over
     assert is_over_at(coordinator, 1.0)
-
-
-def test_a_run_that_is_resumed_after_its_last_day_goes_on() -> None:
-    coordinator, _ = started(manifest().model_copy(update={"stop": StopSpec(date=1e9)}))
-    coordinator.command(log.Ended("the run's last day is over"), 0.0)
-    coordinator.command(log.Resumed(ResumePoint(time_s=2e9)), 0.0)
-    coordinator.tick(wall_s=2e9, now=0.0)
-    coordinator.tick(wall_s=2e9, now=DATE_GRACE_S)
-    assert not coordinator.state.is_stopping

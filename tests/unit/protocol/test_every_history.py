@@ -41,7 +41,7 @@ from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.effects import Effect
 from decentra.protocol.messages import DeltaId, IncludedDelta, UpdateReport
 from decentra.protocol.run_state import RunState
-from tests.unit.protocol.coordinating import (
+from tests.support.coordinating import (
     ANNA,
     BEN,
     DENSE,

@@ -23,7 +23,7 @@ from decentra.protocol.coordination import shard_assigner
 from decentra.protocol.coordination.effects import Send
 from decentra.protocol.messages import NO_PEER, Goodbye, Hello, Role
 from decentra.protocol.shards import ShardCursor, ShardGrant, ShardPosition, ShardReport
-from tests.unit.protocol.coordinating import (
+from tests.support.coordinating import (
     ANNA,
     BEN,
     CLEO,
@@ -168,7 +168,7 @@ class ShardHistory:
                 del self.cursors[peer]
                 del self.own_rows[peer]
                 self.coordinator.handle(peer, Goodbye("dead", is_crash=True), self.now)
-                self.disk.store(self.coordinator.tick(0.0, self.now))
+                self.disk.store(self.coordinator.tick(self.now))
             case "time out":
                 self._wait(self.rules.placement.adoption_timeout_s)
             case "stall":
@@ -199,7 +199,7 @@ class ShardHistory:
         for peer in self.cursors:
             if self.coordinator.membership.has_stream(peer):
                 self.coordinator.membership.renew_lease(peer, self.now)
-        self.disk.store(self.coordinator.tick(0.0, self.now))
+        self.disk.store(self.coordinator.tick(self.now))
 
     def _restart(self, *, has_snapshot: bool) -> None:
         if has_snapshot:

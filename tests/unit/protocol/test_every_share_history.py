@@ -17,7 +17,7 @@ from decentra.protocol import log
 from decentra.protocol.coordination import membership
 from decentra.protocol.coordination.effects import Effect
 from decentra.protocol.messages import NO_PEER, Goodbye
-from tests.unit.protocol.coordinating import ANNA, BEN, CLEO, Disk, greet, started, with_shares
+from tests.support.coordinating import ANNA, BEN, CLEO, Disk, greet, started, with_shares
 
 NUM_EXPERTS = 5
 NUM_SHARES = 2
@@ -85,7 +85,7 @@ class History:
                 return coordinator.command(log.Revocation(event.peer, "out"), self.now)
             case "evict":
                 self.now += 1e4
-                return coordinator.tick(0.0, self.now)
+                return coordinator.tick(self.now)
             case "snapshot":
                 return coordinator.take_snapshot(self.now)
             case "restart":

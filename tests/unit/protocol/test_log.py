@@ -11,7 +11,7 @@ from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol import log
 from decentra.protocol.auth.keys import SIGNATURE_BYTES
 from decentra.protocol.messages import Role, Term
-from tests.digests import fake_digest
+from tests.support.digests import fake_digest
 
 ANNA = PeerId("a")
 DENSE = FragmentId("dense/0")

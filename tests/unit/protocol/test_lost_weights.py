@@ -5,7 +5,7 @@ from __future__ import annotations
 from decentra.protocol import log
 from decentra.protocol.coordination.effects import Write
 from decentra.protocol.messages import Counters, Goodbye, Heartbeat
-from tests.unit.protocol.coordinating import (
+from tests.support.coordinating import (
     ANNA,
     BEN,
     DENSE,
@@ -24,9 +24,9 @@ def test_lost_weights_are_given_up_for_those_of_the_host() -> None:
     merge(coordinator, 1, ANNA)
     coordinator.handle(HOST, STUCK, 0.0)
 
-    assert coordinator.tick(0.0, 1.0) == []
-    assert coordinator.tick(0.0, 60.0) == []
-    (write,) = coordinator.tick(0.0, 61.0)
+    assert coordinator.tick(1.0) == []
+    assert coordinator.tick(60.0) == []
+    (write,) = coordinator.tick(61.0)
     assert isinstance(write, Write)
     assert isinstance(write.entry, log.Rollback)
     assert write.entry.weights == STUCK.stuck_weights
@@ -37,7 +37,7 @@ def test_no_other_peer_can_cause_a_rollback() -> None:
     coordinator, _ = started(manifest(rollback_timeout_s=60, lease_s=1000), ANNA, BEN)
     merge(coordinator, 1, ANNA)
     coordinator.handle(BEN, STUCK, 0.0)
-    assert coordinator.tick(0.0, 1.0) + coordinator.tick(0.0, 61.0) == []
+    assert coordinator.tick(1.0) + coordinator.tick(61.0) == []
 
 
 def test_a_host_alone_waits_for_peers_with_newer_weights_until_the_run_is_stopped() -> None:
@@ -47,13 +47,13 @@ def test_a_host_alone_waits_for_peers_with_newer_weights_until_the_run_is_stoppe
     coordinator.handle(HOST, STUCK, 0.0)
 
     morning = 36_000.0
-    assert coordinator.tick(0.0, 1.0) == []
-    assert coordinator.tick(0.0, morning) == []
+    assert coordinator.tick(1.0) == []
+    assert coordinator.tick(morning) == []
     assert "newest weights" in coordinator.waits_for(morning)
 
     coordinator.command(log.Stopping("enough"), morning)
-    assert coordinator.tick(0.0, morning + 1) == []
-    coordinator.tick(0.0, morning + 60)
+    assert coordinator.tick(morning + 1) == []
+    coordinator.tick(morning + 60)
     coordinator.commit(morning + 60)
     assert coordinator.state.fragment_states[DENSE].weights == INITIAL_WEIGHTS
     assert not coordinator.state.is_over

@@ -15,7 +15,7 @@ from decentra.protocol.coordination.effects import Effect
 from decentra.protocol.coordination.membership import MAX_ABSENT
 from decentra.protocol.messages import Goodbye
 from decentra.protocol.timing import RECONNECT_S
-from tests.unit.protocol.coordinating import (
+from tests.support.coordinating import (
     ANNA,
     BEN,
     CLEO,
@@ -44,7 +44,7 @@ def come_and_go(coordinator: Coordinator, peers: Iterable[PeerId], now: float) -
     for peer in peers:
         effects += greet(coordinator, peer, now)
         effects += coordinator.handle(peer, Goodbye("done"), now)
-    return effects + coordinator.tick(0.0, now)
+    return effects + coordinator.tick(now)
 
 
 def trained_experts(coordinator: Coordinator) -> set[int]:
@@ -57,10 +57,10 @@ def trained_experts(coordinator: Coordinator) -> set[int]:
 def test_a_peer_whose_stream_ends_has_only_a_moment_to_come_back() -> None:
     coordinator, _ = started(RULES, ANNA, BEN)
     coordinator.detach(ANNA, "p", 10.0)
-    coordinator.tick(0.0, 10.0 + RECONNECT_S - 1)
+    coordinator.tick(10.0 + RECONNECT_S - 1)
     assert coordinator.peers[ANNA].is_live
 
-    coordinator.tick(0.0, 10.0 + RECONNECT_S)
+    coordinator.tick(10.0 + RECONNECT_S)
     assert [record.peer for record in coordinator.membership.present_trainers()] == [BEN]
 
 
@@ -131,9 +131,9 @@ def test_an_evicted_peer_is_revoked_with_its_invite() -> None:
 def test_orphaned_experts_are_adopted_and_given_back() -> None:
     now = RULES.placement.adoption_timeout_s
     coordinator, _ = started(RULES, ANNA)
-    coordinator.tick(0.0, now - 1)
+    coordinator.tick(now - 1)
     assert len(coordinator.peers[ANNA].experts) == 1
-    coordinator.tick(0.0, now)
+    coordinator.tick(now)
     assert len(coordinator.peers[ANNA].experts) == NUM_EXPERTS
 
     for newcomer, num_left in ((BEN, 3), (CLEO, 2), (DORA, 1)):

@@ -19,7 +19,7 @@ from decentra.protocol.placement import (
     is_placed,
     place,
 )
-from tests.unit.protocol.coordinating import ANNA, BEN, CLEO
+from tests.support.coordinating import ANNA, BEN, CLEO
 
 
 @dataclass
@@ -150,7 +150,6 @@ def test_the_experts_of_a_group_stay_together() -> None:
     assert check_experts((4,), groups) == (3, 4, 5)
     assert place(ANNA, 2, groups, {BEN: (0, 1, 2)}) in ((3, 4, 5), (6, 7))
     assert place(ANNA, 8, groups, {}) == tuple(range(8))
-    assert place(ANNA, 8, groups, {}, frozen=(6, 7)) == tuple(range(6))
     assert adopt([(0, 1, 2)], {ANNA: (6, 7), BEN: (3, 4, 5)}) == {ANNA: (0, 1, 2, 6, 7)}
 
 

@@ -15,7 +15,7 @@ from decentra.protocol.coordination.ending import LAST_STEP_S
 from decentra.protocol.messages import Counters, DataSize, Goodbye, Heartbeat, ResumePoint
 from decentra.protocol.run_state import RunState
 from decentra.runs.result import describe_result, report_chosen_result, report_result
-from tests.unit.protocol.coordinating import (
+from tests.support.coordinating import (
     ANNA,
     BEN,
     DENSE,
@@ -134,7 +134,7 @@ def close_round(coordinator: Coordinator) -> None:
 
 def is_over_at(coordinator: Coordinator, now: float) -> bool:
     coordinator.handle(HOST, Heartbeat(coordinator.state.number, Counters()), now)
-    coordinator.tick(0.0, now)
+    coordinator.tick(now)
     coordinator.commit(now)
     return coordinator.state.is_over
 

@@ -11,7 +11,7 @@ from decentra.protocol import log
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.effects import Effect
 from decentra.protocol.messages import Goodbye
-from tests.unit.protocol.coordinating import (
+from tests.support.coordinating import (
     DENSE,
     INITIAL_WEIGHTS,
     Disk,

@@ -12,7 +12,7 @@ from decentra.protocol.addresses import relayed_address
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.turns import MIN_TURN_SIZE, Turns
 from decentra.protocol.messages import Counters, Goodbye, Heartbeat, Role
-from tests.unit.protocol.coordinating import (
+from tests.support.coordinating import (
     ANNA,
     BEN,
     CLEO,

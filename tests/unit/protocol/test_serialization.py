@@ -15,7 +15,7 @@ from decentra.ids import FragmentId
 from decentra.protocol import log
 from decentra.protocol.messages import Counters, Heartbeat, Plan, Role
 from decentra.protocol.serialization import classes_by_tag, from_bytes, pack, to_bytes, unpack
-from tests.digests import fake_digest
+from tests.support.digests import fake_digest
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.effects import Effect
 from decentra.protocol.messages import Counters, DeltaId, Heartbeat, IncludedDelta
 from decentra.protocol.validation import num_parts
-from tests.unit.protocol.coordinating import (
+from tests.support.coordinating import (
     ANNA,
     BEN,
     CLEO,
@@ -65,18 +65,6 @@ def test_the_default_shares_partition_the_experts(num_experts: int, num_shares: 
     assert max(map(len, rules.expert_groups())) <= math.ceil(num_experts / 32)
 
 
-def test_frozen_experts_are_in_no_share_and_in_groups_of_their_own() -> None:
-    frozen = {0, 5, 6, 63}
-    rules = with_shares(64, 3, frozen_experts=tuple(frozen))
-    coordinator, _ = started(rules, ANNA, BEN, CLEO)
-    shares = experts_of_owners(coordinator)
-    assert [len(share) for share in shares] == [20, 20, 20]
-    assert set().union(*shares) == set(range(64)) - frozen
-    for group in rules.expert_groups():
-        assert group == tuple(range(group[0], group[-1] + 1))
-        assert frozen.issuperset(group) or frozen.isdisjoint(group)
-
-
 def test_a_number_of_experts_per_peer_lets_shares_overlap() -> None:
     coordinator, _ = started(with_shares(8, 4, experts_per_peer=99), ANNA, BEN)
     assert experts_of_owners(coordinator) == [tuple(range(8))] * 2
@@ -103,9 +91,9 @@ def test_a_peer_without_experts_is_refused() -> None:
 
 def test_owners_are_bounded_also_when_they_have_left() -> None:
     coordinator, _ = started(with_shares(8, 2, max_peers=3), ANNA, BEN)
-    coordinator.tick(0.0, 1e3)
+    coordinator.tick(1e3)
     greet(coordinator, DORA, 1e3)
-    coordinator.tick(0.0, 1e4)
+    coordinator.tick(1e4)
     with pytest.raises(Refused, match="3 peers own experts"):
         greet(coordinator, CLEO, 1e4)
     greet(coordinator, ANNA, 1e4)

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from decentra.ids import PeerId
 from decentra.protocol.sources import FAN_OUT, Backoff, higher_ranks
 from decentra.protocol.timing import EXPIRY_S, FIRST_BACKOFF_S
-from tests.digests import fake_digest
-from tests.unit.protocol.coordinating import ANNA
+from tests.support.coordinating import ANNA
+from tests.support.digests import fake_digest
 
 digests = st.text(max_size=4).map(fake_digest)
 

@@ -99,15 +99,12 @@ def test_a_fraction_of_a_second_does_not_count_as_late() -> None:
 # ---------------------------------------------------------------- two trainers
 
 
-def play_two_trainers(
-    pace_s: dict[str, float], offset_s: float, *, overlap: bool, seed: int = 0
-) -> list[Round]:
+def play_two_trainers(pace_s: dict[str, float], offset_s: float, seed: int = 0) -> list[Round]:
     """Plays ten rounds of trainers whose time for a delta varies by 10 %.
 
     Args:
         pace_s: The mean time for a delta of "a" and of "b".
         offset_s: How much later "b" starts.
-        overlap: A trainer works on its next delta while it waits for the round.
         seed: Seeds the variation.
     """
     rng = random.Random(seed)
@@ -117,8 +114,7 @@ def play_two_trainers(
     rounds = []
     for _ in range(10):
         for peer in senders:
-            began = ready_at[peer] if overlap else max(ready_at[peer], reducer.now)
-            done_at = began + pace_s[peer] * rng.uniform(0.9, 1.1)
+            done_at = ready_at[peer] + pace_s[peer] * rng.uniform(0.9, 1.1)
             ready_at[peer] = max(done_at, reducer.now)
         rounds.append(reducer.play(a=ready_at["a"] - reducer.now, b=ready_at["b"] - reducer.now))
         senders = rounds[-1].senders
@@ -129,29 +125,21 @@ def count_solo_rounds(rounds: list[Round]) -> int:
     return sum(len(played.senders) == 1 for played in rounds)
 
 
-@pytest.mark.parametrize("offset_s", [1, 3, 6])
-def test_two_similar_trainers_that_wait_for_rounds_share_all_of_them(offset_s: float) -> None:
-    for seed in range(20):
-        rounds = play_two_trainers({"a": 8, "b": 8.2}, offset_s, overlap=False, seed=seed)
-        assert count_solo_rounds(rounds) == 0
-
-
 @pytest.mark.parametrize("offset_s", [1, 3])
 def test_two_similar_trainers_that_train_on_share_most_rounds(offset_s: float) -> None:
     """Each keeps its own pace, so they drift apart. Realigning costs each a round of its own."""
     rounds = []
     for seed in range(20):
-        rounds += play_two_trainers({"a": 8, "b": 8.2}, offset_s, overlap=True, seed=seed)
+        rounds += play_two_trainers({"a": 8, "b": 8.2}, offset_s, seed=seed)
     assert count_solo_rounds(rounds) <= 0.1 * len(rounds)
 
 
-@pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("slow_s", [9, 30, 1000])
 def test_a_trainer_that_is_slow_from_the_start_delays_the_other_at_most_twice(
-    slow_s: float, overlap: bool
+    slow_s: float,
 ) -> None:
     quick_s = 3
-    rounds = play_two_trainers({"a": quick_s, "b": slow_s}, offset_s=0, overlap=overlap)
+    rounds = play_two_trainers({"a": quick_s, "b": slow_s}, offset_s=0)
     delays_s = [played.duration_s - 1.1 * quick_s - MARGIN_S for played in rounds]
     assert sum(delay_s > 0 for delay_s in delays_s) <= 2
     assert max(delays_s) <= FIRST_WAIT_S

@@ -20,9 +20,9 @@ from decentra.devices.forecast import default_workload
 from decentra.errors import ConfigError, IntegrityError
 from decentra.runs.run_dir import RunDir
 from decentra.train import Run
-from tests.unit.pretrained import SHAPE, pretrained
-from tests.unit.runs.test_pretrained_runs import change_config, check_against_layout, logits
-from tests.unit.runs.without_host import fetch, finetuning_run
+from tests.support.pretrained import SHAPE, pretrained
+from tests.support.without_host import fetch, finetuning_run
+from tests.unit.runs.base_models import change_config, check_against_layout, logits
 
 LONG_ROWS = Dataset.from_dict({"text": ["The quick brown fox jumps over the lazy dog. " * 8]})
 MAMBA = {"mamba_n_heads": 4, "mamba_d_head": 32, "mamba_d_state": 8, "mamba_chunk_size": 16}

@@ -16,10 +16,11 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from decentra.errors import ConfigError
 from decentra.models.sharing.shared import shared_tensors
 from decentra.runs.creating.recipe import Lora, Sharing
-from tests.trainers import TOKENS, trainer_alone
-from tests.unit.mixtures import save_mixture
-from tests.unit.pretrained import TEMPLATE, pretrained
-from tests.unit.runs.without_host import export, fetch, finetuning_run, initial_state, random_state
+from tests.support.adapters import save_adapter
+from tests.support.mixtures import save_mixture
+from tests.support.pretrained import TEMPLATE, pretrained
+from tests.support.trainers import TOKENS, trainer_alone
+from tests.support.without_host import export, fetch, finetuning_run, initial_state, random_state
 
 pytestmark = pytest.mark.filterwarnings("ignore:::peft", "ignore:.*not shared out")
 
@@ -27,17 +28,6 @@ pytestmark = pytest.mark.filterwarnings("ignore:::peft", "ignore:.*not shared ou
 def save_base(root: Path, family: str = "llama") -> Path:
     save = save_mixture if "moe" in family else pretrained
     return save(root / "base", family)
-
-
-def save_adapter(base: Path, **settings: Any) -> Path:
-    usual = {"task_type": "CAUSAL_LM", "target_modules": ["q_proj", "v_proj"]}
-    model = AutoModelForCausalLM.from_pretrained(str(base))
-    adapted = peft.get_peft_model(model, peft.LoraConfig(**usual | settings))
-    for parameter in adapted.parameters():
-        if parameter.requires_grad:
-            parameter.data += 0.05 * torch.randn_like(parameter)
-    adapted.save_pretrained(base.with_name("mine"))
-    return base.with_name("mine")
 
 
 @torch.no_grad()

@@ -35,10 +35,7 @@ from decentra.runs.result import report_result
 from decentra.runtime.logs import RepeatFilter
 from decentra.storage.evaluations import read_evaluations
 from decentra.storage.files import Folder
-from tests.digests import fake_digest
-from tests.recorder import Recorder
-from tests.unit.monitoring.test_status import rendered
-from tests.unit.protocol.coordinating import (
+from tests.support.coordinating import (
     ANNA,
     DENSE,
     INITIAL_WEIGHTS,
@@ -46,6 +43,9 @@ from tests.unit.protocol.coordinating import (
     started,
     with_shares,
 )
+from tests.support.digests import fake_digest
+from tests.support.recorder import Recorder
+from tests.support.rendering import rendered
 
 STOP = StopSpec(epochs=3, rounds=4)
 RULES = manifest().model_copy(update={"mode": "sync", "stop": STOP})

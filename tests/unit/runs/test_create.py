@@ -18,10 +18,12 @@ from decentra.runs.creating.recipe import default_rank
 from decentra.runs.run_dir import RunDir
 from decentra.tools.convert import upcycle_model
 from decentra.train import Lora, Sharing, create_run
-from tests.e2e.in_process import decentra
-from tests.runs import scratch_run
-from tests.unit.pretrained import TEMPLATE, pretrained
-from tests.unit.runs.without_host import (
+from tests.support.in_process import decentra
+from tests.support.pretrained import TEMPLATE, pretrained
+from tests.support.runs import scratch_run
+from tests.support.tiny import CONFIG, DENSE_CONFIG
+from tests.support.tokenizer import save_tokenizer
+from tests.support.without_host import (
     export,
     fetch,
     finetuning_run,
@@ -29,8 +31,6 @@ from tests.unit.runs.without_host import (
     merge,
     random_state,
 )
-from tests.unit.tiny import CONFIG, DENSE_CONFIG
-from tests.unit.tokenizer import save_tokenizer
 
 TOKENS_BT = torch.arange(1, 25).view(2, 12)
 

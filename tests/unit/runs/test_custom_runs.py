@@ -21,8 +21,8 @@ from decentra.ipc.model_check import check_parameters
 from decentra.models.hf.pretrained import load_model, precision_arguments
 from decentra.models.sharing.shared import frozen_samples, shared_tensors
 from decentra.runs.run_dir import RunDir
-from tests.unit.pretrained import pretrained
-from tests.unit.runs.without_host import export, initial_state
+from tests.support.pretrained import pretrained
+from tests.support.without_host import export, initial_state
 
 TOKENS_BT = torch.tensor([[1, 5, 9, 42, 7]])
 

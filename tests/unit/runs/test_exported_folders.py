@@ -18,15 +18,15 @@ from torch import Tensor
 
 from decentra.errors import ConfigError
 from decentra.hub.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json, save_tensors
-from decentra.models.hf.card import ModelCard, TrainingRecord, write_card
+from decentra.models.hf.card import ModelCard, TrainingRecord, read_licence, write_card
 from decentra.models.hf.export import with_older_rope_keys
 from decentra.models.hf.pretrained import count_parameters, load_model
 from decentra.models.hf.quantization import keep_differentiable
 from decentra.models.sharing.shared import shared_tensors
 from decentra.runs.run_dir import RunDir
-from tests.unit.mixtures import save_mixture
-from tests.unit.pretrained import multimodal, pretrained
-from tests.unit.runs.without_host import (
+from tests.support.mixtures import save_mixture
+from tests.support.pretrained import multimodal, pretrained
+from tests.support.without_host import (
     export,
     fetch,
     finetuning_run,
@@ -243,3 +243,25 @@ def test_the_card_shows_the_run_and_its_text_adds_no_markup(tmp_path: Path) -> N
     assert metadata_of(tmp_path)["license"] == "other"
     for markup in ("|", "`", "<", "[", "://", "\n---"):
         assert text.count(markup) == honest.count(markup), markup
+
+
+@pytest.mark.parametrize(
+    ("metadata", "licence"),
+    [
+        ("license: [mit, apache-2.0]", "mit"),
+        ("license:\n- 'llama3.2'", "llama3.2"),
+        ("url: https://example.org/?a=1&b=2\nlicense: mit", "mit"),
+        ("license: {a: b}", None),
+        ("license: 'two words'", None),
+        ("1: 2", None),
+        ("license: !!python/name:os.system", None),
+        ("license: " + "[" * 5000, None),
+        ("a: &a {b: c}\nd: {<<: [*a, *a]}\nlicense: mit", None),
+    ],
+    ids=lambda value: str(value)[:30],
+)
+def test_a_licence_is_read_from_any_card(
+    metadata: str, licence: str | None, tmp_path: Path
+) -> None:
+    (tmp_path / README_FILE).write_text(f"---\n{metadata}\n---\nlicense: other\n")
+    assert read_licence(tmp_path) == licence

@@ -25,10 +25,10 @@ from decentra.runs.peer_state import expected_share_size, save_share_size
 from decentra.runtime.devices import Accelerator
 from decentra.runtime.units import format_bytes
 from decentra.train import Sharing, create_run
-from tests.runs import scratch_run
-from tests.unit.mixtures import save_mixture
-from tests.unit.pretrained import SHAPE, pretrained
-from tests.unit.runs.without_host import export, fetch, finetuning_run, initial_state
+from tests.support.mixtures import save_mixture
+from tests.support.pretrained import SHAPE, pretrained
+from tests.support.runs import scratch_run
+from tests.support.without_host import export, fetch, finetuning_run, initial_state
 
 TOKENS_BT = torch.arange(1, 25).view(2, 12)
 

@@ -16,25 +16,23 @@ from huggingface_hub import constants
 from torch import Tensor, nn
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from decentra.deltas.fragments.layout import Layout
 from decentra.errors import ConfigError, ManifestMismatch
-from decentra.ipc.model_check import check_parameters
 from decentra.models.building import load_tensors
 from decentra.models.hf.pretrained import load_model, precision_arguments
 from decentra.models.sharing.shared import frozen_samples, shared_tensors
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.callback import _without_adapter
 from decentra.train import Run, Sharing, create_run
-from tests.unit.pretrained import pretrained
-from tests.unit.runs.without_host import (
+from tests.support.pretrained import pretrained
+from tests.support.without_host import (
     export,
     fetch,
     finetuning_run,
     initial_state,
     merge,
 )
+from tests.unit.runs.base_models import change_config, check_against_layout, logits
 
-TOKENS_BT = torch.tensor([[1, 5, 9, 42, 7]])
 TEXT_ROWS = Dataset.from_dict({"text": ["one"]})
 FAMILIES = {
     "llama": {"tie_word_embeddings": True},
@@ -52,17 +50,8 @@ def source(tmp_path: Path) -> Path:
     return pretrained(tmp_path / "source")
 
 
-def logits(model: Any) -> Tensor:
-    return model.eval()(TOKENS_BT).logits
-
-
 def logits_of_folder(folder: Path) -> Tensor:
     return logits(AutoModelForCausalLM.from_pretrained(folder))
-
-
-def change_config(folder: Path, **changes: Any) -> None:
-    config = json.loads((folder / "config.json").read_text())
-    (folder / "config.json").write_text(json.dumps(config | changes))
 
 
 # ---------------------------------------------------------------- creating
@@ -145,13 +134,6 @@ def test_a_model_without_a_chat_template_gets_one(
 
 
 # ---------------------------------------------------------------- loading
-
-
-def check_against_layout(model: nn.Module, layout: Layout) -> None:
-    """Compares a model with its run, as a peer does when it joins."""
-    shared = shared_tensors(model)
-    shapes = {name: tuple(entry.tensor.shape) for name, entry in shared.items()}
-    check_parameters(shapes, frozen_samples(model, shared), layout)
 
 
 @pytest.mark.parametrize("family", ["llama", "gpt2"])

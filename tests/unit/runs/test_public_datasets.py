@@ -24,11 +24,11 @@ from decentra.runs.creating.dataset_listing import list_dataset
 from decentra.runs.run_dir import RunDir
 from decentra.train import Run
 from decentra.train.rows.public import PublicRows
-from tests.e2e.in_process import decentra
-from tests.public_data import COMMIT, FileServer, numbered_text, serve_files, write_parquet
-from tests.unit.cli_lines import commands_in_comments
-from tests.unit.pretrained import pretrained
-from tests.unit.runs.without_host import fetch, finetuning_run
+from tests.support.cli_lines import commands_in_comments
+from tests.support.in_process import decentra
+from tests.support.pretrained import pretrained
+from tests.support.public_data import COMMIT, FileServer, numbered_text, serve_files, write_parquet
+from tests.support.without_host import fetch, finetuning_run
 
 RECIPE = Path(__file__).parents[3] / "peers" / "fineweb-edu.toml"
 TEXTS = [numbered_text(number) for number in range(300)]

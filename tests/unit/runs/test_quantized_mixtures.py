@@ -21,9 +21,8 @@ from decentra.models.moe.experts import expert_layers
 from decentra.models.moe.frozen import FrozenStorage
 from decentra.models.size import why_experts_stay_fused
 from decentra.runs.loading import load_base
-from tests.unit.mixtures import save_mixture
-from tests.unit.models.moe.test_experts import logits
-from tests.unit.runs.without_host import fetch, finetuning_run, merge, random_state
+from tests.support.mixtures import logits, save_mixture
+from tests.support.without_host import fetch, finetuning_run, merge, random_state
 
 BLOCK = 16
 

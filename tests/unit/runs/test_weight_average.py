@@ -11,7 +11,7 @@ from decentra.deltas.fragments.layout import build_layout
 from decentra.ids import FragmentId
 from decentra.protocol import log
 from decentra.runs.exporting.weight_average import mean_of_last, num_averaged_rounds, updates_before
-from tests.digests import fake_digest
+from tests.support.digests import fake_digest
 
 DENSE = FragmentId("dense/0")
 FRAGMENT = build_layout([("a.weight", (4, 3))])[DENSE]

@@ -9,7 +9,6 @@ import psutil
 import torch
 
 from decentra.deltas.compression.packet import decode_packet, encode_packet
-from decentra.deltas.fragments.layout import build_layout
 from decentra.ids import Digest, digest_of
 from decentra.storage.files import BlobStore
 from decentra.storage.fragment_store import (
@@ -21,8 +20,7 @@ from decentra.storage.fragment_store import (
     digest_of_weights,
     thin_checkpoints,
 )
-
-(FRAGMENT,) = build_layout([("layers.0.mlp.experts.0.w", (64, 64))]).fragments
+from tests.unit.storage.small_fragment import FRAGMENT
 
 
 def num_mapped_files(folder: Path) -> int:

@@ -9,8 +9,8 @@ import pytest
 from decentra.config.prompt_format import PromptFormat
 from decentra.models.hf.format_file import write_prompt_format
 from decentra.tools.serving import MODELFILE, ollama_template, serving_commands, write_modelfile
-from tests.unit.pretrained import TEMPLATE, pretrained
-from tests.unit.train.rows.test_prompts import FAMILIES, encoder_of
+from tests.support.chat_templates import FAMILIES, encoder_of
+from tests.support.pretrained import TEMPLATE, pretrained
 
 
 @pytest.mark.parametrize(

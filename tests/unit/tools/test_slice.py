@@ -9,8 +9,8 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from decentra.tools.convert import slice_model
-from tests.unit.mixtures import FAMILIES, save_mixture
-from tests.unit.pretrained import pretrained
+from tests.support.mixtures import FAMILIES, save_mixture
+from tests.support.pretrained import pretrained
 
 TOKENS_BT = torch.randint(1, 300, (2, 12), generator=torch.Generator().manual_seed(0))
 

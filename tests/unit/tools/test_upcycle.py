@@ -15,9 +15,9 @@ from decentra.models.folder import open_checkpoint
 from decentra.models.scratch import make_config
 from decentra.tools.convert import upcycle_model
 from decentra.tools.upcycle import MIXTURE_TYPE_BY_DENSE_TYPE, NUM_EXPERTS_KEY, plan_upcycling
-from tests.unit.mixtures import FAMILIES, save_mixture
-from tests.unit.pretrained import pretrained
-from tests.unit.tiny import CONFIG, DENSE_CONFIG, save_model, tiny_model
+from tests.support.mixtures import FAMILIES, save_mixture
+from tests.support.pretrained import pretrained
+from tests.support.tiny import CONFIG, DENSE_CONFIG, save_model, tiny_model
 
 TOKENS_BT = torch.randint(1, 256, (2, 20), generator=torch.Generator().manual_seed(0))
 LLAMA3_ROPE = {

@@ -10,10 +10,10 @@ import torch
 from decentra.errors import ConfigError
 from decentra.train.replay import PERIOD_STEPS, divergence
 from decentra.train.trainer import SwarmTrainer
-from tests.trainers import trainer_alone
-from tests.unit.mixtures import save_mixture
-from tests.unit.pretrained import pretrained
-from tests.unit.runs.without_host import fetch, finetuning_run
+from tests.support.mixtures import save_mixture
+from tests.support.pretrained import pretrained
+from tests.support.trainers import trainer_alone
+from tests.support.without_host import fetch, finetuning_run
 
 
 def test_the_divergence_of_the_likeliest_tokens_bounds_the_whole_one_from_below() -> None:

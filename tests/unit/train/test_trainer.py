@@ -1,9 +1,8 @@
-"""The recipe's trainer, without a swarm: its rows, losses, precision and personalisation."""
+"""The recipe's trainer, without a swarm: its rows, losses and precision."""
 
 from __future__ import annotations
 
 from itertools import islice
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,17 +11,15 @@ from datasets import Dataset
 from torch import Tensor
 
 from decentra.errors import ConfigError
-from decentra.runs.loading import load_for_inference
 from decentra.runtime.devices import is_out_of_memory
 from decentra.train import Run
 from decentra.train.expert_tokens import ExpertTokensCallback
-from decentra.train.personalise import personalise
 from decentra.train.rows.order import shuffled_rows
 from decentra.train.step_size import MIN_EPOCH_STEPS
-from tests.trainers import ROWS, TOKENS, tiny_scratch_run, trainer_alone
-from tests.unit.mixtures import save_mixture
-from tests.unit.pretrained import pretrained
-from tests.unit.runs.without_host import fetch, finetuning_run
+from tests.support.mixtures import save_mixture
+from tests.support.pretrained import pretrained
+from tests.support.trainers import ROWS, TOKENS, tiny_scratch_run, trainer_alone
+from tests.support.without_host import fetch, finetuning_run
 
 Runs = dict[str, Run]
 
@@ -142,23 +139,3 @@ def test_arguments_that_cannot_be_followed_are_refused(
 ) -> None:
     with pytest.raises(ConfigError, match=message):
         trainer_alone(runs[name], **overrides)
-
-
-@pytest.mark.parametrize("name", ["scratch", "dense", "mixture"])
-def test_a_better_personalised_model_is_saved(name: str, runs: Runs, tmp_path: Path) -> None:
-    trainer = trainer_alone(runs[name])
-    trainer.train()
-    shared_loss = cross_entropy_of(trainer.model)
-    assert not personalise(trainer, tmp_path / "own", shared_loss=0.0), "the result was better"
-    assert personalise(trainer, tmp_path / "own", shared_loss=None)
-    assert cross_entropy_of(load_for_inference(tmp_path / "own")) < shared_loss
-    assert not list(tmp_path.rglob("*.bin"))
-
-
-def test_a_worse_personalised_model_is_not_saved(runs: Runs, tmp_path: Path) -> None:
-    unseen = [list(range(start, start + 12)) for start in range(100, 200, 12)]
-    held_out = Dataset.from_dict({"input_ids": unseen, "labels": unseen})
-    trainer = trainer_alone(runs["scratch"], held_out=held_out, learning_rate=0.01)
-    trainer.train()
-    assert not personalise(trainer, tmp_path / "own", shared_loss=None)
-    assert not (tmp_path / "own").exists()

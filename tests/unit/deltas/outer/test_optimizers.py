@@ -18,9 +18,10 @@ from decentra.deltas.outer.optimizers import BUILT_IN, ENTRY_POINT_GROUP, outer_
 from decentra.deltas.outer.round import SliceRound, reduce_round
 from decentra.errors import ConfigError
 from decentra.runs.run_dir import RunDir
-from tests.e2e.command_line import REPOSITORY
+from tests.support.command_line import REPOSITORY
+from tests.support.merging import round_of
 from tests.unit.deltas.compression.helpers import vector
-from tests.unit.deltas.outer.test_outer_step import (
+from tests.unit.deltas.outer.two_deltas import (
     ANNA,
     ANNA_N,
     BEN,
@@ -31,7 +32,6 @@ from tests.unit.deltas.outer.test_outer_step import (
     make_manifest,
     outer_step,
 )
-from tests.unit.peer.merging import round_of
 
 
 def test_nesterov_is_the_sgd_of_torch_on_the_mean_delta() -> None:

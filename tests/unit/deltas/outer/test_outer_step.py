@@ -6,50 +6,29 @@ from dataclasses import replace
 
 import pytest
 import torch
-from torch import Tensor
 
-from decentra.config import Manifest, parse_config
-from decentra.deltas.compression.decoded import DecodedPacket
+from decentra.config import Manifest
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import build_layout
 from decentra.deltas.outer.clipping import WeightedDelta, magnitude_of
 from decentra.deltas.outer.encoding import codec_of_deltas
 from decentra.ids import PeerId
+from tests.support.merging import unclipped_update
 from tests.unit.deltas.compression.helpers import (
     fragment_of,
     large_fragment,
     through_packet,
     vector,
 )
-from tests.unit.peer.merging import unclipped_update
-
-ANNA = PeerId("anna")
-BEN = PeerId("ben")
-
-FRAGMENT = fragment_of({"embed.weight": (6, 4), "norm": (4,), "up.weight": (5, 4)})
-NUM_ELEMENTS = FRAGMENT.num_elements
-ANNA_N = vector(NUM_ELEMENTS, seed=1)
-BEN_N = vector(NUM_ELEMENTS, seed=2)
-
-
-def make_manifest(codec_name: str = "fp32", **outer: object) -> Manifest:
-    settings = {"name": "test", "outer": outer, "codec": {"name": codec_name}}
-    if str(outer.get("optimizer")).endswith(("_sum", "median")):
-        settings |= {"mode": "sync", "stop": {"epochs": 1}}
-    return parse_config(Manifest, settings, "test")
-
-
-def as_decoded(values_N: Tensor) -> DecodedPacket:
-    return DecodedPacket(len(values_N), segments=((0, values_N),))
-
-
-def delta(values_N: Tensor, num_tokens: int = 1) -> WeightedDelta:
-    return WeightedDelta(as_decoded(values_N), tokens=(num_tokens,))
-
-
-def outer_step(deltas: dict[PeerId, WeightedDelta], **outer: object) -> Tensor:
-    update = unclipped_update(FRAGMENT, make_manifest(**outer), deltas)
-    return decode_packet(update.packet, FRAGMENT).dense()
+from tests.unit.deltas.outer.two_deltas import (
+    ANNA,
+    ANNA_N,
+    BEN,
+    BEN_N,
+    delta,
+    make_manifest,
+    outer_step,
+)
 
 
 def test_deltas_are_weighted_by_their_tokens() -> None:

@@ -21,8 +21,8 @@ from decentra.models.hf.pretrained import load_adapter_config, load_model
 from decentra.models.moe.frozen import FrozenStorage
 from decentra.runs.loading import load_for_inference
 from decentra.tools.adapter_routing import BASE_MODEL, RoutedAdapterModel, combine_adapters
-from tests.unit.mixtures import save_mixture
-from tests.unit.pretrained import multimodal, pretrained
+from tests.support.mixtures import save_mixture
+from tests.support.pretrained import multimodal, pretrained
 
 pytestmark = pytest.mark.filterwarnings("ignore:Setting `save_embedding_layers`")
 

@@ -12,7 +12,6 @@ import pytest
 import safetensors.torch
 import torch
 from bitsandbytes.functional import dequantize_4bit, quantize_4bit
-from torch import Tensor
 from transformers import AutoModelForCausalLM
 
 from decentra.errors import IntegrityError
@@ -28,15 +27,9 @@ from decentra.models.moe.experts import (
 )
 from decentra.models.moe.frozen import FrozenStorage
 from decentra.models.moe.grouped import Grouped, Grouping, Loop, Tiles
-from tests.unit.mixtures import FAMILIES, frozen_matrix, save_mixture
+from tests.support.mixtures import FAMILIES, TOKENS_BT, frozen_matrix, logits, save_mixture
 
-TOKENS_BT = torch.randint(1, 300, (2, 12), generator=torch.Generator().manual_seed(0))
 any_grouping = pytest.mark.parametrize("grouping", [Loop, Tiles, Grouped])
-
-
-def logits(model: Any) -> Tensor:
-    with torch.no_grad():
-        return model.eval()(TOKENS_BT, use_cache=False).logits
 
 
 def load(folder: Path, bits: int = 32) -> Any:

@@ -16,8 +16,8 @@ from decentra.protocol.auth.credentials import Certificate, TrustChain, sign_sta
 from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.auth.signed_log import SignedLog, sign_entries
 from decentra.protocol.messages import LogPosition, Term
-from tests.digests import fake_digest
-from tests.unit.protocol.coordinating import manifest
+from tests.support.coordinating import manifest
+from tests.support.digests import fake_digest
 
 RULES = manifest()
 RUN = RULES.run_id()

@@ -25,14 +25,10 @@ from decentra.train.rows.encoding import IGNORED_LABEL, EncodedRow, RowEncoder
 from decentra.train.rows.inspection import decode_parts
 from decentra.train.rows.order import shuffled_rows
 from decentra.train.rows.preparation import prepare_rows
-from tests.e2e.chats import write_jsonl
-from tests.unit.pretrained import pretrained
-from tests.unit.runs.without_host import fetch, finetuning_run
-from tests.unit.tokenizer import train_tokenizer
-
-EOS = "<|endoftext|>"
-STOP_TOKENS = [EOS, "<|im_end|>", "<|eot_id|>", "<end_of_turn>", "<|end|>", "<|user|>"]
-TOKENIZER_JSON = train_tokenizer()
+from tests.support.chat_templates import EOS, STOP_TOKENS, TOKENIZER_JSON
+from tests.support.chats import write_jsonl
+from tests.support.pretrained import pretrained
+from tests.support.without_host import fetch, finetuning_run
 
 
 def user(content: str) -> dict[str, Any]:

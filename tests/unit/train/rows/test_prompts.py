@@ -7,11 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import trl
 from tokenizers import Tokenizer
 from tokenizers.models import BPE
 from tokenizers.pre_tokenizers import ByteLevel
-from tokenizers.processors import TemplateProcessing
 from tokenizers.trainers import BpeTrainer
 from transformers import PreTrainedTokenizerFast
 
@@ -20,27 +18,12 @@ from decentra.data.normalize import normalize_row
 from decentra.errors import IntegrityError
 from decentra.hub.sanitiser import PROMPT_FORMAT_FILE
 from decentra.models.hf.format_file import read_prompt_format, write_prompt_format
-from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
 from decentra.train.rows.encoding import RowEncoder
 from decentra.train.rows.prompts import encode_prompt, format_of
-from tests.e2e.chats import chat
-from tests.e2e.in_process import decentra
-from tests.unit.pretrained import pretrained
-from tests.unit.train.rows.test_prepared_rows import EOS, STOP_TOKENS, TOKENIZER_JSON
-
-FAMILIES = ["plain", "smollm2", "llama3", "gemma3", "qwen3", "qwen3_5_think", "gptoss", "mistral"]
-
-
-def encoder_of(family: str) -> RowEncoder:
-    """Its tokenizer puts BOS before every text, and EOS after it."""
-    backend = Tokenizer.from_str(TOKENIZER_JSON)
-    backend.add_special_tokens(["<s>"])
-    special = [(token, backend.token_to_id(token)) for token in ("<s>", EOS)]
-    backend.post_processor = TemplateProcessing(single=f"<s> $A {EOS}", special_tokens=special)
-    tokenizer = PreTrainedTokenizerFast(tokenizer_object=backend, bos_token="<s>", eos_token=EOS)
-    file = Path(trl.__file__).with_name("chat_templates") / f"{family}.jinja"
-    tokenizer.chat_template = PLAIN_TEMPLATE if family == "plain" else file.read_text()
-    return RowEncoder(tokenizer, STOP_TOKENS)
+from tests.support.chat_templates import EOS, FAMILIES, encoder_of
+from tests.support.chats import chat
+from tests.support.in_process import decentra
+from tests.support.pretrained import pretrained
 
 
 def text_after_prompt(family: str, raw: dict[str, Any], prompt: str) -> str:

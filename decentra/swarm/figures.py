@@ -1,0 +1,74 @@
+"""What a trainer reports about itself, within the bounds of a message."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, SupportsFloat
+
+from decentra.protocol.bounds import (
+    MAX_METRICS,
+    MAX_NAME_CHARS,
+    NamedValues,
+    clamp_count,
+    clamp_rate,
+    loss_or_none,
+)
+from decentra.protocol.evaluation import TrainingStats
+
+
+@dataclass
+class PeerFigures:
+    """The figures of one trainer that `decentra status` shows.
+
+    Attributes:
+        loss: The training loss.
+        expert_tokens: The total tokens that were routed to each expert. If it is empty, every
+            expert counts all tokens.
+        stats: The rows, epochs, logged metrics and losses on general text.
+    """
+
+    loss: float | None = None
+    expert_tokens: Mapping[int, int] = field(default_factory=dict)
+    stats: TrainingStats = field(default_factory=TrainingStats)
+
+    def update(self, **values: float | None) -> None:
+        """Sets fields of `stats`, such as `num_rows`. Values are brought within their bounds."""
+        bounded: dict[str, Any] = {name: _bounded(name, value) for name, value in values.items()}
+        self.stats = replace(self.stats, **bounded)
+
+    def log(self, metrics: Mapping[str, SupportsFloat]) -> None:
+        """Implements `Swarm.log`."""
+        others = dict(metrics)
+        if "loss" in others:
+            self.loss = float(others.pop("loss"))
+        self.stats = replace(self.stats, logged=with_metrics(self.stats.logged, others))
+
+
+def with_metrics(logged: NamedValues, metrics: Mapping[str, SupportsFloat]) -> NamedValues:
+    """Returns the newest value of each metric. See `Swarm.log`."""
+    newest = dict(logged)
+    for given_name, given_value in metrics.items():
+        name = "".join(filter(str.isprintable, given_name))[:MAX_NAME_CHARS]
+        value = loss_or_none(float(given_value))
+        if value is None:
+            newest.pop(name, None)
+        elif name in newest or len(newest) < MAX_METRICS:
+            newest[name] = value
+        else:
+            warnings.warn(
+                f"a run shows only the first {MAX_METRICS} metrics that a peer logs", stacklevel=1
+            )
+    return tuple(newest.items())
+
+
+def _bounded(name: str, value: float | None) -> float | None:
+    """Returns the nearest value that this field of `TrainingStats` can have."""
+    if value is None:
+        return None
+    if name.startswith("num_"):
+        return clamp_count(int(value))
+    if name.endswith("_loss"):
+        return loss_or_none(float(value))
+    return clamp_rate(float(value))

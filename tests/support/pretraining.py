@@ -1,0 +1,80 @@
+"""Describes a run from scratch without its folder, and gives `SimulatedSwarm` loops over windows.
+
+Loss, optimizer and schedule are the recipe's. Without its `Trainer`, a tiny model's step is short.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+import torch
+
+from decentra.config import Manifest, merge_settings, parse_config
+from decentra.deltas.fragments.layout import Layout
+from decentra.ids import MAX_EXPERTS
+from decentra.models.building import build_empty, read_tensor
+from decentra.models.hf.pretrained import build_meta_model
+from decentra.models.optimizer import make_optimizer
+from decentra.models.scratch import build_model, make_config
+from decentra.models.size import measure_model_size
+from decentra.runs.creating import defaults
+from decentra.runs.creating.initial_checkpoint import add_layout, read_fragment
+from decentra.runs.creating.initial_weights import full_weights
+from decentra.simulation.swarm import CommonModel, Learner, SimulatedSwarm
+from decentra.train.schedule import Schedule
+from tests.support.training import ARGUMENTS, SFT_ARGUMENTS, WindowSampler, backward, optimizer_step
+
+DOMAINS = ("code", "prose", "headers", "math")
+
+
+def scratch_manifest(settings: Mapping[str, Any]) -> Manifest:
+    """Returns a manifest with these tables, and the training settings of a run from scratch."""
+    chosen_codec = Manifest(name="rules", codec=settings.get("codec", {}))
+    usual = {
+        "sft": SFT_ARGUMENTS,
+        "inner": {"optimizer": "orthogonal_adamw"},
+        "outer": {"optimizer": "mean", "lr": defaults.SPARSE_OUTER_LR},
+        "codec": defaults.pretraining_codec(chosen_codec),
+    }
+    return parse_config(Manifest, merge_settings(usual, settings), "settings")
+
+
+def describe_run(manifest: Manifest) -> tuple[Manifest, Layout]:
+    """Returns the manifest with what `decentra init` computes from the model, and its layout."""
+    config = make_config(manifest.model.config)
+    weights = full_weights(config, lambda _name: torch.empty(0))
+    size = measure_model_size(build_meta_model(config))
+    manifest, layout, _ = add_layout(manifest, weights, size)
+    return manifest, layout
+
+
+class Pretraining:
+    """A run of so many rounds, in which every peer trains all experts at a constant rate."""
+
+    def __init__(self, settings: Mapping[str, Any], num_rounds: int = 1) -> None:
+        rules = {"stop": {"rounds": num_rounds}, "placement": {"experts_per_peer": MAX_EXPERTS}}
+        self.manifest, layout = describe_run(scratch_manifest(merge_settings(settings, rules)))
+        config = make_config(self.manifest.model.config)
+        read = partial(read_tensor, build_model(config, self.manifest.seed))
+        self.initial_weights = {each.id: read_fragment(read, each) for each in layout.fragments}
+        self.model = CommonModel(build_empty(config), layout)
+        self.model.load(self.initial_weights)
+
+    def learner(self, windows: WindowSampler, batch_size: int = 0, speed: int = 1) -> Learner:
+        """Returns a peer's loop. `speed` multiplies its steps in a round."""
+        manifest = self.manifest
+        module = self.model.module
+        is_orthogonal = manifest.inner.optimizer == "orthogonal_adamw"
+        optimizer = make_optimizer(module, ARGUMENTS | manifest.sft, is_orthogonal=is_orthogonal)
+        schedule = Schedule(manifest.sft)
+
+        def step(number: int) -> None:
+            backward(module.train(), windows.next_batch(batch_size or manifest.batch_size))
+            optimizer_step(optimizer, manifest.inner_lr * schedule.factor(number, progress=0))
+
+        return Learner(step, speed * manifest.stop.rounds * manifest.rounds.inner_steps)
+
+    def swarm(self, learners: Mapping[str, Learner]) -> SimulatedSwarm:
+        return SimulatedSwarm(self.manifest, self.model, self.initial_weights, learners)

@@ -1,0 +1,16 @@
+"""What a terminal shows of a run's status."""
+
+from __future__ import annotations
+
+import io
+
+from rich.console import Console
+
+from decentra.monitoring.status import RunReport
+from decentra.monitoring.terminal import render_status
+
+
+def rendered(status: RunReport, width: int = 200, *, with_modules: bool = False) -> str:
+    output = io.StringIO()
+    Console(file=output, width=width).print(render_status(status, with_modules=with_modules))
+    return output.getvalue()

@@ -1,0 +1,78 @@
+"""A coordinator whose trainers report held-out losses."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from decentra.config import AdmissionSpec, Manifest, ModelSpec
+from decentra.ids import Digest, FragmentId, PeerId
+from decentra.monitoring.evaluation_log import EvaluationLog
+from decentra.monitoring.history_report import describe_history, summarise_history
+from decentra.monitoring.status import RunReport, build_status
+from decentra.protocol.coordination.views import RunStatus
+from decentra.protocol.evaluation import TrainingStats
+from decentra.protocol.messages import Counters, Diagnostics, Heartbeat
+from decentra.runs.reading.reader import History
+from decentra.storage.files import Folder
+from tests.support.coordinating import started
+from tests.support.recorder import Recorder
+
+DENSE = FragmentId("dense/0")
+DENSE_RUN = Manifest(
+    name="dense",
+    admission=AdmissionSpec(mode="open"),
+    model=ModelSpec(num_experts=1),
+    initial_checkpoint={DENSE: Digest("0" * 64)},
+)
+STATS = TrainingStats(
+    num_rows=236,
+    num_held_out_rows=14,
+    epochs=3.1,
+    logged=(("learning_rate", 0.002),),
+    general_loss=3.25,
+    initial_general_loss=3.0,
+    best_held_out_loss=0.88,
+)
+
+
+class EvaluatingRun:
+    """A coordinator with three trainers, and the log of their evaluations."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = Folder(folder)
+        self.coordinator, _ = started(DENSE_RUN, "dora", "fred", "gus")
+        self.log = self.open_log()
+
+    def open_log(self) -> EvaluationLog:
+        log = EvaluationLog(self.coordinator, self.folder, Recorder())
+        log.load()
+        return log
+
+    def advance_to(self, num_rounds: int) -> None:
+        states: Any = self.coordinator.state.fragment_states
+        states[DENSE] = replace(states[DENSE], num_updates=num_rounds)
+
+    def report(
+        self, name: str, at_round: int, loss: float | None, training_loss: float = 0.4, **stats: Any
+    ) -> None:
+        counters = Counters(
+            num_steps=5,
+            loss=training_loss,
+            held_out_loss=loss,
+            initial_held_out_loss=None if loss is None else 4.5,
+            held_out_round=at_round,
+            stats=replace(STATS, **stats),
+        )
+        self.coordinator.handle(PeerId(name), Heartbeat(1, counters), 2.0)
+        self.log.sample()
+
+    def status(self) -> RunReport:
+        swarm = self.coordinator.views.complete()
+        diagnostics = Diagnostics(evaluations=self.log.newest())
+        return build_status(RunStatus(self.coordinator.state, swarm, diagnostics))
+
+    def history(self) -> str:
+        history = History(DENSE_RUN, [], self.log.read())
+        return describe_history(history, summarise_history(history, None))
