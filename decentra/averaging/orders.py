@@ -60,7 +60,7 @@ class OrderHandler:
                 if invited is not None and self.state.member_named(invited.name) is None:
                     return await self._revoke_invite(invited.invite)
                 return await self._revoke_peer(self._find_peer(subject))
-        raise Refused(f"this version knows no order {kind!r}")
+        raise Refused(f"this version knows no command {kind!r}")
 
     async def _stop(self, argument: str) -> str:
         if self.state.is_over:
@@ -88,7 +88,7 @@ class OrderHandler:
         """The argument has names between "/". Without any, all absent peers are excused."""
         self._check_not_over()
         if argument and not self.state.manifest.is_sync:
-            raise Refused("this order is only for sync runs, and this run is async")
+            raise Refused("this command is only for sync runs, and this run is async")
         excused = tuple(self._find_trainer(name) for name in argument.split("/") if name)
         was_waiting = not self.state.may_merge
         await self.submit(RosterOrder(excused=excused, excuses_absent=not excused))
@@ -96,7 +96,7 @@ class OrderHandler:
         if was_waiting and self.state.may_merge:
             listed.append("the peers that have not come")
         if not listed:
-            return "no awaited peer is absent; to go on without a slow one, give its name"
+            return "the run waits for no absent peer; to skip a slow one, give its name"
         if self.state.manifest.is_sync and not roster.expected(self.state):
             return (
                 f"all are excused now ({', '.join(listed):.500}), so no round closes until one of "
@@ -107,7 +107,7 @@ class OrderHandler:
     async def _allow(self, name: str) -> str:
         trainer = self._find_trainer(name)
         await self.submit(log.Allowed(trainer))
-        return f"the deltas of {trainer} count in full from the open round on"
+        return f"the deltas of {trainer} are exempt from relative clipping from now on"
 
     def _find_trainer(self, name: str) -> str:
         """Returns the name as the log spells it. In a sync run, the trainer may be yet to come."""

@@ -78,7 +78,7 @@ SftOpt = Annotated[
     list[str] | None,
     typer.Option(
         "--sft",
-        help="for fine-tuning: argument of trl.SFTConfig, such as learning_rate=1e-4; repeatable",
+        help="an argument of trl.SFTConfig, such as learning_rate=1e-4; repeatable",
     ),
 ]
 ColumnsOpt = Annotated[

@@ -1,17 +1,18 @@
-"""Lays out the help: commands in groups, with those that most people need first."""
+"""Lays out the help: commands and options in groups, with those that most people need first."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
-from typer.core import TyperGroup
+from typer.core import TyperCommand, TyperGroup
 
 # Click does not rewrap a paragraph that begins with "\b".
 INTRODUCTION = """Fine-tune a language model together, each on their own machine and data.
 
 \b
   decentra init tuned --model HuggingFaceTB/SmolLM2-135M-Instruct
-  decentra host tuned
+  decentra host tuned --invite anna,ben
   decentra join INVITE --data my-chats.jsonl
   decentra pull INVITE my-model
 
@@ -37,7 +38,7 @@ GROUPS = {
         "simulate": "try a run on this machine first: what would each peer gain?",
         "invite, revoke": "create another invite; revoke an invite or a peer",
         "stop, resume": "end the run; continue a run that has ended",
-        "excuse, allow": "go on without a peer; let a large one count in full",
+        "excuse, allow": "skip an absent peer; exempt a peer from clipping",
         "history": "plot each peer's loss, and verify the run's log",
         "rollback": "continue from earlier weights",
         "bootstrap": "run a public node that relays for hosts without an open port",
@@ -74,3 +75,33 @@ class RootCommandGroup(CommandGroup):
                 formatter.write_dl(list(commands.items()))
         formatter.write_paragraph()
         formatter.write_text("Each command has --help. Options: --version, --install-completion.")
+
+
+def with_option_groups(groups: Mapping[str, str]) -> type[TyperCommand]:
+    """Returns a class for a command whose help has a section for each group.
+
+    Args:
+        groups: By title, the names of its options, with spaces between them. The remaining options
+            come last.
+    """
+
+    class GroupedCommand(TyperCommand):
+        def format_options(self, ctx: Any, formatter: Any) -> None:
+            arguments = []
+            options = {}
+            for parameter in self.get_params(ctx):
+                record = parameter.get_help_record(ctx)
+                if record is not None and parameter.param_type_name == "argument":
+                    arguments.append(record)
+                elif record is not None:
+                    options[parameter.opts[0]] = record
+
+            sections = {"Arguments": arguments}
+            for title, names in groups.items():
+                sections[title] = [options.pop(name) for name in names.split()]
+            sections["Other options"] = list(options.values())
+            for title, records in sections.items():
+                with formatter.section(title):
+                    formatter.write_dl(records)
+
+    return GroupedCommand

@@ -188,7 +188,7 @@ def _describe_rounds(manifest: Manifest) -> str:
     if manifest.is_sync:
         text = (
             f"each takes 1/{stop.num_slices} of every peer's steps, and waits for the slowest; "
-            "an absent peer is awaited until the organiser excuses it"
+            "the run waits for an absent peer until 'decentra excuse' skips it"
         )
         if stop.patience_s is not None:
             text += f", or for {_format_duration(stop.patience_s)} if most are present"

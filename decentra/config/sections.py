@@ -190,7 +190,8 @@ class OuterSpec(FrozenConfig):
         description="the optimizer's other settings, such as momentum",
     )
     clipping: bool = Field(
-        True, description="bound each peer's influence; false: the peers trust each other"
+        True,
+        description="limit each peer's influence; false: the peers trust each other",
     )
     max_weight: float = Field(
         2.0,

@@ -427,6 +427,6 @@ def _explain_rounding(manifest: Manifest, plan: DevicePlan) -> str:
     if not is_rounded_here or not (manifest.is_adapter or manifest.has_experts):
         return ""
     return (
-        "what a peer learns on 4 bits may not all hold in the exact model, "
+        "with 4 bits, this peer's topics may be learnt less well if other peers have more bits, "
         "so check the result on your own test rows with 'decentra eval'"
     )

@@ -95,7 +95,7 @@ def bound_notices(state: RunState) -> dict[str, str]:
         rows = f" on {size.num_rows:,} rows" if size.num_rows else ""
         notices[name] = (
             f"{name} declares {size.num_steps:,} steps{rows}, far more than most peers. Its deltas "
-            f"are bounded as if it made {fraction * size.num_steps:,.0f}, so much of its training "
+            f"are clipped as if it made {fraction * size.num_steps:,.0f}, so much of its training "
             f"may be lost. {advise_to_allow(name)}"
         )
     return notices
@@ -209,7 +209,7 @@ def _explain_cuts(state: RunState, participant: log.Participant) -> str:
 def advise_to_allow(name: str) -> str:
     """Returns the risk of `decentra allow`, and the command for this peer."""
     return (
-        "Without bounds it could spoil the model, so the organiser should lift them only for "
+        "Without clipping it could spoil the model, so the organiser should exempt only "
         f"someone trusted:{_order('allow', name)}"
     )
 

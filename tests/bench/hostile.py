@@ -7,7 +7,7 @@ and all peers train all fragments from the first step on. The model that is scor
 `pull` writes: the mean of the last rounds.
 
 Each figure is a held-out loss over that of a baseline, minus 1, as the mean over the seeds:
-    worst_over_honest   The worst attack of `tests.support.attacks`. The baseline is three honest peers.
+    worst_over_honest   The worst of `ATTACKS`. The baseline is three honest peers.
     clipping_cost       The worst case of four honest peers: with the same text, with a text each,
                         or with batches of 4, 8, 8 and 16. The baseline is `outer.clipping=false`.
     fast_peer_cost      Four honest peers, one of which makes ten times the steps. The baseline is

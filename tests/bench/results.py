@@ -7,14 +7,17 @@
     banking   labels. The accuracy below pooled training, in points; the rise of the loss on prose;
               the general questions that get a label or a stub; and the time that replay adds
     facts     the made-up facts that are recalled: 8 of each peer, and 150 with `--memorise`
+    routing   the test questions that `model add-expert` sends to their owner's adapter
 
-All runs have the defaults of `decentra init`. TRL is tuned on validation rows, and all figures are
-those of test rows.
+All runs have the defaults of `decentra init`. The first seed of trades is a real swarm, and all
+others are simulated. TRL is tuned on validation rows, and all figures are those of test rows.
 """
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from itertools import product
@@ -22,27 +25,34 @@ from pathlib import Path
 from statistics import fmean
 
 import datasets
-from peft import LoraConfig
+from peft import LoraConfig, get_peft_model
+from transformers import AutoModelForCausalLM
 from trl import SFTConfig, SFTTrainer
 
 from decentra.runs.creating.defaults import SLICED_RANK
 from decentra.simulation.report import EVERYBODY
+from decentra.tools.adapter_routing import BASE_MODEL, RoutedAdapterModel, combine_adapters
 from tests.bench import banking
-from tests.bench.commands import scratch_folder
+from tests.bench.commands import FASTER_ON_A_CPU, run_decentra, scratch_folder
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
 from tests.bench.results_trial import (
     FAST_SFT,
     MODEL,
+    TRADE_NAMES,
     TRADES,
     Result,
     Trial,
     forgetting_of,
+    read_task,
     read_trades,
     run_trial,
 )
+from tests.support.chats import write_jsonl
+from tests.support.command_line import CLI, loopback_options
 
 TRL_RATES = (3e-4, 1e-3)
 TRL_EPOCHS = (1, 3)
+WITHOUT_REPLAY = Trial("banking", init="--set inner.replay=false", adapter_scales=(0.5, 0.7))
 
 
 def result_of(trial: Trial, keep: Path) -> Result:
@@ -94,14 +104,52 @@ def score_trades(model: Path, split: str) -> dict[str, float]:
     }
 
 
+def train_real_swarm(log_folder: Path) -> Result:
+    """Trains trades with a host and three processes of `decentra join`, and scores their result."""
+    with scratch_folder("trades") as folder, ExitStack() as processes:
+
+        def start(name: str, *args: str | Path) -> subprocess.Popen[bytes]:
+            log = processes.enter_context((log_folder / f"{name}.log").open("w"))
+            process = subprocess.Popen([*CLI, *args], stdout=subprocess.PIPE, stderr=log)
+            processes.enter_context(process)
+            processes.callback(process.terminate)
+            return process
+
+        run = folder / "tuned"
+        run_decentra("init", run, "--model", MODEL)
+        invites = ("--invite", ",".join(TRADE_NAMES))
+        host = start("host", "host", run, *invites, *loopback_options(), "--json")
+        assert host.stdout is not None
+        host.stdout.readline()  # it is ready
+        peers = []
+        for name in TRADE_NAMES:
+            options = ("--name", name, "--data", TRADES / f"{name}.jsonl", *FASTER_ON_A_CPU)
+            peers.append(start(name, "join", run, *options))
+        if any(peer.wait() for peer in peers):
+            raise SystemExit(f"a peer has failed; see the logs in {log_folder}")
+        model = log_folder / "trades-real"
+        pulled = run_decentra("pull", run, model)
+        return {
+            "metrics": {rows: {"loss": loss} for rows, loss in score_trades(model, "test").items()},
+            "choice": pulled["result"]["choice"],
+            "coverage": pulled["coverage"],
+        }
+
+
+def losses_of(result: Result) -> dict[str, float]:
+    return {rows: metrics["loss"] for rows, metrics in result["metrics"].items()}
+
+
 def measure_trades(keep: Path, num_seeds: int) -> Result:
     base = result_of(Trial("trades", "base"), keep)
-    swarms = [result_of(Trial("trades", seed=seed), keep) for seed in range(num_seeds)]
-    rivals = [
-        stored(keep / f"trl-{rate}-{epochs}.json", partial(train_with_trl, rate, epochs))
-        for rate, epochs in product(TRL_RATES, TRL_EPOCHS)
-    ]
-    trl = min(rivals, key=lambda rival: rival["validation"][EVERYBODY])["test"]
+    real = stored(keep / "trades-real.json", partial(train_real_swarm, keep))
+    simulated = [result_of(Trial("trades", seed=seed), keep) for seed in range(1, num_seeds)]
+    swarms = [real, *simulated]
+    rivals = {}
+    for rate, epochs in product(TRL_RATES, TRL_EPOCHS):
+        train = partial(train_with_trl, rate, epochs)
+        rivals[f"{rate}, {epochs}"] = stored(keep / f"trl-{rate}-{epochs}.json", train)
+    trl = min(rivals.values(), key=lambda rival: rival["validation"][EVERYBODY])["test"]
     gains = {}
     for rows, metrics in base["metrics"].items():
         gain = metrics["loss"] - mean_of(swarms, rows, "loss")
@@ -110,6 +158,15 @@ def measure_trades(keep: Path, num_seeds: int) -> Result:
         "seeds": num_seeds,
         "gain_over_trl": gains.pop(EVERYBODY),
         "worst_peer_gain_over_trl": min(gains.values()),
+        "losses": {
+            "base": losses_of(base),
+            "trl": trl,
+            "real": losses_of(real),
+            "simulated": list(map(losses_of, simulated)),
+        },
+        "trl_validation_losses": {
+            name: each["validation"][EVERYBODY] for name, each in rivals.items()
+        },
         **summarise_runs(swarms),
     }
 
@@ -119,7 +176,7 @@ def measure_banking(keep: Path, num_seeds: int) -> Result:
     trials = [Trial("banking", seed=seed) for seed in range(num_seeds)]
     swarms = [result_of(trial, keep) for trial in trials]
     pooled = [result_of(replace(trial, arm="pooled"), keep) for trial in trials]
-    without_replay = result_of(Trial("banking", init="--set inner.replay=false"), keep)
+    without_replay = result_of(WITHOUT_REPLAY, keep)
     points = {
         rows: 100 * (mean_of(pooled, rows, "exact_match") - mean_of(swarms, rows, "exact_match"))
         for rows in base["metrics"]
@@ -128,20 +185,26 @@ def measure_banking(keep: Path, num_seeds: int) -> Result:
     return {
         "seeds": num_seeds,
         "accuracy": mean_of(swarms, EVERYBODY, "exact_match"),
+        "pooled_accuracy": mean_of(pooled, EVERYBODY, "exact_match"),
         "points_below_pooled": points.pop(EVERYBODY),
         "worst_peer_points_below_pooled": max(points.values()),
         **{name: fmean(each[name] for each in forgotten) for name in forgotten[0]},
-        "without_replay": forgetting_of(without_replay, base),
+        "without_replay": {
+            scale: forgetting_of(result, base)
+            | {"accuracy": mean_of([result], EVERYBODY, "exact_match")}
+            for scale, result in {"1.0": without_replay, **without_replay["scaled"]}.items()
+        },
         "added_time": swarms[0]["duration_s"] / without_replay["duration_s"] - 1,
         **summarise_runs(swarms),
     }
 
 
 def summarise_runs(swarms: Sequence[Result]) -> Result:
+    timed = [swarm for swarm in swarms if "validation_s" in swarm]
     return {
         "choices": [swarm["choice"] for swarm in swarms],
         "lowest_coverage": min(min(swarm["coverage"].values()) for swarm in swarms),
-        "validation_time": fmean(swarm["validation_s"] / swarm["duration_s"] for swarm in swarms),
+        "validation_time": fmean(swarm["validation_s"] / swarm["duration_s"] for swarm in timed),
     }
 
 
@@ -153,7 +216,43 @@ def measure_facts(keep: Path, _num_seeds: int) -> Result:
     }
 
 
-PARTS = {"trades": measure_trades, "banking": measure_banking, "facts": measure_facts}
+def route_questions(task: str) -> Result:
+    """The router reads only the base model and the owners' questions, so no adapter is trained."""
+    train, test = read_task(Trial(task))
+    with scratch_folder("routing") as folder:
+        adapter = LoraConfig(r=1, target_modules=["q_proj"], task_type="CAUSAL_LM")
+        untrained = get_peft_model(AutoModelForCausalLM.from_pretrained(MODEL), adapter)
+        untrained.save_pretrained(str(folder / "adapter"))
+        adapters = [f"{owner}={folder / 'adapter'}" for owner in train]
+        files = {owner: write_jsonl(folder / f"{owner}.jsonl", train[owner]) for owner in train}
+        examples = [f"{owner}={file}" for owner, file in files.items()]
+        combine_adapters(MODEL, folder / "routed", adapters, examples)
+        model = RoutedAdapterModel(folder / "routed")
+        choices = []
+        for owner, rows in test.items():
+            for row in rows:
+                question = row.get("prompt") or row["messages"][0]["content"]
+                choices.append((owner, model.choose_owner(question)))
+    return {
+        "questions": len(choices),
+        "to_owner": fmean(chosen == owner for owner, chosen in choices),
+        "to_base": fmean(chosen == BASE_MODEL for _, chosen in choices),
+    }
+
+
+def measure_routing(keep: Path, _num_seeds: int) -> Result:
+    return {
+        task: stored(keep / f"routing-{task}.json", partial(route_questions, task))
+        for task in ("trades", "banking")
+    }
+
+
+PARTS = {
+    "trades": measure_trades,
+    "banking": measure_banking,
+    "facts": measure_facts,
+    "routing": measure_routing,
+}
 
 
 def main() -> None:
@@ -164,6 +263,7 @@ def main() -> None:
     args = parser.parse_args()
     with scratch_folder("results") as folder:
         keep = args.keep or folder
+        keep.mkdir(parents=True, exist_ok=True)
         figures = {part: PARTS[part](keep, args.seeds) for part in args.only.split(",")}
     print_result(figures | {"machine": describe_machine()}, args.json)
 

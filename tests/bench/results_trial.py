@@ -19,12 +19,13 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 import torch
+from peft.helpers import rescale_adapter_scale
 
 from decentra.ids import digest_of
 from decentra.models.generate import generate_batch
@@ -38,9 +39,10 @@ from tests.bench import banking, general
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import make_parser, print_result
 from tests.support.chats import chat, write_jsonl
+from tests.support.command_line import REPOSITORY
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-TRADES = Path(__file__).with_name("trades")
+TRADES = REPOSITORY / "peers" / "trades"
 TRADE_NAMES = ("clinic", "guide", "tutor")
 # These save a CPU time, and change no result.
 FAST_SFT = {"padding_free": True, "activation_checkpointing": False}
@@ -63,6 +65,7 @@ class Trial:
         init: Further options of `decentra init`.
         split: The rows that are scored: "validation" or "test".
         num_facts: Of each peer.
+        adapter_scales: Also score the result with its adapter scaled by each of these.
         with_answers: Also score the loss and chrF at each validated round.
     """
 
@@ -72,6 +75,7 @@ class Trial:
     init: str = ""
     split: str = "test"
     num_facts: int = 8
+    adapter_scales: tuple[float, ...] = field(default=(), repr=False)
     with_answers: bool = False
 
     def key(self) -> str:
@@ -181,8 +185,13 @@ def run_trial(trial: Trial) -> Result:
 
         watched = replace(experiment, held_out_loss=held_out_loss)
         result = arms.run_arm(watched, trial.arm, trial.seed)
+        scaled = {}
+        for scale in trial.adapter_scales:
+            with rescale_adapter_scale(trainer.model, scale):
+                scaled[str(scale)] = {"metrics": experiment.evaluate(), **score_assistant(trainer)}
         return {
             "trial": asdict(trial),
+            "scaled": scaled,
             **result.model_dump(include={"metrics", "coverage", "choice", "duration_s"}),
             "validation_s": sum(validation_s),
             "held_out_losses": held_out_losses,

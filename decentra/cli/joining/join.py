@@ -25,6 +25,7 @@ from decentra.cli.app import (
     parse_integers,
     parse_sft_arguments,
 )
+from decentra.cli.help import with_option_groups
 from decentra.cli.joining.peer_process import (
     FIRST_CONTACT_S,
     AnnounceOpt,
@@ -46,7 +47,7 @@ from decentra.cli.output import print_json
 from decentra.runtime import activity, job
 
 ExpertsOpt = Annotated[
-    str | None, typer.Option(help="experts to train, such as 0,3; default: placed where needed")
+    str | None, typer.Option(help="experts to train, such as 0,3; default: the host chooses")
 ]
 NumExpertsOpt = Annotated[
     int | None, typer.Option(min=0, help="how many experts to train; default: the run's")
@@ -92,7 +93,7 @@ ThroughHostOpt = Annotated[
     bool,
     typer.Option(
         "--through-host",
-        help="use no p2p, only the host's service port; the host then relays your traffic",
+        help="talk only to the host, at its one port, and to no other peer",
     ),
 ]
 MaxStepsOpt = Annotated[
@@ -126,7 +127,15 @@ AttachOpt = Annotated[
 ]
 
 
-@app.command()
+OPTION_GROUPS = {
+    "Usual options": "--data --columns --name --eval-data --max-steps",
+    "This machine": "--device --bits --num-experts --experts --sft",
+    "Several GPUs": "--ranks --strategy --max-restarts",
+    "Network": "--up --through-host --outbound-only --listen --announce --wait",
+}
+
+
+@app.command(cls=with_option_groups(OPTION_GROUPS))
 def join(
     invite: InviteArg,
     config: ConfigOpt = None,
@@ -246,7 +255,7 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
     if outcome.own_rows_loss is not None:
         activity.print_line(
             f"the shared model's loss on your rows: {outcome.own_rows_loss:.3f}. It was trained on "
-            "them, so expect more on new rows; 'decentra eval' also counts right answers"
+            "them, so expect more on new rows; 'decentra eval' also measures the accuracy"
         )
     if swarm.result.get("coverage"):
         _print_summary(result.summary, is_over=swarm.result["is_over"])

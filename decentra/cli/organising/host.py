@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 import typer
 
 from decentra.cli.app import JsonOpt, LogJsonOpt, RunDirArg, VerboseOpt, app, configure_logging
+from decentra.cli.help import with_option_groups
 from decentra.cli.organising.invite import TrustedOpt, UsesOpt
 from decentra.cli.output import how_to_join, print_json, print_note
 from decentra.runtime import activity
@@ -24,7 +25,13 @@ SERVICE_PORT = 7411
 MAX_PORT = 65535
 
 
-@app.command()
+OPTION_GROUPS = {
+    "Usual options": "--invite --uses --address --via",
+    "Network": "--no-upnp --listen --service-port --bootstrap-port --page-port",
+}
+
+
+@app.command(cls=with_option_groups(OPTION_GROUPS))
 def host(
     run_dir: RunDirArg,
     address: Annotated[
@@ -38,7 +45,7 @@ def host(
         str | None,
         typer.Option(
             metavar="ADDRESS",
-            help="need no open port: let this node relay; 'decentra bootstrap' prints its address",
+            help="use this relay, and need no open port; 'decentra bootstrap' prints its address",
         ),
     ] = None,
     no_upnp: Annotated[
@@ -73,7 +80,7 @@ def host(
         str | None,
         typer.Option(
             metavar="NAMES",
-            help="print an invite for each of these peers: anna,ben; in a sync run, await them",
+            help="print an invite for each of these peers: anna,ben; a sync run waits for them",
         ),
     ] = None,
     uses: UsesOpt = 1,

@@ -16,6 +16,7 @@ from decentra.cli.app import (
     parse_columns,
     parse_sft_arguments,
 )
+from decentra.cli.help import with_option_groups
 from decentra.cli.output import print_json, print_note
 from decentra.errors import ConfigError
 from decentra.runtime import activity
@@ -25,14 +26,23 @@ if TYPE_CHECKING:
     from decentra.config import Manifest
 
 
-@app.command()
+OPTION_GROUPS = {
+    "Usual options": "--model --peers --mode --epochs --rounds --upload",
+    "Fine-tuning": "--memorise --full --lora-rank --lora-targets --chat-template --sft",
+    "Pretraining from scratch": "--config --tokenizer",
+    "Mixtures of experts": "--num-experts --placement --shared",
+    "A public dataset": "--dataset --dataset-config --dataset-split --columns",
+}
+
+
+@app.command(cls=with_option_groups(OPTION_GROUPS))
 @activity.announce("creating the run")
 def init(
     run_dir: Annotated[Path, typer.Argument(metavar="RUN_DIR", help="a new folder for the run")],
     model: Annotated[
         str | None,
         typer.Option(
-            help="a pretrained model to fine-tune, or a LoRA adapter to go on from: a folder, "
+            help="a pretrained model to fine-tune, or a LoRA adapter to continue: a folder, "
             "or a name on the Hugging Face Hub. Without one, the run trains from scratch"
         ),
     ] = None,
@@ -67,7 +77,7 @@ def init(
     patience: Annotated[
         float | None,
         typer.Option(
-            help="sync: go on without a peer that is disconnected for this many seconds, "
+            help="sync: skip a peer that is disconnected for this many seconds, "
             "if most are present; default: wait until you excuse it"
         ),
     ] = None,
@@ -107,7 +117,7 @@ def init(
     placement: Annotated[
         Literal["owned", "movable"] | None,
         typer.Option(
-            help="whether a peer keeps its experts for good, or others take them over when it "
+            help="whether a peer keeps its experts permanently, or others take them over when it "
             "leaves, which implies --shared; default: owned with --model, else movable"
         ),
     ] = None,

@@ -15,12 +15,14 @@ def excuse(
     run_dir: RunDirArg,
     names: Annotated[
         list[str] | None,
-        typer.Argument(help="default: all that are awaited and absent", metavar="[NAME]..."),
+        typer.Argument(
+            help="default: all absent peers that the run waits for", metavar="[NAME]..."
+        ),
     ] = None,
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Go on without peers that the run waits for, until they connect again.
+    """Skip peers that a sync run waits for, until they connect again.
 
     The model lacks their rows of the rounds in between, and 'decentra status' says so.
     """
@@ -39,8 +41,9 @@ def allow(
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Let a peer with a faster machine, many rows or other topics count in full.
+    """Exempt a peer that you trust from relative clipping.
 
+    Use it for a peer with a much faster machine, far more rows or other topics.
     Its deltas are no longer compared with the others', so it could also spoil the model.
     """
     from decentra.host.orders import Organiser

@@ -115,7 +115,7 @@ class SyncInboxes(Inboxes):
         try:
             self._note(name, await self._ports.compute(read_slice, self._ports.disk, name))
         except RejectedPayload as error:
-            reason = f"the stored slice of {name} is damaged ({error}), so {name} is awaited again"
+            reason = f"the stored slice of {name} is damaged ({error}), so it has to be sent again"
             self._ports.events.emit("damaged-file", file=slice_file(name), reason=reason)
             await self._delete(name)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from typing import Any
@@ -91,6 +92,17 @@ def test_h_is_short_for_help(name: str) -> None:
     assert result.code == 0
     assert result.err == ""
     assert result.out.startswith(f"Usage: decentra {name}")
+
+
+@pytest.mark.parametrize(
+    ("name", "first"), [("init", "--model"), ("host", "--invite"), ("join", "--data")]
+)
+def test_a_long_help_has_all_options_and_the_usual_ones_first(name: str, first: str) -> None:
+    text = decentra(name, "--help").out
+    assert f"Usual options:\n  {first} " in text
+    listed = re.findall(r"^  (?:-\w, )?(--[\w-]+)", text, re.MULTILINE)
+    expected = {"--help", *options_of(COMMANDS[name])} - {"--attach", "-v"}
+    assert sorted(listed) == sorted(expected)
 
 
 def test_a_group_without_a_command_shows_its_help() -> None:
