@@ -75,7 +75,10 @@ class Rollbacks:
             if self._is_target(point, target) and expected_weights in (None, point.weights)
         ]
         if not candidates:
-            raise Refused("the host does not have the weights of that time, so nothing has changed")
+            raise Refused(
+                "the host does not have the weights of that time, so nothing has changed. While "
+                "peers train, it replaces its older checkpoints; give the command again"
+            )
         newest = max(candidates)
         index = points[newest].until(newest)
         try:

@@ -51,7 +51,10 @@ def test_endless_overflows_end_the_peer_and_a_few_cost_no_rows(
     run = RunDir(tmp_path / "run")
     with LocalCluster(tmp_path) as cluster:
         budget = ("--epochs", "1", "--rounds", "4", "--peers", "1")
-        cluster.run("init", run.root, "--model", pretrained(tmp_path / "base"), *budget)
+        only_own_rows = ("--memorise", "--set", "inner.replay=false")
+        cluster.run(
+            "init", run.root, "--model", pretrained(tmp_path / "base"), *budget, *only_own_rows
+        )
         invite = cluster.invite_of(cluster.host(run).start())
 
         trainer = make_trainer(invite, peer, {})

@@ -40,7 +40,8 @@ def test_a_rollback_undoes_the_damage_of_a_hostile_peer(tmp_path: Path, mode: st
         hostile.module = altered(climbs=1)
         hostile.start()
         cluster.wait_for_deltas(invite, "hostile")
-        cluster.wait_for_rounds(host, 60)
+        # In round 128 the host drops its first 64 updates, and with them what it had just offered.
+        cluster.wait_for_rounds(host, 20)
         cluster.run("pull", invite, tmp_path / "damaged")
 
         hostile_id = cluster.peers_by_name(invite)["hostile"]["peer"]

@@ -446,7 +446,7 @@ def test_only_the_run_key_can_revoke_peers_and_stop_the_run() -> None:
             session = await bob.connect(hello(BOB))
             with pytest.raises(Refused, match="signed by"):
                 await alice.command(MALLORY, "stop", "mine")
-            with pytest.raises(Refused, match="no order"):
+            with pytest.raises(Refused, match="no command"):
                 await alice.command(RUN_KEY, "dance")
 
             assert BOB.peer_id in await alice.command(RUN_KEY, "revoke", BOB.peer_id)
