@@ -166,7 +166,7 @@ def make_invites(
     bootstrap: tuple[str, ...],
     services: tuple[str, ...],
 ) -> dict[str, Invite]:
-    """Returns the host's invites by name, and saves the first one in the run's folder.
+    """Returns the host's invites by name, and saves them in the run's folder.
 
     Args:
         run: The run's directory, with the run key.
@@ -179,8 +179,8 @@ def make_invites(
         token.name: run.make_invite(token, bootstrap=bootstrap, services=services).for_others()
         for token in host_tokens(guests, state)
     }
-    first = next(iter(invites.values()))
-    Folder(run.host).replace(INVITE_FILE, first.encode().encode())
+    lines = [invite.encode() for invite in invites.values()]
+    Folder(run.host).replace(INVITE_FILE, "\n".join(lines).encode())
     return invites
 
 
@@ -230,7 +230,7 @@ async def _open_to_peers(
         running.service,
         running.evaluations,
         folder,
-        get_invite=lambda: (folder.read(INVITE_FILE) or b"").decode(),
+        get_invite=lambda: (folder.read(INVITE_FILE) or b"").decode().partition("\n")[0],
         listen_host=options.listen_host,
         public_host=endpoint.hosts[-1],  # the router is not asked for the page's port
         port=options.page_port,

@@ -20,7 +20,7 @@ def identify(text: str, config: PeerConfig) -> tuple[Invite, PeerConfig]:
     Raises:
         ConfigError: The text does not have exactly one invite for this peer.
     """
-    invited = {invite: name_on(invite) for invite in read_invites(text)}
+    invited = {invite: name_on(invite) for invite in read_invites(text, config.name)}
     own = [invite for invite, name in invited.items() if _may_be_same(name, config.name)]
     listing = ", ".join(name or "anybody" for name in invited.values())
     if not own:

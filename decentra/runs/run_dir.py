@@ -15,8 +15,9 @@ from decentra.config import Manifest, manifest_from_bytes
 from decentra.deltas.fragments.layout import Layout, unpack_layout
 from decentra.errors import ConfigError, IntegrityError, InviteError
 from decentra.ids import Digest, digest_of
+from decentra.protocol import names
 from decentra.protocol.addresses import is_relayed
-from decentra.protocol.auth.invite import PREFIX, Invite, is_invite, parse_invite, parse_invites
+from decentra.protocol.auth.invite import PREFIX, Invite, is_invite, parse_invites
 from decentra.protocol.auth.keys import Keypair, load_key
 from decentra.runtime.system import shell_command
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address, split_address
@@ -121,13 +122,13 @@ class RunDir:
         Raises:
             ConfigError: No host has run in this folder.
         """
-        saved = self._saved_invite()
-        if saved is None:
+        if not self._saved_invites():
             self.manifest()  # raises the better error if this is not a run at all
             raise ConfigError(
                 f"no host has run in {self.root} yet; "
                 f"give addresses, or start it: {shell_command('decentra', 'host', self.root)}"
             )
+        saved = self._saved_invites()[0]
         own_nodes = [address for address in saved.bootstrap if address not in saved.relays]
         bootstrap = [_loopback_multiaddress(address) for address in own_nodes]
         bootstrap += saved.bootstrap
@@ -136,8 +137,8 @@ class RunDir:
 
     def public_services(self) -> tuple[str, ...]:
         """Returns the service addresses in the host's last invite; none if there is no invite."""
-        saved = self._saved_invite()
-        return () if saved is None else saved.services
+        saved = self._saved_invites()
+        return saved[0].services if saved else ()
 
     def save_service_port(self, service_port: ServicePort) -> None:
         """Records where the service listens. A tunnel or a router may give others another port."""
@@ -152,20 +153,24 @@ class RunDir:
             services = [address for address in self.public_services() if not is_relayed(address)]
             return ServicePort(split_address(services[0])[1] if services else 0)
 
-    def invite(self) -> Invite:
-        """Returns an invite for the owner of this folder: one peer, for a day.
+    def invite(self, name: str | None = None) -> Invite:
+        """Returns an invite for the owner of this folder.
 
-        Without the run key it is the one that the host printed first.
+        It is the one that the host printed for this name, or else a new one for one peer and a
+        day. Without the run key it is the one that the host printed first.
 
         Raises:
             ConfigError: No host has run in this folder.
         """
-        from decentra.protocol.auth.credentials import Token
+        from decentra.protocol.auth.credentials import Token, token_of
 
         bootstrap, services = self.addresses()
-        saved = self._saved_invite()
-        if saved is not None and not self.run_key_file.exists():
-            return replace(saved, bootstrap=bootstrap, services=services)
+        for saved in self._saved_invites():
+            has_name = name and names.skeleton(name) == names.skeleton(token_of(saved).name)
+            if has_name:
+                return replace(saved, bootstrap=bootstrap, services=services)
+        if not self.run_key_file.exists():
+            return replace(self._saved_invites()[0], bootstrap=bootstrap, services=services)
         token = Token(uses=1, expires_at_s=expiry_after(days=1.0))
         return self.make_invite(token, bootstrap=bootstrap, services=services)
 
@@ -186,11 +191,11 @@ class RunDir:
         signed_token = sign_token(key, run_id, token)
         return Invite(run_id, key.public, tuple(bootstrap), tuple(services), signed_token)
 
-    def _saved_invite(self) -> Invite | None:
+    def _saved_invites(self) -> list[Invite]:
         try:
-            return parse_invite((self.host / INVITE_FILE).read_text(errors="replace"))
+            return parse_invites((self.host / INVITE_FILE).read_text(errors="replace"))
         except (InviteError, FileNotFoundError):
-            return None
+            return []
 
 
 def expiry_after(days: float) -> int:
@@ -238,11 +243,12 @@ def read_invite(text: str) -> Invite:
     return first
 
 
-def read_invites(text: str) -> list[Invite]:
+def read_invites(text: str, name: str | None = None) -> list[Invite]:
     """Returns the invites that a user gave, at least one. No error message contains an invite.
 
     Args:
         text: An invite, the path of a file that holds one, or the path of the run's folder.
+        name: The peer that wants to join; see `RunDir.invite`.
 
     Raises:
         ConfigError: It is none of these.
@@ -253,7 +259,7 @@ def read_invites(text: str) -> list[Invite]:
     path = Path(os.path.expanduser(text))
     # Unlike the methods of Path, these functions do not raise for a name that is too long.
     if text and os.path.isdir(path):
-        return [RunDir(path).invite()]
+        return [RunDir(path).invite(name)]
     if text and os.path.exists(path):
         return _read_invite_file(path)
 

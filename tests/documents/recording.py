@@ -1,6 +1,6 @@
 """Records `decentra demo` in a terminal, for the README.
 
-    python -m tests.documents.recording
+python -m tests.documents.recording
 """
 
 from __future__ import annotations
