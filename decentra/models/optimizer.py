@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from decentra.deltas.fragments.tensor_kinds import is_hidden_matrix
 from decentra.models.sharing.sharding import local_part
 
-# These three were chosen in trials: tests/bench/LOG.md, 22 December 2026.
+# These three were chosen in trials: tests/bench/LOG.md, "orthogonal inner steps".
 PERIOD_STEPS = 4
 STEP_LENGTH_FACTOR = 2.5
 BLOCK_ROWS = 32

@@ -45,7 +45,7 @@ DEFAULT_CONFIG: Mapping[str, Any] = {
     "router_aux_loss_coef": 0.01,
 }
 # The standard deviation of a hidden matrix, in units of 1 / sqrt(inputs). It was the best of
-# those tried: tests/bench/LOG.md, 17 December 2026.
+# those tried: tests/bench/LOG.md, "initial weights".
 HIDDEN_SCALE = 0.5
 EMBEDDING_STD_DIVISOR = 128  # an untied embedding has a standard deviation of sqrt(D) over this
 EARLY_EXIT_WEIGHT = 0.5

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from decentra.models.hf.types import Model
 
 MAX_QUESTION_TOKENS = 64  # a longer question is cut to its last tokens
-# These three were chosen in trials: tests/bench/LOG.md, 22 December 2026.
+# These three were chosen in trials: tests/bench/LOG.md, "routing among owners' adapters".
 DEPTH_FRACTION = 0.4  # the fraction of the layers after which hidden states are taken
 NUM_NEIGHBOURS = 5  # the nearest general tokens, which decide how much a token counts
 THRESHOLD_QUANTILE = 0.99  # the fraction of the general questions that an adapter does not get

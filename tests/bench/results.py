@@ -181,6 +181,7 @@ def measure_banking(keep: Path, num_seeds: int) -> Result:
         rows: 100 * (mean_of(pooled, rows, "exact_match") - mean_of(swarms, rows, "exact_match"))
         for rows in base["metrics"]
     }
+    least_disturbed_s = min(swarm["duration_s"] for swarm in swarms)
     forgotten = [forgetting_of(swarm, base) for swarm in swarms]
     return {
         "seeds": num_seeds,
@@ -194,7 +195,7 @@ def measure_banking(keep: Path, num_seeds: int) -> Result:
             | {"accuracy": mean_of([result], EVERYBODY, "exact_match")}
             for scale, result in {"1.0": without_replay, **without_replay["scaled"]}.items()
         },
-        "added_time": swarms[0]["duration_s"] / without_replay["duration_s"] - 1,
+        "added_time": least_disturbed_s / without_replay["duration_s"] - 1,
         **summarise_runs(swarms),
     }
 

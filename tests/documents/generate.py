@@ -33,6 +33,7 @@ _TEMPLATES.filters |= {
     "fixed": lambda value, digits=2: f"{value:,.{digits}f}",
     "percent": lambda value, digits=1: f"{100 * value:z.{digits}f} %",
     "mb": lambda num_bytes, digits=0: f"{num_bytes / 1e6:,.{digits}f} MB",
+    "labelled": lambda value, label: (label, value),
     "yes": lambda is_true: "yes" if is_true else "**no**",
 }
 
@@ -54,7 +55,7 @@ def render_documents() -> dict[Path, str]:
     _, _, after = rest.partition(TABLE_END)
     return {
         README: before + TABLE_START + render("table", **figures) + TABLE_END + after,
-        DOCS / "benchmarks.md": render("benchmarks", results=results, **figures),
+        DOCS / "benchmarks.md": render("benchmarks", stored=results, **figures),
         DOCS / "reference.md": render("reference", **reference.describe()),
     }
 

@@ -25,16 +25,29 @@ plugins:
 
 nav:
   - Overview: index.md
+  - Tutorials:
+      - tutorials/fine-tune.md
+      - tutorials/pretrain.md
+      - tutorials/own-loop.md
   - Guides:
-      - getting-started.md
+      - joining.md
+      - data.md
+      - using-the-model.md
       - organising.md
+      - fine-tuning.md
+      - pretraining.md
+      - networks.md
       - simulating.md
       - experts.md
+      - model-tools.md
       - own-loops.md
-      - networks.md
+  - Explanations:
+      - how-it-works.md
       - privacy.md
   - Reference:
+      - troubleshooting.md
       - Commands and settings: reference.md
+      - limits.md
       - benchmarks.md
       - Examples: repository/peers/README.md
       - repository/CHANGELOG.md

@@ -30,7 +30,7 @@ def place_of(path: Path) -> str:
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    unvisited = {README, *DOCS.glob("*.md")}
+    unvisited = {README, *DOCS.rglob("*.md")}
     visited = set()
     while unvisited:
         path = unvisited.pop()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 import shutil
@@ -19,7 +20,7 @@ DOCUMENTS = (
     "decentra/ARCHITECTURE.md",
     "peers/README.md",
     ".github/SECURITY.md",
-    *(f"docs/{path.name}" for path in sorted((ROOT / "docs").glob("*.md"))),
+    *(str(path.relative_to(ROOT)) for path in sorted((ROOT / "docs").rglob("*.md"))),
 )
 LINKED_DOCUMENTS = (*DOCUMENTS, ".github/CONTRIBUTING.md", "proto/README.md", "tests/bench/LOG.md")
 needs_make = pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
@@ -53,6 +54,16 @@ def test_wrong_command_lines_are_noticed(line: str, word: str) -> None:
 def test_the_generated_documents_are_up_to_date() -> None:
     for path, text in render_documents().items():
         assert read(path) == text, f"run 'make docs' for {path.name}"
+
+
+def test_the_messages_of_the_troubleshooting_page_exist() -> None:
+    texts = []
+    for path in (ROOT / "decentra").rglob("*.py"):
+        nodes = ast.walk(ast.parse(read(path)))
+        texts += [str(node.value) for node in nodes if isinstance(node, ast.Constant)]
+    messages = re.findall(r'^\| "(.*?)" \|', read(ROOT / "docs/troubleshooting.md"), re.MULTILINE)
+    assert len(messages) > 20
+    assert [message for message in messages if not any(message in text for text in texts)] == []
 
 
 # ---------------------------------------------------------------- links

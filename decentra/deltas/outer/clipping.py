@@ -11,7 +11,7 @@ Influence is weight times length. Bounding each factor by itself is not enough: 
 twice the length outweigh three honest peers. A sync run is bounded by `slices` instead.
 
 An honest peer with unusual data still counts. A median needs three trainers; with fewer, only
-`protocol.limits` bounds the update. Trials: tests/bench/LOG.md, 26 and 27 December 2026.
+`protocol.limits` bounds the update. Trials: tests/bench/LOG.md, "2026-12-26: clipping".
 
 Shapes: N elements of a fragment, n of a part of it, T tensors of that part, P peers.
 """

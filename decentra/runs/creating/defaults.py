@@ -1,4 +1,4 @@
-"""The default settings of a new run. tests/bench/LOG.md has the measurements, by date. No I/O.
+"""The default settings of a new run. tests/bench/LOG.md opens with their trials. No I/O.
 
 They are written into the run's manifest, so a change here affects no existing run.
 """

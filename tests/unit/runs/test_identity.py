@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from decentra.config import PeerConfig
 from decentra.errors import InviteError
+from decentra.host.app import make_invites
+from decentra.host.invites import Guests
 from decentra.ids import RunId
 from decentra.protocol.auth.credentials import Token, sign_token
 from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import Keypair
+from decentra.protocol.run_state import RunState
 from decentra.runs.cache import model_folder, peers_folder
 from decentra.runs.identity import identify
 from decentra.runs.peer_state import state_dir
 from decentra.runs.run_dir import read_invite
+from tests.support.runs import scratch_run
 
 KEY = Keypair.generate()
 RUN = RunId("ab" * 32)
@@ -52,3 +58,15 @@ def test_a_reader_takes_several_invites_only_of_one_run() -> None:
     assert read_invite(f"{invite_for('anna')} {invite_for('ben')}").run_id == RUN
     with pytest.raises(InviteError, match="one run"):
         read_invite(f"{invite_for('anna')} {invite_for('ben', RunId('cd' * 32))}")
+
+
+def test_a_runs_folder_stands_for_the_invite_that_its_host_printed(tmp_path: Path) -> None:
+    run, _ = scratch_run(tmp_path / "run", [])
+    state = RunState(run.manifest())
+    printed = make_invites(run, Guests(("anna", "ben")), state, (), ("example.org:7411",))
+    invite, config = identify(str(run.root), PeerConfig(name="Ben"))
+    assert (invite.token, config.name) == (printed["ben"].token, "ben")
+    assert invite.services[0] == "127.0.0.1:7411"
+
+    uninvited, _ = identify(str(run.root), PeerConfig(name="cleo"))
+    assert uninvited.token not in [each.token for each in printed.values()]
