@@ -1,7 +1,7 @@
 """Your own training loop in a swarm: each peer sees one style of font, and learns to read both.
 
     python peers/own_loop.py create my-run   # the organiser, once
-    decentra host my-run --uses 2            # prints an invite for two peers
+    decentra host my-run --invite serif,sans # prints an invite for each
     python peers/own_loop.py INVITE serif    # a peer
     python peers/own_loop.py INVITE sans     # another one
 
@@ -74,6 +74,7 @@ def accuracy(model: nn.Module, style: str) -> float:
 
 
 def train(invite: str, style: str) -> None:
+    torch.set_num_threads(1)  # the model is tiny, and both peers may share a CPU
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     glyphs = draw_glyphs(style)

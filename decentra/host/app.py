@@ -179,8 +179,7 @@ def make_invites(
         token.name: run.make_invite(token, bootstrap=bootstrap, services=services).for_others()
         for token in host_tokens(guests, state)
     }
-    lines = [invite.encode() for invite in invites.values()]
-    Folder(run.host).replace(INVITE_FILE, "\n".join(lines).encode())
+    run.save_invites(list(invites.values()))
     return invites
 
 

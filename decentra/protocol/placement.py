@@ -73,9 +73,10 @@ def place(
         The experts, sorted. They are fewer than `count` only if the run has no more.
     """
     others = {other: experts for other, experts in present.items() if other != peer}
-    holders = {}  # only for the groups that can still be chosen
-    for group in groups:
-        holders[group] = [other for other, experts in others.items() if group[0] in experts]
+    holders = {  # only for the groups that can still be chosen
+        group: [other for other, experts in others.items() if group[0] in experts]
+        for group in groups
+    }
     num_in_common = Counter[PeerId]()  # chosen groups that each other peer holds too
 
     def drawbacks(group: Group) -> tuple[int, int, int]:

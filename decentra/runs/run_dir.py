@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from decentra.config import Manifest, manifest_from_bytes
 from decentra.deltas.fragments.layout import Layout, unpack_layout
-from decentra.errors import ConfigError, IntegrityError, InviteError
+from decentra.errors import ConfigError, IntegrityError, InviteError, Refused
 from decentra.ids import Digest, digest_of
 from decentra.protocol import names
 from decentra.protocol.addresses import is_relayed
@@ -140,6 +140,13 @@ class RunDir:
         saved = self._saved_invites()
         return saved[0].services if saved else ()
 
+    def save_invites(self, invites: Sequence[Invite]) -> None:
+        """Records what the host prints. Invites of earlier starts for other names stay."""
+        new_names = {"", *map(_name_in, invites)}
+        earlier = [each for each in self._saved_invites() if _name_in(each) not in new_names]
+        lines = [invite.encode() for invite in (*invites, *earlier)]
+        Folder(self.host).replace(INVITE_FILE, "\n".join(lines).encode())
+
     def save_service_port(self, service_port: ServicePort) -> None:
         """Records where the service listens. A tunnel or a router may give others another port."""
         Folder(self.host).replace(PORT_FILE, json.dumps(asdict(service_port)).encode())
@@ -162,12 +169,11 @@ class RunDir:
         Raises:
             ConfigError: No host has run in this folder.
         """
-        from decentra.protocol.auth.credentials import Token, token_of
+        from decentra.protocol.auth.credentials import Token
 
         bootstrap, services = self.addresses()
         for saved in self._saved_invites():
-            has_name = name and names.skeleton(name) == names.skeleton(token_of(saved).name)
-            if has_name:
+            if name and names.skeleton(name) == _name_in(saved):
                 return replace(saved, bootstrap=bootstrap, services=services)
         if not self.run_key_file.exists():
             return replace(self._saved_invites()[0], bootstrap=bootstrap, services=services)
@@ -196,6 +202,16 @@ class RunDir:
             return parse_invites((self.host / INVITE_FILE).read_text(errors="replace"))
         except (InviteError, FileNotFoundError):
             return []
+
+
+def _name_in(invite: Invite) -> str:
+    """Returns the form of an invite's name in which names are compared; "" without a valid one."""
+    from decentra.protocol.auth.credentials import token_of
+
+    try:
+        return names.skeleton(token_of(invite).name)
+    except Refused:
+        return ""
 
 
 def expiry_after(days: float) -> int:

@@ -45,7 +45,6 @@ from tests.bench.measure import (
     report_progress,
     tree_memory_bytes,
 )
-from tests.bench.round import BACK_TO_BACK_ROUNDS
 from tests.support.command_line import CLI, data_options
 from tests.support.event_log import EventLog, unix_time_s
 from tests.support.launcher import Launcher, final_result
@@ -72,7 +71,9 @@ QUICK_SHAPE = {
     "moe_intermediate_size": 64,
 }
 SETTINGS = (
-    *BACK_TO_BACK_ROUNDS,
+    "rounds.min_interval_s=0",  # or the pauses for home links would be measured
+    "rounds.up=1gbit",
+    "outer.optimizer=mean",
     "name=real-size",
     "sft.max_length=32",
     "sft.per_device_train_batch_size=1",

@@ -157,9 +157,12 @@ def test_the_ranks_of_a_ddp_job_are_one_peer(cluster: LocalCluster) -> None:
 @pytest.mark.trial
 def test_finished_loops_wait_and_end_with_one_model(cluster: LocalCluster) -> None:
     """The codec is sparse, so each loop has a residual that it must send before it ends."""
-    run = create_and_serve(cluster, make_model(), settings=(*SETTINGS, "codec.name=topk64"))
+    run = create_and_serve(
+        cluster, make_model(), settings=(*SETTINGS, "codec.name=topk64"), peers=3
+    )
+    signal_file = cluster.root / "enough"
     anna = run.loop("anna", "--steps", "100").start()
-    ben = run.loop("ben", "--steps", "400", *OTHER_CLASSES).start()
+    ben = run.loop("ben", "--until", str(signal_file), *OTHER_CLASSES).start()
     cleo = run.loop("cleo", "--steps", "40").start()
 
     # Ctrl-C ends the wait, and the rest of the script still runs.
@@ -168,6 +171,7 @@ def test_finished_loops_wait_and_end_with_one_model(cluster: LocalCluster) -> No
     assert cleo.wait_for_success(30)["weights"]
 
     cluster.wait_for("anna to finish her steps", lambda: "waits for" in anna.err)
+    signal_file.touch()
     assert_end_with_equal_weights(anna, ben)
     run.end_host()
 

@@ -81,7 +81,9 @@ def main() -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-4)
     swarm: Any = nullcontext()
     if args.invite:
-        swarm = decentra.Swarm(args.invite, model, optimizer, name=args.name)
+        swarm = decentra.Swarm(
+            args.invite, model, optimizer, name=args.name, total_steps=args.steps
+        )
     with swarm:
         result = train(args, model, optimizer)
         result["num_rounds"] = swarm.metrics().get("swarm/rounds", 0) if args.invite else 0

@@ -82,14 +82,17 @@ def serve(cluster: LocalCluster, name: str = "run") -> str:
 class Loops:
     """Starts `device_loop.py` for four rounds, of 50 steps on a real device."""
 
-    def __init__(self, cluster: LocalCluster, device: torch.device, is_tiny: bool) -> None:
+    def __init__(
+        self, cluster: LocalCluster, device: torch.device, is_tiny: bool, num_peers: int = 1
+    ) -> None:
         size = "tiny" if is_tiny else "100M"
         inner_steps = 3 if is_tiny else 50
         model = device_loop.make_model(size)
-        settings = ["rounds.up=1gbit", "rounds.min_interval_s=0"]
-        decentra.Swarm.create(
-            cluster.root / "run", model, inner_steps=inner_steps, settings=parse_settings(settings)
-        )
+        options: dict[str, Any] = {"rounds": 4}  # a tiny loop would end before an async round
+        if not is_tiny:
+            settings = parse_settings(["rounds.up=1gbit", "rounds.min_interval_s=0"])
+            options = {"inner_steps": inner_steps, "settings": settings}
+        decentra.Swarm.create(cluster.root / "run", model, peers=num_peers, **options)
         self.model_bytes = 4 * model.num_parameters()
         self.invite = serve(cluster)
         self._cluster = cluster
@@ -106,9 +109,11 @@ def loops(cluster: LocalCluster, device: torch.device, is_tiny: bool) -> Loops:
     return Loops(cluster, device, is_tiny)
 
 
-def test_two_loops_end_with_the_same_weights_on_the_device(loops: Loops) -> None:
-    options = ("--invite", loops.invite)
-    peers = [loops.start(name, *options) for name in ("anna", "ben")]
+def test_two_loops_end_with_the_same_weights_on_the_device(
+    cluster: LocalCluster, device: torch.device, is_tiny: bool
+) -> None:
+    loops = Loops(cluster, device, is_tiny, num_peers=2)
+    peers = [loops.start(name, "--invite", loops.invite) for name in ("anna", "ben")]
     anna, ben = (peer.wait_for_success(DEADLINE_S) for peer in peers)
     print(f"\ntwo loops: {anna}")
     assert anna["num_rounds"] > 0

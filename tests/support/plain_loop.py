@@ -14,6 +14,7 @@ import itertools
 import json
 import sys
 from collections.abc import Mapping
+from pathlib import Path
 
 import torch
 from torch import Tensor, nn
@@ -105,6 +106,7 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--workers", type=int, default=0, help="processes of the data loader")
     parser.add_argument("--ddp", action="store_true", help="run as a rank of torchrun")
     parser.add_argument("--steps", type=int, help="default: train until the run is over")
+    parser.add_argument("--until", type=Path, help="end when this file exists")
     return parser.parse_args()
 
 
@@ -125,7 +127,7 @@ def main() -> None:
             cross_entropy(model(x_BD), labels_B).backward()
             optimizer.step()
             optimizer.zero_grad()
-            if swarm.is_over:
+            if swarm.is_over or (args.until and args.until.exists()):
                 break
         frozen = [name for name, value in model.named_parameters() if not value.requires_grad]
 

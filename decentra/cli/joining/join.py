@@ -101,7 +101,7 @@ MaxStepsOpt = Annotated[
     typer.Option(
         min=1,
         help="leave after this many steps; in a sync run at the end of that slice, "
-        "and before round 1 as a trial that sends nothing",
+        "and before round 1 as a trial that sends no delta",
     ),
 ]
 UpOpt = Annotated[str | None, typer.Option(help="limit on the upload rate, such as 5mbit")]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,7 +23,6 @@ UNKNOWN_LICENCE = "unknown"  # the Hub's identifier
 MAX_FRONT_MATTER_CHARS = 1 << 16
 
 _LICENCE_ID = re.compile(r"[a-z0-9][a-z0-9.+_-]{0,63}")
-_YAML_ANCHOR = re.compile(r"(?<!\w)&[\w-]")
 _HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}", re.ASCII)
 _FIGURE = re.compile(r"[-+]?[0-9.]*%?")
 # Markdown, HTML, and what a renderer would turn into a link.
@@ -134,18 +134,25 @@ def read_base_model(folder: Path) -> str | None:
 
 
 def _read_metadata(folder: Path) -> dict[str, Any]:
-    """Metadata that is damaged, too long, or could expand without bound counts as none."""
+    """Returns the metadata of a folder's card. If it cannot be read, a warning says so."""
     if not (folder / README_FILE).is_file():
         return {}
     with (folder / README_FILE).open(encoding="utf-8-sig", errors="replace") as file:
         start = file.read(MAX_FRONT_MATTER_CHARS).lstrip()
-    block, end, _ = start.partition("\n---")
-    if not block.startswith("---\n") or not end or _YAML_ANCHOR.search(block):
+    if not start.startswith("---\n"):
         return {}
     try:
-        data: Any = RepoCard(block + end).data
+        block = start[: start.index("\n---")]
+        if any(isinstance(token, yaml.AliasToken) for token in yaml.scan(block)):
+            raise ValueError("aliases could expand without bound")
+        data: Any = RepoCard(f"{block}\n---").data
         return dict(data.to_dict())
-    except (yaml.YAMLError, ValueError, TypeError, LookupError, AttributeError, RecursionError):
+    except Exception as error:  # hostile YAML raises errors of many types
+        warnings.warn(
+            f"the metadata of a model card cannot be read ({type(error).__name__}), so its "
+            "licence is unknown; look it up yourself",
+            stacklevel=1,
+        )
         return {}
 
 

@@ -122,7 +122,7 @@ class SliceSender(Sender):
                 return "the run had stopped, and goes on now; join again to train on"
             await self.wakeup.next().wait()
         if self._is_trial:
-            return "this was a trial before the run's first round, so nothing was sent"
+            return "this was a trial before the run's first round, so no delta was sent"
         return "the run waits for this peer until it joins again, or the organiser excuses it"
 
     @property

@@ -253,10 +253,7 @@ def test_the_card_shows_the_run_and_its_text_adds_no_markup(tmp_path: Path) -> N
         ("url: https://example.org/?a=1&b=2\nlicense: mit", "mit"),
         ("license: {a: b}", None),
         ("license: 'two words'", None),
-        ("1: 2", None),
-        ("license: !!python/name:os.system", None),
-        ("license: " + "[" * 5000, None),
-        ("a: &a {b: c}\nd: {<<: [*a, *a]}\nlicense: mit", None),
+        ("tags: &id001 [a]\nlicense: mit", "mit"),
     ],
     ids=lambda value: str(value)[:30],
 )
@@ -265,3 +262,21 @@ def test_a_licence_is_read_from_any_card(
 ) -> None:
     (tmp_path / README_FILE).write_text(f"---\n{metadata}\n---\nlicense: other\n")
     assert read_licence(tmp_path) == licence
+
+
+@pytest.mark.parametrize(
+    "metadata",
+    [
+        "1: 2",
+        "x: !!python/name:os.system",
+        "x: " + "[" * 500,
+        'x: "\\UFFFFFFFF"',
+        "a: &a {b: c}\nd: {<<: [*a, *a]}",
+        "#" * 100_000,
+    ],
+    ids=lambda metadata: metadata[:30],
+)
+def test_a_hostile_card_has_no_licence(metadata: str, tmp_path: Path) -> None:
+    (tmp_path / README_FILE).write_text(f"---\nlicense: mit\n{metadata}\n---\n")
+    with pytest.warns(match="licence is unknown"):
+        assert read_licence(tmp_path) is None

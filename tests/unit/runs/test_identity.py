@@ -64,6 +64,7 @@ def test_a_runs_folder_stands_for_the_invite_that_its_host_printed(tmp_path: Pat
     run, _ = scratch_run(tmp_path / "run", [])
     state = RunState(run.manifest())
     printed = make_invites(run, Guests(("anna", "ben")), state, (), ("example.org:7411",))
+    make_invites(run, Guests(), state, (), ("example.org:7411",))  # a restart without --invite
     invite, config = identify(str(run.root), PeerConfig(name="Ben"))
     assert (invite.token, config.name) == (printed["ben"].token, "ben")
     assert invite.services[0] == "127.0.0.1:7411"
