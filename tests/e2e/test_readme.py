@@ -49,6 +49,15 @@ def start_host(cluster: LocalCluster, args: list[str]) -> Command:
     return host
 
 
+def wait_for_training(cluster: LocalCluster, peers: list[Command]) -> None:
+    def have_all_joined() -> bool:
+        return all("takes part in the run" in peer.err for peer in peers)
+
+    cluster.wait_for("the peers to join", have_all_joined, TRAINING_S)
+    for peer in peers:
+        peer.wait_for_success(TRAINING_S)
+
+
 def follow(cluster: LocalCluster, page: str) -> None:
     """Runs a page's commands. Like a reader, it lets the peers finish before it pulls."""
     peers = []
@@ -63,8 +72,8 @@ def follow(cluster: LocalCluster, page: str) -> None:
             if INVITE_FILE in args:  # the page shows one friend, and no others come
                 cluster.run("excuse", run_folder)
         else:
-            while args[0] == "pull" and peers:
-                peers.pop().wait_for_success(TRAINING_S)
+            if args[0] == "pull":
+                wait_for_training(cluster, peers)
             result = decentra(*args)
             assert result.code == 0, f"decentra {shlex.join(args)}: {result.err}"
     host.interrupt()

@@ -375,7 +375,7 @@ class LocalCluster:
             if process.pid == os.getpid() or process.info["status"] == psutil.STATUS_ZOMBIE:
                 continue
             command_line = _command_line_of(process)
-            is_decentra = re.search(r"-m decentra\.|-m tests\.altered|p2pd", command_line)
+            is_decentra = re.search(r"-m decentra\.|-m tests\.support\.altered|p2pd", command_line)
             if is_decentra and str(self.root) in command_line:
                 processes.append(process)
         return processes
