@@ -32,10 +32,11 @@ class GeneralTextLoss:
     Shapes: B passages, T tokens, V entries of the vocabulary.
     """
 
-    def __init__(self, trainer: SFTTrainer) -> None:
-        self._trainer: Any = trainer  # its attributes are typed as optional
-        passages = self._trainer.processing_class(list(GENERAL_PASSAGES))["input_ids"]
-        max_length = self._trainer.args.max_length or MAX_PASSAGE_TOKENS
+    def __init__(self, trainer: Any) -> None:
+        """`trainer` is an `SFTTrainer`, whose own annotations make its attributes optional."""
+        self._trainer = trainer
+        passages = trainer.processing_class(list(GENERAL_PASSAGES))["input_ids"]
+        max_length = trainer.args.max_length or MAX_PASSAGE_TOKENS
         length = min(MAX_PASSAGE_TOKENS, max_length, *map(len, passages))
         self._tokens_BT = torch.tensor([tokens[:length] for tokens in passages])
 

@@ -216,7 +216,7 @@ def pretrain(cluster: LocalCluster, device: torch.device, size: str, num_peers: 
     settings = [f"model.config={SCRATCH_CONFIGS[size]}", "mode=sync", f"stop.peers={num_peers}"]
     settings += [f"placement.experts_per_peer={max(2, 8 // num_peers)}", "sft.warmup_steps=2"]
     if size == "tiny":
-        settings += ["stop.rounds=2", "stop.epochs=0.001", "sft.max_length=8"]
+        settings += ["stop.rounds=2", "stop.epochs=0.01", "sft.max_length=8"]
     else:
         settings += ["stop.rounds=30", "stop.epochs=1"]
     scratch_run(cluster.root / name, settings)
