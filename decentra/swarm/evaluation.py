@@ -23,7 +23,7 @@ OVERFITTING_RISE = 0.05  # relative to the lowest held-out loss
 NUM_OVERFITTING_EVALUATIONS = 2  # a single high loss on a few rows may be noise
 
 
-class Evaluations:
+class HeldOutLosses:
     """The held-out losses of one trainer. Use it on every rank.
 
     Args:

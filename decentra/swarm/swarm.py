@@ -29,7 +29,7 @@ from decentra.models.sharing.shared import SharedModel, shared_tensors
 from decentra.runtime import activity
 from decentra.swarm.batches import BatchCursor, StepWatch, shuffling_seed
 from decentra.swarm.counting import StepCounter, length_of
-from decentra.swarm.evaluation import Evaluations
+from decentra.swarm.evaluation import HeldOutLosses
 from decentra.swarm.figures import PeerFigures
 from decentra.swarm.session import SidecarSession
 
@@ -116,7 +116,7 @@ class Swarm:
         )
         channel = SidecarChannel(launch, timeout_s)
         self._session = SidecarSession(self._model, channel, self._make_report)
-        self._evaluations = Evaluations(self._session, self._figures, self._wait_for_slice)
+        self._evaluations = HeldOutLosses(self._session, self._figures, self._wait_for_slice)
         self._hooks = ExitStack()
         self._batch_cursor = BatchCursor()
 
