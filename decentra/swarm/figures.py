@@ -1,4 +1,4 @@
-"""What a trainer reports about itself, within the bounds of a message."""
+"""Collects the figures that a trainer reports, and keeps them within the bounds of a message."""
 
 from __future__ import annotations
 
