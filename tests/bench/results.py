@@ -6,6 +6,8 @@
               gains on the pooled rows, at the best of two learning rates and of 1 and 3 epochs
     banking   labels. The accuracy below pooled training, in points; the rise of the loss on prose;
               the general questions that get a label or a stub; and the time that replay adds
+    mixture   the same desks as a real swarm that trains shares of Granite's experts, one seed.
+              The smallest desk has 4 bits, and the others have 32 and 16
     facts     the made-up facts that are recalled: 8 of each peer, and 150 with `--memorise`
     routing   the test questions that `model add-expert` sends to their owner's adapter
 
@@ -29,10 +31,13 @@ from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM
 from trl import SFTConfig, SFTTrainer
 
+from decentra.hub.download import resolve_model
 from decentra.runs.creating.defaults import SLICED_RANK
+from decentra.runs.loading import load_for_inference
 from decentra.simulation.report import EVERYBODY
 from decentra.tools.adapter_routing import BASE_MODEL, RoutedAdapterModel, combine_adapters
-from tests.bench import banking
+from decentra.tools.model_source import tokenizer_of
+from tests.bench import banking, splits
 from tests.bench.commands import FASTER_ON_A_CPU, run_decentra, scratch_folder
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
 from tests.bench.results_trial import (
@@ -46,10 +51,14 @@ from tests.bench.results_trial import (
     read_task,
     read_trades,
     run_trial,
+    score_assistant,
 )
+from tests.bench.splits_trial import MIXTURE
 from tests.support.chats import write_jsonl
 from tests.support.command_line import CLI, loopback_options
 
+MIXTURE_BITS = (32, 16, 4)
+MIXTURE_SEED = 1  # the real swarms of `splits` have seed 0
 TRL_RATES = (3e-4, 1e-3)
 TRL_EPOCHS = (1, 3)
 WITHOUT_REPLAY = Trial("banking", init="--set inner.replay=false", adapter_scales=(0.5, 0.7))
@@ -209,6 +218,21 @@ def summarise_runs(swarms: Sequence[Result]) -> Result:
     }
 
 
+def score_as_assistant(model: Path) -> Result:
+    return score_assistant(load_for_inference(model), tokenizer_of(model))
+
+
+def measure_mixture(keep: Path, _num_seeds: int) -> Result:
+    train = partial(splits.train_real_desks, MIXTURE, MIXTURE_BITS, keep / "mixture", MIXTURE_SEED)
+    joined = stored(keep / "mixture-joined.json", train)
+    model = Path(joined["model"])
+    base_model, _ = resolve_model(MIXTURE, with_weights=True)
+    scores = stored(keep / "mixture-scores.json", partial(splits.score_by_desk, model))
+    tuned = stored(keep / "mixture-tuned.json", partial(score_as_assistant, model))
+    base = stored(keep / "mixture-base.json", partial(score_as_assistant, base_model))
+    return scores | forgetting_of(tuned, base)
+
+
 def measure_facts(keep: Path, _num_seeds: int) -> Result:
     trials = {"few": Trial("facts"), "many": Trial("facts", init="--memorise", num_facts=150)}
     return {
@@ -251,6 +275,7 @@ def measure_routing(keep: Path, _num_seeds: int) -> Result:
 PARTS = {
     "trades": measure_trades,
     "banking": measure_banking,
+    "mixture": measure_mixture,
     "facts": measure_facts,
     "routing": measure_routing,
 }

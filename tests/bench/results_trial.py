@@ -20,6 +20,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -138,10 +139,9 @@ def open_experiment(trial: Trial) -> Iterator[tuple[SwarmTrainer, arms.Experimen
 
 
 @torch.no_grad()
-def score_assistant(trainer: SwarmTrainer) -> Result:
+def score_assistant(model: Any, tokenizer: Any) -> Result:
     """Returns the loss on prose by language, and the answers to general questions."""
-    model = trainer.model.eval()
-    tokenizer = trainer.processing_class
+    model.eval()
     prose = {}
     for language, passages in general.PROSE.items():
         rows = [torch.tensor([tokenizer(text)["input_ids"]]) for text in passages]
@@ -166,9 +166,10 @@ def forgetting_of(result: Result, base: Result) -> dict[str, float]:
 def run_trial(trial: Trial) -> Result:
     """Returns an arm's scores and times. The arm "base" trains nothing."""
     with open_experiment(trial) as (trainer, experiment, questions):
+        assistant_scores = partial(score_assistant, trainer.model, trainer.processing_class)
         if trial.arm == "base":
             experiment.model.restart(experiment.initial_weights)
-            return {"metrics": experiment.evaluate(), **score_assistant(trainer)}
+            return {"metrics": experiment.evaluate(), **assistant_scores()}
         validation_s = []
         held_out_losses: dict[str, list[float | None]] = {peer: [] for peer in experiment.peers}
         curve = []
@@ -188,7 +189,7 @@ def run_trial(trial: Trial) -> Result:
         scaled = {}
         for scale in trial.adapter_scales:
             with rescale_adapter_scale(trainer.model, scale):
-                scaled[str(scale)] = {"metrics": experiment.evaluate(), **score_assistant(trainer)}
+                scaled[str(scale)] = {"metrics": experiment.evaluate(), **assistant_scores()}
         return {
             "trial": asdict(trial),
             "scaled": scaled,
@@ -196,7 +197,7 @@ def run_trial(trial: Trial) -> Result:
             "validation_s": sum(validation_s),
             "held_out_losses": held_out_losses,
             "curve": curve,
-            **score_assistant(trainer),
+            **assistant_scores(),
         }
 
 

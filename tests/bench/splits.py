@@ -127,17 +127,17 @@ def measure_hostile(trial: Trial, keep: Path) -> Result:
     }
 
 
-def measure_real_swarm(model: str, bits_by_desk: Sequence[int], folder: Path) -> Result:
-    """The desks get the order of rows and the shares that the first simulated seed has.
+def train_real_desks(model: str, bits_by_desk: Sequence[int], folder: Path, seed: int) -> Result:
+    """Returns the result of the largest desk's `decentra join`. Its model stays in the folder.
 
-    The order of rows follows from the name on an invite, and shares go by the order of arrival.
+    The order of rows follows from the name on an invite, and shares go by the order of arrival. So
+    with seed 0 the desks get the order and the shares that the first simulated seed has.
     """
     folder.mkdir()
     run = folder / "run"
-    intents = {}
-    with hosted_run(run, "--model", model, "--peers", "3"), Launcher(folder) as launcher:
+    init = ("--model", model, "--peers", "3", f"--set=seed={seed}")
+    with hosted_run(run, *init), Launcher(folder) as launcher:
         for (desk, rows), bits in zip(desks_by_topic().items(), bits_by_desk, strict=True):
-            intents[desk] = [row["completion"].strip() for row in rows]
             data = write_jsonl(folder / f"{desk}.jsonl", rows)
             invite = run_decentra("invite", run, desk)["invites"][desk]
             options = ["--data", str(data), f"--bits={bits}", *FASTER_ON_A_CPU, "--json"]
@@ -145,8 +145,18 @@ def measure_real_swarm(model: str, bits_by_desk: Sequence[int], folder: Path) ->
             if model == MIXTURE:
                 launcher.wait_for_log(desk, "trains expert")
         largest, *_ = map(final_result, launcher.processes)
-    scores = score(Path(largest["model"]), read_rows(TEST_ROWS))
-    return summarise([{"scores": scores}], intents)
+    return largest
+
+
+def score_by_desk(model: Path) -> Result:
+    intents = {
+        desk: [row["completion"].strip() for row in rows] for desk, rows in desks_by_topic().items()
+    }
+    return summarise([{"scores": score(model, read_rows(TEST_ROWS))}], intents)
+
+
+def measure_real_swarm(model: str, bits_by_desk: Sequence[int], folder: Path) -> Result:
+    return score_by_desk(Path(train_real_desks(model, bits_by_desk, folder, seed=0)["model"]))
 
 
 def compute_idle_share() -> Result:
