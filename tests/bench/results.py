@@ -251,8 +251,8 @@ def route_questions(task: str) -> Result:
         adapters = [f"{owner}={folder / 'adapter'}" for owner in train]
         files = {owner: write_jsonl(folder / f"{owner}.jsonl", train[owner]) for owner in train}
         examples = [f"{owner}={file}" for owner, file in files.items()]
-        combine_adapters(MODEL, folder / "routed", adapters, examples)
-        model = RoutedAdapterModel(folder / "routed")
+        combine_adapters(MODEL, folder / "routed", adapters, examples, load_for_inference)
+        model = RoutedAdapterModel(folder / "routed", load_for_inference)
         choices = []
         for owner, rows in test.items():
             for row in rows:
