@@ -65,7 +65,8 @@ AnswersOpt = Annotated[
     Path | None,
     typer.Option(
         "--answers",
-        help="answer all test rows, and write the whole answers to this new file, as JSON lines",
+        help="answer all test rows, and write the whole answers to this new file, as JSON lines. "
+        "Most chat templates give one row for a chat, whose first question is answered",
     ),
 ]
 ChrfOpt = Annotated[

@@ -69,6 +69,22 @@ def read_rows(
         yield from _read_source(path, split, report, columns, needs_text)
 
 
+def check_is_one_split(locations: Sequence[str | Path]) -> None:
+    """Raises DataError if `read_rows` would leave out a folder's files for tests or validation.
+
+    Whoever evaluates on such a folder means one of those files, and not its training rows.
+    """
+    for path, split in map(split_location, locations):
+        if split is not None or not path.is_dir() or is_saved_dataset(path):
+            continue
+        names = [str(file.relative_to(path)) for file in walk(path, RowReport())]
+        if evaluation_files := find_evaluation_files(names):
+            raise DataError(
+                f"{path} has files for tests or validation; "
+                f"name the one to evaluate on, such as {path / min(evaluation_files)}"
+            )
+
+
 def _find_split(folder: Path, split: str | None, report: RowReport) -> Iterator[Path]:
     """Yields the files of a folder that belong to a split, by default to the training split."""
     declared_files = read_card(folder, split)

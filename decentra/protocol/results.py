@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from statistics import median_low
+from functools import partial
 
 from decentra.config import Manifest
 from decentra.protocol import log, roster
@@ -20,6 +20,7 @@ from decentra.protocol.run_state import RunState
 MIN_VALIDATIONS = 3
 MAX_VALIDATIONS = 10
 CLEAR_DIFFERENCE = 0.03  # as a fraction of a peer's initial loss; a smaller one may be noise
+MIN_GAIN = 0.01  # in the same unit; a peer has gained or lost nothing by a smaller one
 MIN_KEPT_GAIN = 3 / 4
 ROUNDING = 0.005  # two measurements of one loss differ by less, also in 16 bits
 
@@ -89,18 +90,24 @@ def result_of(state: RunState) -> log.Result | None:
     losses = {}
     for name, participant in state.participants.items():
         if any(roster.kept_slices(state, name)) and not roster.is_dismissed(state, participant):
-            scores = state.scores.get(name, {}).values()
-            losses[name] = {each.round: each.loss for each in scores if each.loss is not None}
+            losses[name] = _losses_in(state.scores.get(name, {}))
     rounds = range(state.resumed.num_rounds, len(state.closed_rounds) + 1)
     return choose_result(state.manifest, losses, rounds)
+
+
+def _losses_in(scores: Mapping[int, log.Score]) -> Losses:
+    """A peer with an initial loss holds rows out, so a later score without one was not finite."""
+    if 0 not in scores or scores[0].loss is None:
+        return {}
+    return {number: math.inf if each.loss is None else each.loss for number, each in scores.items()}
 
 
 def choose_result(manifest: Manifest, losses: Mapping[str, Losses], rounds: range) -> log.Result:
     """Returns the last round, unless an earlier one is clearly better.
 
-    An earlier round needs a score of every peer. It has to be clearly better for most peers, and
-    to keep `MIN_KEPT_GAIN` of what each has gained by the last round. Of several such rounds, the
-    best for the median peer wins. A peer's losses are compared only with its own.
+    An earlier round needs a score of every peer. It has to be clearly better for most peers, to
+    keep `MIN_KEPT_GAIN` of what each has gained by the last round, and to be better in sum. Of
+    several such rounds, the best in sum wins. Each peer's losses count relative to its initial one.
 
     Args:
         manifest: The run's rules.
@@ -116,32 +123,50 @@ def choose_result(manifest: Manifest, losses: Mapping[str, Losses], rounds: rang
     reason = "no earlier round is clearly better for most peers"
     if rounds[0]:
         reason = f"no other round after {rounds[0]} is clearly better for most peers"
-    candidates = []
+    candidates = {}
     for number in rounds[1:-1]:
-        if not losses or not all(number in each for each in losses.values()):
-            continue
-        winners = [name for name in losses if _lead(losses[name], number, last) > CLEAR_DIFFERENCE]
+        scored = {name: each for name, each in losses.items() if number in each}
+        winners = [name for name in scored if _lead(scored[name], number, last) > CLEAR_DIFFERENCE]
         if 2 * len(winners) <= len(losses):
             continue
-        if losers := [name for name in losses if _loses_gain(losses[name], number, last)]:
-            reason = f"round {number} is better for most peers, but worse for {_listed(losers)}"
-            continue
-        usual_lead = median_low(_lead(each, number, last) for each in losses.values())
-        candidates.append((usual_lead, number, winners))
+        if objection := _objection_to(losses, number, last):
+            reason = f"round {number} is better for most peers, but {objection}"
+        else:
+            candidates[number] = winners
     if not candidates:
         return log.Result(last, reason)
-    _, best, winners = max(candidates)
+    best = min(reversed(candidates), key=partial(_sum_of, losses))
+    winners = candidates[best]
     return log.Result(best, f"it is clearly better than the last round for {_listed(winners)}")
+
+
+def _objection_to(losses: Mapping[str, Losses], number: int, last: int) -> str:
+    """Returns why a round must not be the result although most peers prefer it, or ""."""
+    if unscored := [name for name in losses if number not in losses[name]]:
+        return f"has no score of {_listed(unscored)}"
+    losers = [name for name in losses if _loses_gain(losses[name], number, last)]
+    if not losers and _sum_of(losses, number) > _sum_of(losses, last):
+        # With labels, most of a gain is their format. A peer can keep that and lose its topics.
+        losers = [name for name in losses if losses[name][number] > losses[name][last]]
+    return f"worse for {_listed(losers)}" if losers else ""
+
+
+def _relative(losses: Losses, number: int) -> float:
+    return losses[number] / (abs(losses[0]) or 1.0)
+
+
+def _sum_of(losses: Mapping[str, Losses], number: int) -> float:
+    return sum(_relative(each, number) for each in losses.values())
 
 
 def _lead(losses: Losses, number: int, last: int) -> float:
     """Returns how much lower a round's loss is than the last one, relative to the initial loss."""
-    return (losses[last] - losses[number]) / (abs(losses[0]) or 1.0)
+    return _relative(losses, last) - _relative(losses, number)
 
 
 def _loses_gain(losses: Losses, number: int, last: int) -> bool:
-    final_gain = losses[0] - losses[last]
-    return losses[0] - losses[number] < min(final_gain, MIN_KEPT_GAIN * final_gain)
+    is_worse = _lead(losses, number, last) < -MIN_GAIN
+    return is_worse and losses[0] - losses[number] < MIN_KEPT_GAIN * (losses[0] - losses[last])
 
 
 def _listed(names: Sequence[str]) -> str:

@@ -8,11 +8,11 @@ from __future__ import annotations
 from typing import TypedDict
 
 from decentra.protocol import log
+from decentra.protocol.results import MIN_GAIN
 from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import MIN_COVERAGE, CoverageReport, report_coverage
 from decentra.runtime.units import format_figure, format_table
 
-MIN_GAIN = 0.01  # as a fraction of a peer's initial loss
 MAX_ROWS = 200
 MAX_NAMED_PEERS = 16
 TITLES = ("peer", "held-out loss before", "after", "coverage", "forgetting")

@@ -43,6 +43,10 @@ from decentra.train.step_size import MIN_EPOCH_STEPS
 from decentra.train.trainer import PretrainingTrainer, SwarmTrainer
 
 NUM_MEASURED_ROWS = 1000
+WITHOUT_TEST_ROWS = (
+    "the scores are those of the held-out rows, which also choose a sync run's best round; "
+    "give other rows with --test"
+)
 
 
 @dataclass(frozen=True)
@@ -71,7 +75,8 @@ def simulate_recipe(
     Args:
         run_dir: The run's folder, which stays as it is.
         data: Each peer's data, by its name.
-        test: The test data of each peer, or of `EVERYBODY`. Without any, the held-out rows serve.
+        test: The test data of each peer, or of `EVERYBODY`. Without any, the held-out rows serve,
+            or the training rows if the run is to learn those by heart.
         options: How the peers read and train.
         wanted_arms: See `run_arms`.
         num_seeds: See `run_arms`.
@@ -96,13 +101,17 @@ def simulate_recipe(
             if num_held_out:
                 stored = store_eval_rows(prepared.held_out, prepared.report)
                 held_out[name] = stack.enter_context(stored)
+        if run.manifest.memorise:
+            test = test or data
         test_rows = {} if test else held_out
         for name, location in test.items():
             test_rows[name] = stack.enter_context(open_test_rows(run, location, options))
             activity.print_line(f"test rows of {Path(location).name}: {test_rows[name].report}")
         if not test_rows:
             raise DataError("no peer holds rows out; give test rows with --test")
-        if notice := _describe_overlap(rows, test_rows if test else {}):
+        if not test:
+            activity.print_line(WITHOUT_TEST_ROWS)
+        elif not run.manifest.memorise and (notice := _describe_overlap(rows, test_rows)):
             activity.print_line(notice)
 
         asked = Questions(run.tokenizer(), test_rows if answers_file or with_chrf else {})

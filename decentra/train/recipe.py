@@ -96,4 +96,4 @@ if __name__ == "__main__":
     _, peer = identify(invite, PeerConfig(data=tuple(data)))
     trainer = make_trainer(invite, peer, swarm_options={})
     trainer.train()
-    trainer.save_model("tuned-model")
+    trainer.save_model("tuned-model")  # the last round; `decentra pull` gives the best one

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from decentra.config import ColumnMap, Manifest, RunKind
 from decentra.config.peer import NO_EVAL_DATA
 from decentra.config.sft import SFT_BATCH_SIZE, SFT_MAX_LENGTH
+from decentra.data.rows import check_is_one_split
 from decentra.devices.plan import DevicePlan, PlanRequest, Precision, Strategy, precision_of
 from decentra.devices.survey import read_machine
 from decentra.errors import ConfigError
@@ -214,6 +215,7 @@ class Run:
             IntegrityError: The tokenizer or the template exceeds the limits.
         """
         encoder = self.row_encoder(overrides)
+        check_is_one_split(eval_data)
         holds_out = not eval_data and not self.manifest.memorise
         prepared = prepare_rows(data, encoder, self.folder, columns, holds_out=holds_out)
         if not eval_data or NO_EVAL_DATA in eval_data:

@@ -14,6 +14,8 @@ import torch
 from decentra import Swarm, simulate
 from decentra.deltas.outer.optimizers import AdaptiveSum, Mean
 from decentra.errors import ConfigError
+from decentra.runs.creating.defaults import MEMORISING_EPOCHS
+from decentra.runs.run_dir import RunDir
 from decentra.simulation.partition import Partition
 from decentra.simulation.report import EVERYBODY, SimulationReport
 from tests.support.command_line import REPOSITORY
@@ -183,6 +185,28 @@ def test_the_base_model_and_all_answers_are_shown_and_trained_test_rows_are_name
     assert "The result is the last round, 2" in result.out
     saved = map(json.loads, Path("answers.jsonl").read_text().splitlines())
     assert [record["arm"] for record in saved] == ["base", "base", "together", "together"]
+
+
+def test_a_run_that_memorises_is_scored_on_its_own_rows(tmp_path: Path) -> None:
+    decentra("init", "usual", "--model", pretrained(tmp_path / "base"), "--rounds", "2")
+    options = ("--model", tmp_path / "base", "--from", "usual/run.toml", "--memorise")
+    decentra("init", "run", *options)
+    assert RunDir(Path("run")).manifest().stop.epochs == MEMORISING_EPOCHS
+
+    decentra("init", "short", *options, *SHORT)
+    data = ("--data", write_table("anna.csv", 3), "--data", write_table("ben.csv", 3), *COLUMNS)
+    simulated = decentra("simulate", "short", *data, "--arms", "together", "--answers", "answers")
+    assert "also trained on" not in simulated.err
+    assert len(Path("answers").read_text().splitlines()) == 2 * 6  # also the base model's
+
+
+def test_packed_held_out_rows_are_answered_one_by_one(tmp_path: Path) -> None:
+    packing = ("--sft", "packing=true", "--sft", "max_length=256")
+    decentra("init", "run", "--model", pretrained(tmp_path / "base"), *SHORT, *packing)
+    data = ("--data", write_table("anna.csv", 400), "--data", "ben.csv", *COLUMNS)
+    simulated = decentra("simulate", "run", *data, "--arms", "together", "--answers", "answers")
+    assert "give other rows with --test" in simulated.err
+    assert len(Path("answers").read_text().splitlines()) > 2 * 20
 
 
 def test_each_arm_is_scored_at_its_best_round() -> None:

@@ -76,7 +76,7 @@ def read_rules(run: RunDir, file: Path | None, *overrides: Settings) -> dict[str
 
 
 def _drop_settings_of_replaced_parts(written: dict[str, Any], overrides: Settings) -> None:
-    """A file's other settings of the outer optimizer and the codec belong to those it names."""
+    """A file's settings depend on its codec, its outer optimizer, and whether it memorises."""
     match written, overrides:
         case {"codec": {"name": old}}, {"codec": {"name": new}} if old != new:
             del written["codec"]
@@ -84,6 +84,9 @@ def _drop_settings_of_replaced_parts(written: dict[str, Any], overrides: Setting
         case {"outer": {"optimizer": old}}, {"outer": {"optimizer": new}} if old != new:
             written["outer"].pop("lr", None)
             written["outer"].pop("options", None)
+    match written, overrides:
+        case {"memorise": False, "stop": dict(stop)}, {"memorise": True}:
+            stop.pop("epochs", None)
 
 
 def parse_early_rules(chosen: Settings) -> Manifest:

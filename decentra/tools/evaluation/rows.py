@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from itertools import accumulate, pairwise
 from pathlib import Path
 from tempfile import TemporaryFile, gettempdir
 from typing import IO
@@ -13,7 +14,7 @@ from typing import IO
 from decentra.config import ColumnMap
 from decentra.data.normalize import DataRow
 from decentra.data.report import RowReport
-from decentra.data.rows import read_rows
+from decentra.data.rows import check_is_one_split, read_rows
 from decentra.errors import DataError
 from decentra.models.hf.tokenizer import decode
 from decentra.train.rows.encoding import IGNORED_LABEL, EncodedRow, RowEncoder, TokenSequence
@@ -76,6 +77,7 @@ def open_eval_rows(
         DataError: The data cannot be read, or no row is usable.
         IntegrityError: The template or the tokenizer exceeds the limits.
     """
+    check_is_one_split(data)
     report = RowReport()
     encoded = encode_rows(read_rows(data, report, columns), encoder, Path(gettempdir()))
     usable = keep_usable(_with_questions(encoded, encoder), report)
@@ -90,12 +92,20 @@ def store_eval_rows(sequences: Iterable[TokenSequence], report: RowReport) -> It
     with TemporaryFile("w+") as file:
         num_rows = 0
         for sequence in sequences:
-            row = EvalRow(sequence["input_ids"], sequence["labels"], sequence.get("question", ""))
-            print(json.dumps(vars(row)), file=file)
-            num_rows += 1
+            for row in _unpack(sequence):
+                print(json.dumps(vars(row)), file=file)
+                num_rows += 1
         if num_rows == 0:
             raise DataError(f"no row can be evaluated; {report}")
         yield EvalRows(file, num_rows, report)
+
+
+def _unpack(sequence: TokenSequence) -> Iterator[EvalRow]:
+    """Packed rows must not attend to each other."""
+    tokens, labels = sequence["input_ids"], sequence["labels"]
+    lengths = sequence.get("seq_lengths") or [len(tokens)]
+    for start, end in pairwise(accumulate(lengths, initial=0)):
+        yield EvalRow(tokens[start:end], labels[start:end], sequence.get("question", ""))
 
 
 def _with_questions(

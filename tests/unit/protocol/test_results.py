@@ -74,12 +74,27 @@ def test_the_best_earlier_round_wins_if_most_peers_overfit() -> None:
         pytest.param([[4.0, 0.2, 0.15, 0.25]] * 3, id="noise"),
         pytest.param([OVERFITS, GAINS_EARLY], id="one peer alone"),
         pytest.param([OVERFITS, OVERFITS, GAINS_LATE], id="a majority would take a peer's gain"),
+        pytest.param(
+            [[4.0, 0.3, 0.43, 0.43]] * 2 + [[4.0, 1.2, 0.6, 0.3]],
+            id="a peer would keep the format of its labels, and lose its topics",
+        ),
         pytest.param([OVERFITS, OVERFITS, [None] * 4], id="a peer holds nothing out"),
         pytest.param([OVERFITS, OVERFITS, [2.0, None, None, 2.0]], id="scores are missing"),
     ],
 )
 def test_the_last_round_wins_otherwise(curves: list[list[float | None]]) -> None:
     assert chosen(*curves) == 3
+
+
+def test_a_peer_whose_loss_hardly_moves_does_not_force_the_last_round() -> None:
+    assert chosen(OVERFITS, OVERFITS, [2.0, 2.0, 2.0, 1.999]) == 1
+
+
+def test_the_reason_names_a_peer_whose_missing_score_rules_a_round_out() -> None:
+    overfits = dict(enumerate(OVERFITS))
+    losses = {"anna": overfits, "ben": overfits, "cleo": {0: 2.0, 3: 1.0}}
+    result = results.choose_result(sync_run(), losses, range(4))
+    assert result == log.Result(3, "round 2 is better for most peers, but has no score of cleo")
 
 
 def test_rows_that_are_learnt_by_heart_get_the_last_round() -> None:
@@ -108,7 +123,7 @@ def test_the_scale_of_a_peers_losses_does_not_matter() -> None:
 
 
 def score(
-    coordinator: Coordinator, peer: PeerId, loss: float, now: float = 0.0, **changes: object
+    coordinator: Coordinator, peer: PeerId, loss: float | None, now: float = 0.0, **changes: object
 ) -> list[log.Entry]:
     """Lets a trainer report the loss of the newest round."""
     number = len(coordinator.state.closed_rounds)
@@ -167,6 +182,13 @@ def test_a_run_ends_with_its_result_when_the_last_scores_are_in() -> None:
     copy = RunState(state.manifest)
     copy.apply(state.number, state.snapshot())
     assert (copy.scores, copy.result) == (state.scores, state.result)
+
+
+def test_a_last_round_without_a_finite_loss_is_not_the_result() -> None:
+    coordinator = trained([2.4, 1.9, 2.0])
+    for peer in (ANNA, BEN):
+        score(coordinator, peer, None)
+    assert coordinator.state.result.round == 1
 
 
 @pytest.mark.parametrize("how", ["deadline", "done", "gone"])

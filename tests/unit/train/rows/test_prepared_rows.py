@@ -361,6 +361,15 @@ def test_all_rows_are_learnt_with_other_validation_rows_or_by_heart(
         assert (len(prepared.train), prepared.held_out) == (60, None)
 
 
+def test_a_folder_with_splits_does_not_validate_on_its_training_rows(
+    run: Run, tmp_path: Path
+) -> None:
+    for name in ("train.jsonl", "validation.jsonl"):
+        write_jsonl(tmp_path / name, numbered_chats(4))
+    with pytest.raises(DataError, match=r"name the one to evaluate on, such as .*validation"):
+        run.prepare_rows([tmp_path], {}, eval_data=[tmp_path])
+
+
 def test_no_copy_of_a_held_out_row_is_trained_on(run: Run, tmp_path: Path) -> None:
     prepared = prepare(run, tmp_path, numbered_chats(120) * 2)
     assert (len(prepared.train), len(prepared.held_out)) == (216, 12)
