@@ -19,6 +19,7 @@ from decentra.cli.app import (
 )
 from decentra.cli.output import print_json
 from decentra.errors import Unreachable
+from decentra.runtime.system import shell_command
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -65,8 +66,17 @@ async def _fetch_snapshot(invite: Invite, run_dir: Path | None) -> RunReport:
     from decentra.monitoring.status import build_status
     from decentra.runs.reading.sources import HostOrPeers
 
-    async with HostOrPeers(invite) as source:
-        return build_status(await source.live_status(), run_dir=run_dir)
+    try:
+        async with HostOrPeers(invite) as source:
+            return build_status(await source.live_status(), run_dir=run_dir)
+    except Unreachable as error:
+        if run_dir is None:
+            raise
+        start = shell_command("decentra", "host", run_dir)
+        raise Unreachable(
+            f"the host of {run_dir} does not answer. 'decentra pull' works without it, "
+            f"and this starts it: {start}. In detail: {error}"
+        ) from None
 
 
 async def _watch(

@@ -407,7 +407,7 @@ class Agent:
             if has_delivered and state.open_round == state.last_round and self.name in state.scores:
                 reason += ". Stay if you can: the run chooses its result with your last score"
             elif has_delivered:
-                reason += ". The host has stored your slice, so this round does not need you"
+                reason += ". The host has stored your part of this round"
             self.ports.events.emit("waiting", reason=reason)
 
     def _announce_other_name(self, message: SwarmView) -> None:

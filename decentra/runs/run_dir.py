@@ -126,7 +126,7 @@ class RunDir:
             self.manifest()  # raises the better error if this is not a run at all
             raise ConfigError(
                 f"no host has run in {self.root} yet; "
-                f"give addresses, or start it: {shell_command('decentra', 'host', self.root)}"
+                f"start it: {shell_command('decentra', 'host', self.root)}"
             )
         saved = self._saved_invites()[0]
         own_nodes = [address for address in saved.bootstrap if address not in saved.relays]

@@ -221,7 +221,7 @@ class SwarmTrainer(SFTTrainer):
         if self.rows_per_step != usual_rows:
             activity.print_line(
                 f"so that its few rows reach all rounds, this peer takes {self.rows_per_step} "
-                f"instead of {usual_rows} in a step, at a learning rate of "
+                f"instead of {usual_rows} rows in a step, at a learning rate of "
                 f"{step_size.learning_rate:.2g}"
             )
 

@@ -21,7 +21,7 @@ from tests.netlab.namespaces import NetworkLab
 from tests.support.command_line import CLI, MANY_USES, REPOSITORY, loopback_options
 
 ORGANISER = "org"
-LOG_TIMEOUT_S = 600.0
+LOG_TIMEOUT_S = 1800.0  # a peer with a real mixture needs many minutes to start on a CPU
 POLL_S = 1.0
 EXIT_TIMEOUT_S = 20.0
 DESCENDANT_EXIT_TIMEOUT_S = 4.0

@@ -69,7 +69,7 @@ def describe_wait(recovery: Recovery, clock: ClockView, round_age_s: float) -> s
     if host is not None and state.host in host.failed_peers:
         return "the host's disk is full; rounds go on when it has room"
     if clock.waits_for:
-        return clock.waits_for + _advise_to_excuse(membership, clock)
+        return clock.waits_for + (_advise_to_excuse(membership, clock) if clock.is_notable else "")
     if state.open_round is not None and roster.expected(state):
         return f"round {state.open_round} has all its slices, and the host merges them"
     if state.open_round is not None:

@@ -45,7 +45,7 @@ def new_run(root: Path) -> RunDir:
     """
     if (root / MANIFEST_FILE).exists():
         raise ConfigError(
-            f"{root} holds a run already; its manifest is frozen. Choose another directory"
+            f"{root} holds a run already, whose settings cannot change. Choose another directory"
         )
     run = RunDir(root)
     if run.host.exists():  # a host replaces and deletes files there
@@ -236,11 +236,19 @@ def write_run(
     raw["files"] = writer.file_parts
     raw["file_sizes"] = writer.file_sizes
     manifest = parse_config(Manifest, raw, "init")
+    _hide_keys_from_git(run)
     if not run.run_key_file.exists():
         save_key(run.run_key_file, Keypair.generate())
     # The manifest comes last, because it is what marks a folder as a run.
     Folder(run.root).replace(MANIFEST_FILE, manifest.to_bytes())
     return manifest
+
+
+def _hide_keys_from_git(run: RunDir) -> None:
+    ignore_file = run.root / ".gitignore"
+    if not ignore_file.exists():
+        private = (run.run_key_file, run.host, run.initial_checkpoint)
+        ignore_file.write_text("".join(f"/{path.name}\n" for path in private))
 
 
 def _complete_outer(draft: Manifest, *, is_dense_adapter: bool) -> Manifest:

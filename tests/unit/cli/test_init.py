@@ -65,6 +65,11 @@ def test_only_a_sparse_codec_discards_work(default: Manifest, tmp_path: Path) ->
     assert dense.outer.lr < default.outer.lr
 
 
+def test_git_ignores_the_keys_of_a_run(tmp_path: Path) -> None:
+    init(tmp_path)
+    assert {"/run.key", "/host"} <= set((tmp_path / ".gitignore").read_text().splitlines())
+
+
 def test_an_uplink_needs_a_unit(tmp_path: Path) -> None:
     result = CliRunner().invoke(app, ["init", str(tmp_path), "--upload", "10"])
     assert "such as 5mbit" in str(result.exception)
