@@ -127,7 +127,11 @@ def tensor_norms(values_N: Tensor, fragment: Fragment) -> Tensor:
 
 def magnitude_of(values_N: Tensor, fragment: Fragment) -> Magnitude:
     """Returns the magnitude of an update or a delta, fp32 [N]."""
-    norms_T = tensor_norms(values_N, fragment)
+    return magnitude_of_norms(tensor_norms(values_N, fragment), fragment)
+
+
+def magnitude_of_norms(norms_T: Tensor, fragment: Fragment) -> Magnitude:
+    """Returns the same from the result of `tensor_norms`."""
     rms = float(norms_T.norm()) / math.sqrt(max(1, fragment.num_elements))
     peak = float((norms_T / _sizes(fragment).sqrt()).max())
     return Magnitude(min(rms, MAX_RMS), min(peak, MAX_RMS))

@@ -32,7 +32,7 @@ from decentra.deltas.outer.clipping import (
     TINY,
     UsualLength,
     compare_directions,
-    magnitude_of,
+    magnitude_of_norms,
     tensor_norms,
 )
 from decentra.ids import PeerId
@@ -76,9 +76,8 @@ def kept_fractions(
     kept = {}
     norms = {}
     for peer, each in deltas.items():
-        values_n = each.delta.dense()
-        norms[peer] = tensor_norms(values_n, part)
-        excess = magnitude_of(values_n, part).ratio_to(_limit(peak_lr, each.num_steps))
+        norms[peer] = tensor_norms(each.delta.dense(), part)
+        excess = magnitude_of_norms(norms[peer], part).ratio_to(_limit(peak_lr, each.num_steps))
         kept[peer] = 1 / max(1.0, excess)
     moved = {peer: each for peer, each in deltas.items() if norms[peer].norm() > TINY}
     voters = [peer for peer in moved if deltas[peer].num_steps]
@@ -96,7 +95,7 @@ def kept_fractions(
             max_length = MAX_INFLUENCE * max(1, each.num_steps / usual_steps) ** STEPS_EXPONENT
             kept[peer] = min(kept[peer], max_length / usual.ratio(norms[peer]))
 
-    opponents = _find_opponents(part, moved)
+    opponents = _find_opponents(part, moved, norms)
     if not opponents:
         return kept
     others_n = torch.zeros(part.num_elements)
@@ -140,14 +139,19 @@ def _limit(peak_lr: float | None, num_steps: float) -> Magnitude | None:
     return Magnitude(min(rms, MAX_RMS), min(peak, MAX_RMS))
 
 
-def _find_opponents(part: Fragment, deltas: Mapping[PeerId, SliceDelta]) -> list[PeerId]:
+def _find_opponents(
+    part: Fragment, deltas: Mapping[PeerId, SliceDelta], norms: Mapping[PeerId, Tensor]
+) -> list[PeerId]:
     """Returns the peers that oppose the others most clearly: always fewer than half of all."""
-
-    def direction_of(peer: PeerId) -> Tensor:
-        return torch.nn.functional.normalize(deltas[peer].delta.dense(), dim=0, eps=TINY)
-
-    directions_n = sum(map(direction_of, deltas), torch.zeros(part.num_elements))
-    cosine_sums = {peer: float(direction_of(peer) @ directions_n) - 1 for peer in deltas}
+    lengths = {peer: float(norms[peer].norm()) for peer in deltas}
+    directions_n = torch.zeros(part.num_elements)
+    for peer, each in deltas.items():
+        each.delta.add_to(directions_n, 1 / lengths[peer])
+    with_itself = 1.0
+    cosine_sums = {
+        peer: float(each.delta.dense() @ directions_n) / lengths[peer] - with_itself
+        for peer, each in deltas.items()
+    }
     noise = max(COSINE_NOISE, CHANCE_DEVIATIONS / math.sqrt(part.num_elements))
     total_steps = sum(each.num_steps for each in deltas.values())
     opponents = []
