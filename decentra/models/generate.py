@@ -97,6 +97,7 @@ def generate_batch(
         max_new_tokens=num_tokens,
         pad_token_id=0,  # it follows only an EOS token
         use_cache=True,
+        remove_invalid_values=True,  # sampling would fail for all if one row overflows
         **_sampling_arguments(model, 0.0 if is_greedy else 1.0, BATCH_TOP_K),
     )
     eos_tokens = _eos_tokens(model)

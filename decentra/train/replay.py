@@ -78,22 +78,23 @@ class Replay:
         if self._samples is not None:
             return
         self._samples = []
-        num_left_out = 0
+        num_prompts = 0
         self._model.eval()  # each training step sets the mode again
         with torch.random.fork_rng(devices=[]), accelerator.autocast():
             torch.manual_seed(self._seed)
             for wanted in run_if_affordable(self._encode_prompts):
                 prompts = list(filter(self._is_readable, wanted))
-                num_left_out += len(wanted) - len(prompts)
+                num_prompts += len(wanted)
                 texts = generate_batch(self._model, prompts, NUM_SAMPLED_TOKENS, is_greedy=False)
                 for prompt, text in zip(prompts, texts, strict=True):
-                    if text:
-                        self._samples.append(self._record(prompt, text))
+                    sample = self._record(prompt, text) if text else None
+                    if sample is not None and sample.base_log_probs_NK.isfinite().all():
+                        self._samples.append(sample)
         random.Random(self._seed).shuffle(self._samples)
-        if num_left_out:
+        if num_left_out := num_prompts - len(self._samples):
             activity.print_line(
                 f"replay leaves out {num_left_out} prompts, which do not fit max_length or the "
-                "chat template, so the model may forget more"
+                "chat template, or overflow, so the model may forget more"
             )
 
     def add_gradient(self, accelerator: Accelerator, step: int, peer_seed: int) -> None:

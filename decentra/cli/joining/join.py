@@ -247,19 +247,17 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
             "To take part, join again without --max-steps"
         )
         return
-    has_table = bool(swarm.result.get("coverage"))  # only in a sync run
-    initial_loss = swarm.evaluations.initial_loss
-    if result.held_out_loss is not None and initial_loss is not None and not has_table:
+    if result.held_out_loss is not None and swarm.evaluations.initial_loss is not None:
         activity.print_line(
             "the shared model's loss on text that you did not train on: "
-            f"{result.held_out_loss:.3f}, {initial_loss:.3f} at first"
+            f"{result.held_out_loss:.3f}, {swarm.evaluations.initial_loss:.3f} at first"
         )
     if outcome.own_rows_loss is not None:
         activity.print_line(
             f"the shared model's loss on your rows: {outcome.own_rows_loss:.3f}. It was trained on "
             "them, so expect more on new rows; 'decentra eval' also measures the accuracy"
         )
-    if has_table:
+    if swarm.result.get("coverage"):
         _print_summary(result.summary, is_over=swarm.result["is_over"])
         if outcome.signal_name and not swarm.result["is_over"]:
             reason += f"; {swarm.result['reason']}"

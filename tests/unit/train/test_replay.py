@@ -67,6 +67,17 @@ def test_a_model_that_replays_stays_nearer_to_its_base(tmp_path: Path) -> None:
     assert drift[True] < drift[False]
 
 
+def test_samples_that_overflow_are_left_out_with_a_notice(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    trainer = trainer_alone(fetch(finetuning_run(tmp_path, pretrained(tmp_path / "source"))))
+    embeddings = trainer.model.get_input_embeddings()
+    embeddings.register_forward_hook(lambda _layer, _inputs, output: output * torch.inf)
+    trainer.replay.sample(trainer.accelerator)
+    assert "replay leaves out" in capsys.readouterr().err
+    assert replay_gradients(trainer) == [0.0] * PERIOD_STEPS
+
+
 def test_peers_that_never_have_the_base_model_cannot_replay(tmp_path: Path) -> None:
     source = pretrained(tmp_path / "source")
     assert not finetuning_run(tmp_path / "usual", source, is_full=True).manifest().inner.replay
