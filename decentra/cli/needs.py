@@ -137,7 +137,7 @@ def _describe_task(manifest: Manifest, base: str) -> str:
 
 
 def _describe_memory(manifest: Manifest) -> str:
-    text = describe_memory(manifest, default_workload(manifest))
+    text = describe_memory(manifest, default_workload(manifest, manifest.model.bits or 32))
     if not manifest.model.is_pretrained:
         return text
 
@@ -168,7 +168,7 @@ def describe_fit(manifest: Manifest) -> str:
 
 def _lower_precisions(manifest: Manifest) -> list[int]:
     """Returns the values of `--bits` that would save memory in a fine-tuning run."""
-    if manifest.model.size.possible_bits:
+    if manifest.model.size.possible_bits or manifest.model.bits:
         return []
     if manifest.model.size.expert_parameters:
         return [16, 8, 4]

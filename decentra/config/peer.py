@@ -124,7 +124,7 @@ class PeerConfig(_LinkConfig):
     )
     bits: Literal[32, 16, 8, 4] | None = Field(
         None,
-        description="precision of frozen weights; default: the highest that fits",
+        description="precision of frozen weights; default: the run's, or the highest that fits",
     )
     max_steps: int | None = Field(
         None,

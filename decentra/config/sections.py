@@ -83,7 +83,7 @@ class ModelSize(FrozenConfig):
 
 
 class ModelSpec(FrozenConfig):
-    """The run's model. Users set `config`, and `decentra init` computes the other fields."""
+    """The run's model. Users set `config`, `early_exits` and `bits`; `init` computes the rest."""
 
     config: dict[str, JsonValue] = Field(
         default_factory=dict,
@@ -107,6 +107,9 @@ class ModelSpec(FrozenConfig):
     early_exits: bool = Field(
         False,
         description="also train early exits, so that the first layers are a smaller model",
+    )
+    bits: Bits | None = Field(
+        None, description="precision of all peers' frozen weights; default: as many as fit each"
     )
     size: ModelSize = ModelSize()
 

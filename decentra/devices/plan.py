@@ -3,7 +3,7 @@
 The plan is the first way to train that fits the free memory. It gives up, in this order:
 
 1. speed: smaller micro-batches with gradient accumulation, and activation checkpointing;
-2. the precision of frozen weights;
+2. the precision of frozen weights, unless the run names one;
 3. a whole model on each device: FSDP2 instead of DDP;
 4. frozen experts on the device: with one rank, they go to host memory, then to mapped files. There
    they have the fewest bits, because every pass copies them.
@@ -66,7 +66,8 @@ class PlanRequest:
 
     Attributes:
         device: "auto", "cpu", a type such as "cuda" or "mps", or one device such as "cuda:1".
-        bits: The precision of frozen weights. It is followed whether or not it fits.
+        bits: The precision of frozen weights. It is followed whether or not it fits, and
+            whatever the run names.
         num_experts: The size of its share of the experts.
         batch_size: The rows that a rank takes in a step.
         length: The tokens of the longest row.
@@ -289,7 +290,8 @@ def _layouts(
     manifest: Manifest, request: PlanRequest, num_ranks: int, accelerators: list[Accelerator]
 ) -> Iterator[tuple[Place, Strategy, int]]:
     """Yields the ways to hold the weights: the place of frozen ones, a strategy, and their bits."""
-    all_bits = possible_bits(manifest.model.size, request.bits, has_accelerator=bool(accelerators))
+    wanted_bits = request.bits or manifest.model.bits
+    all_bits = possible_bits(manifest.model.size, wanted_bits, has_accelerator=bool(accelerators))
     if num_ranks == 1:
         for bits in all_bits:
             yield "device", "single", bits
@@ -348,6 +350,8 @@ def _bytes_on_device(manifest: Manifest, plan: DevicePlan) -> float:
 
 def _too_large(manifest: Manifest, smallest: DevicePlan, free: Memory) -> ConfigError:
     remedies = ["shorter rows"]
+    if (manifest.model.bits or 0) > 4:
+        remedies.append("fewer bits than the run has (--bits)")
     if manifest.model.size.expert_parameters:
         remedies.append("fewer experts (--num-experts)")
     if smallest.workload.num_local_ranks > 1:
@@ -422,11 +426,23 @@ def _explain_frozen_weights(
 
 
 def _explain_rounding(manifest: Manifest, plan: DevicePlan) -> str:
-    """A peer measures its losses on its own rounded weights, so they may not show this."""
-    is_rounded_here = plan.workload.bits == 4 and not manifest.model.size.possible_bits
-    if not is_rounded_here or not (manifest.is_adapter or manifest.has_experts):
+    """A peer measures its losses on its own rounded weights, so they do not show this.
+
+    Trials: tests/bench/LOG.md, "peers with 4 bits".
+    """
+    if manifest.model.size.possible_bits or not (manifest.is_adapter or manifest.has_experts):
         return ""
-    return (
-        "with 4 bits, this peer's topics may be learnt less well if other peers have more bits, "
-        "so check the result on your own test rows with 'decentra eval'"
+    bits = plan.workload.bits
+    run_bits = manifest.model.bits
+    risk = (
+        "Where only some peers have 4 bits, the model can lose much of their topics, "
+        "and their held-out loss does not show it"
     )
+    if run_bits not in (None, bits):
+        return f"warning: the run has {run_bits} bits, and this peer {bits}. {risk}"
+    if run_bits is None and bits == 4:
+        return (
+            f"warning: this peer has frozen weights in 4 bits. {risk}. "
+            "Unless all have 4, ask the organiser for a run with 'decentra init --bits 4'"
+        )
+    return ""

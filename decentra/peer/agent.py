@@ -46,7 +46,7 @@ from decentra.peer.view import RunView
 from decentra.peer.weights.replica import Replica
 from decentra.peer.weights.trainer_sync import TrainerSync
 from decentra.peer.weights.weight_table import WeightTable
-from decentra.protocol import log
+from decentra.protocol import log, results
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.signed_log import Continuation, SignedLog
 from decentra.protocol.messages import ClockView, Goodbye, Hello, Rejected, SwarmView
@@ -404,7 +404,8 @@ class Agent:
             self._announced_wait = wait
             reason = clock.waits_for
             state = self.view.state
-            if has_delivered and state.open_round == state.last_round and self.name in state.scores:
+            votes = bool(results.losses_in(state.scores.get(self.name, {})))
+            if has_delivered and state.open_round == state.last_round and votes:
                 reason += ". Stay if you can: the run chooses its result with your last score"
             elif has_delivered:
                 reason += ". The host has stored your part of this round"

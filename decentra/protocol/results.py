@@ -90,13 +90,16 @@ def result_of(state: RunState) -> log.Result | None:
     losses = {}
     for name, participant in state.participants.items():
         if any(roster.kept_slices(state, name)) and not roster.is_dismissed(state, participant):
-            losses[name] = _losses_in(state.scores.get(name, {}))
+            losses[name] = losses_in(state.scores.get(name, {}))
     rounds = range(state.resumed.num_rounds, len(state.closed_rounds) + 1)
     return choose_result(state.manifest, losses, rounds)
 
 
-def _losses_in(scores: Mapping[int, log.Score]) -> Losses:
-    """A peer with an initial loss holds rows out, so a later score without one was not finite."""
+def losses_in(scores: Mapping[int, log.Score]) -> Losses:
+    """Returns the held-out losses in a peer's scores, by round.
+
+    A peer with an initial loss holds rows out, so a later score without one was not finite.
+    """
     if 0 not in scores or scores[0].loss is None:
         return {}
     return {number: math.inf if each.loss is None else each.loss for number, each in scores.items()}

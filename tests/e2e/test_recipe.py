@@ -60,7 +60,7 @@ def test_a_restart_goes_on_with_new_rows_at_the_runs_rate(tmp_path: Path) -> Non
         script = tmp_path / "sittings.py"
         script.write_text(TWO_SITTINGS)
         # With more rounds than steps, the peer would make its batches smaller.
-        invite, data = host_run(cluster, "stop.epochs=1", "stop.rounds=20")
+        invite, data = host_run(cluster, "stop.epochs=1", "stop.rounds=20", "inner.replay=false")
         peer = cluster.script(script, "peer", invite, data)
         result = peer.start().wait_for_success(DEADLINE_S)
     assert len(set(map(json.dumps, result["rows"]))) == 16 * 8

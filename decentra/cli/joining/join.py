@@ -108,7 +108,8 @@ UpOpt = Annotated[str | None, typer.Option(help="limit on the upload rate, such 
 BitsOpt = Annotated[
     int | None,
     typer.Option(
-        help="precision of frozen weights: 32, 16, 8 (experts only) or 4; default: as many as fit"
+        help="precision of frozen weights: 32, 16, 8 (experts only) or 4; "
+        "default: the run's, or else as many as fit"
     ),
 ]
 TrustTokenizerOpt = Annotated[

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 OPTION_GROUPS = {
     "Usual options": "--model --peers --mode --epochs --rounds --upload",
-    "Fine-tuning": "--memorise --full --lora-rank --lora-targets --chat-template --sft",
+    "Fine-tuning": "--memorise --bits --full --lora-rank --lora-targets --chat-template --sft",
     "Pretraining from scratch": "--config --tokenizer",
     "Mixtures of experts": "--num-experts --placement --shared",
     "A public dataset": "--dataset --dataset-config --dataset-split --columns",
@@ -66,6 +66,13 @@ def init(
             "the last round is the result, and the default is 10 epochs",
         ),
     ] = False,
+    bits: Annotated[
+        int | None,
+        typer.Option(
+            help="precision of all peers' frozen weights: 32, 16, 8 (experts only) or 4. "
+            "If one peer needs 4 bits, give 4. Default: as many as fit each peer"
+        ),
+    ] = None,
     rounds: Annotated[
         int | None,
         typer.Option(
@@ -196,6 +203,8 @@ def init(
         options["mode"] = mode
     if memorise:
         options["memorise"] = True
+    if bits is not None:
+        options["model"] = {"bits": bits}
     stop = {"epochs": epochs, "rounds": rounds, "patience_s": patience}
     options["stop"] = {key: value for key, value in stop.items() if value is not None}
     lora = None

@@ -24,6 +24,7 @@ from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settin
 from decentra.config.sections import DEFAULT_SLICES
 from decentra.config.sft import SFT_MAX_LENGTH
 from decentra.devices.forecast import round_s, with_round_defaults
+from decentra.devices.plan import possible_bits
 from decentra.errors import ConfigError
 from decentra.hub.files import CONFIG_FILE, read_json
 from decentra.hub.sanitiser import CHECKPOINT_FORMAT_FILE, EXPORTED_TENSORS_FILE
@@ -218,8 +219,20 @@ def create_run(
             merged["stop"] = {"rounds": DEFAULT_SLICES, **merged["stop"]}
         merged["sft"] = limit_length(initial.config, merged["sft"], SFT_MAX_LENGTH)
         draft = parse_config(Manifest, merged, "init")
+        _check_bits(draft.model.bits, size, is_adapter=is_adapter)
         _warn_of_few_experts(draft, weights.num_experts, sharing)
         return write_run(run, draft, weights, size, initial.files)
+
+
+def _check_bits(bits: int | None, size: ModelSize, *, is_adapter: bool) -> None:
+    if bits is None:
+        return
+    if size.possible_bits or not (is_adapter or size.expert_parameters):
+        raise ConfigError(
+            "--bits is for the frozen weights below an adapter, or for frozen experts, "
+            "of a model that is not quantised already; leave it out"
+        )
+    possible_bits(size, bits, has_accelerator=True)  # refuses 8 bits for a dense model
 
 
 # ---------------------------------------------------------------- experts
