@@ -240,6 +240,11 @@ class Manifest(FrozenConfig):
         return self.model.size.expert_parameters > 0
 
     @property
+    def has_choice_of_bits(self) -> bool:
+        """Whether peers have frozen weights that they can hold in fewer bits."""
+        return (self.is_adapter or self.has_experts) and not self.model.size.possible_bits
+
+    @property
     def is_adapter(self) -> bool:
         """Whether peers train adapters on a frozen model instead of its weights."""
         return ADAPTER in self.files

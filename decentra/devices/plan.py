@@ -430,7 +430,7 @@ def _explain_rounding(manifest: Manifest, plan: DevicePlan) -> str:
 
     Trials: tests/bench/LOG.md, "peers with 4 bits".
     """
-    if manifest.model.size.possible_bits or not (manifest.is_adapter or manifest.has_experts):
+    if not manifest.has_choice_of_bits:
         return ""
     bits = plan.workload.bits
     run_bits = manifest.model.bits

@@ -79,6 +79,7 @@ class PeerReport(TypedDict):
     coverage: float | None  # see `CoverageReport`; None in an async run, and for other roles
     num_rows: int | None  # the rows that it trains on
     num_held_out_rows: int | None
+    num_frozen_bits: int | None
     metrics: dict[str, float]  # see `PeerEvaluation.metrics`
     held_out_round: int | None  # the round of the weights that it evaluated last
     is_overfitting: bool
@@ -154,6 +155,7 @@ class RunReport(TypedDict):
     log_entries: int
     headline: str  # see `headline`
     clipping: str  # see `describe_clipping`
+    mixed_bits: str  # see `describe_mixed_bits`
     round_length: str  # see `describe_round_length`
     coverage_warnings: list[str]  # whose rows the model lacks or will lack, and what to do
     term: list[int]  # the generation and the start of the host's term; a later one is greater
@@ -235,6 +237,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         log_entries=state.number,
         headline="",
         clipping=with_folder(describe_clipping(peers, state), run_dir),
+        mixed_bits=describe_mixed_bits(peers),
         round_length="" if swarm.is_stopping else describe_round_length(live, manifest),
         coverage_warnings=[with_folder(warning, run_dir) for warning in warnings],
         term=[state.term.generation, state.term.start],
@@ -344,6 +347,7 @@ def _peer_report(
         coverage=coverage,
         num_rows=newest.stats.num_rows,
         num_held_out_rows=newest.stats.num_held_out_rows,
+        num_frozen_bits=newest.stats.num_frozen_bits,
         metrics=newest.metrics,
         held_out_round=None if evaluation is None else evaluation.round,
         is_overfitting=newest.stats.is_overfitting,
@@ -449,7 +453,7 @@ def headline(status: RunReport) -> str:
 def warnings_of(status: RunReport) -> list[str]:
     """Returns all warnings of a report."""
     warnings = [status["clipping"], status["round_length"], *status["coverage_warnings"]]
-    return list(filter(None, [*warnings, status["overfitting"]]))
+    return list(filter(None, [*warnings, status["mixed_bits"], status["overfitting"]]))
 
 
 def describe_idle_experts(num_idle: int) -> str:
@@ -513,6 +517,19 @@ def describe_clipping(peers: Sequence[PeerReport], state: RunState) -> str:
         f"Recent deltas were clipped: {', '.join(shares[:MAX_NAMED_PEERS])}. "
         "Such a peer trains much more than the others, pulls against them, or sends false deltas. "
         f"{advice}"
+    )
+
+
+def describe_mixed_bits(peers: Sequence[PeerReport]) -> str:
+    """Returns a warning if only some peers have their frozen weights in 4 bits, or else ""."""
+    bits = {peer["name"]: peer["num_frozen_bits"] for peer in peers if peer["num_frozen_bits"]}
+    rounded = [name for name in bits if bits[name] == 4]
+    if len(rounded) in (0, len(bits)):
+        return ""
+    return (
+        f"Only some peers have frozen weights in 4 bits: {', '.join(rounded[:MAX_NAMED_PEERS])}. "
+        "The model can lose much of their topics, and their held-out loss does not show it. "
+        "Let all peers join with --bits 4, or create the run with 'decentra init --bits 4'."
     )
 
 

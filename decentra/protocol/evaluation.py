@@ -32,6 +32,7 @@ class TrainingStats:
         prompt_format: The format of most of its rows.
         num_idle_experts: The experts of all layers to which the router has lately sent hardly any
             of its tokens.
+        num_frozen_bits: The precision to which it has rounded its frozen weights.
     """
 
     num_rows: Count | None = None
@@ -44,6 +45,7 @@ class TrainingStats:
     is_overfitting: bool = False
     prompt_format: PromptFormat | None = None
     num_idle_experts: Count | None = None
+    num_frozen_bits: Count | None = None
 
     @property
     def forgetting(self) -> float | None:

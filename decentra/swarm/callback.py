@@ -46,12 +46,14 @@ class Evaluator:
         general_loss: Returns the loss on a general text, or None if there is nothing to forget.
         num_held_out_rows: The number of held-out rows.
         has_base_weights: The model is the base model before it joins, as with a new adapter.
+        num_frozen_bits: The precision of the frozen weights in these losses, if it is known.
     """
 
     held_out_loss: Callable[[], float | None]
     general_loss: Callable[[], float | None]
     num_held_out_rows: int
     has_base_weights: bool
+    num_frozen_bits: int | None
 
 
 class SwarmCallback(TrainerCallback):
@@ -280,7 +282,9 @@ def _join_and_evaluate_base(
             swarm.evaluations.initial_loss = evaluator.held_out_loss()
             swarm.figures.update(initial_general_loss=evaluator.general_loss())
 
-    swarm.figures.update(num_held_out_rows=evaluator.num_held_out_rows)
+    swarm.figures.update(
+        num_held_out_rows=evaluator.num_held_out_rows, num_frozen_bits=evaluator.num_frozen_bits
+    )
     if evaluator.has_base_weights and not has_trained:
         evaluate_base()
         swarm.join()

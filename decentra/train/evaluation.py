@@ -9,6 +9,7 @@ from torch.nn.functional import cross_entropy
 from trl import SFTTrainer
 
 from decentra.config import Manifest
+from decentra.devices.plan import DevicePlan
 from decentra.swarm.callback import Evaluator
 
 MAX_PASSAGE_TOKENS = 48
@@ -54,12 +55,13 @@ class GeneralTextLoss:
         return float(cross_entropy(predictions, tokens_BT[:, 1:].flatten()))
 
 
-def make_evaluator(trainer: SFTTrainer, manifest: Manifest) -> Evaluator:
+def make_evaluator(trainer: SFTTrainer, manifest: Manifest, plan: DevicePlan | None) -> Evaluator:
     """Returns what measures the held-out loss and, of a pretrained model, the forgetting.
 
     Args:
         trainer: Its `eval_dataset` has the held-out rows.
         manifest: The run that its model comes from.
+        plan: How that model was loaded, if it is known.
     """
     held_out: Any = trainer.eval_dataset
     num_held_out_rows = len(held_out or ())
@@ -72,4 +74,5 @@ def make_evaluator(trainer: SFTTrainer, manifest: Manifest) -> Evaluator:
         general_loss=GeneralTextLoss(trainer) if manifest.model.is_pretrained else lambda: None,
         num_held_out_rows=num_held_out_rows,
         has_base_weights=manifest.model.has_new_adapter or manifest.is_from_scratch,
+        num_frozen_bits=plan.workload.bits if plan and manifest.has_choice_of_bits else None,
     )

@@ -137,7 +137,7 @@ class SwarmTrainer(SFTTrainer):
                 prompt_format=prompt_format,
                 **swarm_options,
             )
-            self.swarm_callback.evaluator = make_evaluator(self, self.manifest)
+            self.swarm_callback.evaluator = make_evaluator(self, self.manifest, self.plan)
             self.add_callback(self.swarm_callback)
             self.add_callback(OptimizerStateCallback(self.swarm_callback, self.manifest.run_id()))
             if self.manifest.has_experts and not self.manifest.placement.has_fixed_shares:

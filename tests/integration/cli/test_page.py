@@ -53,6 +53,7 @@ STATUS: dict[str, Any] = {
     "progress": 0.25,
     "time_left_s": 600.0,
     "clipping": "Recent deltas were clipped.",
+    "mixed_bits": "",
     "round_length": "",
     "coverage_warnings": [],
     "result": {
