@@ -98,6 +98,8 @@ def test_peers_train_their_own_experts_and_one_can_be_taken_out(tmp_path: Path) 
         options = ["--data", data, "--max-steps", "7", "--bits", "4"]
         anna = start_peer(cluster, invite, "anna", *options)
         assert anna.wait_for_success(TRAINING_S)["experts"] == [0, 1]
+        bits = {peer["name"]: peer["num_frozen_bits"] for peer in cluster.status(invite)["peers"]}
+        assert bits["anna"] == 4
         cluster.run("pull", invite, tmp_path / "early")
 
         script = tmp_path / "own.py"

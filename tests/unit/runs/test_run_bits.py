@@ -7,12 +7,10 @@ from pathlib import Path
 from decentra.config import Manifest
 from decentra.devices.plan import Machine, PlanRequest, plan_device
 from decentra.errors import ExitCode
-from decentra.monitoring.status import warnings_of
 from decentra.runs.run_dir import RunDir
 from tests.support.in_process import decentra
 from tests.support.mixtures import save_mixture
 from tests.support.pretrained import pretrained
-from tests.unit.monitoring.evaluating_run import EvaluatingRun
 
 
 def bits_and_warnings(manifest: Manifest, own_bits: int | None) -> tuple[int, str]:
@@ -34,16 +32,6 @@ def test_peers_follow_the_run_and_one_that_differs_is_warned(tmp_path: Path) -> 
     free = RunDir(tmp_path / "free").manifest()
     assert bits_and_warnings(free, None) == (32, "")
     assert "decentra init --bits 4" in bits_and_warnings(free, 4)[1]
-
-
-def test_status_names_the_peers_with_4_bits_unless_all_have_them(tmp_path: Path) -> None:
-    run = EvaluatingRun(tmp_path)
-    run.report("dora", 0, 1.0, num_frozen_bits=4)
-    run.report("fred", 0, 1.0, num_frozen_bits=4)
-    assert not warnings_of(run.status())
-    run.report("gus", 0, 1.0, num_frozen_bits=16)
-    (warning,) = warnings_of(run.status())
-    assert "4 bits: dora, fred." in warning
 
 
 def test_bits_that_the_model_cannot_have_are_refused(tmp_path: Path) -> None:
