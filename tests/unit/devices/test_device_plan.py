@@ -110,11 +110,11 @@ def test_a_machine_gets_a_plan_that_fits_and_keeps_the_batch(
         ("1B full", 4, False),
     ],
 )
-def test_a_peer_with_frozen_weights_in_4_bits_is_told_to_check_the_result(
+def test_a_peer_with_frozen_weights_in_4_bits_is_warned_of_peers_with_more(
     run: str, bits: int | None, is_told: bool
 ) -> None:
     plan = plan_device(MACHINES["RTX 3060"], RUNS[run], PlanRequest(bits=bits))
-    assert any("decentra eval" in reason for reason in plan.reasons) == is_told
+    assert any("init --bits 4" in reason for reason in plan.reasons) == is_told
 
 
 def test_the_micro_batch_shrinks_before_frozen_weights_lose_bits() -> None:
