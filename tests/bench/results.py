@@ -6,12 +6,12 @@
               gains on the pooled rows, at the best of two learning rates and of 1 and 3 epochs
     banking   labels. The accuracy below pooled training, in points; the rise of the loss on prose;
               the general questions that get a label or a stub; and the time that replay adds
-    mixture   the same desks as a real swarm that trains shares of Granite's experts, one seed.
-              The smallest desk has 4 bits, and the others have 32 and 16
+    mixture   the same desks train shares of Granite's experts, one seed: simulated in 32 bits, and
+              as a real swarm in which the desks have 32, 16 and 4 bits
     facts     the made-up facts that are recalled: 8 of each peer, and 150 with `--memorise`
     routing   the test questions that `model add-expert` sends to their owner's adapter
 
-All runs have the defaults of `decentra init`. The first seed of trades is a real swarm, and all
+All runs have the defaults of `decentra init`. The first seed of trades is a real swarm, and its
 others are simulated. TRL is tuned on validation rows, and all figures are those of test rows.
 """
 
@@ -37,7 +37,7 @@ from decentra.runs.loading import load_for_inference
 from decentra.simulation.report import EVERYBODY
 from decentra.tools.adapter_routing import BASE_MODEL, RoutedAdapterModel, combine_adapters
 from decentra.tools.model_source import tokenizer_of
-from tests.bench import banking, splits
+from tests.bench import banking, splits, splits_trial
 from tests.bench.commands import FASTER_ON_A_CPU, run_decentra, scratch_folder
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
 from tests.bench.results_trial import (
@@ -222,7 +222,7 @@ def score_as_assistant(model: Path) -> Result:
     return score_assistant(load_for_inference(model), tokenizer_of(model))
 
 
-def measure_mixture(keep: Path, _num_seeds: int) -> Result:
+def measure_mixed_bits(keep: Path) -> Result:
     train = partial(splits.train_real_desks, MIXTURE, MIXTURE_BITS, keep / "mixture", MIXTURE_SEED)
     joined = stored(keep / "mixture-joined.json", train)
     model = Path(joined["model"])
@@ -231,6 +231,16 @@ def measure_mixture(keep: Path, _num_seeds: int) -> Result:
     tuned = stored(keep / "mixture-tuned.json", partial(score_as_assistant, model))
     base = stored(keep / "mixture-base.json", partial(score_as_assistant, base_model))
     return scores | forgetting_of(tuned, base)
+
+
+def measure_mixture(keep: Path, _num_seeds: int) -> Result:
+    trial = splits_trial.Trial("topics-3", MIXTURE_SEED, MIXTURE)
+    simulated = splits_trial.run_trial(trial, splits.TEST_ROWS, keep)
+    scores = splits.summarise([simulated], simulated["intents"])
+    return {
+        "simulated": scores | {"forgetting": simulated["forgetting"]},
+        "mixed_bits": measure_mixed_bits(keep),
+    }
 
 
 def measure_facts(keep: Path, _num_seeds: int) -> Result:
