@@ -72,7 +72,7 @@ def read_rows(
 def check_is_one_split(locations: Sequence[str | Path]) -> None:
     """Raises DataError if `read_rows` would leave out a folder's files for tests or validation.
 
-    Whoever evaluates on such a folder means one of those files, and not its training rows.
+    Otherwise an evaluation on that folder would score its training rows.
     """
     for path, split in map(split_location, locations):
         if split is not None or not path.is_dir() or is_saved_dataset(path):
