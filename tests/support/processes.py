@@ -442,13 +442,16 @@ def read_log(run: RunDir) -> list[log.NumberedEntry]:
             shutil.copy(path, scratch)
         store = LogStore(Path(scratch) / "log.db")
         try:
-            first, _ = store.newest()
-            while first > 1 and store.read(after=first - 2, limit=1):
-                first -= 1
-            signed_entries = store.read(after=first - 1, limit=1 << 30)
+            signed_entries = store.read(after=0, limit=1 << 30)
         finally:
             store.close()
-    return parse_entries(signed_entries)
+    return parse_entries(_after_last_gap(signed_entries))
+
+
+def _after_last_gap(signed_entries: Sequence[bytes]) -> Sequence[bytes]:
+    numbers = [log.link_of(log.without_signature(signed))[0] for signed in signed_entries]
+    gaps = [index for index in range(1, len(numbers)) if numbers[index] > numbers[index - 1] + 1]
+    return signed_entries[max(gaps, default=0) :]
 
 
 def parse_entries(signed_entries: Sequence[bytes]) -> list[log.NumberedEntry]:
