@@ -21,6 +21,7 @@ from torch.nn.functional import cross_entropy
 import decentra
 
 NUM_STEPS = 600
+LEARNING_RATE = 3e-3
 LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 FONTS = {
     "serif": ("DejaVuSerif", "STIXGeneral", "cmr10"),
@@ -76,11 +77,12 @@ def accuracy(model: nn.Module, style: str) -> float:
 def train(invite: str, style: str) -> None:
     torch.set_num_threads(1)  # the model is tiny, and both peers may share a CPU
     model = make_model()
-    optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
+    optimizer = torch.optim.AdamW(model.parameters())
     glyphs = draw_glyphs(style)
 
     with decentra.Swarm(invite, model, optimizer, name=style) as swarm:
         for _ in swarm.batches(range(NUM_STEPS)):  # or any DataLoader
+            optimizer.param_groups[0]["lr"] = LEARNING_RATE * (1 - swarm.progress)
             pictures, labels = sample_batch(glyphs)
             loss = cross_entropy(model(pictures), labels)
             loss.backward()

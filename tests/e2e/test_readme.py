@@ -119,6 +119,9 @@ def test_the_commands_of_the_tutorials_and_guides_work(cluster: LocalCluster) ->
     assert has_learnt("moe-tuned")
     for folder in ("community-model", "letters-model"):
         assert Path(folder, "model.safetensors").is_file()
+    printed = "".join(command.out for command in cluster.commands)
+    accuracies = re.findall(r"(\d+)% of (?:serif|sans)", printed)
+    assert min(map(int, accuracies)) >= 85
 
 
 @pytest.mark.trial
