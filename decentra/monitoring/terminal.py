@@ -25,17 +25,22 @@ from decentra.runs.coverage import describe_coverage
 from decentra.runs.result import describe_result
 from decentra.runtime.units import format_bytes, format_count
 
+# Together they would not fit 80 characters.
+WORK_COLUMNS = ("state", "experts", "rows", "steps", "steps/round", "tokens/s")
+LINK_COLUMNS = ("route", "sent", "received")
+TEXT_COLUMNS = {"state", "experts", "route"}
 METRICS_CHARS = 68  # the width that a line has left after the peer's name
 VALUE_CHARS = 7
 COLUMN_GAP = 2
 
 
 def render_status(status: RunReport, *, with_modules: bool = False) -> RenderableType:
-    """Returns the run's state and a table of its peers, and optionally a table of its modules."""
+    """Returns the run's state and tables of its peers, and optionally a table of its modules."""
     sections: list[RenderableType] = [_header(status)]
     if status["result"] is not None:
         sections += [Text(), Text(describe_result(status["result"]))]
-    sections += [Text(), _peers_table(status)]
+    for columns in (WORK_COLUMNS, LINK_COLUMNS):
+        sections += [Text(), _peers_table(status, columns)]
     for table in _metric_tables(status["peers"]):
         sections += [Text(), table]
     if with_modules:
@@ -85,40 +90,30 @@ def _has_experts(status: RunReport) -> bool:
     return len(status["tokens_per_expert"]) > 1
 
 
-def _peers_table(status: RunReport) -> Table:
-    text_columns = ["peer"]
-    if not status["is_over"]:
-        text_columns.append("state")
-    if any(peer["route"] for peer in status["peers"]):
-        text_columns.append("route")
-    if _has_experts(status):
-        text_columns.append("experts")
-    number_columns = ["rows", "steps", "steps/round", "tokens/s", "sent", "received"]
-    if not any(peer["round_steps"] for peer in status["peers"]):
-        number_columns.remove("steps/round")
-    if all(peer["num_rows"] is None for peer in status["peers"]):
-        number_columns.remove("rows")
-
-    table = Table(box=None, pad_edge=False, header_style="dim")
-    for column in text_columns:
-        table.add_column(column)
-    for column in number_columns:
-        table.add_column(column, justify="right", no_wrap=True)
-    for peer in status["peers"]:
-        cells = _peer_cells(peer)
-        table.add_row(*(cells[column] for column in text_columns + number_columns))
+def _peers_table(status: RunReport, columns: Sequence[str]) -> Table:
+    """Leaves out the columns and the peers that have no values."""
+    rows = [_peer_cells(peer, status) for peer in status["peers"]]
+    filled = [column for column in columns if any(row[column] for row in rows)]
+    table = Table("peer", box=None, pad_edge=False, header_style="dim")
+    for column in filled:
+        is_text = column in TEXT_COLUMNS
+        table.add_column(column, justify="left" if is_text else "right", no_wrap=not is_text)
+    for row in rows:
+        cells = [row[column] for column in filled]
+        if any(cells):
+            table.add_row(row["peer"], *cells)
     return table
 
 
-def _peer_cells(peer: PeerReport) -> dict[str, RenderableType]:
+def _peer_cells(peer: PeerReport, status: RunReport) -> dict[str, RenderableType]:
     is_trainer = peer["role"] == "trainer"
     is_live = peer["is_live"]
-    state = peer["state"] or "connecting"
+    state = (peer["state"] or "connecting") if is_live else peer["absence"]
     return {
         "peer": Text(peer["name"] or short(peer["peer"]), "bold" if is_live else "dim"),
-        "state": state if is_live else peer["absence"],
+        "state": "" if status["is_over"] else state,
         "route": peer["route"] or "",
-        "experts": format_experts(peer["experts"]),
+        "experts": format_experts(peer["experts"]) if _has_experts(status) else "",
         "steps": format_count(peer["num_steps"]) if is_trainer else "",
         "steps/round": str(peer["round_steps"] or ""),
         "tokens/s": f"{peer['tokens_per_s']:.0f}" if is_trainer and is_live else "",

@@ -20,7 +20,7 @@ const LOSS_CAPTIONS = new Map([
 // Each column of the peers' table: its title, its class, and the text of a peer's cell.
 const PEER_COLUMNS = [
   ["name", "", (peer) => peer.name],
-  ["state", "", (peer) => (peer.is_live ? peer.state || "connecting" : peer.absence)],
+  ["state", "", (peer) => (isOver ? "" : describeState(peer))],
   ["route", "", (peer) => peer.route ?? ""],
   ["rows", "number", (peer) => formatKnown(peer.num_rows, formatCount)],
   ["coverage", "number", (peer) => formatKnown(peer.coverage, formatPercent)],
@@ -139,6 +139,10 @@ function peerRow(peer, columns) {
   row.classList.toggle("away", !peer.is_live);
   row.classList.toggle("overfitting", peer.is_overfitting);
   return row;
+}
+
+function describeState(peer) {
+  return peer.is_live ? peer.state || "connecting" : peer.absence;
 }
 
 function metricColumn(name) {

@@ -208,6 +208,24 @@ def test_a_plot_without_curves_says_so() -> None:
     assert "no peer has trained yet" in plot_curves(Manifest(name="new"), {})
 
 
+def test_the_tables_of_peers_fit_an_ordinary_terminal() -> None:
+    manifest = Manifest(name="run", initial_checkpoint={DENSE: INITIAL_WEIGHTS})
+    coordinator, _ = started(manifest)
+    coordinator.admit(Applicant(TRAINER, Role.TRAINER, "p", "trainer", Rights("t")), 0.0)
+    greet(coordinator, TRAINER, 1.0)
+    status = status_of(coordinator, now_s=2.0)
+    status["tokens_per_expert"] = [0] * 8
+    for peer in status["peers"]:
+        peer["state"] = "fetching weights"
+        peer["route"] = "through host"
+        peer["experts"] = [0, 2, 4, 6]
+        peer["num_rows"] = 1937
+        peer["round_steps"] = 5
+    text = rendered(status, width=80)
+    for cell in ("fetching weights", "through host", "0,2,4,6", "steps/round"):
+        assert cell in text
+
+
 def test_idle_experts_and_the_steps_of_a_round_are_shown() -> None:
     manifest = Manifest(name="run", initial_checkpoint={DENSE: INITIAL_WEIGHTS})
     coordinator, _ = started(manifest)
