@@ -1,6 +1,4 @@
-"""decentra: people who share no cluster train one mixture-of-experts model together over ordinary
-internet links.
-"""
+"""People who share no cluster fine-tune or pretrain one model together, over internet links."""
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any

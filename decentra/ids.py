@@ -13,6 +13,10 @@ from pydantic import StringConstraints
 
 Buffer = bytes | bytearray | memoryview
 
+MAX_NAME_CHARS = 64
+MAX_NAME_BYTES = 200  # so a name is safe as a file name
+SHORT_CHARS = 8  # of an abbreviated id
+
 # These bounds are checked wherever a message, a manifest or a state file is parsed.
 # Digests name files and folders, so they must never be paths. An empty one stands for none.
 _Hex = Annotated[str, StringConstraints(max_length=64, pattern="^([0-9a-f]{64})?$")]
@@ -63,11 +67,11 @@ def is_peer_id(text: str) -> bool:
     return len(raw) == _PEER_ID_BYTES and raw.startswith(PEER_ID_PREFIX)
 
 
-def short(name: str, num_chars: int = 8) -> str:
+def short(name: str) -> str:
     """Abbreviates a digest to its start, and a peer id to its end: all peer ids start alike."""
     if name.startswith(_PEER_ID_TEXT_PREFIX):
-        return name[-num_chars:]
-    return name[:num_chars]
+        return name[-SHORT_CHARS:]
+    return name[:SHORT_CHARS]
 
 
 def module_of_fragment(fragment: FragmentId) -> ModuleId:

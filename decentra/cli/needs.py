@@ -16,7 +16,7 @@ from decentra.devices.forecast import (
 )
 from decentra.errors import ConfigError
 from decentra.protocol.coordination.clock import DEFAULT_PEERS
-from decentra.runtime.units import format_bytes, format_count, format_gib
+from decentra.runtime.units import format_bytes, format_count, format_duration, format_gib
 
 
 def base_model_name(manifest: Manifest) -> str:
@@ -60,7 +60,7 @@ def describe_needs(manifest: Manifest) -> dict[str, str]:
         rows["a step"] = _describe_step(manifest)
     from_hub = "" if manifest.hub is None else ", plus the base model from the Hub"
     download_bytes = forecast["first_download_bytes"]
-    duration = _format_duration(download_bytes / bytes_per_s(manifest.rounds.up))
+    duration = format_duration(max(1, download_bytes / bytes_per_s(manifest.rounds.up)))
     download = f"{format_bytes(download_bytes)}, {duration} at {manifest.rounds.up}{from_hub}"
     late_bytes = forecast["late_download_bytes"]
     if late_bytes > download_bytes:
@@ -111,14 +111,6 @@ def describe_host_uplink(manifest: Manifest) -> str:
         peers = "1 peer" if num_peers == 1 else f"{num_peers} peers"
         text += f", up to {mbit_per_s:.1f} Mbit/s for {peers}"
     return f"{text}; less if peers have open ports"
-
-
-def _format_duration(duration_s: float) -> str:
-    if duration_s < 120:
-        return f"{max(duration_s, 1):.0f} s"
-    if duration_s < 7200:
-        return f"{duration_s / 60:.0f} minutes"
-    return f"{duration_s / 3600:.1f} hours"
 
 
 def _describe_task(manifest: Manifest, base: str) -> str:
@@ -191,7 +183,7 @@ def _describe_rounds(manifest: Manifest) -> str:
             "the run waits for an absent peer until 'decentra excuse' skips it"
         )
         if stop.patience_s is not None:
-            text += f", or for {_format_duration(stop.patience_s)} if most are present"
+            text += f", or for {format_duration(stop.patience_s)} if most are present"
         return text
     rounds = manifest.rounds
     text = f"every {rounds.inner_steps} steps"

@@ -10,9 +10,8 @@ from pydantic import Field, field_validator, model_validator
 
 from decentra.config.columns import ColumnMap
 from decentra.config.sections import FrozenConfig, bytes_per_s
+from decentra.ids import MAX_NAME_BYTES, MAX_NAME_CHARS
 
-MAX_NAME_CHARS = 64
-MAX_NAME_BYTES = 200
 NO_EVAL_DATA = "none"
 _RESERVED_IN_PATHS = frozenset('/\\<>:"|?*')
 
@@ -77,10 +76,7 @@ class PeerConfig(_LinkConfig):
         None,
         description="names the peer and its state directory; default: the invite's name, or yours",
     )
-    role: Literal["trainer", "storage", "observer"] = Field(
-        "trainer",
-        description="the command sets it: join trains, store only stores, and status observes",
-    )
+    role: Literal["trainer", "storage"] = "trainer"  # the command sets it, not the user
     device: str = Field("auto", description="such as cpu, cuda:1 or mps; auto takes the best one")
     ranks: int | None = Field(
         None,

@@ -123,7 +123,9 @@ class RoundSpec(FrozenConfig):
         le=100_000,
         description="async: inner steps between two outer steps (H in DiLoCo)",
     )
-    up: str = Field("10mbit", description="a typical peer's uplink; packets use at most half of it")
+    up: str = Field(
+        "10mbit", description="a typical peer's uplink; async rounds use at most half of it"
+    )
     min_interval_s: float | None = Field(
         None,
         ge=0,

@@ -299,24 +299,19 @@ def _update_over_delta(manifest: Manifest, module: ModuleId) -> float:
     return CODECS[update_codec].max_size(spans) / CODECS[delta_codec].max_size(spans)
 
 
-def up_bytes_per_round(manifest: Manifest, num_experts: int | None = None) -> float:
+def up_bytes_per_round(manifest: Manifest) -> float:
     """Estimates the maximum number of bytes that a peer sends in a round, if it is a reducer.
 
     Where all peers train a fragment, each sends its delta, and as a reducer one update's worth.
     The only owner of an expert is its reducer: it sends no delta, but the update to all others.
-
-    Args:
-        manifest: The run.
-        num_experts: The peer's share; default: the run's.
     """
     size = manifest.model.size
-    usual_share = manifest.experts_per_peer / manifest.model.num_experts
-    share = usual_share if num_experts is None else num_experts / manifest.model.num_experts
+    share = manifest.experts_per_peer / manifest.model.num_experts
     update_factor = _update_over_delta(manifest, ANY_EXPERT)
     expert_factor = 1 + update_factor
     num_peers = manifest.placement.num_shares
     if num_peers is not None:
-        num_owners = max(1.0, num_peers * usual_share)
+        num_owners = max(1.0, num_peers * share)
         # An update goes to the other peers and to the host.
         expert_factor = (1 - 1 / num_owners) + update_factor * num_peers / num_owners
     dense_bytes = (1 + _update_over_delta(manifest, DENSE)) * size.dense_delta_bytes

@@ -20,6 +20,7 @@ from decentra.protocol.addresses import is_relayed
 from decentra.protocol.auth.invite import Invite
 from decentra.runtime.system import DiscardedEvents
 from decentra.runtime.transport.reach import Scope, describe_limit, widest_scope
+from decentra.runtime.units import DAY_S
 
 if TYPE_CHECKING:
     from decentra.config import Manifest
@@ -30,7 +31,6 @@ MAX_CLOCK_SKEW_S = 3.0  # beyond this, DHT nodes refuse this peer's records
 CONNECT_TIMEOUT_S = 5.0
 HANDSHAKE_TIMEOUT_S = 10.0
 NODE_START_TIMEOUT_S = 60.0
-DAY_S = 86_400
 
 _HIVEMIND = "'hivemind>=1.1.12,<1.2'"
 _ASK_FOR_INVITE = "ask the organiser for a new invite"

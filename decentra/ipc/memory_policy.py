@@ -7,7 +7,8 @@ while the trainer is held between two steps, in the memory that a step would tak
 
 from __future__ import annotations
 
-GIB = 1 << 30
+from decentra.runtime.units import GIB
+
 RESERVE_BYTES = GIB // 2  # for the sidecar's work on a fragment, and for longer rows
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from decentra.runtime.units import format_duration
+
 BAR_WIDTH = 20
 
 
@@ -19,11 +21,4 @@ def format_progress(progress: float | None, time_left_s: float | None) -> str:
         return ""
     if time_left_s is None:
         return f"{progress:.0%}"
-    return f"{progress:.0%}, {_format_duration(time_left_s)} left"
-
-
-def _format_duration(duration_s: float) -> str:
-    for unit, unit_s in (("days", 86_400), ("h", 3600), ("min", 60)):
-        if duration_s >= 2 * unit_s:
-            return f"{duration_s / unit_s:.0f} {unit}"
-    return f"{duration_s:.0f} s"
+    return f"{progress:.0%}, {format_duration(time_left_s)} left"

@@ -13,7 +13,7 @@ from typing import Annotated, Any, TypeVar
 
 from pydantic import AfterValidator, Field, WithJsonSchema
 
-from decentra.ids import MAX_EXPERTS
+from decentra.ids import MAX_EXPERTS, MAX_NAME_CHARS
 
 T = TypeVar("T")
 
@@ -26,7 +26,6 @@ MAX_FRAGMENTS = 1 << 16
 MAX_ITEMS = 1 << 20
 MAX_ADDRESSES = 32
 MAX_ADDRESS_CHARS = 300
-MAX_NAME_CHARS = 64
 MAX_METRICS = 32  # that one trainer logs
 
 

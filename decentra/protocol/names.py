@@ -15,11 +15,9 @@ from enum import StrEnum
 from functools import lru_cache
 
 from decentra.errors import ConfigError
-from decentra.ids import PeerId, is_peer_id, short
-from decentra.protocol.bounds import MAX_NAME_CHARS
+from decentra.ids import MAX_NAME_BYTES, MAX_NAME_CHARS, PeerId, is_peer_id, short
 
 HOST_NAME = "host"
-MAX_NAME_BYTES = 200  # a name is safe as a file name
 MAX_LISTED_PEERS = 8
 MAX_SUFFIX_NUMBER = 9  # after "anna-9" the end of the peer's id is appended
 

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, TypeVar
 
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest, PeerConfig, manifest_from_bytes
-from decentra.config.peer import MAX_NAME_CHARS
 from decentra.deltas.fragments.layout import Layout, unpack_layout
 from decentra.devices.forecast import FLOAT_BYTES
 from decentra.devices.memory import check_resources
@@ -31,7 +30,7 @@ from decentra.errors import (
 )
 from decentra.gossip.download import Downloader
 from decentra.gossip.service_pipe import ServicePipes
-from decentra.ids import PeerId, RunId, digest_of
+from decentra.ids import MAX_NAME_CHARS, PeerId, RunId, digest_of
 from decentra.protocol import timing
 from decentra.protocol.addresses import is_hidden
 from decentra.protocol.auth.credentials import TrustChain

@@ -21,12 +21,12 @@ from decentra.protocol.auth.invite import PREFIX, Invite, is_invite, parse_invit
 from decentra.protocol.auth.keys import Keypair, load_key
 from decentra.runtime.system import shell_command
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address, split_address
+from decentra.runtime.units import DAY_S
 from decentra.storage.files import Folder
 
 if TYPE_CHECKING:
     from decentra.protocol.auth.credentials import Token
 
-DAY_S = 86_400
 MANIFEST_FILE = "manifest.json"
 # Files in the host's folder.
 INVITE_FILE = "invite"

@@ -1,10 +1,11 @@
-"""Formats sizes, counts and tables for people."""
+"""Formats sizes, times, counts and tables for people."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
 GIB = 1 << 30
+DAY_S = 86_400
 
 
 def format_count(number: int) -> str:
@@ -29,6 +30,14 @@ def format_bytes(num_bytes: float) -> str:
 def format_gib(num_bytes: float) -> str:
     """Formats a size in GiB, with one decimal."""
     return f"{num_bytes / GIB:.1f} GiB"
+
+
+def format_duration(duration_s: float) -> str:
+    """Formats a time in the largest unit of which it has at least two: 150 becomes "2 min"."""
+    for unit, unit_s in (("days", DAY_S), ("h", 3600), ("min", 60)):
+        if duration_s >= 2 * unit_s:
+            return f"{duration_s / unit_s:.0f} {unit}"
+    return f"{duration_s:.0f} s"
 
 
 def format_figure(value: float | None, spec: str) -> str:

@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, SupportsFloat
 
+from decentra.ids import MAX_NAME_CHARS
 from decentra.protocol.bounds import (
     MAX_METRICS,
-    MAX_NAME_CHARS,
     NamedValues,
     clamp_count,
     clamp_rate,

@@ -51,10 +51,10 @@ class Swarm:
             optimizer.step()
     ```
 
-    On entry the model gets the run's weights. A sidecar process then exchanges deltas in the
-    background, and the model takes in their updates between two optimizer steps. At the end of the
-    block all peers have the same model. After an exception the peer leaves at once, and the weights
-    stay as they are.
+    On entry the model gets the run's weights. A sidecar process then exchanges deltas, and the
+    model takes in their updates between two optimizer steps. In an async run the loop goes on
+    meanwhile; in a sync run it waits for each round. At the end of the block all peers have the
+    same model. After an exception the peer leaves at once, and the weights stay as they are.
 
     A checkpoint that you load inside the block is not shared: at the next exchange the model gets
     the run's weights again. With DDP or FSDP2, make a `Swarm` on every rank and call its methods

@@ -4,15 +4,7 @@ A script gets the model, tokenizer, rows and arguments from `fetch_run`, trains 
 the run with a `decentra.SwarmCallback`. `recipe.py` is a complete example.
 """
 
-from decentra.runs.creating.recipe import Lora, Sharing, create_run
 from decentra.train.rows.preparation import PreparedRows
 from decentra.train.run import Run, fetch_run
 
-__all__ = [
-    "Lora",
-    "PreparedRows",
-    "Run",
-    "Sharing",
-    "create_run",
-    "fetch_run",
-]
+__all__ = ["PreparedRows", "Run", "fetch_run"]

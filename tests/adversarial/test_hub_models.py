@@ -25,10 +25,11 @@ from decentra.models.hf.pretrained import load_model
 from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
 from decentra.protocol.auth.invite import Invite
 from decentra.runs.cache import MODEL_MANIFEST, model_folder
+from decentra.runs.creating.recipe import create_run
 from decentra.runs.exporting.export import export_merged
 from decentra.runs.exporting.trained_model import TrainedModel
 from decentra.runs.reading.fetch import fetch_model
-from decentra.train import Run, create_run
+from decentra.train import Run
 from decentra.train.runner import ask_about_tokenizer
 from tests.support.adapters import save_adapter
 from tests.support.pretrained import TEMPLATE, pretrained

@@ -29,12 +29,13 @@ from decentra.models.hf.pretrained import (
 )
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.protocol.auth.invite import parse_invite
+from decentra.runs.creating.recipe import create_run
 from decentra.runs.exporting.export import pull
 from decentra.runs.exporting.trained_model import TrainedModel, write_result
 from decentra.runs.loading import load_for_inference
 from decentra.runs.reading.fetch import fetch_model
 from decentra.runs.run_dir import RunDir
-from decentra.train import Run, create_run
+from decentra.train import Run
 from tests.support.in_process import decentra
 from tests.support.mixtures import save_mixture
 from tests.support.pretrained import pretrained

@@ -11,6 +11,7 @@ from pydantic import BaseModel
 
 from decentra.cli.help import GROUPS
 from decentra.config import Manifest, PeerConfig
+from decentra.config.sft import SHARED_SFT_ARGUMENTS
 from decentra.errors import ExitCode
 from tests.support.cli_lines import root_command
 
@@ -56,7 +57,8 @@ def describe() -> dict[str, Any]:
     return {
         "groups": groups,
         "run_settings": list(_settings(Manifest, hidden=COMPUTED_KEYS)),
-        "peer_settings": list(_settings(PeerConfig, hidden=set())),
+        "shared_sft_arguments": [f"`{name}`" for name in SHARED_SFT_ARGUMENTS],
+        "peer_settings": list(_settings(PeerConfig, hidden={"role"})),
         "exit_codes": list(ExitCode),
     }
 

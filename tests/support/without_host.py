@@ -9,11 +9,12 @@ import torch
 from torch import Tensor
 
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
+from decentra.runs.creating.recipe import create_run
 from decentra.runs.exporting.trained_model import TrainedModel, write_merged, write_result
 from decentra.runs.exporting.weight_average import to_state_dict
 from decentra.runs.run_dir import RunDir
 from decentra.storage.fragment_store import decode_weights
-from decentra.train import Run, create_run
+from decentra.train import Run
 
 
 def finetuning_run(root: Path, model: Path | str, **options: Any) -> RunDir:

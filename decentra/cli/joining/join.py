@@ -174,6 +174,7 @@ def join(
     """
     overrides = {
         "name": name,
+        "role": "trainer",
         "dir": state,
         "experts": None if experts is None else parse_integers(experts, "--experts"),
         "num_experts": num_experts,

@@ -58,8 +58,8 @@ def pull(
         str | None,
         typer.Option(
             "--round",
-            help="instead of the run's result: 'last', any round of a sync run, or one that "
-            "'status' calls better",
+            help="instead of the run's result: 'last', a round in a sync run's history, or one "
+            "that 'status' calls better",
             metavar="ROUND",
         ),
     ] = None,

@@ -15,6 +15,7 @@ from decentra.cli.organising.invite import TrustedOpt, UsesOpt
 from decentra.cli.output import how_to_join, print_json, print_note
 from decentra.runtime import activity
 from decentra.runtime.system import shell_command
+from decentra.runtime.transport.hostnames import MAX_PORT
 
 if TYPE_CHECKING:
     from decentra.config import Manifest
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
 
 BOOTSTRAP_PORT = 7410
 SERVICE_PORT = 7411
-MAX_PORT = 65535
 
 
 OPTION_GROUPS = {

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import tempfile
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -130,22 +130,15 @@ def _check_encoding_limits(encode: Callable[[str], list[int]]) -> None:
         )
 
 
-def check_chat_template(
-    tokenizer: PreTrainedTokenizerBase,
-    chats: Iterable[Chat] = _SAMPLE_CHATS,
-) -> None:
-    """Renders chats with each of a tokenizer's templates, under limits.
-
-    Args:
-        tokenizer: A tokenizer of transformers.
-        chats: A template may behave well on samples only, so callers also try their real ones.
+def check_chat_template(tokenizer: PreTrainedTokenizerBase) -> None:
+    """Renders sample chats with each of a tokenizer's templates, under limits.
 
     Raises:
         IntegrityError: A template exceeds the limits.
     """
     templates = tokenizer.chat_template or {}
     texts = list(templates.values()) if isinstance(templates, dict) else [templates]
-    _check_template_limits(texts, chats, tokenizer.special_tokens_map)
+    _check_template_limits(texts, tokenizer.special_tokens_map)
 
 
 def check_chat_template_files(files: Mapping[str, bytes]) -> None:
@@ -167,14 +160,10 @@ def check_chat_template_files(files: Mapping[str, bytes]) -> None:
             templates.append(setting)
         else:
             templates += [named["template"] for named in setting]
-    _check_template_limits(templates, _SAMPLE_CHATS, _SAMPLE_SPECIAL_TOKENS)
+    _check_template_limits(templates, _SAMPLE_SPECIAL_TOKENS)
 
 
-def _check_template_limits(
-    templates: list[str],
-    chats: Iterable[Chat],
-    special_tokens: Mapping[str, Any],
-) -> None:
+def _check_template_limits(templates: list[str], special_tokens: Mapping[str, Any]) -> None:
     from transformers.utils.chat_template_utils import render_jinja_template
 
     render: Any = render_jinja_template  # its annotation is that of an older version
@@ -194,7 +183,7 @@ def _check_template_limits(
         return len(texts[0])
 
     def is_too_long() -> bool:
-        for chat in chats:
+        for chat in _SAMPLE_CHATS:
             max_length = _max_output_length(len(str(chat)))
             if any(rendered_length(template, chat) > max_length for template in templates):
                 return True

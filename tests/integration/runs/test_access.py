@@ -27,7 +27,8 @@ from decentra.protocol.log import SIGNATURE_BYTES
 from decentra.protocol.messages import Hello, Role
 from decentra.protocol.run_state import RunState
 from decentra.runs import peer_state
-from decentra.runs.run_dir import DAY_S, RunDir, expiry_after
+from decentra.runs.run_dir import RunDir, expiry_after
+from decentra.runtime.units import DAY_S
 from decentra.storage.files import Folder
 from decentra.storage.replica_state import (
     STATE_FILE,

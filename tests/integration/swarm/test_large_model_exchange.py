@@ -12,7 +12,8 @@ import torch
 from torch import nn
 
 from decentra.deltas.fragments import layout as layout_module
-from decentra.ipc.memory_policy import GIB, RESERVE_BYTES, must_hold_steps
+from decentra.ipc.memory_policy import RESERVE_BYTES, must_hold_steps
+from decentra.runtime.units import GIB
 from decentra.swarm import session
 from tests.support.in_process_swarm import (
     DEADLINE_S,

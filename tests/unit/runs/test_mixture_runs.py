@@ -21,10 +21,10 @@ from decentra.devices.forecast import Workload, default_workload, forecast_resou
 from decentra.devices.plan import USABLE_DEVICE_FRACTION, Machine, PlanRequest, plan_device
 from decentra.errors import ConfigError
 from decentra.models.hf.pretrained import load_model
+from decentra.runs.creating.recipe import Sharing, create_run
 from decentra.runs.peer_state import expected_share_size, save_share_size
 from decentra.runtime.devices import Accelerator
 from decentra.runtime.units import format_bytes
-from decentra.train import Sharing, create_run
 from tests.support.mixtures import save_mixture
 from tests.support.pretrained import SHAPE, pretrained
 from tests.support.runs import scratch_run

@@ -20,9 +20,10 @@ from decentra.errors import ConfigError, ManifestMismatch
 from decentra.models.building import load_tensors
 from decentra.models.hf.pretrained import load_model, precision_arguments
 from decentra.models.sharing.shared import frozen_samples, shared_tensors
+from decentra.runs.creating.recipe import Sharing, create_run
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.callback import _without_adapter
-from decentra.train import Run, Sharing, create_run
+from decentra.train import Run
 from tests.support.pretrained import pretrained
 from tests.support.without_host import (
     export,
