@@ -28,8 +28,16 @@ class LostHost:
     entries: Sequence[log.NumberedEntry]
     state_dirs: Sequence[Path]
 
+    @property
+    def _is_sync(self) -> bool:
+        entries = (numbered.entry for numbered in self.entries)
+        return any(isinstance(entry, log.Commit) and entry.round for entry in entries)
+
     def applied_entries(self) -> dict[FragmentId, int] | None:
         """Returns, for each fragment, the newest entry that a trainer has applied and saved.
+
+        A sync round counts only as a whole: the host may have died when only some of its updates
+        had left, and a new host then repeats that round.
 
         Returns:
             None until a folder shows the round before the last one. A trainer has applied it,
@@ -40,6 +48,8 @@ class LostHost:
             state = read_replica_state(Folder(state_dir))
             for files in () if state is None else state.files:
                 applied[files.fragment] = max(files.newest_entry, applied.get(files.fragment, 0))
+        if self._is_sync:
+            applied = dict.fromkeys(applied, min(applied.values(), default=0))
 
         dense_entries = []
         for numbered in self.entries:
