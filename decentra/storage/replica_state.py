@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from decentra.errors import RejectedPayload, VersionMismatch
+from decentra.errors import IntegrityError, RejectedPayload, VersionMismatch
 from decentra.ids import Digest, FragmentId
 from decentra.protocol import log, serialization
 from decentra.storage.files import Folder
@@ -69,7 +69,7 @@ def read_replica_state(folder: Folder) -> ReplicaState | None:
     """Returns the state in a peer's folder, or None if it has none.
 
     Raises:
-        RejectedPayload: The file is damaged.
+        IntegrityError: The file is damaged.
         VersionMismatch: It has another format.
     """
     raw = folder.read(STATE_FILE)
@@ -77,14 +77,21 @@ def read_replica_state(folder: Folder) -> ReplicaState | None:
         return None
     first_line = _FIRST_LINE.match(raw)
     if first_line is None:
-        raise RejectedPayload(
-            "malformed", f"the file '{STATE_FILE}' does not begin with its format"
-        )
+        raise _damaged("it does not begin with its format")
     if int(first_line[1]) != STATE_FORMAT:
         raise VersionMismatch(
             f"the file '{STATE_FILE}' in the state directory has format {int(first_line[1])}, and "
             f"this version reads {STATE_FORMAT}. Use the version of decentra that wrote it"
         )
-    return serialization.from_bytes(
-        ReplicaState, raw[first_line.end() :], max_bytes=MAX_STATE_BYTES
+    content = raw[first_line.end() :]
+    try:
+        return serialization.from_bytes(ReplicaState, content, max_bytes=MAX_STATE_BYTES)
+    except RejectedPayload as error:
+        raise _damaged(error.detail) from None
+
+
+def _damaged(reason: str) -> IntegrityError:
+    return IntegrityError(
+        f"the file '{STATE_FILE}' in the state directory is damaged ({reason}). "
+        "Use the folder of another peer, or start this one again so that it fetches the weights"
     )

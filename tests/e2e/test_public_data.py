@@ -85,7 +85,7 @@ def test_ctrl_c_ends_a_peer_whose_server_is_down(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("is_chat", [True, False])
 def test_a_peer_fine_tunes_on_the_dataset(tmp_path: Path, is_chat: bool) -> None:
-    texts = [numbered_text(row) for row in range(110)]  # ten are held out
+    texts = [numbered_text(row) for row in range(110)]  # eleven are held out
     rows = [chat(text, "yes") if is_chat else {"text": text} for text in texts]
     write_parquet(tmp_path / "files", rows)
     base = pretrained(tmp_path / "base")
@@ -104,7 +104,7 @@ def test_a_peer_fine_tunes_on_the_dataset(tmp_path: Path, is_chat: bool) -> None
 
     trained = rows_fine_tuned(record, base)
     if is_chat:
-        assert_passes(trained, 100)
+        assert_passes(trained, 99)
     else:
         assert 20 < len(trained[:90]) == len(set(trained[:90]))
     assert result["held_out_loss"] is not None

@@ -14,7 +14,6 @@ import pytest
 from decentra.errors import ConfigError
 from decentra.ids import digest_of
 from decentra.peer.final_model import save_final_model
-from decentra.protocol import serialization
 from decentra.protocol.auth.invite import parse_invite
 from decentra.protocol.requests import GetBlob
 from decentra.runs.reading.sources import open_source
@@ -82,7 +81,7 @@ def test_a_killed_host_gives_the_updates_that_it_had_stored(
     earlier_files = tuple(
         replace(files, checkpoints=files.checkpoints[:1], steps=()) for files in state.files
     )
-    earlier_state = serialization.to_bytes(replace(state, files=earlier_files))
+    earlier_state = replace(state, files=earlier_files).to_bytes()
     Folder(run_folder / "host").replace(STATE_FILE, earlier_state)
 
     result = decentra("pull", str(run_folder), str(tmp_path / "model"), "--json")

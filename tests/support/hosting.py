@@ -31,7 +31,7 @@ from decentra.runs.peer_state import KEY_FILE
 from decentra.runs.run_dir import RunDir
 from decentra.runtime.event_loop import run_in_background
 from tests.support.recorder import Recorder
-from tests.support.runs import scratch_run
+from tests.support.runs import ENDLESS, scratch_run
 
 DEADLINE_S = 60.0
 SCENARIO_S = 100.0
@@ -63,7 +63,7 @@ async def until(condition: Callable[[], object]) -> None:
 def _template() -> TemporaryDirectory[str]:
     folder = TemporaryDirectory()
     settings = [f"model.config.{key}={value}" for key, value in MODEL_CONFIG.items()]
-    settings.append("rounds.min_interval_s=0")
+    settings += ["rounds.min_interval_s=0", ENDLESS]
     scratch_run(Path(folder.name) / "run", settings)
     return folder
 
