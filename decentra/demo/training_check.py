@@ -57,6 +57,7 @@ MODELS = {
 BITS = 4
 SETTINGS = (
     'name="doctor"',
+    f"model.bits={BITS}",
     "sft.max_length=64",
     "sft.warmup_steps=1",
     "sft.learning_rate=0.003",
@@ -158,7 +159,7 @@ async def _run_swarm(root: Path, device: str) -> list[Finding]:
 def _make_peer(root: Path, name: str, device: str) -> ChildCommand:
     arguments = ["join", root / "invite", *PEER_OPTIONS.split()]
     arguments += ["--name", name, "--dir", root / name, "--device", device]
-    arguments += ["--bits", str(BITS), "--sft", "activation_checkpointing=true"]
+    arguments += ["--sft", "activation_checkpointing=true"]
     arguments += ["--data", write_domain("prose", root, slice(TEXT_BYTES))]
     return ChildCommand(name, arguments, root)
 
