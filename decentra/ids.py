@@ -15,7 +15,7 @@ Buffer = bytes | bytearray | memoryview
 
 MAX_NAME_CHARS = 64
 MAX_NAME_BYTES = 200  # so a name is safe as a file name
-SHORT_CHARS = 8  # of an abbreviated id
+SHORT_CHARS = 8  # the length of an abbreviated id
 
 # These bounds are checked wherever a message, a manifest or a state file is parsed.
 # Digests name files and folders, so they must never be paths. An empty one stands for none.
