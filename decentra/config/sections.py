@@ -185,7 +185,7 @@ class OuterSpec(FrozenConfig):
     """The outer optimizer, with which a reducer turns deltas into an update, and the clipping."""
 
     optimizer: _Identifier = Field(
-        "mean", description="mean, adaptive_sum, nesterov, or an installed one"
+        "mean", description="mean, whitened_mean, adaptive_sum, nesterov, or an installed one"
     )
     lr: float | None = Field(
         None, gt=0, le=10, description="outer learning rate; default: the optimizer's"
@@ -215,7 +215,7 @@ class OuterSpec(FrozenConfig):
     @property
     def is_run_by_peers(self) -> bool:
         """Whether trusted peers may reduce. Only the host has a state, or a package's optimizer."""
-        return self.optimizer == "mean"
+        return self.optimizer in ("mean", "whitened_mean")
 
 
 class CodecSpec(FrozenConfig):

@@ -226,6 +226,10 @@ class SimulatedSwarm:
         """Makes the remaining rounds, and gives the model the `pulled_weights`."""
         while not self.is_over:
             self.run_round()
+        self.load_pulled_weights()
+
+    def load_pulled_weights(self) -> None:
+        """Gives the model the `pulled_weights`."""
         self._model.load(self.pulled_weights())
 
     def run_round(self) -> None:

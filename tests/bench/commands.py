@@ -44,6 +44,13 @@ def run_decentra(*args: str | Path, timeout_s: float | None = None) -> dict[str,
 def hosted_run(folder: Path, *init_options: str | Path) -> Iterator[str]:
     """Creates a run, serves it on loopback, and yields an invite for many peers."""
     run_decentra("init", folder, *init_options)
+    with hosting(folder) as invite:
+        yield invite
+
+
+@contextmanager
+def hosting(folder: Path) -> Iterator[str]:
+    """Does the same for a run that exists."""
     command = [*CLI, "host", str(folder), *loopback_options(), *MANY_USES, "--json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as host:
         try:

@@ -37,7 +37,12 @@ from tests.support.command_line import REPOSITORY
 # The module and the options of each benchmark. KEEP stands for the folder of its finished parts.
 BENCHMARKS = {
     "splits": "splits --bf16 --keep KEEP",
-    "outer": "outer_optimizers --bf16 --keep KEEP",
+    "federated.cells": "federated --only cells --keep KEEP",
+    "federated.hostile": "federated --only hostile --keep KEEP",
+    "federated.published": "federated --only published --keep KEEP",
+    "federated.flower": "federated --only flower --keep KEEP",
+    "federated.desks": "federated --only desks --keep KEEP",
+    "federated.pretrained": "federated --only pretrained --keep KEEP",
     "results": "results --keep KEEP",
     "simulate": "simulate --keep KEEP",
     "flower": "flower --keep KEEP",

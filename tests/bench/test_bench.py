@@ -14,7 +14,16 @@ from tests.bench.report import record
 from tests.support.command_line import REPOSITORY
 
 # The quick modes of the others take many minutes, and `make report` runs them in full.
-QUICK_BENCHMARKS = ("ages", "experts", "flower", "leakage", "real_size", "round", "splits")
+QUICK_BENCHMARKS = (
+    "ages",
+    "experts",
+    "federated",
+    "flower",
+    "leakage",
+    "real_size",
+    "round",
+    "splits",
+)
 
 
 @pytest.mark.trial

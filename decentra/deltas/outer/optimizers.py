@@ -21,7 +21,9 @@ from torch import Tensor
 from decentra.config import Manifest, parse_config
 from decentra.config.sections import FrozenConfig
 from decentra.deltas.compression.decoded import DecodedPacket
+from decentra.deltas.fragments.flatten import slot_views
 from decentra.deltas.fragments.layout import Fragment
+from decentra.deltas.outer.whitening import amplify_weak_directions
 from decentra.errors import ConfigError
 
 ENTRY_POINT_GROUP = "decentra.outer_optimizers"
@@ -85,6 +87,27 @@ class Mean(OuterOptimizer):
         return weighted_mean(part, deltas).mul_(self.lr / max(1.0, self.lr * largest))
 
 
+class WhitenedMean(OuterOptimizer):
+    """The weighted mean in the dominant directions of each matrix, and up to the sum in weak ones.
+
+    A few directions make up most of a delta. The loss is steep there, so the peers have gone most
+    of the way, and a longer step overshoots. In the others they have hardly begun. Muon evens out
+    the singular values of a step for the same reason (arXiv 2502.16982, section 2.1).
+
+    The largest gain is the rate of `Mean`, min(lr, 1 / max w_p). So a lone delta stays as it is,
+    and `lr` 1 is FedAvg. `whitening` has the formula.
+    """
+
+    lr: float = Field(10.0, ge=1)
+
+    def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
+        max_gain = min(self.lr, 1 / max(delta.weight for delta in deltas))
+        step_n = weighted_mean(part, deltas)
+        for _, values in slot_views(step_n, part):
+            amplify_weak_directions(values, max_gain)
+        return step_n
+
+
 class AdaptiveSum(OuterOptimizer):
     """The sum, shortened where deltas say the same, much as in Adasum (arXiv 2006.02924).
 
@@ -133,6 +156,7 @@ class Nesterov(OuterOptimizer):
 
 BUILT_IN: dict[str, type[OuterOptimizer]] = {
     "mean": Mean,
+    "whitened_mean": WhitenedMean,
     "adaptive_sum": AdaptiveSum,
     "nesterov": Nesterov,
 }

@@ -57,9 +57,8 @@ def outer_optimizer(draft: Manifest, *, is_dense_adapter: bool = False) -> Setti
     """Returns the defaults of the section `outer`; none if the organiser chose an optimizer."""
     if "optimizer" in draft.outer.model_fields_set:
         return {}
-    if draft.kind is RunKind.CUSTOM and draft.is_sync:
-        # FedAvg. A sum overshoots if a round has many steps, such as a whole epoch.
-        return {"optimizer": "mean", "lr": 1}
+    if draft.kind is RunKind.CUSTOM:
+        return {"optimizer": "whitened_mean"}
     if draft.is_pretraining and draft.is_sync:
         return {"optimizer": "adaptive_sum", "lr": 1}
     if draft.is_pretraining:
