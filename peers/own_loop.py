@@ -77,12 +77,11 @@ def accuracy(model: nn.Module, style: str) -> float:
 def train(invite: str, style: str) -> None:
     torch.set_num_threads(1)  # the model is tiny, and both peers may share a CPU
     model = make_model()
-    optimizer = torch.optim.AdamW(model.parameters())
+    optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE)
     glyphs = draw_glyphs(style)
 
     with decentra.Swarm(invite, model, optimizer, name=style) as swarm:
         for _ in swarm.batches(range(NUM_STEPS)):  # or any DataLoader
-            optimizer.param_groups[0]["lr"] = LEARNING_RATE * (1 - swarm.progress)
             pictures, labels = sample_batch(glyphs)
             loss = cross_entropy(model(pictures), labels)
             loss.backward()

@@ -17,8 +17,7 @@ import decentra
 
 DIGITS = {"anna": (0, 1, 2, 3, 4, 5), "ben": (6, 7, 8), "cleo": (9,)}
 NUM_TRAINING_IMAGES = 1400
-# With the usual eps, each peer's Adam inflates its small gradients, and undoes the others' work.
-OPTIMIZER = partial(torch.optim.AdamW, lr=0.02, betas=(0.5, 0.999), eps=0.1)
+OPTIMIZER = partial(torch.optim.AdamW, lr=0.02)
 
 
 def images_by_peer(rows: slice) -> dict[str, TensorDataset]:

@@ -240,6 +240,7 @@ class Pace:
         budget_epochs: The manifest's `stop.epochs`. Only a sync run has them.
         step_offset: Added to the trainer's count of steps, it gives its next step in the run.
         slice_start: The step with which its slice begins; None if it has had none.
+        num_missed_steps: Its steps before that slice, in the rounds that closed without it.
         num_rounds: The run's rounds so far.
         weights_to_validate: The digest of the run's weights, while all peers are to validate them.
         end_reason: Why the run stops, if it waits for this trainer's last score.
@@ -252,6 +253,7 @@ class Pace:
     budget_epochs: float | None = None
     step_offset: int = 0
     slice_start: int | None = None
+    num_missed_steps: int = 0
     num_rounds: int = 0
     weights_to_validate: Digest = NO_DIGEST
     end_reason: str = ""

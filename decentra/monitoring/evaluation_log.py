@@ -191,6 +191,8 @@ def _is_new(reported: PeerEvaluation, curve: Sequence[PeerEvaluation]) -> bool:
         return is_evaluated or reported.training_loss is not None or bool(reported.stats.logged)
 
     last = curve[-1]
+    if bool(reported.stats.loss_rise) != bool(last.stats.loss_rise):
+        return True
     last_losses = (last.held_out_loss, last.stats.general_loss)
     if is_evaluated and (reported.round, losses) != (last.round, last_losses):
         return True

@@ -13,10 +13,10 @@ from decentra.config import Manifest, RunKind
 from decentra.monitoring.metrics import format_metric
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import RoundCheckpoint
+from decentra.protocol.run_state import RunState
+from decentra.runs.losses import current_evaluations, newest_of_each, warn_of_divergence
 
 MAX_NAMED_PEERS = 6  # in one sentence
-# An evaluation is out of date if the run has since made as many rounds again, and these on top.
-OUT_OF_DATE_ROUNDS = 20
 
 
 @dataclass(frozen=True)
@@ -28,14 +28,16 @@ class EvaluationSummary:
         initial_held_out_loss: The loss of the initial weights on the same data.
         forgetting: See `TrainingStats.forgetting`.
         description: These figures, and whose data they cover. Empty without any.
-        warning: Names the peers whose data the model overfits. Empty without any.
+        overfitting: Names the peers whose data the model overfits. Empty without any.
+        divergence: See `warn_of_divergence`.
     """
 
     held_out_loss: float | None
     initial_held_out_loss: float | None
     forgetting: float | None
     description: str
-    warning: str
+    overfitting: str
+    divergence: str
 
 
 def loss_unit(manifest: Manifest) -> str:
@@ -43,9 +45,14 @@ def loss_unit(manifest: Manifest) -> str:
     return "" if manifest.kind is RunKind.CUSTOM else "nats per token"
 
 
+def count_unit(manifest: Manifest) -> str:
+    """Returns what a run counts. The inputs of an own model are examples, or tokens of a text."""
+    return "inputs" if manifest.kind is RunKind.CUSTOM else "tokens"
+
+
 def summarise_evaluations(
-    evaluations: Iterable[PeerEvaluation],
-    unit: str,
+    evaluations: Sequence[PeerEvaluation],
+    state: RunState,
     trainers: Iterable[str] = (),
     checkpoints: Sequence[RoundCheckpoint] = (),
 ) -> EvaluationSummary:
@@ -53,14 +60,12 @@ def summarise_evaluations(
 
     Args:
         evaluations: Each peer's oldest first.
-        unit: From `loss_unit`.
+        state: The run.
         trainers: The names of further peers that have trained, whether they evaluate or not.
         checkpoints: The earlier rounds that the host keeps, if they are known.
     """
-    newest = list({evaluation.peer: evaluation for evaluation in evaluations}.values())
-    newest.sort(key=lambda evaluation: evaluation.name)
-    newest_round = max((evaluation.round for evaluation in newest), default=0)
-    current = [item for item in newest if 2 * item.round + OUT_OF_DATE_ROUNDS >= newest_round]
+    newest = newest_of_each(evaluations)
+    current = current_evaluations(newest, state)
     covered = [item for item in current if item.held_out_loss is not None]
 
     loss = _median_of(item.held_out_loss for item in covered)
@@ -68,7 +73,7 @@ def summarise_evaluations(
     forgetting = _median_of(item.stats.forgetting for item in current)
     sentences = []
     if loss is not None:
-        figures = f"{loss:.3f} {unit}".strip()
+        figures = f"{loss:.3f} {loss_unit(state.manifest)}".strip()
         if initial_loss is not None:
             figures += f", at first {initial_loss:.3f}"
         sentences.append(f"Held-out loss: {figures} ({_describe_coverage(covered)}).")
@@ -82,7 +87,8 @@ def summarise_evaluations(
         initial_held_out_loss=initial_loss,
         forgetting=forgetting,
         description=" ".join(sentences),
-        warning=_describe_overfitting(covered, checkpoints),
+        overfitting=_describe_overfitting(covered, checkpoints),
+        divergence=warn_of_divergence(newest, state, state.num_rounds),
     )
 
 

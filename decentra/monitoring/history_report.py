@@ -9,7 +9,7 @@ from typing import Any
 
 from decentra.ids import PeerId, short
 from decentra.monitoring.evaluations import (
-    EvaluationSummary,
+    count_unit,
     describe_evaluation,
     loss_unit,
     summarise_evaluations,
@@ -38,7 +38,7 @@ def summarise_history(history: History, csv_file: Path | None) -> dict[str, Any]
         csv_file.write_text(to_csv(history.evaluations))
     entries = [logged.entry for logged in without_undone_rounds(history.entries)]
     commits = commit_records(entries)
-    evaluation = _summarise_evaluations(history)
+    evaluation = summarise_evaluations(history.evaluations, history.state)
     return {
         "ok": True,
         "run": history.manifest.run_id(),
@@ -55,36 +55,34 @@ def summarise_history(history: History, csv_file: Path | None) -> dict[str, Any]
         "loss_unit": loss_unit(history.manifest),
         "held_out_loss": evaluation.held_out_loss,
         "forgetting": evaluation.forgetting,
-        "overfitting": evaluation.warning,
+        "overfitting": evaluation.overfitting,
+        "divergence": evaluation.divergence,
         "rollbacks": [asdict(rollback) for rollback in rollback_records(history.entries)],
     }
 
 
 def describe_history(history: History, totals: Mapping[str, Any]) -> str:
     """Returns what `decentra history` prints: plots of the losses, and the run's totals."""
+    unit = count_unit(history.manifest)
     lines = [
         plot_curves(history.manifest, run_curves(history.evaluations)),
         f"{totals['num_entries']} log entries verified, {totals['num_rounds']} rounds",
-        f"tokens by peer: {_describe_contributors(history, totals['tokens_per_peer'])}",
+        f"{unit} by peer: {_describe_contributors(history, totals['tokens_per_peer'])}",
     ]
     experts = [
         f"{expert}: {format_count(num_tokens)}"
         for expert, num_tokens in enumerate(totals["tokens_per_expert"])
     ]
     if len(experts) > 1:
-        lines.append(f"tokens by expert: {', '.join(experts)}")
+        lines.append(f"{unit} by expert: {', '.join(experts)}")
     for rollback in totals["rollbacks"][-MAX_LISTED_ROLLBACKS:]:
         lines.append(str(RollbackRecord(**rollback)))
 
     newest = {evaluation.peer: evaluation for evaluation in history.evaluations}
     lines += map(describe_evaluation, list(newest.values())[:MAX_LISTED_PEERS])
-    evaluation = _summarise_evaluations(history)
-    lines += [text for text in (evaluation.description, evaluation.warning) if text]
+    evaluation = summarise_evaluations(history.evaluations, history.state)
+    lines += filter(None, [evaluation.description, evaluation.divergence or evaluation.overfitting])
     return "\n".join(lines)
-
-
-def _summarise_evaluations(history: History) -> EvaluationSummary:
-    return summarise_evaluations(history.evaluations, loss_unit(history.manifest))
 
 
 def _describe_contributors(history: History, tokens: Mapping[PeerId, int]) -> str:

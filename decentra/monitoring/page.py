@@ -36,7 +36,7 @@ from decentra.monitoring.progress_bar import format_progress
 from decentra.monitoring.prometheus import format_metrics
 from decentra.monitoring.status import RunReport, build_status, describe_shares, warnings_of
 from decentra.protocol.coordination.views import RunStatus
-from decentra.runs.result import LEGEND, ResultReport, result_table
+from decentra.runs.result import ResultReport, legend_of, result_table
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address
 from decentra.runtime.transport.listener import Listener, bind
 from decentra.runtime.transport.reach import Scope, scope_of
@@ -241,6 +241,7 @@ def public_status(status: RunReport) -> dict[str, Any]:
         "initial_held_out_loss": status["initial_held_out_loss"],
         "forgetting": status["forgetting"],
         "loss_unit": status["loss_unit"],
+        "count_unit": status["count_unit"],
         "num_rounds": status["num_rounds"],
         "num_tokens": status["num_tokens"],
         "reason": "" if status["is_over"] else status["waits_for"],
@@ -258,7 +259,7 @@ def _public_result(result: ResultReport) -> dict[str, Any]:
     return {
         "choice": result["choice"],
         "table": result_table(result),
-        "legend": LEGEND,
+        "legend": legend_of(result),
         "warning": result["warning"],
     }
 

@@ -30,7 +30,7 @@ from decentra.ids import (
     module_of_fragment,
     short,
 )
-from decentra.monitoring.evaluations import loss_unit, summarise_evaluations
+from decentra.monitoring.evaluations import count_unit, loss_unit, summarise_evaluations
 from decentra.protocol import log, results
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import PeerEvaluation
@@ -146,8 +146,10 @@ class RunReport(TypedDict):
     initial_held_out_loss: float | None  # the loss of the initial weights
     forgetting: float | None  # the median over the peers
     loss_unit: str  # see `evaluations.loss_unit`
+    count_unit: str  # what `num_tokens` counts; see `evaluations.count_unit`
     evaluation: str  # these figures in words, with the peers whose data they cover
     overfitting: str  # in an async run, a warning; or ""
+    divergence: str  # a warning if the losses stay far above their best; or ""
     result: ResultReport | None  # what a sync run hands over, once it has ended
     num_tokens: int
     sent_bytes: int
@@ -187,10 +189,9 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
     live = [peer for peer in peers if peer["is_live"]]
     trainers = [peer for peer in swarm.peers if peer.is_live and peer.role is Role.TRAINER]
     losses = [peer.counters.loss for peer in trainers if peer.counters.loss is not None]
-    unit = loss_unit(manifest)
     have_trained = [peer["name"] for peer in peers if peer["num_steps"]]
     evaluation = summarise_evaluations(
-        diagnostics.evaluations, unit, have_trained, diagnostics.checkpoints
+        diagnostics.evaluations, state, have_trained, diagnostics.checkpoints
     )
     experts = _trainable_experts(manifest, states)
     has_fixed_shares = manifest.placement.has_fixed_shares
@@ -229,9 +230,11 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         held_out_loss=evaluation.held_out_loss,
         initial_held_out_loss=evaluation.initial_held_out_loss,
         forgetting=evaluation.forgetting,
-        loss_unit=unit,
-        evaluation=evaluation.description or _announce_evaluation(trainers, manifest),
-        overfitting=evaluation.warning,
+        loss_unit=loss_unit(manifest),
+        count_unit=count_unit(manifest),
+        evaluation=evaluation.description or _announce_evaluation(trainers, state),
+        overfitting=evaluation.overfitting,
+        divergence=evaluation.divergence,
         result=report_chosen_result(state),
         num_tokens=num_tokens,
         sent_bytes=sum(peer["sent_bytes"] for peer in peers),
@@ -356,13 +359,14 @@ def _peer_report(
     )
 
 
-def _announce_evaluation(trainers: Sequence[PeerView], manifest: Manifest) -> str:
-    if all(peer.counters.initial_held_out_loss is None for peer in trainers):
+def _announce_evaluation(trainers: Sequence[PeerView], state: RunState) -> str:
+    if state.is_over or all(peer.counters.initial_held_out_loss is None for peer in trainers):
         return ""
-    if not manifest.is_sync:
-        return "The first held-out loss comes after the next round."
-    first = next(filter(partial(results.is_validated, manifest), itertools.count(1)))
-    return f"The first held-out loss comes after round {first}."
+    if not state.manifest.is_sync:
+        return "A held-out loss comes after the next round."
+    coming = itertools.count(max(1, state.num_rounds))
+    number = next(filter(partial(results.is_validated, state.manifest), coming))
+    return f"A held-out loss comes after round {number}."
 
 
 def _module_reports(
@@ -455,7 +459,8 @@ def headline(status: RunReport) -> str:
 def warnings_of(status: RunReport) -> list[str]:
     """Returns all warnings of a report."""
     warnings = [status["clipping"], status["round_length"], *status["coverage_warnings"]]
-    return list(filter(None, [*warnings, status["mixed_bits"], status["overfitting"]]))
+    warnings += [status["mixed_bits"], status["divergence"] or status["overfitting"]]
+    return list(filter(None, warnings))
 
 
 def describe_idle_experts(num_idle: int) -> str:

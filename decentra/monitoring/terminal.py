@@ -26,7 +26,7 @@ from decentra.runs.result import describe_result
 from decentra.runtime.units import format_bytes, format_count
 
 # Together they would not fit 80 characters.
-WORK_COLUMNS = ("state", "experts", "rows", "steps", "steps/round", "tokens/s")
+WORK_COLUMNS = ("state", "experts", "rows", "steps", "steps/round")
 LINK_COLUMNS = ("route", "sent", "received")
 TEXT_COLUMNS = {"state", "experts", "route"}
 METRICS_CHARS = 68  # the width that a line has left after the peer's name
@@ -39,7 +39,7 @@ def render_status(status: RunReport, *, with_modules: bool = False) -> Renderabl
     sections: list[RenderableType] = [_header(status)]
     if status["result"] is not None:
         sections += [Text(), Text(describe_result(status["result"]))]
-    for columns in (WORK_COLUMNS, LINK_COLUMNS):
+    for columns in ((*WORK_COLUMNS, _speed_title(status)), LINK_COLUMNS):
         sections += [Text(), _peers_table(status, columns)]
     for table in _metric_tables(status["peers"]):
         sections += [Text(), table]
@@ -57,7 +57,8 @@ def _header(status: RunReport) -> Text:
     if not status["is_over"]:
         waits_for = status["waits_for"].replace(": decentra ", ":\n    decentra ")
         text.append(f"\n{waits_for[:1].upper()}{waits_for[1:]}", "" if status["awaited"] else "dim")
-    text.append(f"\nrun {status['run'][:12]}: {format_count(status['num_tokens'])} tokens", "dim")
+    trained = f"{format_count(status['num_tokens'])} {status['count_unit']}"
+    text.append(f"\nrun {status['run'][:12]}: {trained}", "dim")
     text.append(f"\nmode {MODE_DESCRIPTIONS[status['mode']]}", "dim")
     peers = status["peers"]
     coverage = {peer["name"]: peer["coverage"] for peer in peers if peer["coverage"] is not None}
@@ -84,6 +85,10 @@ def _header(status: RunReport) -> Text:
     for warning in warnings_of(status):
         text.append(f"\n{warning}", "yellow")
     return text
+
+
+def _speed_title(status: RunReport) -> str:
+    return f"{status['count_unit']}/s"
 
 
 def _has_experts(status: RunReport) -> bool:
@@ -116,7 +121,7 @@ def _peer_cells(peer: PeerReport, status: RunReport) -> dict[str, RenderableType
         "experts": format_experts(peer["experts"]) if _has_experts(status) else "",
         "steps": format_count(peer["num_steps"]) if is_trainer else "",
         "steps/round": str(peer["round_steps"] or ""),
-        "tokens/s": f"{peer['tokens_per_s']:.0f}" if is_trainer and is_live else "",
+        _speed_title(status): f"{peer['tokens_per_s']:.0f}" if is_trainer and is_live else "",
         "rows": "" if peer["num_rows"] is None else format_count(peer["num_rows"]),
         "sent": format_bytes(peer["sent_bytes"]),
         "received": format_bytes(peer["received_bytes"]),
@@ -150,7 +155,7 @@ def _modules_table(status: RunReport) -> Table:
     table.add_column("part of the model", no_wrap=True)
     table.add_column("trained by")
     table.add_column("rounds", justify="right", no_wrap=True)
-    table.add_column("tokens", justify="right", no_wrap=True)
+    table.add_column(status["count_unit"], justify="right", no_wrap=True)
     for module in sorted(status["modules"], key=_module_order):
         trained_by = ", ".join(module["trained_by"]) or _explain_no_trainer(status, module)
         is_split = len(module["fragments"]) > 1

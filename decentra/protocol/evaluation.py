@@ -11,6 +11,7 @@ from typing import ClassVar
 from decentra.config.prompt_format import PromptFormat
 from decentra.ids import PeerId
 from decentra.protocol.bounds import Count, Label, Loss, NamedValues, Rate, Seconds
+from decentra.protocol.loss_trend import LossRise
 
 # These belong to the weights that a trainer evaluated last, and all others to its newest step.
 EVALUATED_METRICS = ("held_out_loss", "initial_held_out_loss", "forgetting")
@@ -23,13 +24,14 @@ class TrainingStats:
     Attributes:
         num_rows: The rows that it trains on.
         num_held_out_rows: The rows that it evaluates on.
-        epochs: How often it has passed through its rows.
+        epochs: How often it has passed through its rows, without the rounds that it missed.
         logged: The newest value of each metric that its loop has logged.
         general_loss: The loss of the weights that it evaluated last, on a general text.
         initial_general_loss: The loss of the base model on the same text.
         best_held_out_loss: Its lowest held-out loss so far.
         best_round: The round of those weights.
         is_overfitting: See `swarm.evaluation.is_overfitting`.
+        loss_rise: Set while its training or held-out loss stays far above its best.
         prompt_format: The format of most of its rows.
         num_idle_experts: The experts of all layers to which the router has lately sent hardly any
             of its tokens.
@@ -45,6 +47,7 @@ class TrainingStats:
     best_held_out_loss: Loss | None = None
     best_round: Count = 0
     is_overfitting: bool = False
+    loss_rise: LossRise | None = None
     prompt_format: PromptFormat | None = None
     num_idle_experts: Count | None = None
     num_frozen_bits: Count | None = None

@@ -108,6 +108,13 @@ def _item(figures: Sequence[float | None], index: int) -> float | None:
     return figures[index] if index < len(figures) else None
 
 
+def num_missed_steps(state: RunState, name: str, size: DataSize) -> int:
+    """Returns a participant's steps in the rounds that closed without it, also before it came."""
+    slices = enumerate(kept_slices(state, name), start=1)
+    missed = [number for number, kept in slices if kept is None]
+    return sum(len(size.steps_of(number, state.manifest.stop.num_slices)) for number in missed)
+
+
 def owed_rounds(state: RunState, name: str, num_rounds: int | None = None) -> range:
     """Returns the closed rounds, up to `num_rounds`, from the budget in which this name came."""
     index = list(state.participants).index(name)

@@ -13,6 +13,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import TypedDict
 
+from decentra.config import RunKind
 from decentra.protocol import log, roster
 from decentra.protocol.messages import Role
 from decentra.protocol.run_state import RunState
@@ -102,13 +103,16 @@ def bound_notices(state: RunState) -> dict[str, str]:
 
 
 def advise_on_rounds(state: RunState) -> list[str]:
-    """Returns a warning, before round 1, if the peers would drift far apart within a slice."""
+    """Returns a warning, before round 1, if the peers would drift far apart within a slice.
+
+    Own loops get none: whole epochs in a round are usual for them.
+    """
     sizes = [each.data_size for each in state.participants.values() if each.data_size]
     if state.num_rounds or state.is_stopping or len(sizes) < 2:
         return []
     num_steps = max(size.num_steps for size in sizes)
     slice_steps = num_steps // state.manifest.stop.num_slices
-    if slice_steps < LONG_SLICE_STEPS:
+    if slice_steps < LONG_SLICE_STEPS or state.manifest.kind is RunKind.CUSTOM:
         return []
     return [
         f"A slice has up to {slice_steps:,} steps. Peers with different data may then learn much "

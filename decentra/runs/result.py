@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TypedDict
 
+from decentra.config import RunKind
 from decentra.protocol import log
 from decentra.protocol.results import MIN_GAIN
 from decentra.protocol.run_state import RunState
@@ -16,10 +17,8 @@ from decentra.runtime.units import format_figure, format_table
 MAX_ROWS = 200
 MAX_NAMED_PEERS = 16
 TITLES = ("peer", "held-out loss before", "after", "coverage", "forgetting")
-LEGEND = (
-    "Coverage is the part of a peer's training that is in the weights. "
-    "Forgetting is the rise of the loss on general text."
-)
+COVERAGE_LEGEND = "Coverage is the part of a peer's training that is in the weights."
+FORGETTING_LEGEND = "Forgetting is the rise of the loss on general text."
 
 
 class PeerResult(TypedDict):
@@ -78,7 +77,7 @@ def report_result(
         is_result=state.result is not None and state.result.round == number,
         choice=_describe_choice(state, number),
         peers=peers,
-        warning=_describe_no_gain(peers) if number and state.is_over else "",
+        warning=_describe_no_gain(peers, state.manifest.kind) if number and state.is_over else "",
     )
 
 
@@ -101,12 +100,22 @@ def result_table(report: ResultReport) -> list[list[str]]:
             format_figure(peer["forgetting"], "+.3f"),
         ]
         rows.append(cells)
-    return rows
+    return rows if _has_forgetting(report) else [row[:-1] for row in rows]
+
+
+def legend_of(report: ResultReport) -> str:
+    """Explains the columns of `result_table`."""
+    return f"{COVERAGE_LEGEND} {FORGETTING_LEGEND}" if _has_forgetting(report) else COVERAGE_LEGEND
+
+
+def _has_forgetting(report: ResultReport) -> bool:
+    return any(peer["forgetting"] is not None for peer in report["peers"])
 
 
 def describe_result(report: ResultReport) -> str:
     """Returns the choice, the table and the warning, as lines for a terminal."""
-    parts = [report["choice"], format_table(result_table(report)), LEGEND, report["warning"]]
+    table = format_table(result_table(report))
+    parts = [report["choice"], table, legend_of(report), report["warning"]]
     return "\n".join(filter(None, parts))
 
 
@@ -134,17 +143,19 @@ def _has_gained_nothing(peer: PeerResult) -> bool:
     return before is not None and after is not None and before - after < MIN_GAIN * abs(before)
 
 
-def _describe_no_gain(peers: list[PeerResult]) -> str:
+def _describe_no_gain(peers: list[PeerResult], kind: RunKind) -> str:
     without_gain = list(filter(_has_gained_nothing, peers))
     if not without_gain:
         return ""
     names = ", ".join(peer["name"] for peer in without_gain[:MAX_NAMED_PEERS])
     if len(without_gain) > MAX_NAMED_PEERS:
         names += f" and {len(without_gain) - MAX_NAMED_PEERS} more"
-    advice = (
-        "Try more rows, fewer epochs or a lower learning rate. "
-        "Held-out rows cannot show whether facts were learnt; for those, use 'init --memorise'."
-    )
+    advice = "Try more rows, fewer epochs or a lower learning rate."
+    if kind is RunKind.RECIPE:
+        advice += (
+            " Held-out rows cannot show whether facts were learnt; "
+            "for those, use 'init --memorise'."
+        )
     if all(peer["coverage"] < MIN_COVERAGE for peer in without_gain):
         advice = "The coverage is low, so train the missing rounds again."
     return f"The model has gained nothing on the held-out rows of {names}. {advice}"

@@ -21,11 +21,12 @@ from decentra.config import Manifest
 from decentra.deltas.outer.optimizers import OuterOptimizer
 from decentra.errors import ConfigError
 from decentra.ids import digest_of, peer_seed
+from decentra.protocol.loss_trend import LossTrend, describe_divergence
 from decentra.protocol.messages import DataSize
 from decentra.runs.result import describe_choice
 from decentra.runs.run_dir import RunDir
 from decentra.runtime import activity
-from decentra.simulation.report import ARMS, BASE, ArmResult, Metrics, SimulationReport
+from decentra.simulation.report import ARMS, BASE, ArmResult, Metrics, SimulationReport, label_of
 from decentra.simulation.swarm import CommonModel, Costs, Learner, SimulatedSwarm, Weights
 from decentra.simulation.validation import Validation
 from decentra.storage.files import Folder
@@ -84,7 +85,7 @@ def run_arms(
     trainings = {BASE: partial(_score_base, experiment)}
     for seed in range(num_seeds):
         for arm, peer in jobs:
-            trainings[_label(arm, seed, peer)] = partial(run_arm, experiment, arm, seed, peer)
+            trainings[label_of(arm, seed, peer)] = partial(run_arm, experiment, arm, seed, peer)
     results = []
     for label, train in trainings.items():
         results.append(train() if folder is None else _stored(Folder(folder), label, train))
@@ -96,13 +97,16 @@ def run_arm(experiment: Experiment, arm: str, seed: int, peer: str = "") -> ArmR
     learners = start_arm(experiment, arm, seed, peer)
     began_at = time.perf_counter()
     bar = tqdm(
-        desc=_label(arm, seed, peer),
+        desc=label_of(arm, seed, peer),
         total=sum(learner.num_steps for learner in learners.values()),
         unit=" steps",
         mininterval=PROGRESS_INTERVAL_S,
     )
+    num_rounds = experiment.manifest.stop.num_slices
+    trends = {name: LossTrend() for name in learners}
+    for name, trend in trends.items():
+        learners[name] = _watched(learners[name], num_rounds, trend, bar.update)
     with activity.pause(), bar:
-        learners = {name: _counting(learner, bar.update) for name, learner in learners.items()}
         validation = _start_validation(experiment, [peer] if peer else experiment.peers)
         if arm == "together":
             costs, coverage = _train_together(experiment, learners, validation)
@@ -119,7 +123,8 @@ def run_arm(experiment: Experiment, arm: str, seed: int, peer: str = "") -> ArmR
         coverage=coverage,
         metrics=experiment.evaluate(),
         answers=experiment.answer(),
-        choice=describe_choice(result, experiment.manifest.stop.num_slices) if result else "",
+        choice=describe_choice(result, num_rounds) if result else "",
+        divergence=describe_divergence({name: trend.rise for name, trend in trends.items()}),
     )
 
 
@@ -189,16 +194,16 @@ def _train_on_one_machine(
     return Costs(training_s=time.perf_counter() - began_at)
 
 
-def _counting(learner: Learner, count: Callable[[], object]) -> Learner:
+def _watched(
+    learner: Learner, num_rounds: int, trend: LossTrend, count: Callable[[], object]
+) -> Learner:
     def step(number: int) -> None:
-        learner.step(number)
+        loss = learner.step(number)
+        if loss is not None:
+            trend.add_step(loss, number, round_number=number * num_rounds // learner.num_steps)
         count()
 
     return replace(learner, step=step)
-
-
-def _label(arm: str, seed: int, peer: str) -> str:
-    return f"{peer} {arm}, seed {seed}".strip()
 
 
 def _stored(folder: Folder, label: str, train: Callable[[], ArmResult]) -> ArmResult:

@@ -102,11 +102,13 @@ def simulate(
         batches = chain.from_iterable(repeat(loader))
         inner_optimizer = optimizer(model.parameters())
 
-        def step(_number: int) -> None:
+        def step(_number: int) -> float:
             model.train()
             model.zero_grad()
-            torch.autograd.backward(loss(model, next(batches)))
+            batch_loss = loss(model, next(batches))
+            torch.autograd.backward(batch_loss)
             inner_optimizer.step()
+            return batch_loss.item()
 
         return Learner(step, count_steps(manifest, len(peers), math.ceil(num_epochs * len(loader))))
 

@@ -111,8 +111,9 @@ def simulate_recipe(
             raise DataError("no peer holds rows out; give test rows with --test")
         if not test:
             activity.print_line(WITHOUT_TEST_ROWS)
-        elif not run.manifest.memorise and (notice := _describe_overlap(rows, test_rows)):
-            activity.print_line(notice)
+        elif not run.manifest.memorise:
+            _warn_of_overlap(rows, test_rows, "test rows")
+        _warn_of_overlap(rows, held_out, "held-out rows")
 
         asked = Questions(run.tokenizer(), test_rows if answers_file or with_chrf else {})
         key = _digest_of_inputs(f"{options} {len(asked)}", [rows, held_out, test_rows])
@@ -130,22 +131,21 @@ def simulate_recipe(
     return report
 
 
-def _describe_overlap(
-    rows: Mapping[str, datasets.Dataset], test_rows: Mapping[str, EvalRows]
-) -> str:
+def _warn_of_overlap(
+    rows: Mapping[str, datasets.Dataset], scored: Mapping[str, EvalRows], what: str
+) -> None:
     """Compares the tokens of whole sequences, so it misses rows that are packed."""
-    unmatched = Counter(key_of(row.tokens) for each in test_rows.values() for row in each)
+    unmatched = Counter(key_of(row.tokens) for each in scored.values() for row in each)
     num_rows = unmatched.total()
     for each in rows.values():
         for tokens in each["input_ids"] if unmatched else ():
             unmatched.pop(key_of(tokens), None)
     num_trained = num_rows - unmatched.total()
-    if not num_trained:
-        return ""
-    return (
-        f"{num_trained} of the {num_rows} test rows are also trained on, so the scores look better "
-        "than they will be on new rows. Take them out of one of the files"
-    )
+    if num_trained:
+        activity.print_line(
+            f"{num_trained} of the {num_rows} {what} are also trained on, so the scores look "
+            "better than they will be on new rows. Take them out of one of the files"
+        )
 
 
 @contextmanager
@@ -258,14 +258,15 @@ def _make_learner(
     optimizer = AcceleratedOptimizer(trainer.create_optimizer(), scaler=trainer.accelerator.scaler)
     parameters = [parameter for parameter in trainer.model.parameters() if parameter.requires_grad]
 
-    def step(number: int) -> None:
+    def step(number: int) -> float:
         num_batches = size.num_micro_batches
         trainer.current_gradient_accumulation_steps = num_batches
         micro_batches, num_labels = trainer.get_batch_samples(batches, num_batches, args.device)
         if trainer.replay is not None:
             trainer.replay.add_gradient(trainer.accelerator, number, seed)
+        loss = 0.0
         for batch in micro_batches:
-            trainer.training_step(trainer.model, batch, num_labels)  # type: ignore[no-untyped-call]
+            loss += trainer.training_step(trainer.model, batch, num_labels)  # type: ignore[no-untyped-call]
         if args.max_grad_norm > 0:
             trainer.accelerator.unscale_gradients(optimizer)
             torch.nn.utils.clip_grad_norm_(parameters, args.max_grad_norm)
@@ -273,6 +274,7 @@ def _make_learner(
             group["lr"] = size.learning_rate * schedule.factor(number, number / num_steps)
         optimizer.step()
         optimizer.zero_grad()
+        return float(loss)
 
     return Learner(step, num_steps)
 

@@ -37,6 +37,7 @@ class ArmResult(BaseModel):
         duration_s: What the simulation took, without scoring.
         answers: On request, its answers to the test rows.
         choice: In a sync run, which round was scored, and why.
+        divergence: A warning if the training losses ended far above their best.
     """
 
     model_config = ConfigDict(frozen=True, ser_json_inf_nan="strings")
@@ -50,6 +51,12 @@ class ArmResult(BaseModel):
     duration_s: float = 0.0
     answers: Sequence[str] = ()
     choice: str = ""
+    divergence: str = ""
+
+
+def label_of(arm: str, seed: int, peer: str) -> str:
+    """Returns the name of one training."""
+    return f"{peer} {arm}, seed {seed}".strip()
 
 
 @dataclass(frozen=True)
@@ -131,6 +138,8 @@ class SimulationReport:
         for result in self.results:
             if result.choice and result.arm == "together":
                 yield f"Together, seed {result.seed}. {result.choice}"
+            if result.divergence:
+                yield f"{label_of(result.arm, result.seed, result.peer)}: {result.divergence}"
         if costs := self.costs():
             yield (
                 f"Together transfers {format_bytes(costs['num_bytes'])} in all. With a machine "

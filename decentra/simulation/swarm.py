@@ -43,13 +43,13 @@ class Learner:
     """A peer's training loop, with its own rows and optimizer.
 
     Attributes:
-        step: Makes the optimizer step with this number, from 0 on.
+        step: Makes the optimizer step with this number, from 0 on. It may return the loss.
         num_steps: Its steps in the whole run.
         forge: For a hostile peer: returns what it sends instead of a delta.
         is_allowed: Its deltas are not clipped, as after `decentra allow`.
     """
 
-    step: Callable[[int], None]
+    step: Callable[[int], float | None]
     num_steps: int
     forge: Callable[[Fragment, WeightedDelta], WeightedDelta] | None = None
     is_allowed: bool = False

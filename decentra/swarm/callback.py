@@ -172,9 +172,12 @@ class SwarmCallback(TrainerCallback):
         control.should_training_stop |= swarm.is_over
         is_last_step = control.should_training_stop and not swarm.is_over
         if length_of(kwargs["train_dataloader"]) is not None:  # a stream has no epochs
-            if self._first_step is not None:  # the Trainer does not know of the skipped rows
-                state.epoch = state.global_step / steps_per_epoch(args, kwargs["train_dataloader"])
-            swarm.figures.update(epochs=state.epoch)
+            if self._first_step is None:
+                swarm.figures.update(epochs=state.epoch)
+            else:  # the Trainer does not know of the skipped rows
+                epoch_steps = steps_per_epoch(args, kwargs["train_dataloader"])
+                state.epoch = state.global_step / epoch_steps
+                swarm.report_epochs(epoch_steps)
         if swarm.result and args.do_eval and state.global_step == state.max_steps:
             swarm.finish()  # the last round of slices has closed inside this step
             self._evaluated_weights = "last"

@@ -16,6 +16,7 @@ from decentra.protocol.bounds import (
     loss_or_none,
 )
 from decentra.protocol.evaluation import TrainingStats
+from decentra.protocol.loss_trend import LossTrend
 
 
 @dataclass
@@ -32,18 +33,30 @@ class PeerFigures:
     loss: float | None = None
     expert_tokens: Mapping[int, int] = field(default_factory=dict)
     stats: TrainingStats = field(default_factory=TrainingStats)
+    _training: LossTrend = field(default_factory=LossTrend)
+    _held_out: LossTrend = field(default_factory=LossTrend)
 
     def update(self, **values: float | None) -> None:
         """Sets fields of `stats`, such as `num_rows`. Values are brought within their bounds."""
         bounded: dict[str, Any] = {name: _bounded(name, value) for name, value in values.items()}
         self.stats = replace(self.stats, **bounded)
 
-    def log(self, metrics: Mapping[str, SupportsFloat]) -> None:
+    def log(self, metrics: Mapping[str, SupportsFloat], step: int, round_number: int) -> None:
         """Implements `Swarm.log`."""
         others = dict(metrics)
         if "loss" in others:
             self.loss = float(others.pop("loss"))
+            self._training.add_step(self.loss, step, round_number)
+            self._report_rise()
         self.stats = replace(self.stats, logged=with_metrics(self.stats.logged, others))
+
+    def add_held_out_loss(self, loss: float) -> None:
+        """Notes an evaluation of the run's weights."""
+        self._held_out.add_evaluation(loss)
+        self._report_rise()
+
+    def _report_rise(self) -> None:
+        self.stats = replace(self.stats, loss_rise=self._held_out.rise or self._training.rise)
 
 
 def with_metrics(logged: NamedValues, metrics: Mapping[str, SupportsFloat]) -> NamedValues:

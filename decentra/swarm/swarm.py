@@ -269,13 +269,14 @@ class Swarm:
         """Shows metrics in `decentra status`, on the page, in the CSV and to Prometheus.
 
         `SwarmCallback` passes on what its `Trainer` logs. Any invite gives access to them.
+        If the metric "loss" stays far above its best, `status` and `pull` warn.
 
         Args:
             metrics: Numbers or scalar tensors, such as `{"loss": 1.2, "reward": 0.4}`. A peer has
                 up to 32 names, which are cut to 64 characters.
                 A metric is unknown while its value is NaN or beyond 1e12.
         """
-        self._figures.log(metrics)
+        self._figures.log(metrics, self.num_steps, self.num_rounds)
 
     # Joining and leaving.
 
@@ -478,6 +479,11 @@ class Swarm:
         return math.ceil(epochs * self._steps_per_epoch)
 
     @property
+    def _num_trained_steps(self) -> int:
+        """In a sync run, it includes the steps of this peer's earlier processes."""
+        return self.next_step - self._session.pace.num_missed_steps
+
+    @property
     def _lacks_total(self) -> bool:
         return self._session.is_sync and self._sliced_steps is None
 
@@ -510,7 +516,10 @@ class Swarm:
                 cursor.seek(step * batches_per_step)
             epoch = cursor.epoch
             for batch in cursor.rest_of_pass(seed):
-                if num_batches:
+                if num_batches and self._session.is_sync:
+                    num_trained = (self._num_trained_steps + 1) * batches_per_step
+                    self._figures.update(epochs=num_trained / num_batches)
+                elif num_batches:
                     self._figures.update(epochs=cursor.epoch + cursor.index / num_batches)
                 yield batch
                 if self.is_over or cursor.step_offset != self._session.pace.step_offset:
@@ -558,7 +567,7 @@ class Swarm:
             self.log({"learning_rate": self._model.optimizer.param_groups[0].get("lr") or 0.0})
         self._counter.count_step(self._session.channel.ranks.num_ranks, num_tokens)
         if self._steps_per_epoch is not None:
-            self._figures.update(epochs=self.next_step / self._steps_per_epoch)
+            self._figures.update(epochs=self._num_trained_steps / self._steps_per_epoch)
         if self._session.channel.is_open:
             with activity.step("waiting for the round"):
                 self._session.after_step(self._counter.num_steps)

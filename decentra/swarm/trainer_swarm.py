@@ -71,6 +71,10 @@ class TrainerSwarm(Swarm):
         """This peer's state directory, on the machine of its first rank. Known after `join`."""
         return Path(self._session.state_dir)
 
+    def report_epochs(self, steps_per_epoch: float) -> None:
+        """Reports the epochs that this peer has trained in a sync run."""
+        self.figures.update(epochs=self._num_trained_steps / steps_per_epoch)
+
     def make_error(self) -> DecentraError:
         """Returns the error that has ended the training, if there is no `result`."""
         return self._session.make_error()

@@ -41,6 +41,7 @@ nav:
       - experts.md
       - model-tools.md
       - own-loops.md
+      - coming-from-flower.md
   - Explanations:
       - how-it-works.md
       - privacy.md

@@ -33,6 +33,13 @@ def commands_in(page: str) -> list[list[str]]:
     return commands
 
 
+def write_files_of(page: str) -> None:
+    """Saves the blocks of Python that begin with the name of a file."""
+    text = (REPOSITORY / page).read_text()
+    for name, code in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", text, re.DOTALL):
+        Path(name).write_text(code)
+
+
 def start(cluster: LocalCluster, program: str, args: list[str]) -> Command:
     """Starts a command in a terminal of its own."""
     name = f"terminal-{len(cluster.commands)}"
@@ -60,6 +67,7 @@ def wait_for_training(cluster: LocalCluster, peers: list[Command]) -> None:
 
 def follow(cluster: LocalCluster, page: str) -> None:
     """Runs a page's commands. Like a reader, it lets the peers finish before it pulls."""
+    write_files_of(page)
     peers = []
     for program, *args in commands_in(page):
         if args[0] == "host":
@@ -115,9 +123,10 @@ def test_the_commands_of_the_tutorials_and_guides_work(cluster: LocalCluster) ->
     for name in TUTORIALS:
         follow(cluster, f"docs/tutorials/{name}.md")
     follow(cluster, "docs/experts.md")
+    follow(cluster, "docs/coming-from-flower.md")
     assert has_learnt("tuned-model")
     assert has_learnt("moe-tuned")
-    for folder in ("community-model", "letters-model"):
+    for folder in ("community-model", "letters-model", "digits-model"):
         assert Path(folder, "model.safetensors").is_file()
     printed = "".join(command.out for command in cluster.commands)
     accuracies = re.findall(r"(\d+)% of (?:serif|sans)", printed)

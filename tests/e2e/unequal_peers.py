@@ -30,7 +30,7 @@ NUM_ROUNDS = 60
 BATCH_SIZE = 32
 OPTIMIZERS = {
     "sgd": partial(torch.optim.SGD, lr=0.1),
-    "adam": partial(torch.optim.AdamW, lr=0.02, betas=(0.5, 0.999), eps=0.1),  # docs/own-loops.md
+    "adam": partial(torch.optim.AdamW, lr=0.02, betas=(0.5, 0.999), eps=0.1),
 }
 NUM_TRAINING_IMAGES = 1400
 # The peers wait for each round, so the result does not depend on the machine's speed.
@@ -130,7 +130,8 @@ def run_peer(loop: str, optimizer_name: str, invite: str, name: str) -> None:
 def train_together(launcher: Launcher, loop: str, optimizer_name: str) -> list[dict[str, Any]]:
     """Runs a host and both peers to their end, and returns what the peers printed."""
     run = RunDir(launcher.folder / "run")
-    decentra.Swarm.create(run.root, make_model(), rounds=NUM_ROUNDS)
+    settings = {"outer": {"optimizer": "adaptive_sum"}}  # as docs/own-loops.md advises
+    decentra.Swarm.create(run.root, make_model(), rounds=NUM_ROUNDS, settings=settings)
     _, invite = launcher.start_host(run)
     arguments = (loop, optimizer_name, invite)
     peers = [launcher.start_module(name, __name__, *arguments, name) for name in NUM_STEPS]

@@ -137,17 +137,12 @@ def simulate_digits(model: torch.nn.Module, **arguments: Any) -> SimulationRepor
 
 def test_every_peer_of_an_own_model_gains_over_training_alone() -> None:
     torch.manual_seed(0)
-    model = torch.nn.Linear(64, 10)
+    model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
     Swarm.create("run", model, rounds=100)
-    report = simulate_digits(model, epochs=5, num_seeds=2)
-    # With about one step in a round, a sum gets further than the default mean.
-    summed = simulate_digits(
-        model, epochs=5, num_seeds=2, arms=["together"], outer_optimizer=AdaptiveSum()
-    )
+    report = simulate_digits(model, epochs=15, num_seeds=2)
     for peer in report.peers:
         alone, together = (report.mean(peer, arm, EVERYBODY) for arm in ("alone", "together"))
-        assert together["accuracy"] > alone["accuracy"]
-        assert summed.mean(peer, "together", EVERYBODY)["accuracy"] > alone["accuracy"] + 0.1
+        assert together["accuracy"] > alone["accuracy"] + 0.1
     assert "+-" in str(report)
 
     still = simulate_digits(model, arms=["together"], outer_optimizer=Mean(lr=1e-9))
@@ -190,6 +185,14 @@ def test_the_base_model_and_all_answers_are_shown_and_trained_test_rows_are_name
     assert "The result is the last round, 2" in result.out
     saved = map(json.loads, Path("answers.jsonl").read_text().splitlines())
     assert [record["arm"] for record in saved] == ["base", "base", "together", "together"]
+
+
+def test_held_out_rows_that_another_peer_trains_on_are_named(tmp_path: Path) -> None:
+    decentra("init", "run", "--model", pretrained(tmp_path / "base"), *SHORT)
+    Path(write_table("anna.csv", 49)).rename("ben.csv")  # too few to hold any out
+    data = ("--data", write_table("anna.csv", 50), "--data", "ben.csv", *COLUMNS)
+    simulated = decentra("simulate", "run", *data, "--arms", "together")
+    assert "held-out rows are also trained on" in simulated.err
 
 
 def test_a_run_that_memorises_is_scored_on_its_own_rows(tmp_path: Path) -> None:

@@ -177,4 +177,5 @@ def result_lines(summary: Mapping[str, Any], run_dir: Path | None = None) -> lis
         lines += [describe_result(summary["result"]), *summary["coverage_warnings"]]
     elif summary["num_rounds"]:
         lines += [describe_coverage(summary["coverage"]), *summary["coverage_warnings"]]
+    lines.append(summary.get("loss_warning", ""))
     return [with_folder(line, run_dir) for line in lines if line]

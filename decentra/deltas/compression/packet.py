@@ -73,7 +73,10 @@ def encode_packet(fragment: Fragment, values_N: Tensor, codec_name: str) -> byte
     """
     assert_fits(values_N, fragment)
     if not is_finite(values_N):
-        raise TrainingError(f"weights of {fragment.id} are not finite, so training diverged")
+        raise TrainingError(
+            f"weights of {fragment.id} are not finite, so training diverged. "
+            "Try a lower learning rate"
+        )
     bodies = []
     for section in _sections(fragment, codec_name):
         bodies.append(section.codec.encode(values_N, section.spans) if section.spans else b"")

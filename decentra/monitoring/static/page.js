@@ -25,13 +25,14 @@ const PEER_COLUMNS = [
   ["rows", "number", (peer) => formatKnown(peer.num_rows, formatCount)],
   ["coverage", "number", (peer) => formatKnown(peer.coverage, formatPercent)],
   ["steps", "number", (peer) => (isTrainer(peer) ? formatCount(peer.num_steps) : "")],
-  ["tokens/s", "number", (peer) => (isTraining(peer) ? formatCount(peer.tokens_per_s) : "")],
+  ["speed", "number", formatSpeed],
   ["sent", "number", formatUpload],
   ["received", "number", (peer) => formatBytes(peer.received_bytes)],
 ];
 
 let isOver = false;
 let lossUnit = "";
+let countUnit = "";
 
 function element(id) {
   return document.getElementById(id);
@@ -128,7 +129,7 @@ function showSummary(run) {
   tiles.push(
     tile("Rounds", formatCount(run.num_rounds)),
     tile("Trainers", formatCount(run.peers.filter(isTraining).length), "connected now"),
-    tile("Tokens", formatCount(run.num_tokens)),
+    tile("Trained on", formatCount(run.num_tokens), countUnit),
   );
   element("summary").replaceChildren(...tiles);
 }
@@ -139,6 +140,10 @@ function peerRow(peer, columns) {
   row.classList.toggle("away", !peer.is_live);
   row.classList.toggle("overfitting", peer.is_overfitting);
   return row;
+}
+
+function formatSpeed(peer) {
+  return isTraining(peer) ? `${formatCount(peer.tokens_per_s)} ${countUnit}/s` : "";
 }
 
 function describeState(peer) {
@@ -191,6 +196,7 @@ function showExperts(peers, numExperts) {
 
 function showRun(run) {
   isOver = run.is_over;
+  countUnit = run.count_unit;
   document.title = `${run.name}: decentra`;
   element("join").hidden = isOver;
   setText("name", run.name);

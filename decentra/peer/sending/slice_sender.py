@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from decentra.ids import Digest
 from decentra.ipc.messages import Pace
 from decentra.peer.sending.sender import Sender
-from decentra.protocol import log, results
+from decentra.protocol import log, results, roster
 from decentra.protocol.messages import NO_DIGEST, DataSize
 
 
@@ -28,6 +28,7 @@ class _Slice:
         start: The states of the fragments at that time, and those that it trains.
         steps: Its steps, among those of all this peer's epochs.
         step_limit: The trainer's count of its own steps at the end of the slice.
+        num_missed_steps: See `Pace`.
         is_encoded: Its delta is on offer, or merged.
     """
 
@@ -36,6 +37,7 @@ class _Slice:
     start: object
     steps: range
     step_limit: int
+    num_missed_steps: int
     is_encoded: bool = False
 
 
@@ -97,6 +99,7 @@ class SliceSender(Sender):
                 pace,
                 step_offset=current.steps.stop - current.step_limit,
                 slice_start=current.steps.start,
+                num_missed_steps=current.num_missed_steps,
             )
             limit = current.step_limit if self._is_open(current) else 0
         self._trainer.set_pace(pace)
@@ -165,11 +168,12 @@ class SliceSender(Sender):
 
         weights = state.weights_of_round(number - 1)
         start = self._start()
+        num_missed_steps = roster.num_missed_steps(state, participant.name, size)
         await self._drop_unmerged()
         await self._trainer.settle()
         steps = size.steps_of(number, state.manifest.stop.num_slices)
         step_limit = self._trainer.totals.num_steps + len(steps)
-        self._slice = _Slice(number, weights, start, steps, step_limit)
+        self._slice = _Slice(number, weights, start, steps, step_limit, num_missed_steps)
         return True
 
     async def _drop_unmerged(self) -> None:

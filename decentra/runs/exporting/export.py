@@ -35,6 +35,7 @@ from decentra.runs.exporting.fetch_weights import (
 from decentra.runs.exporting.trained_model import TrainedModel, write_merged, write_result
 from decentra.runs.exporting.training_record import async_record, sync_record
 from decentra.runs.exporting.weight_average import to_state_dict
+from decentra.runs.losses import warn_of_model
 from decentra.runs.reading.fetch import cache_model
 from decentra.runs.reading.reader import HostReader, RunReader
 from decentra.runs.reading.sources import open_source
@@ -145,6 +146,8 @@ async def _export(
 
     trained = await _fetch_auxiliary_files(reader, weights, folder)
     status = await reader.retry(reader.status)
+    evaluations = await reader.evaluations()
+    loss_warning = warn_of_model(evaluations, status.state, details["num_rounds"])
     result = None
     if reader.manifest.is_sync:
         changed = coverage if options.without else None
@@ -155,8 +158,8 @@ async def _export(
             coverage["unfinished"] = ""
         training = sync_record(result, coverage["unfinished"])
     else:
-        evaluations = await reader.evaluations()
-        training = async_record(status.swarm.peers, evaluations, details["num_rounds"])
+        training = async_record(status.swarm.peers, evaluations or (), details["num_rounds"])
+    training = replace(training, warning=f"{training.warning} {loss_warning}".strip())
     trained = replace(trained, training=training)
     # The folder is written in this thread, because that is where Ctrl-C arrives.
     if options.is_merged:
@@ -173,6 +176,7 @@ async def _export(
         "num_averaged": num_averaged,
         "num_bytes": FLOAT_BYTES * weights.layout.num_elements,
         "result": result,
+        "loss_warning": loss_warning,
         **coverage,
         **details,
     }

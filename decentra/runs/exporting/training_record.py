@@ -8,11 +8,11 @@ from decentra.models.hf.card import TrainingRecord
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import PeerView, Role
 from decentra.runs.coverage import MIN_COVERAGE
-from decentra.runs.result import LEGEND, ResultReport, result_table
+from decentra.runs.result import ResultReport, legend_of, result_table
 from decentra.runtime.units import format_figure
 
 ASYNC_TITLES = ("peer", "held-out loss before", "after", "measured at round")
-LOSSES = "Each peer measured the losses on its own held-out data, in nats per token."
+LOSSES = "Each peer measured the losses on its own held-out data."
 
 
 def sync_record(result: ResultReport, unfinished: str) -> TrainingRecord:
@@ -24,7 +24,7 @@ def sync_record(result: ResultReport, unfinished: str) -> TrainingRecord:
     return TrainingRecord(
         num_rounds=result["round"],
         table=result_table(result),
-        remark=f"{result['choice']} {LOSSES} {LEGEND}",
+        remark=f"{result['choice']} {LOSSES} {legend_of(result)}",
         warning=" ".join(filter(None, [*warnings, result["warning"]])),
     )
 

@@ -103,7 +103,9 @@ class FolderReader(RunReader):
             return self._recompute(request.fragment, request.digest)
         raise Unreachable(f"the file {request.digest[:12]} in {stored.root} is missing or damaged")
 
-    async def evaluations(self) -> Sequence[PeerEvaluation]:
+    async def evaluations(self) -> Sequence[PeerEvaluation] | None:
+        if self.stored.history is None:
+            return None
         evaluations = read_evaluations(Folder(self.stored.root))
         revoked = self.stored.signed_log.state.revoked
         return [item for item in evaluations if item.peer not in revoked]

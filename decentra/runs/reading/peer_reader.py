@@ -89,8 +89,8 @@ class PeerReader(RunReader):
     async def shares(self) -> Sequence[Share]:
         raise _only_at_host("--without needs the run's initial weights")
 
-    async def evaluations(self) -> Sequence[PeerEvaluation]:
-        return ()
+    async def evaluations(self) -> Sequence[PeerEvaluation] | None:
+        return None
 
 
 def _only_at_host(need: str) -> ConfigError:

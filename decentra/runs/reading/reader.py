@@ -57,14 +57,19 @@ class History:
     """A run's past.
 
     Attributes:
-        manifest: The run.
+        state: The run after its last entry.
         entries: Its log, verified.
         evaluations: The losses that its peers reported.
     """
 
-    manifest: Manifest
+    state: RunState
     entries: list[log.NumberedEntry]
     evaluations: list[PeerEvaluation]
+
+    @property
+    def manifest(self) -> Manifest:
+        """The run's rules."""
+        return self.state.manifest
 
 
 @dataclass(frozen=True)
@@ -97,8 +102,11 @@ class RunReader(ABC):
         """Returns the weights or the file with the requested digest, in one attempt."""
 
     @abstractmethod
-    async def evaluations(self) -> Sequence[PeerEvaluation]:
-        """Returns the evaluations of the peers that are not revoked, each peer's oldest first."""
+    async def evaluations(self) -> Sequence[PeerEvaluation] | None:
+        """Returns the evaluations of the peers that are not revoked, each peer's oldest first.
+
+        Only a host records them, so other sources return None.
+        """
 
     async def live_status(self) -> RunStatus:
         """Like `status`, but with what peers report about themselves, if the source has that."""
@@ -208,7 +216,7 @@ class HostReader(RunReader):
             if signed_log.position.number <= number:
                 raise IntegrityError(f"the host's log is broken after entry {number}")
             number = signed_log.position.number
-        return History(self.manifest, entries, await self.client.evaluations())
+        return History(signed_log.state, entries, await self.client.evaluations())
 
     async def round_history(self) -> RoundHistory:
         rounds = RoundHistory(self.manifest)
@@ -216,13 +224,13 @@ class HostReader(RunReader):
             rounds.follow(logged.number, logged.entry)
         return rounds
 
-    async def evaluations(self) -> Sequence[PeerEvaluation]:
+    async def evaluations(self) -> Sequence[PeerEvaluation] | None:
         try:
             evaluations = await self.client.evaluations()
         except DecentraError as error:  # what peers report must not break `pull`
-            what = "reading the peers' losses, which are left out of the model card"
+            what = "reading the peers' losses, so pull can neither show nor judge them"
             self.events.emit("operation-failed", what=what, reason=str(error))
-            return ()
+            return None
         return evaluations
 
     async def signed_entries(self, after: int, limit: int) -> Sequence[bytes]:

@@ -83,5 +83,5 @@ class EvaluatingRun:
         return build_status(RunStatus(self.coordinator.state, swarm, diagnostics))
 
     def history(self) -> str:
-        history = History(DENSE_RUN, [], self.log.read())
+        history = History(self.coordinator.state, [], self.log.read())
         return describe_history(history, summarise_history(history, None))

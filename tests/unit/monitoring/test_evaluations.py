@@ -14,6 +14,7 @@ from decentra.monitoring.metrics import MAX_SHOWN_METRICS, run_curves, to_csv
 from decentra.monitoring.page import public_status
 from decentra.monitoring.prometheus import format_metrics
 from decentra.protocol.evaluation import PeerEvaluation
+from decentra.protocol.loss_trend import LossRise
 from decentra.storage.evaluations import EVALUATIONS_FILE
 from tests.support.rendering import rendered
 from tests.unit.monitoring.evaluating_run import DENSE_RUN, EvaluatingRun
@@ -53,6 +54,16 @@ def test_all_screens_have_the_same_figures_and_the_same_warning(run: EvaluatingR
         assert status["evaluation"] in screen
         assert all(figure in screen for figure in ("236", "3.1", "0.002", "+0.250"))
         assert "expert" not in screen
+
+
+def test_a_rise_is_recorded_at_once_and_outlasts_the_host(run: EvaluatingRun) -> None:
+    run.report("fred", 0, None)
+    run.report("fred", 0, None, loss_rise=LossRise(0.4, 2.3))
+    run.log = run.open_log()
+    assert "fred from 0.4 to 2.3" in run.history()
+    assert "fred from 0.4 to 2.3" in public_status(run.status())["warning"]
+    run.report("fred", 0, None)
+    assert not run.status()["divergence"]
 
 
 def test_the_advice_names_only_a_round_that_the_host_keeps(run: EvaluatingRun) -> None:
@@ -115,12 +126,12 @@ def test_a_long_curve_stays_bounded_and_evenly_spread(run: EvaluatingRun) -> Non
     assert sum(at_round < 500 for at_round in rounds) > 30
 
 
-def test_the_evaluation_of_a_peer_that_left_long_ago_does_not_count() -> None:
+def test_the_evaluation_of_a_peer_that_left_long_ago_does_not_count(run: EvaluatingRun) -> None:
     evaluations = [
         PeerEvaluation(PeerId("a"), "anna", 1.0, 5, held_out_loss=4.0),
         PeerEvaluation(PeerId("b"), "ben", 9.0, 500, held_out_loss=1.0),
     ]
-    summary = summarise_evaluations(evaluations, unit="")
+    summary = summarise_evaluations(evaluations, run.coordinator.state)
     assert summary.held_out_loss == 1.0
     assert "does not cover the data of anna" in summary.description
 

@@ -12,6 +12,7 @@ from decentra.ids import PeerId
 from decentra.protocol import log, results
 from decentra.protocol.coordination.coordinator import Coordinator, RosterOrder
 from decentra.protocol.coordination.ending import GRACE_S
+from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import (
     Counters,
     DataSize,
@@ -22,6 +23,7 @@ from decentra.protocol.messages import (
     Role,
 )
 from decentra.protocol.run_state import RunState
+from decentra.runs.losses import current_evaluations
 from decentra.runs.result import describe_result, report_chosen_result, report_result
 from tests.support.coordinating import (
     ANNA,
@@ -190,6 +192,12 @@ def test_a_run_ends_with_its_result_when_the_last_scores_are_in() -> None:
     copy = RunState(state.manifest)
     copy.apply(state.number, state.snapshot())
     assert (copy.scores, copy.result) == (state.scores, state.result)
+
+
+def test_a_peer_that_has_missed_a_validation_is_no_part_of_the_headline() -> None:
+    state = trained(OVERFITS[:2]).state
+    records = [PeerEvaluation(ANNA, "anna", 0.0, number) for number in range(3)]
+    assert current_evaluations(records, state) == records[1:], "round 2 may still be scored"
 
 
 def test_a_last_round_without_a_finite_loss_is_not_the_result() -> None:

@@ -109,9 +109,9 @@ def test_a_setting_without_effect_is_refused(tmp_path: Path, setting: str, words
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        ({}, ("mean", 2, {})),
-        ({"rounds": 5}, ("mean", 1, {})),
-        ({"settings": {"outer": {"lr": 1}}}, ("mean", 1, {})),
+        ({}, ("whitened_mean", 10, {})),
+        ({"rounds": 5}, ("whitened_mean", 10, {})),
+        ({"settings": {"outer": {"lr": 1}}}, ("whitened_mean", 1, {})),
         ({"settings": {"outer": {"optimizer": "nesterov"}}}, ("nesterov", 0.7, {"momentum": 0.9})),
     ],
 )

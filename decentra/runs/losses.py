@@ -1,0 +1,80 @@
+"""Says which of the peers' reported losses describe a run's weights, and warns of them. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from decentra.config import RunKind
+from decentra.protocol import results
+from decentra.protocol.evaluation import PeerEvaluation
+from decentra.protocol.loss_trend import describe_divergence
+from decentra.protocol.run_state import RunState
+
+# A loss is out of date if the run has since made as many rounds again, and these on top.
+OUT_OF_DATE_ROUNDS = 20
+EARLIER_ROUND = "'decentra history' plots the losses, and 'pull --round' gets an earlier round."
+UNCHECKED = (
+    "No peer has reported a loss, so nobody has checked this model. Test it before you use it. "
+    "A loop reports its losses with swarm.log and swarm.evaluate."
+)
+
+
+def newest_of_each(evaluations: Iterable[PeerEvaluation]) -> list[PeerEvaluation]:
+    """Returns the last record of each peer, sorted by name."""
+    newest = {evaluation.peer: evaluation for evaluation in evaluations}
+    return sorted(newest.values(), key=lambda evaluation: evaluation.name)
+
+
+def current_evaluations(newest: Sequence[PeerEvaluation], state: RunState) -> list[PeerEvaluation]:
+    """Leaves out the peers whose last evaluation says nothing about the run's present weights."""
+    newest_round = max((item.round for item in newest), default=0)
+    oldest = _oldest_current_round(state, state.num_rounds, newest_round)
+    if state.manifest.is_sync:
+        # A peer that takes part scores a validated round before it trains the next one.
+        earlier = reversed(range(state.num_rounds))
+        validated = (number for number in earlier if results.is_validated(state.manifest, number))
+        oldest = max(oldest, next(validated, 0), newest_round if state.is_over else 0)
+    return [item for item in newest if item.round >= oldest]
+
+
+def warn_of_divergence(
+    evaluations: Iterable[PeerEvaluation], state: RunState, num_rounds: int
+) -> str:
+    """Returns a warning if the losses were far above their best after these rounds, or else ""."""
+    reports = filter(_has_loss, evaluations)
+    newest = newest_of_each(item for item in reports if item.training_round <= num_rounds)
+    newest_round = max((item.training_round for item in newest), default=0)
+    oldest = _oldest_current_round(state, num_rounds, newest_round)
+    rises = {item.name: item.stats.loss_rise for item in newest if item.training_round >= oldest}
+    warning = describe_divergence(rises)
+    return warning and f"{warning} {EARLIER_ROUND}"
+
+
+def warn_of_model(
+    evaluations: Sequence[PeerEvaluation] | None, state: RunState, num_rounds: int
+) -> str:
+    """Returns what `pull` says if a model has diverged or nobody has checked it, or else "".
+
+    Args:
+        evaluations: Each peer's oldest first; None if the source has no such records.
+        state: The run.
+        num_rounds: The round of the model.
+    """
+    if evaluations is None or not num_rounds:
+        return ""
+    is_checked = bool(state.scores) or any(map(_has_loss, evaluations))
+    if state.manifest.kind is RunKind.CUSTOM and not is_checked:
+        return UNCHECKED
+    return warn_of_divergence(evaluations, state, num_rounds)
+
+
+def _has_loss(evaluation: PeerEvaluation) -> bool:
+    losses = (evaluation.training_loss, evaluation.held_out_loss, evaluation.stats.loss_rise)
+    return any(loss is not None for loss in losses)
+
+
+def _oldest_current_round(state: RunState, num_rounds: int, newest_reported: int) -> float:
+    oldest = (newest_reported - OUT_OF_DATE_ROUNDS) / 2
+    if 0 < state.resumed.num_rounds < num_rounds:
+        return max(oldest, state.resumed.num_rounds + 1)
+    return oldest

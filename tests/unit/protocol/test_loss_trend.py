@@ -1,0 +1,63 @@
+"""A lasting rise of the loss is reported, and the usual shapes of a healthy curve are not."""
+
+from __future__ import annotations
+
+import math
+import random
+
+import pytest
+
+from decentra.protocol.bounds import MAX_LOSS
+from decentra.protocol.loss_trend import LossRise, LossTrend, describe_divergence
+
+
+def rises_of(rounds: list[list[float]]) -> list[LossRise | None]:
+    """Returns the verdict after each step."""
+    trend = LossTrend()
+    rises = []
+    for number, losses in enumerate(rounds):
+        for loss in losses:
+            trend.add_step(loss, len(rises), number)
+            rises.append(trend.rise)
+    return rises
+
+
+def flat_rounds(*losses: float) -> list[list[float]]:
+    return [[loss] * 16 for loss in losses]
+
+
+def test_a_lasting_rise_is_reported_until_the_loss_is_back() -> None:
+    diverged = flat_rounds(2.25, 0.5, 2.0, 2.5, 2.5)
+    assert rises_of(diverged)[-1] == LossRise(0.5, 2.5)
+    assert rises_of(diverged + flat_rounds(0.6, 0.6))[-1] is None
+    assert rises_of(flat_rounds(2.0, 1e30, 1e30, 1e30))[-1] == LossRise(2.0, MAX_LOSS)
+
+
+HEALTHY = {
+    "a spike": flat_rounds(2.3, 0.5, 9.0, 0.5, 0.5),
+    "a multiple of almost nothing": flat_rounds(2.3, 0.001, 0.05, 0.05, 0.05),
+    "a jump after each update": [[2.0] * 40 + [0.05] * 200] * 5,
+    "overflows": [[math.inf, math.nan, 1.0] * 5] * 5,
+    "either sign": flat_rounds(0.0, -0.1, 0.1, 0.1, 0.1),
+}
+
+
+@pytest.mark.parametrize("name", HEALTHY)
+def test_a_healthy_curve_raises_no_alarm(name: str) -> None:
+    assert not any(rises_of(HEALTHY[name]))
+
+
+@pytest.mark.parametrize("round_steps", [1, 10, 50])
+def test_noise_around_a_plateau_seldom_looks_like_a_rise(round_steps: int) -> None:
+    draw = random.Random(0)
+    verdicts = []
+    for _ in range(100):
+        rounds = [[draw.expovariate(1) for _ in range(round_steps)] for _ in range(80)]
+        verdicts.append(rises_of(rounds)[-1])
+    assert sum(map(bool, verdicts)) <= 3
+
+
+def test_a_warning_needs_half_of_the_peers() -> None:
+    rises = {"anna": LossRise(0.5, 2.3), "ben": None}
+    assert "anna from 0.5 to 2.3" in describe_divergence(rises)
+    assert not describe_divergence(rises | {"cleo": None})
