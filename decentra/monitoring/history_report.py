@@ -81,7 +81,7 @@ def describe_history(history: History, totals: Mapping[str, Any]) -> str:
     newest = {evaluation.peer: evaluation for evaluation in history.evaluations}
     lines += map(describe_evaluation, list(newest.values())[:MAX_LISTED_PEERS])
     evaluation = summarise_evaluations(history.evaluations, history.state)
-    lines += filter(None, [evaluation.description, evaluation.divergence or evaluation.overfitting])
+    lines += filter(None, [evaluation.description, evaluation.divergence, evaluation.overfitting])
     return "\n".join(lines)
 
 

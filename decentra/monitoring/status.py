@@ -459,7 +459,7 @@ def headline(status: RunReport) -> str:
 def warnings_of(status: RunReport) -> list[str]:
     """Returns all warnings of a report."""
     warnings = [status["clipping"], status["round_length"], *status["coverage_warnings"]]
-    warnings += [status["mixed_bits"], status["divergence"] or status["overfitting"]]
+    warnings += [status["mixed_bits"], status["divergence"], status["overfitting"]]
     return list(filter(None, warnings))
 
 

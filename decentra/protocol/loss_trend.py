@@ -10,75 +10,94 @@ import math
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from statistics import median_low
 
-from decentra.protocol.bounds import MAX_LOSS, Loss
+from decentra.protocol.bounds import MAX_LOSS, Count, Loss
 from decentra.protocol.names import MAX_LISTED_PEERS
 
 # A loss jumps after each update and falls until the next, so a window has whole rounds.
 MIN_WINDOW_STEPS = 10
 NUM_HIGH_WINDOWS = 2
-MIN_RISE = 0.25  # as a fraction of the first loss; the noise of the batches comes on top
+# A high window exceeds the lowest one by this fraction of the first loss, and by the noise.
+MIN_RISE = 0.25
+# The noise of one loss is this multiple of the mean step upwards: about three standard deviations.
+NOISE_FACTOR = 6.0
 
 
 @dataclass(frozen=True, slots=True)
 class LossRise:
-    """A peer's lowest mean loss over a window of rounds, and its newest one."""
+    """A peer's lowest mean loss over a window of rounds, the round of that, and its newest mean."""
 
     lowest: Loss
+    best_round: Count
     newest: Loss
 
 
 class LossTrend:
-    """Follows the means of one loss over windows of rounds, in constant memory."""
+    """Follows the means of one loss over windows of rounds. A rollback starts it anew."""
 
     def __init__(self) -> None:
+        self._start()
+
+    def _start(self) -> None:
         self._first: float | None = None
-        self._lowest = math.inf
-        self._threshold = math.inf
-        self._means = deque[float](maxlen=NUM_HIGH_WINDOWS)
-        self._noise = _Mean()  # how much a loss differs from the one before
+        self._previous = 0.0
+        self._upward_steps = _Mean()
         self._window = _Window()
+        self._closed = deque[_Mean](maxlen=NUM_HIGH_WINDOWS)
+        self._best: _Window | None = None
+        self._threshold = math.inf
 
     @property
     def rise(self) -> LossRise | None:
         """None while the loss is near its best. One that can be negative has no known scale."""
-        is_high = min(self._means, default=0.0) > self._threshold
-        return LossRise(self._lowest, self._means[-1]) if is_high and self._lowest > 0 else None
+        if self._best is None or self._best.losses.value < 0:
+            return None
+        recent = self._closed.copy()
+        # No round follows the last one, so a window counts once it is about as long as the others.
+        if self._window.losses.count >= max(1, recent[-1].count - 1):
+            recent.append(self._window.losses)
+        if any(mean.value <= self._threshold for mean in recent):
+            return None
+        return LossRise(self._best.losses.value, self._best.round, recent[-1].value)
 
     def add_step(self, loss: float, step: int, round_number: int) -> None:
-        """Notes a training loss. Steps may be left out."""
+        """Notes a training loss. Steps may be left out, as is one that has overflowed."""
+        if not math.isfinite(loss):
+            return
         window = self._window
-        if round_number != window.round and step >= window.first_step + MIN_WINDOW_STEPS:
+        if round_number > window.round and step >= window.first_step + MIN_WINDOW_STEPS:
             self._close_window(next_step=step)
-        self._window.round = round_number
-        self._add(loss)
+        self._add(loss, round_number)
 
-    def add_evaluation(self, loss: float) -> None:
+    def add_evaluation(self, loss: float, round_number: int) -> None:
         """Notes a held-out loss, which is a window by itself."""
-        self._add(loss)
+        self._add(loss if math.isfinite(loss) else MAX_LOSS, round_number)
         self._close_window()
 
-    def _add(self, loss: float) -> None:
-        if not math.isfinite(loss):  # a step that has overflowed changes no weights
-            return
-        window = self._window
+    def _add(self, loss: float, round_number: int) -> None:
+        loss = min(loss, MAX_LOSS)
+        if round_number < self._window.round:
+            self._start()
         if self._first is None:
             self._first = loss
-        if window.losses.count:
-            self._noise.add(abs(loss - window.newest))
-        window.losses.add(loss)
-        window.newest = loss
+        else:
+            self._upward_steps.add(max(0.0, loss - self._previous))
+        self._previous = loss
+        self._window.round = round_number
+        self._window.losses.add(loss)
 
     def _close_window(self, next_step: int = 0) -> None:
-        losses = self._window.losses
-        self._window = _Window(first_step=next_step)
-        if self._first is None or not losses.count:
+        window = self._window
+        self._window = _Window(next_step, window.round)
+        if self._first is None:
             return
-        mean = min(losses.value, MAX_LOSS)
-        self._means.append(mean)
-        if mean < self._lowest:
-            self._lowest = mean
-            self._threshold = mean + MIN_RISE * max(self._first, mean) + self._noise.value
+        mean = window.losses
+        self._closed.append(mean)
+        if self._best is None or mean.value < self._best.losses.value:
+            noise = NOISE_FACTOR * self._upward_steps.value / math.sqrt(mean.count)
+            self._best = window
+            self._threshold = mean.value + MIN_RISE * max(self._first, mean.value) + noise
 
 
 @dataclass
@@ -96,7 +115,6 @@ class _Window:
     first_step: int = 0
     round: int = 0
     losses: _Mean = field(default_factory=_Mean)
-    newest: float = 0.0
 
 
 def describe_divergence(rises: Mapping[str, LossRise | None]) -> str:
@@ -113,7 +131,9 @@ def describe_divergence(rises: Mapping[str, LossRise | None]) -> str:
         cases.append(f"{name} from {risen[name].lowest:.3g} to {risen[name].newest:.3g}")
     if len(risen) > len(cases):
         cases.append(f"{len(risen) - len(cases)} more")
+    best_round = median_low(rise.best_round for rise in risen.values())
     return (
-        "The training seems to have diverged. The loss has risen, and stays far above its best: "
-        f"{', '.join(cases)}. Try a lower learning rate, or more rounds with fewer steps in each."
+        "The training seems to have diverged or overfitted. The loss was lowest near round "
+        f"{best_round}, and has risen far above that: {', '.join(cases)}. "
+        "Try a lower learning rate, or fewer steps in a round."
     )

@@ -15,7 +15,7 @@ OUT_OF_DATE_ROUNDS = 20
 EARLIER_ROUND = "'decentra history' plots the losses, and 'pull --round' gets an earlier round."
 UNCHECKED = (
     "No peer has reported a loss, so nobody has checked this model. Test it before you use it. "
-    "A loop reports its losses with swarm.log and swarm.evaluate."
+    "A loop reports with swarm.log or swarm.evaluate, and a Trainer with logging_steps or do_eval."
 )
 
 
@@ -62,8 +62,7 @@ def warn_of_model(
     """
     if evaluations is None or not num_rounds:
         return ""
-    is_checked = bool(state.scores) or any(map(_has_loss, evaluations))
-    if state.manifest.kind is RunKind.CUSTOM and not is_checked:
+    if state.manifest.kind is RunKind.CUSTOM and not _is_checked(evaluations, state, num_rounds):
         return UNCHECKED
     return warn_of_divergence(evaluations, state, num_rounds)
 
@@ -73,8 +72,22 @@ def _has_loss(evaluation: PeerEvaluation) -> bool:
     return any(loss is not None for loss in losses)
 
 
+def _is_checked(evaluations: Sequence[PeerEvaluation], state: RunState, num_rounds: int) -> bool:
+    """Losses of the initial weights and of an earlier budget do not count."""
+    rounds = [number for scores in state.scores.values() for number in scores if number]
+    for item in filter(_has_loss, evaluations):
+        if item.training_loss is not None or item.stats.loss_rise is not None:
+            rounds.append(item.training_round)
+        elif item.round:
+            rounds.append(item.round)
+    return max(rounds, default=-1) >= _first_round_of_budget(state, num_rounds)
+
+
+def _first_round_of_budget(state: RunState, num_rounds: int) -> int:
+    is_resumed = 0 < state.resumed.num_rounds < num_rounds
+    return state.resumed.num_rounds + 1 if is_resumed else 0
+
+
 def _oldest_current_round(state: RunState, num_rounds: int, newest_reported: int) -> float:
     oldest = (newest_reported - OUT_OF_DATE_ROUNDS) / 2
-    if 0 < state.resumed.num_rounds < num_rounds:
-        return max(oldest, state.resumed.num_rounds + 1)
-    return oldest
+    return max(oldest, _first_round_of_budget(state, num_rounds))

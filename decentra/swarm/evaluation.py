@@ -91,7 +91,7 @@ class HeldOutLosses:
         if held_out_loss is None:
             return
         self.loss = float(held_out_loss)
-        figures.add_held_out_loss(self.loss)
+        figures.add_held_out_loss(self.loss, self.round)
         while self.curve and self.curve[-1][0] > self.round:
             self.curve.pop()  # the run was rolled back
         self.curve.append((self.round, self.loss))

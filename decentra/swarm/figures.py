@@ -50,9 +50,9 @@ class PeerFigures:
             self._report_rise()
         self.stats = replace(self.stats, logged=with_metrics(self.stats.logged, others))
 
-    def add_held_out_loss(self, loss: float) -> None:
+    def add_held_out_loss(self, loss: float, round_number: int) -> None:
         """Notes an evaluation of the run's weights."""
-        self._held_out.add_evaluation(loss)
+        self._held_out.add_evaluation(loss, round_number)
         self._report_rise()
 
     def _report_rise(self) -> None:

@@ -36,7 +36,6 @@ from tests.bench.federated_desks import ARMS, stored_trial
 from tests.bench.federated_peer import NUM_PEERS, TASKS
 from tests.bench.federated_trial import (
     CELLS,
-    CHANCE,
     FEDAVG,
     Cell,
     Result,
@@ -56,7 +55,6 @@ from tests.support.command_line import REPOSITORY
 
 SEEDS = (0, 1, 2)
 RULES = {"default": {}, "FedAvg": FEDAVG}
-DIVERGED_ACCURACY = 2 * CHANCE
 PUBLISHED = Cell(
     10, "Dirichlet", "SGD", 0.01, num_epochs=500, num_rounds=50, num_images=60_000, batch_size=64
 )
@@ -85,7 +83,7 @@ def measure_cell(cell: Cell, keep: Path) -> Result:
         "accuracy": fmean(ours),
         "fedavg_accuracy": fmean(theirs),
         "standard_error": stdev(our - their for our, their in pairs) / math.sqrt(len(SEEDS)),
-        "diverged": any(our < DIVERGED_ACCURACY <= their for our, their in pairs),
+        "diverged": any(our < their / 2 for our, their in pairs),
     }
 
 

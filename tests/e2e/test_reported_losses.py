@@ -60,7 +60,7 @@ def test_every_screen_says_that_a_loop_has_diverged(run: Path) -> None:
         assert "seems to have diverged" in screen
         assert "token" not in screen
         assert "forgetting" not in screen
-    assert "diverged." not in decentra("pull", run, model, "--round", "2").out
+    assert "have diverged" not in decentra("pull", run, model, "--round", "2").out
 
 
 def test_pull_says_if_no_loop_has_reported_a_loss(run: Path) -> None:

@@ -59,14 +59,15 @@ def classify_digits(settings: Settings, epochs: int, rounds: int) -> SimulationR
     return simulate(model, rows, criterion, settings, rounds, optimizer=sgd, epochs=epochs)
 
 
-def fit_linear_map(settings: Settings) -> SimulationReport:
+def fit_linear_map(settings: Settings, rounds: int = 8) -> SimulationReport:
     """Each peer gets close to the optimum in each round, in all directions alike."""
     torch.manual_seed(0)
     inputs_BD = torch.randn(4480, 128)
     targets_BD = inputs_BD.flip(1) + 0.3 * torch.randn_like(inputs_BD)
     rows = TensorDataset(inputs_BD, targets_BD)
     sgd = partial(torch.optim.SGD, lr=12)
-    return simulate(nn.Linear(128, 128), rows, nn.MSELoss(), settings, 8, optimizer=sgd, epochs=8)
+    model = nn.Linear(128, 128)
+    return simulate(model, rows, nn.MSELoss(), settings, rounds, optimizer=sgd, epochs=8)
 
 
 def loss_of(report: SimulationReport) -> float:
@@ -80,9 +81,10 @@ def test_the_default_is_ahead_with_short_and_with_long_rounds(epochs: int, round
     assert "diverged" not in str(ours)
 
 
-def test_the_default_does_not_overshoot_where_a_sum_does() -> None:
-    limit = 1.25 * loss_of(fit_linear_map(FEDAVG))
-    assert loss_of(fit_linear_map({})) < limit < loss_of(fit_linear_map(SUM))
+@pytest.mark.parametrize("rounds", [1, 2, 8])
+def test_the_default_does_not_overshoot_where_a_sum_does(rounds: int) -> None:
+    ours, fedavg, summed = (loss_of(fit_linear_map(rule, rounds)) for rule in ({}, FEDAVG, SUM))
+    assert ours < 1.05 * fedavg < summed
 
 
 def test_a_simulation_says_that_it_has_diverged() -> None:

@@ -73,6 +73,10 @@ class OuterOptimizer(FrozenConfig):
             state_Sn: The part's state, fp32 and zero at first. Change it in place.
         """
 
+    def for_last_round(self) -> OuterOptimizer:
+        """Returns the optimizer for the last round of a sync run."""
+        return self
+
 
 class Mean(OuterOptimizer):
     """The weighted mean; with `lr` 1 it is FedAvg (arXiv 1602.05629, algorithm 1).
@@ -95,17 +99,23 @@ class WhitenedMean(OuterOptimizer):
     the singular values of a step for the same reason (arXiv 2502.16982, section 2.1).
 
     The largest gain is the rate of `Mean`, min(lr, 1 / max w_p). So a lone delta stays as it is,
-    and `lr` 1 is FedAvg. `whitening` has the formula.
+    and with an `lr` up to 1 both are the same. `whitening` has the formula.
     """
 
-    lr: float = Field(10.0, ge=1)
+    lr: float = 10.0
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
         max_gain = min(self.lr, 1 / max(delta.weight for delta in deltas))
         step_n = weighted_mean(part, deltas)
+        if max_gain <= 1:
+            return step_n.mul_(max_gain)
         for _, values in slot_views(step_n, part):
             amplify_weak_directions(values, max_gain)
         return step_n
+
+    def for_last_round(self) -> OuterOptimizer:
+        """Returns the plain mean, because no further round would correct an overshoot."""
+        return Mean()
 
 
 class AdaptiveSum(OuterOptimizer):

@@ -33,7 +33,7 @@ def amplify_weak_directions(values: Tensor, max_gain: float) -> None:
             columns. A vector stays as it is.
         max_gain: The factor on the weakest directions, at least 1.
     """
-    if values.ndim < 2 or not values.numel() or max_gain == 1:
+    if values.ndim < 2 or not values.numel():
         return
     num_blocks = math.ceil(len(values) / MAX_BLOCK_ROWS)
     for block_RC in values.flatten(1).tensor_split(num_blocks):

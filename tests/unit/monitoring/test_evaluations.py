@@ -58,7 +58,7 @@ def test_all_screens_have_the_same_figures_and_the_same_warning(run: EvaluatingR
 
 def test_a_rise_is_recorded_at_once_and_outlasts_the_host(run: EvaluatingRun) -> None:
     run.report("fred", 0, None)
-    run.report("fred", 0, None, loss_rise=LossRise(0.4, 2.3))
+    run.report("fred", 0, None, loss_rise=LossRise(0.4, 5, 2.3))
     run.log = run.open_log()
     assert "fred from 0.4 to 2.3" in run.history()
     assert "fred from 0.4 to 2.3" in public_status(run.status())["warning"]

@@ -98,6 +98,21 @@ def test_a_lone_delta_is_its_own_update_and_leaves_the_residual_for_later() -> N
     assert (update.packet, update.residual) == (packet, residual)
 
 
+@pytest.mark.parametrize(("error_decay", "codec_name"), [(0.0, "int8"), (0.2, "topk128")])
+def test_a_shortened_lone_delta_stays_sparse_if_its_trainer_keeps_the_rest(
+    error_decay: float, codec_name: str
+) -> None:
+    fragment = large_fragment()
+    packet = encode_packet(fragment, vector(fragment.num_elements, seed=1), "topk128")
+    lone = WeightedDelta(decode_packet(packet, fragment), tokens=(1,), packet=packet)
+    manifest = make_manifest("topk128")
+    codec = manifest.codec.model_copy(update={"error_decay": error_decay})
+    manifest = manifest.model_copy(update={"codec": codec})
+    limit = magnitude_of(lone.delta.dense() / 2, fragment)
+    update = unclipped_update(fragment, manifest, {ANNA: lone}, limit=limit)
+    assert decode_packet(update.packet, fragment).codec == codec_name
+
+
 @pytest.mark.parametrize(("width", "codec_name"), [(128, "int2"), (96, "int4")])
 def test_a_run_with_int2_does_not_move_embeddings_of_unseen_tokens(
     width: int, codec_name: str
