@@ -95,9 +95,11 @@ class LossTrend:
         mean = window.losses
         self._closed.append(mean)
         if self._best is None or mean.value < self._best.losses.value:
-            noise = NOISE_FACTOR * self._upward_steps.value / math.sqrt(mean.count)
             self._best = window
-            self._threshold = mean.value + MIN_RISE * max(self._first, mean.value) + noise
+        if mean.value <= self._threshold:  # a divergence must not count as noise
+            lowest = self._best.losses
+            noise = NOISE_FACTOR * self._upward_steps.value / math.sqrt(lowest.count)
+            self._threshold = lowest.value + MIN_RISE * max(self._first, lowest.value) + noise
 
 
 @dataclass

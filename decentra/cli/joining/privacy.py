@@ -4,7 +4,7 @@ from __future__ import annotations
 
 LEAVES_YOUR_MACHINE = (
     "changes of weights (deltas), computed from your data; "
-    "losses; counts of rows, steps and tokens; the format of your rows; "
+    "losses; counts of rows, steps and inputs; the format of your rows; "
     "your addresses and your name"
 )
 _ORGANISER = (
@@ -34,12 +34,12 @@ def who_learns_what(*, has_custom_loops: bool) -> dict[str, str]:
     return {
         "the organiser": _ORGANISER_OF_OWN_LOOPS if has_custom_loops else _ORGANISER,
         "a reducer": (
-            "sees your deltas, which can show the tokens that you trained on and confirm a guessed "
+            "sees your deltas, which can show the inputs that you trained on and confirm a guessed "
             "row; that is the host, and in an async run also peers that the organiser trusts"
         ),
         "any peer": (
             "sees every update and your losses and counts; where few peers train, an update shows "
             "as much as your delta"
         ),
-        "whoever can pull": "gets the model, which may repeat your text",
+        "whoever can pull": "gets the model, which may repeat your data",
     }

@@ -27,6 +27,8 @@ from decentra.deltas.outer.whitening import amplify_weak_directions
 from decentra.errors import ConfigError
 
 ENTRY_POINT_GROUP = "decentra.outer_optimizers"
+MAX_WEAK_GAIN = 10.0
+MAX_SHORT_SLICE_STEPS = 5
 
 
 @dataclass(frozen=True)
@@ -73,8 +75,13 @@ class OuterOptimizer(FrozenConfig):
             state_Sn: The part's state, fp32 and zero at first. Change it in place.
         """
 
-    def for_last_round(self) -> OuterOptimizer:
-        """Returns the optimizer for the last round of a sync run."""
+    def for_slices(self, num_steps: float, *, is_last: bool) -> OuterOptimizer:
+        """Returns the optimizer for one round of a sync run.
+
+        Args:
+            num_steps: The steps of the median slice.
+            is_last: The run's budget ends with this round.
+        """
         return self
 
 
@@ -102,20 +109,16 @@ class WhitenedMean(OuterOptimizer):
     and with an `lr` up to 1 both are the same. `whitening` has the formula.
     """
 
-    lr: float = 10.0
+    lr: float = MAX_WEAK_GAIN
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
         max_gain = min(self.lr, 1 / max(delta.weight for delta in deltas))
-        step_n = weighted_mean(part, deltas)
-        if max_gain <= 1:
-            return step_n.mul_(max_gain)
-        for _, values in slot_views(step_n, part):
-            amplify_weak_directions(values, max_gain)
-        return step_n
+        mean_n = weighted_mean(part, deltas).mul_(min(self.lr, 1.0))
+        return _whiten(part, mean_n, max_gain)
 
-    def for_last_round(self) -> OuterOptimizer:
-        """Returns the plain mean, because no further round would correct an overshoot."""
-        return Mean()
+    def for_slices(self, num_steps: float, *, is_last: bool) -> OuterOptimizer:
+        """The last round takes the plain mean, because none follows to correct an overshoot."""
+        return Mean(lr=min(self.lr, 1.0)) if is_last else self
 
 
 class AdaptiveSum(OuterOptimizer):
@@ -142,6 +145,19 @@ class AdaptiveSum(OuterOptimizer):
             sum_of_squares += float(values_n @ values_n)
         overlap = float(total_n @ total_n) / sum_of_squares if sum_of_squares else 1.0
         return total_n.mul_(self.lr / max(self.lr, overlap))
+
+    def for_slices(self, num_steps: float, *, is_last: bool) -> OuterOptimizer:
+        """In a long slice each peer goes most of the common way, so a rate above 1 overshoots."""
+        overshoots = self.lr > 1 and num_steps > MAX_SHORT_SLICE_STEPS
+        return _WhitenedSum(lr=1.0) if overshoots else self
+
+
+class _WhitenedSum(AdaptiveSum):
+    """Like `WhitenedMean`, it goes further only in weak directions."""
+
+    def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
+        step_n = super().step(part, deltas, state_Sn)
+        return _whiten(part, step_n, max_gain=min(MAX_WEAK_GAIN, len(deltas)))
 
 
 class Nesterov(OuterOptimizer):
@@ -178,6 +194,13 @@ def weighted_mean(part: Fragment, deltas: Sequence[PeerDelta]) -> Tensor:
     for delta in deltas:
         delta.sent.add_to(mean_n, delta.weight * delta.kept)
     return mean_n
+
+
+def _whiten(part: Fragment, step_n: Tensor, max_gain: float) -> Tensor:
+    if max_gain > 1:
+        for _, values in slot_views(step_n, part):
+            amplify_weak_directions(values, max_gain)
+    return step_n
 
 
 def outer_optimizer_of(manifest: Manifest) -> OuterOptimizer:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
-from statistics import fmean
+from statistics import fmean, median_low
 
 import torch
 from torch import Tensor
@@ -72,11 +72,6 @@ class Round:
     residual: bytes = b""
     state_SN: Tensor | None = None
 
-    @property
-    def is_last(self) -> bool:
-        """Whether a sync run's budget ends with this round."""
-        return isinstance(self.bounds, SliceRound) and self.bounds.is_last
-
 
 @dataclass(frozen=True)
 class RoundResult:
@@ -117,7 +112,7 @@ def reduce_round(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> Roun
         residual=current.residual,
         step_fraction=clipped.step_fraction,
         limit=current.limit,
-        is_last=current.is_last,
+        is_last=isinstance(current.bounds, SliceRound) and current.bounds.is_last,
     )
     # Trainers send the rest of a shortened step again, and the state must not count it twice.
     state_SN.lerp_(old_state_SN, 1 - update.step_fraction)
@@ -168,8 +163,9 @@ def _take_step(current: Round, deltas: Mapping[PeerId, WeightedDelta], state_SN:
     fragment = current.fragment
     # Running statistics are not learnt, and a longer step could make a variance negative.
     optimizer = Mean() if fragment.module == STATISTICS else current.optimizer
-    if current.is_last:
-        optimizer = optimizer.for_last_round()
+    if isinstance(current.bounds, SliceRound):
+        usual_steps = median_low(current.bounds.steps[peer] for peer in deltas)
+        optimizer = optimizer.for_slices(usual_steps, is_last=current.bounds.is_last)
     parts = {peer: parts_of(delta.delta, fragment) for peer, delta in deltas.items()}
 
     step_N = torch.zeros(fragment.num_elements)

@@ -69,6 +69,27 @@ def test_the_limit_on_a_slice_holds_with_every_optimizer(name: str) -> None:
     assert reduce_round(current, {ANNA: delta(1e6 * ANNA_N)}).update.magnitude.rms < 0.01
 
 
+@pytest.mark.parametrize(
+    ("num_steps", "lr", "least", "most"), [(3, 2, 2, 2), (25, 2, 1.01, 1.5), (25, 1, 1, 1)]
+)
+def test_equal_deltas_count_twice_only_in_short_slices(
+    num_steps: int, lr: float, least: float, most: float
+) -> None:
+    deltas = {ANNA: delta(ANNA_N), BEN: delta(ANNA_N)}
+    current = round_of(make_manifest(optimizer="adaptive_sum", lr=lr), FRAGMENT)
+    current = replace(current, bounds=SliceRound(dict.fromkeys(deltas, num_steps), 0.0, False))
+    gain = reduce_round(current, deltas).update.magnitude.rms / magnitude_of(ANNA_N, FRAGMENT).rms
+    assert least <= round(gain, 3) <= most
+
+
+@pytest.mark.parametrize("name", ["whitened_mean", "adaptive_sum"])
+def test_a_lone_long_slice_stays_as_it_is(name: str) -> None:
+    current = round_of(make_manifest(optimizer=name), FRAGMENT)
+    current = replace(current, bounds=SliceRound({ANNA: 100}, 0.0, False))
+    update = reduce_round(current, {ANNA: delta(ANNA_N)}).update
+    assert decode_packet(update.packet, FRAGMENT).dense().equal(ANNA_N)
+
+
 def test_the_example_adds_an_optimizer_from_outside(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
