@@ -55,7 +55,7 @@ PREFETCHED_LAYERS = 2  # The device holds this many layers of offloaded experts.
 # The larger projection has two thirds of a layer's expert weights, and is unpacked to 16 bits.
 UNPACKED_BYTES_PER_WEIGHT = 2 * 2 / 3
 UNPACKED_COPIES_OF_WHOLE_WEIGHTS = 3  # the frozen matrices, the own ones, and their gradients
-QUANTIZING_COPIES = 4.0  # of one matrix, while bitsandbytes packs it on a CPU
+QUANTIZING_COPIES = 4.0  # copies of one matrix, while bitsandbytes packs it on a CPU
 LARGEST_MATRIX_SHARE = 1 / 3  # of a layer, whose MLP has three
 USABLE_DEVICE_FRACTION = 0.9  # the rest is for the allocator's fragmentation
 HEAP_FACTOR = 1.5  # the fragmentation of a CPU's heap by activations
@@ -64,8 +64,8 @@ FLOPS_PER_TOKEN_AND_PARAMETER = 6
 GPU_FLOPS_PER_S = 2e13  # assumed of a gaming GPU, and not measured
 # The host's round on one core of a 2 GHz server: tests/bench/LOG.md, "the host's CPU".
 HOST_S_PER_WEIGHT = 45e-9
-HOST_S_PER_SPARSE_BYTE = 160e-9  # of each delta
-HOST_S_PER_DENSE_VALUE = 10e-9  # of each delta; an estimate
+HOST_S_PER_SPARSE_BYTE = 160e-9  # for each delta
+HOST_S_PER_DENSE_VALUE = 10e-9  # for each delta; an estimate
 # The recipe saves its optimizer at this mean rate at most, so that weeks of it spare an SSD.
 OPTIMIZER_BYTES_PER_S = 250e3
 

@@ -53,7 +53,7 @@ def warn_of_divergence(
 def warn_of_model(
     evaluations: Sequence[PeerEvaluation] | None, state: RunState, num_rounds: int
 ) -> str:
-    """Returns what `pull` says if a model has diverged or nobody has checked it, or else "".
+    """Returns what `pull` says if a model has diverged or is unchecked, or else "".
 
     Args:
         evaluations: Each peer's oldest first; None if the source has no such records.
