@@ -75,6 +75,7 @@ STATUS: dict[str, Any] = {
     "initial_held_out_loss": 2.5,
     "forgetting": 0.04,
     "loss_unit": "nats per token",
+    "count_unit": "tokens",
     "overfitting": "The model seems to overfit.",
     "num_live": 1,
     "num_participating": 1,

@@ -117,7 +117,7 @@ def test_a_name_that_never_came_is_awaited_and_then_reported_as_lacking(tmp_path
     training = sync_record(report_result(run.state, 1), report_coverage(run.state)["unfinished"])
     write_card(tmp_path, ModelCard(training=training))
     card = (tmp_path / "README.md").read_text()
-    assert "| &#42;ben | - | - | 0% | - |" in card
+    assert "| &#42;ben | - | - | 0% |\n" in card
     assert "after round 1 of 4" in card
     assert "the training of &#42;ben." in card
 
