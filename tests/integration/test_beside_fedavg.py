@@ -18,18 +18,11 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import decentra
 from decentra.config import Settings
-from decentra.deltas.outer.optimizers import AdaptiveSum, OuterOptimizer
 from decentra.simulation.report import EVERYBODY, SimulationReport
 
 FEDAVG = {"outer": {"optimizer": "mean", "clipping": False}, "codec": {"name": "fp32"}}
 NUM_PEERS = 6
-
-
-class SumOfAnySlices(AdaptiveSum):
-    """Treats long slices like short ones."""
-
-    def for_slices(self, num_steps: float, *, is_last: bool) -> OuterOptimizer:
-        return self
+SUM = {"outer": {"optimizer": "adaptive_sum", "options": {"max_short_steps": 1000}}}
 
 
 def simulate(
@@ -66,7 +59,7 @@ def classify_digits(settings: Settings, epochs: int, rounds: int) -> SimulationR
     return simulate(model, rows, criterion, settings, rounds, optimizer=sgd, epochs=epochs)
 
 
-def fit_linear_map(settings: Settings, rounds: int = 8, **options: Any) -> SimulationReport:
+def fit_linear_map(settings: Settings, rounds: int = 8) -> SimulationReport:
     """Each peer gets close to the optimum in each round, in all directions alike."""
     torch.manual_seed(0)
     inputs_BD = torch.randn(4480, 128)
@@ -74,7 +67,7 @@ def fit_linear_map(settings: Settings, rounds: int = 8, **options: Any) -> Simul
     rows = TensorDataset(inputs_BD, targets_BD)
     sgd = partial(torch.optim.SGD, lr=12)
     model = nn.Linear(128, 128)
-    return simulate(model, rows, nn.MSELoss(), settings, rounds, optimizer=sgd, epochs=8, **options)
+    return simulate(model, rows, nn.MSELoss(), settings, rounds, optimizer=sgd, epochs=8)
 
 
 def loss_of(report: SimulationReport) -> float:
@@ -92,7 +85,7 @@ def test_the_default_is_ahead_with_short_and_with_long_rounds(epochs: int, round
 def test_the_default_does_not_overshoot_where_a_sum_does(rounds: int) -> None:
     limit = 1.05 * loss_of(fit_linear_map(FEDAVG, rounds))
     assert loss_of(fit_linear_map({}, rounds)) < limit
-    assert loss_of(fit_linear_map({}, rounds, outer_optimizer=SumOfAnySlices())) > limit
+    assert loss_of(fit_linear_map(SUM, rounds)) > limit
 
 
 def test_a_simulation_says_that_it_has_diverged() -> None:

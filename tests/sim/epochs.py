@@ -32,7 +32,8 @@ def with_epochs(layout: str = "dense", **stop: Any) -> dict[str, Any]:
         "model": {"num_experts": 1 if layout == "dense" else len(experts)},
         "placement": {"num_shares": 2, "experts_per_peer": None} if layout == "owned" else {},
         "stop": {"epochs": 3, "rounds": 5} | stop,
-        "outer": {"optimizer": "adaptive_sum"},
+        # Tallies can be read from the weights only if long slices are added up like short ones.
+        "outer": {"optimizer": "adaptive_sum", "options": {"max_short_steps": 10**9}},
         "sft": {"learning_rate": 0.02},
     }
 

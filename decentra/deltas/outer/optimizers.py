@@ -28,7 +28,6 @@ from decentra.errors import ConfigError
 
 ENTRY_POINT_GROUP = "decentra.outer_optimizers"
 MAX_WEAK_GAIN = 10.0
-MAX_SHORT_SLICE_STEPS = 5
 
 
 @dataclass(frozen=True)
@@ -130,11 +129,16 @@ class AdaptiveSum(OuterOptimizer):
     A slice with more rows gives a longer delta, so a weighted mean counts its rows twice.
     The sum is about what one machine makes of all rows, but it overshoots if each peer has gone the
     whole of a common way. Here unrelated deltas count in full, and equal ones `lr` times together.
+
+    Attributes:
+        max_short_steps: If the median slice has more steps, a rate above 1 is replaced by 1, and
+            the step is whitened. A weak direction of a delta can then count more than once.
     """
 
     is_sync_only = True
 
     lr: float = 2.0
+    max_short_steps: int = Field(5, ge=0)
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
         total_n = torch.zeros(part.num_elements)
@@ -148,7 +152,7 @@ class AdaptiveSum(OuterOptimizer):
 
     def for_slices(self, num_steps: float, *, is_last: bool) -> OuterOptimizer:
         """In a long slice each peer goes most of the common way, so a rate above 1 overshoots."""
-        overshoots = self.lr > 1 and num_steps > MAX_SHORT_SLICE_STEPS
+        overshoots = self.lr > 1 and num_steps > self.max_short_steps
         return _WhitenedSum(lr=1.0) if overshoots else self
 
 

@@ -76,6 +76,7 @@ STATUS: dict[str, Any] = {
     "forgetting": 0.04,
     "loss_unit": "nats per token",
     "count_unit": "tokens",
+    "divergence": "",
     "overfitting": "The model seems to overfit.",
     "num_live": 1,
     "num_participating": 1,
