@@ -217,6 +217,7 @@ def test_packed_held_out_rows_are_answered_one_by_one(tmp_path: Path) -> None:
     assert len(Path("answers").read_text().splitlines()) > 2 * 20
 
 
+@pytest.mark.timeout(400)
 def test_each_arm_is_scored_at_its_best_round() -> None:
     draw = random.Random(0)  # these answers can only be memorised
     for name in ("anna", "ben"):
