@@ -26,7 +26,7 @@ test: .venv/.dev ## run unit tests, simulations and real swarms on loopback
 test-gpu: .venv/.dev ## test this machine's accelerator
 	$(PYTEST) -m gpu -s tests/gpu $(ARGS)
 
-trials: .venv/.dev ## run the slow tests, and properties on random examples
+trials: .venv/.trials ## run the slow tests, and properties on random examples
 	$(PYTEST) $(PARALLEL) -m '(trial or hypothesis) and not gpu' --hypothesis-profile random $(ARGS)
 
 check: .venv/.dev ## check style, types, imports, dependencies and proto/; build the site
@@ -67,6 +67,10 @@ lock: .venv-tools/.ready ## pin all dependencies; ARGS=--upgrade takes newer one
 .venv/.dev: pyproject.toml | .venv/bin/python
 	$(BIN)/$(INSTALL) -e '.[dev]'
 	touch $@ .venv/.run
+
+.venv/.trials: .venv/.dev
+	$(BIN)/$(INSTALL) -e . 'mergekit==0.1.5'
+	touch $@
 
 .venv/.locked: pyproject.toml $(LOCK) | .venv/bin/python
 	$(BIN)/$(INSTALL) --constraint $(LOCK) -e '.[dev]'

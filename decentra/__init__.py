@@ -7,10 +7,11 @@ from decentra.runtime.hub_kernels import block_bitsandbytes_kernels
 from decentra.runtime.telemetry import disable_telemetry
 
 __version__ = "0.2.0"
-__all__ = ["SidecarOptions", "Swarm", "SwarmCallback", "simulate"]
+__all__ = ["Router", "SidecarOptions", "Swarm", "SwarmCallback", "simulate"]
 
 if TYPE_CHECKING:
     from decentra.config.peer import SidecarOptions
+    from decentra.inference.routing.router import Router
     from decentra.simulation.own_model import simulate
     from decentra.swarm.callback import SwarmCallback
     from decentra.swarm.swarm import Swarm
@@ -20,6 +21,7 @@ block_bitsandbytes_kernels()
 disable_telemetry()
 
 _PLACES = {
+    "Router": "decentra.inference.routing.router",
     "SidecarOptions": "decentra.config.peer",
     "Swarm": "decentra.swarm.swarm",
     "SwarmCallback": "decentra.swarm.callback",

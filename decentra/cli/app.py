@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -12,6 +14,7 @@ import typer
 from decentra import __version__
 from decentra.cli.help import INTRODUCTION, CommandGroup, RootCommandGroup
 from decentra.errors import ConfigError
+from decentra.runtime import activity
 
 if TYPE_CHECKING:
     from decentra.config import ColumnMap
@@ -29,9 +32,15 @@ app = typer.Typer(
 model_app = typer.Typer(
     cls=CommandGroup,
     rich_markup_mode=None,
-    help="For model builders: upcycle, merge, combine and inspect models.",
+    help="For model builders: merge, upcycle, slice and inspect models.",
 )
 app.add_typer(model_app, name="model")
+library_app = typer.Typer(
+    cls=CommandGroup,
+    rich_markup_mode=None,
+    help="Keep several owners' adapters side by side, and route each question to one.",
+)
+app.add_typer(library_app, name="library")
 
 InviteArg = Annotated[
     str,
@@ -132,6 +141,15 @@ def disable_progress_bars() -> None:
     from transformers.utils import logging
 
     logging.disable_progress_bar()
+
+
+@contextmanager
+def loading_libraries() -> Iterator[None]:
+    """Is the step in which a command imports torch and transformers."""
+    configure_plain_logging()
+    with activity.step(activity.LOADING_LIBRARIES):
+        yield
+        disable_progress_bars()
 
 
 def parse_invite_argument(text: str) -> Invite:

@@ -3,10 +3,10 @@
 # ruff: noqa: F401
 from __future__ import annotations
 
-from decentra.cli import demo, doctor, history, simulate, status
+from decentra.cli import demo, doctor, history, simulate, status, train
 from decentra.cli.app import app
 from decentra.cli.joining import join, show, store
-from decentra.cli.models import evaluate, generate, model, pull
+from decentra.cli.models import evaluate, generate, library, merge, model, pull
 from decentra.cli.organising import (
     bootstrap,
     host,

@@ -45,7 +45,8 @@ GROUPS = {
         "demo": "run a swarm on this machine",
     },
     "Model builders": {
-        "model": "upcycle, merge, combine and inspect models",
+        "train, library": "train an adapter alone; route among several owners' adapters",
+        "model": "merge, upcycle, slice and inspect models",
     },
 }
 

@@ -18,8 +18,7 @@ from decentra.cli.app import (
     JsonOpt,
     SftOpt,
     app,
-    configure_plain_logging,
-    disable_progress_bars,
+    loading_libraries,
     parse_columns,
     parse_sft_arguments,
 )
@@ -97,12 +96,10 @@ def simulate(
         )
     check_locations([*data, *test])
     peer = parse_config(PeerConfig, {"device": device, "bits": bits, "up": upload}, "simulate")
-    configure_plain_logging()
-    with activity.step(activity.LOADING_LIBRARIES):
+    with loading_libraries():
+        from decentra.inference.evaluation.answers import check_answers_file
         from decentra.simulation.partition import Partition
         from decentra.simulation.recipe import CommonOptions, simulate_recipe
-        from decentra.tools.evaluation.answers import check_answers_file
-    disable_progress_bars()
     if answers_file is not None:
         check_answers_file(answers_file)
     options = CommonOptions(

@@ -49,6 +49,7 @@ Mode = Literal["sync", "async"]
 _Library = Annotated[str, Field(pattern=r"^[a-z_-]{1,40}$")]
 _Version = Annotated[str, Field(pattern=r"^[0-9][0-9A-Za-z.+]{0,63}$")]
 
+MAX_LICENCE_CHARS = 100
 MODE_DESCRIPTIONS: dict[Mode, str] = {
     "sync": "sync: each round waits for every peer, so the peers should be online together",
     "async": "async: rounds go on without absent peers, so the peers may come and go",
@@ -82,7 +83,7 @@ class Manifest(FrozenConfig):
         "", max_length=1000, description="what 'decentra show' says of the run"
     )
     licence: str = Field(
-        "Apache-2.0", max_length=100, description="the licence of the trained model"
+        "Apache-2.0", max_length=MAX_LICENCE_CHARS, description="the licence of the trained model"
     )
     organiser: str = Field("", max_length=200, description="how peers can contact you")
     seed: int = Field(

@@ -1,6 +1,6 @@
 """General questions, which are no peer's topic.
 
-`tools.adapter_routing` leaves questions like these to the base model, and `train.replay` keeps
+A library's router leaves questions like these to the base model, and `train.replay` keeps
 the model's answers to them.
 """
 
@@ -92,4 +92,31 @@ GENERAL_QUESTIONS = (
     "Where do foxes live?",
     "How deep is the Atlantic?",
     "Which tea has the most caffeine?",
+)
+
+# These say nothing about the topic of a chat, even if an owner's chats have them too.
+SMALL_TALK = (
+    "Hello!",
+    "Hi!",
+    "Hi there!",
+    "Hey!",
+    "Good morning!",
+    "Good afternoon!",
+    "Good evening!",
+    "How are you?",
+    "Who are you?",
+    "Can you help me?",
+    "I have a question.",
+    "Thank you!",
+    "Yes, please.",
+    "No.",
+    "Why?",
+    "Tell me more.",
+    "Goodbye!",
+    "Hallo!",
+    "Guten Morgen!",
+    "Guten Tag!",
+    "Danke!",
+    "Bonjour !",
+    "Hola",
 )

@@ -22,7 +22,6 @@ from decentra.data.readers import is_plain_text, read_card, read_passages, read_
 from decentra.data.report import RowReport, add_to_tally
 from decentra.data.splits import find_evaluation_files, mentions_evaluation
 from decentra.errors import DataError
-from decentra.runtime import activity
 
 NUM_SAMPLE_ROWS = 100  # one of them has to have known columns
 _SPREADSHEET_SUFFIXES = (".xlsx", ".xls", ".ods", ".numbers")
@@ -182,23 +181,3 @@ def _read_document(path: Path) -> Iterator[DataRow]:
             ends_document=not following,
         )
         line_number += passage.count("\n")
-
-
-def read_text(locations: Sequence[str | Path]) -> bytes:
-    """Returns the user's documents as one text in UTF-8, each ending with a newline.
-
-    Raises:
-        DataError: A location cannot be read, or a row is not plain text.
-    """
-    report = RowReport()
-    text = bytearray()
-    for row in read_rows(locations, report, ColumnMap(text="text")):
-        report.add(row.origin, skip_reason=row.skip_reason)
-        if row.values and "text" not in row.values:
-            raise DataError(f"{row.origin}: is a chat or a prompt; plain text is needed here")
-        text += row.values.get("text", "").encode()
-        if row.ends_document and not text.endswith(b"\n"):
-            text += b"\n"
-    if report.unread or report.left_out:
-        activity.print_line(str(report))
-    return bytes(text)

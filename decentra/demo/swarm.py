@@ -17,7 +17,7 @@ from typing import Any
 
 from decentra.averaging.client import AveragingClient
 from decentra.config import parse_settings
-from decentra.data.domains import embedded_domain_names, write_domain
+from decentra.data.domains import embedded_domain_names, read_embedded_domain, write_domain
 from decentra.demo.child_command import HOST_OPTIONS, PEER_OPTIONS, ChildCommand
 from decentra.demo.display import CRASH_STYLES, CrashPhase, DemoDisplay, DemoProgress
 from decentra.errors import DecentraError, Unreachable
@@ -34,7 +34,6 @@ from decentra.runtime import activity
 from decentra.runtime.event_loop import StopRequest
 from decentra.storage.files import Folder
 from decentra.storage.output_folder import OutputFolder
-from decentra.tools.texts import read_eval_texts, tokenize
 
 DEMO_SETTINGS = (
     'name="demo"',
@@ -371,8 +370,10 @@ def _losses_on_domains(folder: Path) -> dict[str, Any]:
     model = load_for_inference(folder)
     tokenizer = load_tokenizer(folder)
     losses = {}
-    for domain, text in read_eval_texts(()).items():
-        losses[domain] = evaluate(model, tokenize(tokenizer, text), window_length(model.config))
+    for domain in embedded_domain_names():
+        text = read_embedded_domain(domain).held_out.decode(errors="replace")
+        tokens = tokenizer.encode(text, add_special_tokens=False, verbose=False)
+        losses[domain] = evaluate(model, tokens, window_length(model.config))
     return {"loss": fmean(losses.values()), "loss_per_domain": losses}
 
 

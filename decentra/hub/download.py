@@ -20,6 +20,7 @@ from decentra.hub import sanitiser
 from decentra.hub.error_mapping import map_hub_errors
 from decentra.hub.files import (
     CONFIG_FILE,
+    EMBEDDINGS_FILE,
     INDEX_FILE,
     README_FILE,
     ROW_ARGUMENTS_FILE,
@@ -112,7 +113,7 @@ def download_weights(source: Path | str, max_bytes: int | None = None) -> Path:
         return _download(name, folder.name, sorted(shards), max_bytes)
 
 
-def download_adapter(source: str) -> Path:
+def _download_adapter(source: str) -> Path:
     """Returns the folder with an adapter and its model card, and downloads them if necessary.
 
     Args:
@@ -131,7 +132,7 @@ def download_adapter(source: str) -> Path:
         sanitiser.read(
             folder, sanitiser.ADAPTER_CONFIG
         )  # refuses an adapter before its weights are fetched
-        notes = [README_FILE, sanitiser.PROMPT_FORMAT_FILE, ROW_ARGUMENTS_FILE]
+        notes = [README_FILE, sanitiser.PROMPT_FORMAT_FILE, ROW_ARGUMENTS_FILE, EMBEDDINGS_FILE]
         _download_if_listed(name, folder, notes)
         return _download(name, folder.name, [sanitiser.ADAPTER_WEIGHTS])
 
@@ -149,7 +150,7 @@ def download_model_or_adapter(source: str) -> Path:
     folder = find_adapter(source)
     if folder is None:
         folder, _ = resolve_model(source, with_weights=True)
-        download_card(folder, source)
+        download_extras(folder, source, [README_FILE, ROW_ARGUMENTS_FILE])
     return folder
 
 
@@ -172,7 +173,7 @@ def find_adapter(source: str) -> Path | None:
             _download(name, revision or None, [sanitiser.ADAPTER_CONFIG])
     except ConfigError:
         return None  # if the Hub has failed, asking it for a model reports that
-    folder = download_adapter(source)
+    folder = _download_adapter(source)
     with map_hub_errors(source, NO_MODEL):
         _, listed = _list_files(name, folder)
         auxiliary_files = sorted(filter(sanitiser.is_auxiliary_file, listed))[:MAX_AUXILIARY_FILES]
@@ -180,14 +181,14 @@ def find_adapter(source: str) -> Path | None:
     return folder
 
 
-def download_card(folder: Path, hub: str) -> None:
-    """Adds the model card, if there is one, to a folder that `resolve_model` returned.
+def download_extras(folder: Path, hub: str, file_names: Collection[str]) -> None:
+    """Adds those of some small files that exist to a folder that `resolve_model` returned.
 
     Raises:
-        ConfigError: The Hub lists a card and does not give it.
+        ConfigError: The Hub lists one and does not give it.
     """
-    with map_hub_errors(hub, "the Hugging Face Hub gives no model card"):
-        _download_if_listed(hub.partition("@")[0], folder, [README_FILE])
+    with map_hub_errors(hub, f"the Hugging Face Hub gives no {' or '.join(file_names)}"):
+        _download_if_listed(hub.partition("@")[0], folder, file_names)
 
 
 def _local_folder(source: Path | str) -> Path | None:

@@ -26,6 +26,7 @@ CONFIG_FILE = "config.json"
 INDEX_FILE = "model.safetensors.index.json"
 WEIGHTS_FILE = "model.safetensors"
 ROW_ARGUMENTS_FILE = "row_arguments.json"
+EMBEDDINGS_FILE = "question_embeddings.safetensors"
 README_FILE = "README.md"
 SHARD_BYTES = 2 << 30
 MAX_JSON_BYTES = 64 << 20
@@ -177,7 +178,7 @@ def _open_shard(path: Path) -> Any:
 def _missing_shard_error(path: Path) -> ConfigError:
     folder = path.parent
     if (folder / "adapter_config.json").is_file():
-        return ConfigError(f"{folder} is an adapter; 'decentra pull --merge' writes a whole model")
+        return ConfigError(f"{folder} is an adapter; see 'decentra model merge --whole'")
     expected = f"expected {WEIGHTS_FILE} or {INDEX_FILE} with all its parts"
     if path.name == WEIGHTS_FILE:
         return ConfigError(f"{folder} has no finished model; {expected}")

@@ -112,10 +112,15 @@ def is_tokenizer_file(name: str) -> bool:
     return is_listed or is_template_file(name)
 
 
+def is_licence_file(name: str) -> bool:
+    """Returns whether a file of this name has terms of use."""
+    return _LICENCE.fullmatch(name) is not None
+
+
 def is_auxiliary_file(name: str) -> bool:
     """Returns whether a file of this name may accompany a model's weights."""
     is_settings = name in _FILTERS and name not in (INDEX_FILE, ADAPTER_CONFIG, *_ONLY_IN_RUNS)
-    return is_settings or is_tokenizer_file(name) or _LICENCE.fullmatch(name) is not None
+    return is_settings or is_tokenizer_file(name) or is_licence_file(name)
 
 
 def is_run_file(name: str) -> bool:

@@ -289,7 +289,7 @@ def write_adapter(
         b_matrices: Each B, [O, R], by its name in a model with `add_adapters`.
     """
     tensors = {}
-    for layer in _peft_layers(model_config, config):
+    for layer in peft_layers(model_config, config):
         a_RI = _matrix_a(layer.paths[0], config.r, layer.num_inputs)
         b_ORE = torch.stack([b_matrices[f"{path}.lora.B"].float() for path in layer.paths], dim=-1)
         # In PEFT the expert is the slowest index of A and the fastest index of B.
@@ -315,10 +315,10 @@ def read_b_matrices(
     Raises:
         ConfigError: A tensor of the adapter has no place in the model, or one is missing.
     """
-    layers = list(_peft_layers(model_config, config))
+    layers = list(peft_layers(model_config, config))
     if config.rank_pattern or any(layer.scale != 1 for layer in layers):
         return None
-    _check_peft_tensors(tensors, layers, "the adapter")
+    check_peft_tensors(tensors, layers, "the adapter")
     b_matrices = {}
     for layer in layers:
         num_experts = len(layer.paths)
@@ -344,9 +344,9 @@ def load_adapter(model: PreTrainedModel, config: LoraConfig, folder: Path) -> No
         ConfigError: A tensor of the adapter has no place in the model, or one is missing.
     """
     # `add_adapters` gives all layers one rank.
-    layers = [replace(layer, rank=config.r) for layer in _peft_layers(model.config, config)]
+    layers = [replace(layer, rank=config.r) for layer in peft_layers(model.config, config)]
     tensors = safetensors.torch.load_file(folder / ADAPTER_WEIGHTS)
-    _check_peft_tensors(tensors, layers, str(folder))
+    check_peft_tensors(tensors, layers, str(folder))
 
     stacks = projection_stacks(model)
     for layer in layers:
@@ -363,7 +363,7 @@ def load_adapter(model: PreTrainedModel, config: LoraConfig, folder: Path) -> No
 
 
 @dataclass(frozen=True)
-class _PeftLayer:
+class PeftLayer:
     """A layer with an adapter, as PEFT sees it.
 
     Attributes:
@@ -385,7 +385,7 @@ class _PeftLayer:
     is_transposed: bool
 
 
-def _peft_layers(model_config: PreTrainedConfig, config: LoraConfig) -> Iterator[_PeftLayer]:
+def peft_layers(model_config: PreTrainedConfig, config: LoraConfig) -> Iterator[PeftLayer]:
     """Asks PEFT how it names its layers, which depends on the order in which it wraps them."""
     from peft import get_peft_model
     from peft.tuners.lora.layer import LoraLayer, ParamWrapper
@@ -400,7 +400,7 @@ def _peft_layers(model_config: PreTrainedConfig, config: LoraConfig) -> Iterator
         if isinstance(layer, ParamWrapper):
             numbers = range(layer.num_experts)
             paths = [f"{path}.{number}.{layer.parameter_name}" for number in numbers]
-        yield _PeftLayer(
+        yield PeftLayer(
             name=name,
             paths=paths,
             num_inputs=layer.in_features or 0,
@@ -411,9 +411,10 @@ def _peft_layers(model_config: PreTrainedConfig, config: LoraConfig) -> Iterator
         )
 
 
-def _check_peft_tensors(
-    tensors: Mapping[str, Tensor], layers: Collection[_PeftLayer], origin: str
+def check_peft_tensors(
+    tensors: Mapping[str, Tensor], layers: Collection[PeftLayer], origin: str
 ) -> None:
+    """Raises ConfigError unless these are exactly the A and B of each layer."""
     expected = {}
     for layer in layers:
         total_rank = len(layer.paths) * layer.rank
@@ -433,37 +434,13 @@ def changes_of_b_matrices(b_matrices: Mapping[str, Tensor]) -> dict[str, ChangeT
     def merge(path: str, weight_OI: Tensor) -> Tensor:
         b_OR = b_matrices[f"{path}.lora.B"]
         a_RI = _matrix_a(path, b_OR.shape[1], weight_OI.shape[1])
-        return _add_product(b_OR, a_RI, 1.0, weight_OI)
+        return add_product(b_OR, a_RI, weight_OI)
 
     paths = [name.removesuffix(".lora.B") for name in b_matrices]
     return {f"{path}.weight": partial(merge, path) for path in paths}
 
 
-def changes_of_peft_adapter(
-    tensors: Mapping[str, Tensor], model_config: PreTrainedConfig, config: LoraConfig
-) -> dict[str, ChangeTensor]:
-    """Like `changes_of_b_matrices`, for plain LoRA on linear layers, with its scales.
-
-    Args:
-        tensors: Each A and B in fp32, by its name in PEFT's file.
-        model_config: The configuration of the base model.
-        config: The adapter's `peft.LoraConfig`.
-
-    Raises:
-        ConfigError: A tensor of the adapter has no place in the model, or one is missing.
-    """
-    layers = list(_peft_layers(model_config, config))
-    _check_peft_tensors(tensors, layers, "the run's adapter")
-    changes: dict[str, ChangeTensor] = {}
-    for layer in layers:
-        a_RI = tensors[f"{layer.name}.lora_A.weight"]
-        b_OR = tensors[f"{layer.name}.lora_B.weight"]
-        factors = (a_RI.T, b_OR.T) if layer.is_transposed else (b_OR, a_RI)
-        changes[f"{layer.paths[0]}.weight"] = partial(_add_product, *factors, layer.scale)
-    return changes
-
-
-def _add_product(left: Tensor, right: Tensor, scale: float, weight: Tensor) -> Tensor:
+def add_product(left: Tensor, right: Tensor, weight: Tensor) -> Tensor:
     """Computes in fp32, and rounds once to the dtype of the weight."""
-    merged = weight.to(torch.float32, copy=True).addmm_(left, right, alpha=scale)
+    merged = weight.to(torch.float32, copy=True).addmm_(left, right)
     return merged.to(weight.dtype)

@@ -5,8 +5,7 @@ Shapes: N tokens of a text, W windows, B batch, T tokens that the model reads, V
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from statistics import fmean
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import torch
@@ -29,13 +28,6 @@ DEFAULT_LENGTH = 128  # what a run from scratch trains on by default
 def window_length(config: PreTrainedConfig) -> int:
     """Returns the tokens of plain text that a model reads at a time."""
     return min(DEFAULT_LENGTH, count_positions(config) or DEFAULT_LENGTH)
-
-
-def compute_mean_loss(
-    model: Model, texts: Mapping[str, Tokens], seq_len: int, max_windows: int
-) -> float:
-    """Returns the mean of `evaluate` over several texts, which all count the same."""
-    return fmean(evaluate(model, text, seq_len, max_windows=max_windows) for text in texts.values())
 
 
 def evaluate(

@@ -116,10 +116,12 @@ def building_device(plan: DevicePlan) -> torch.device:
     return CPU if plan.strategy == "fsdp" else own_device(plan)
 
 
-def print_plan(manifest: Manifest, plan: DevicePlan) -> None:
-    """Prints the reasons of a plan, and the disk and the traffic that the peer needs."""
-    need = forecast_resources(manifest, plan.workload)
+def print_plan(manifest: Manifest, plan: DevicePlan, *, is_peer: bool) -> None:
+    """Prints the reasons of a plan, and the disk and the traffic that a peer needs."""
     print(*plan.reasons, sep="\n", file=sys.stderr)
+    if not is_peer:
+        return
+    need = forecast_resources(manifest, plan.workload)
     print(
         f"it keeps up to {format_bytes(need['disk_bytes'])} on disk; a round sends up to "
         f"{format_bytes(need['up_bytes_per_round'])} "
@@ -297,18 +299,19 @@ def add_run_adapter(model: PreTrainedModel, manifest: Manifest, folder: Path) ->
 
 
 @activity.step("loading the model")
-def load_for_inference(source: Path | str) -> Model:
+def load_for_inference(source: Path | str, base: str | None = None) -> Model:
     """Returns a model, or an adapter on its base model, in the highest precision that fits.
 
     Args:
         source: A folder, or `name@commit` on the Hub.
+        base: Replaces the base model that an adapter names.
 
     Raises:
         ConfigError: It cannot be loaded, or does not fit.
     """
     folder = Path(source)
     if (folder / ADAPTER_CONFIG).is_file():
-        model = _load_adapted(folder)
+        model = _load_adapted(folder, base or base_of_adapter(folder))
     else:
         model = _load_fitting(source)
     model.generation_config = load_generation_config(folder) or model.generation_config
@@ -328,9 +331,8 @@ def base_of_adapter(folder: Path) -> str:
     return f"{base}@{adapter.revision}" if adapter.revision else base
 
 
-def _load_adapted(folder: Path) -> Model:
+def _load_adapted(folder: Path, base: str) -> Model:
     adapter = load_adapter_config(folder)
-    base = base_of_adapter(folder)
     adapts_experts = bool(getattr(adapter, "target_parameters", None))
 
     with adapter_view(folder, load_model_config(base)):  # refuses before the base model is loaded

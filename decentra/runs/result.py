@@ -5,11 +5,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TypedDict
 
-from decentra.config import RunKind
+from decentra.config import Manifest, RunKind
 from decentra.protocol import log
-from decentra.protocol.results import MIN_GAIN
+from decentra.protocol.results import MIN_GAIN, choose_result, losses_in
 from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import MIN_COVERAGE, CoverageReport, report_coverage
 from decentra.runtime.units import format_figure, format_table
@@ -59,18 +60,7 @@ def report_result(
         unknown = log.Score(name, number)
         before = scores.get(0, unknown)
         after = scores.get(number, unknown) if coverage is None else unknown
-        forgetting = None
-        if before.general_loss is not None and after.general_loss is not None:
-            forgetting = after.general_loss - before.general_loss
-        peers.append(
-            PeerResult(
-                name=name,
-                initial_loss=before.loss,
-                loss=after.loss,
-                coverage=fractions[name],
-                forgetting=forgetting,
-            )
-        )
+        peers.append(_compare(name, before, after, fractions[name]))
     return ResultReport(
         round=number,
         last_round=len(state.closed_rounds),
@@ -78,6 +68,38 @@ def report_result(
         choice=_describe_choice(state, number),
         peers=peers,
         warning=_describe_no_gain(peers, state.manifest.kind) if number and state.is_over else "",
+    )
+
+
+def report_alone(manifest: Manifest, name: str, scores: Sequence[log.Score]) -> ResultReport:
+    """Chooses and reports the result of a peer that has trained alone, with an epoch in a round."""
+    by_epoch = {score.round: score for score in scores}
+    last = max(by_epoch)
+    best = choose_result(manifest, {name: losses_in(by_epoch)}, range(last + 1)).round
+    choice = f"The result is the last epoch, {last}."
+    if best < last:
+        choice = f"The result is epoch {best} of {last}: its held-out loss is clearly lower."
+    peers = [_compare(name, by_epoch[0], by_epoch[best], coverage=1.0)]
+    return ResultReport(
+        round=best,
+        last_round=last,
+        is_result=True,
+        choice=choice,
+        peers=peers,
+        warning=_describe_no_gain(peers, manifest.kind),
+    )
+
+
+def _compare(name: str, before: log.Score, after: log.Score, coverage: float) -> PeerResult:
+    forgetting = None
+    if before.general_loss is not None and after.general_loss is not None:
+        forgetting = after.general_loss - before.general_loss
+    return PeerResult(
+        name=name,
+        initial_loss=before.loss,
+        loss=after.loss,
+        coverage=coverage,
+        forgetting=forgetting,
     )
 
 
@@ -152,10 +174,7 @@ def _describe_no_gain(peers: list[PeerResult], kind: RunKind) -> str:
         names += f" and {len(without_gain) - MAX_NAMED_PEERS} more"
     advice = "Try more rows, fewer epochs or a lower learning rate."
     if kind is RunKind.RECIPE:
-        advice += (
-            " Held-out rows cannot show whether facts were learnt; "
-            "for those, use 'init --memorise'."
-        )
+        advice += " Held-out rows cannot show whether facts were learnt; for those, use --memorise."
     if all(peer["coverage"] < MIN_COVERAGE for peer in without_gain):
         advice = "The coverage is low, so train the missing rounds again."
     return f"The model has gained nothing on the held-out rows of {names}. {advice}"

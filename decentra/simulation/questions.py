@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
+from decentra.inference.evaluation.answers import answer_rows, compute_chrf, expected_answer
+from decentra.inference.evaluation.rows import EvalRow, EvalRows
 from decentra.models.hf.tokenizer import decode
 from decentra.simulation.report import EVERYBODY, ArmResult
-from decentra.tools.evaluation.answers import answer_rows, compute_chrf, expected_answer
-from decentra.tools.evaluation.rows import EvalRow, EvalRows
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -37,7 +37,7 @@ class Questions:
     def answer(self, model: Model) -> list[str]:
         """Returns a model's answers."""
         model.eval()
-        return answer_rows(lambda _: model, self._tokenizer, self._rows)
+        return answer_rows(model, self._tokenizer, self._rows)
 
     def with_chrf(self, result: ArmResult) -> ArmResult:
         """Returns the result with chrF among its metrics."""

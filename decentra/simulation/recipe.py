@@ -23,6 +23,10 @@ from trl import SFTConfig
 from decentra import __version__
 from decentra.config import ColumnMap, Manifest, RunKind
 from decentra.errors import ConfigError, DataError
+from decentra.inference.evaluation.answers import write_answers
+from decentra.inference.evaluation.rows import EvalRows, open_eval_rows, store_eval_rows
+from decentra.inference.evaluation.scores import Scores
+from decentra.inference.evaluation.scoring import score_rows
 from decentra.models.hf.types import Model
 from decentra.runs.cache import run_state_dir
 from decentra.runs.loading import mapping_out_of_memory
@@ -32,10 +36,6 @@ from decentra.simulation import arms
 from decentra.simulation.questions import Questions
 from decentra.simulation.report import EVERYBODY, Metrics, SimulationReport
 from decentra.simulation.swarm import CommonModel, Learner
-from decentra.tools.evaluation.answers import write_answers
-from decentra.tools.evaluation.rows import EvalRows, open_eval_rows, store_eval_rows
-from decentra.tools.evaluation.scores import Scores
-from decentra.tools.evaluation.scoring import score_rows
 from decentra.train.rows.order import key_of, shuffled_rows
 from decentra.train.run import Run, open_local_run
 from decentra.train.schedule import DEFAULT_SCHEDULER, Schedule
@@ -116,7 +116,7 @@ def simulate_recipe(
         _warn_of_overlap(rows, held_out, "held-out rows")
 
         asked = Questions(run.tokenizer(), test_rows if answers_file or with_chrf else {})
-        key = _digest_of_inputs(f"{options} {len(asked)}", [rows, held_out, test_rows])
+        key = digest_of_inputs(f"{options} {len(asked)}", [rows, held_out, test_rows])
         results = run_state_dir(run.manifest.run_id()) / "simulations" / key
         trainer = make_common_trainer(run, rows, options)
         experiment = make_experiment(RunDir(run_dir), trainer, rows, test_rows, held_out)
@@ -176,7 +176,7 @@ def make_common_trainer(
 ) -> SwarmTrainer:
     """Loads the model, and returns the trainer whose single steps all peers use."""
     if own_budget := options.sft.keys() & {"max_steps", "num_train_epochs", "seed", "data_seed"}:
-        raise ConfigError(f"--sft {min(own_budget)}: the run and --seeds set this; leave it out")
+        raise ConfigError(f"--sft {min(own_budget)}: the epochs and the run's seed decide this")
     all_rows = datasets.concatenate_datasets(list(rows.values()))
     plan = run.plan(
         all_rows,
@@ -223,7 +223,7 @@ def make_experiment(
         model=CommonModel(trainer.model, run.layout(manifest)),
         initial_weights=arms.read_initial_weights(run, manifest),
         peers=list(rows),
-        make_learner=partial(_make_learner, trainer, manifest, rows),
+        make_learner=partial(make_learner, trainer, manifest, rows),
         evaluate=partial(_evaluate, trainer.model, test_rows),
         held_out_loss=None if held_out is None else partial(_loss_on, trainer.model, held_out),
     )
@@ -235,13 +235,15 @@ def _mean_length(rows: datasets.Dataset) -> float:
     return fmean(len(tokens) for tokens in rows[::stride]["input_ids"])
 
 
-def _make_learner(
+def make_learner(
     trainer: SwarmTrainer,
     manifest: Manifest,
     rows: Mapping[str, datasets.Dataset],
     peers: Sequence[str],
     seed: int,
+    first_step: int = 0,
 ) -> Learner:
+    """Returns a loop over the rows of some peers. Its new optimizer is `trainer.optimizer`."""
     args = trainer.args
     own_rows = rows[peers[0]]
     if len(peers) > 1:
@@ -250,8 +252,9 @@ def _make_learner(
     size = trainer.step_size_for(len(own_rows)).filling_slices(manifest.stop)
     steps_of_epochs = math.ceil(args.num_train_epochs * size.steps_per_epoch)
     num_steps = arms.count_steps(manifest, len(peers), steps_of_epochs)
-    rows_per_epoch = size.steps_per_epoch * size.num_micro_batches * size.micro_batch_size
-    stream = shuffled_rows(own_rows, seed, first_row=0, rows_per_epoch=rows_per_epoch)
+    rows_per_step = size.num_micro_batches * size.micro_batch_size
+    rows_per_epoch = size.steps_per_epoch * rows_per_step
+    stream = shuffled_rows(own_rows, seed, first_step * rows_per_step, rows_per_epoch)
     batches = trainer.collate(stream, size.micro_batch_size)
     schedule = Schedule(args.to_dict() | {"learning_rate": size.learning_rate})
     trainer.optimizer = None
@@ -291,27 +294,17 @@ def _loss_on(model: Model, held_out: Mapping[str, EvalRows], peer: str) -> float
     if peer not in held_out:
         return None
     model.eval()
-    return score_rows(lambda _: model, held_out[peer], "validating").loss.value
+    return score_rows(model, held_out[peer], "validating").loss.value
 
 
 def _evaluate(model: Model, test_rows: Mapping[str, EvalRows]) -> dict[str, Metrics]:
     model.eval()
-    scores = {
-        name: score_rows(lambda _: model, rows, "scoring") for name, rows in test_rows.items()
-    }
+    scores = {name: score_rows(model, rows) for name, rows in test_rows.items()}
     scores[EVERYBODY] = Scores.concatenate(list(scores.values()))
-    return {name: metrics_of(each) for name, each in scores.items()}
+    return {name: each.metrics() for name, each in scores.items()}
 
 
-def metrics_of(scores: Scores) -> Metrics:
-    """Returns the loss in nats per token and, for rows with answers, the fraction of right ones."""
-    metrics = {"loss": scores.loss.value}
-    if scores.exact_match is not None:
-        metrics["exact_match"] = scores.exact_match.value
-    return metrics
-
-
-def _digest_of_inputs(settings: str, groups: Sequence[Mapping[str, Iterable[object]]]) -> str:
+def digest_of_inputs(settings: str, groups: Sequence[Mapping[str, Iterable[object]]]) -> str:
     """Stored results are only taken for the same tokens, whatever their files are called."""
     digest = blake3(f"{__version__} {settings}".encode())
     for group in groups:

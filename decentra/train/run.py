@@ -119,7 +119,7 @@ class Run:
                 own_bits = 16 if has_own_precision(arguments) else None
                 plan = self.plan(None, {}, bits=bits or own_bits)
             if not has_own_precision(arguments):
-                print_plan(self.manifest, plan)
+                print_plan(self.manifest, plan, is_peer=bool(self.invite))
             self._fetch_weights()
             with mapping_out_of_memory(plan):
                 return load_run_model(self.manifest, self.folder, plan, **arguments)

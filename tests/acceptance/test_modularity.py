@@ -7,6 +7,7 @@ the mean over three seeds.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from statistics import fmean
 
 import pytest
@@ -14,12 +15,19 @@ import torch
 from torch import Tensor
 
 from decentra.models.checkpoints import StateDict, tensor_shapes
-from decentra.models.evaluate import compute_mean_loss
 from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.scratch import build_model, make_config
-from decentra.tools.soup import select_greedy_soup
-from decentra.tools.upcycle import UpcycledReader, plan_upcycling
-from tests.acceptance.workbench import NUM_STEPS, NUM_WINDOWS, SEQ_LEN, SHAPE, Snapshot, Workbench
+from decentra.modular.soup import select_greedy_soup
+from decentra.modular.upcycle import UpcycledReader, plan_upcycling
+from tests.acceptance.workbench import (
+    NUM_STEPS,
+    NUM_WINDOWS,
+    SEQ_LEN,
+    SHAPE,
+    Snapshot,
+    Workbench,
+    compute_mean_loss,
+)
 from tests.support.training import WindowSampler
 
 pytestmark = [pytest.mark.trial, pytest.mark.timeout(1200)]
@@ -32,7 +40,7 @@ def benches() -> list[Workbench]:
 
 
 def upcycle(source: Snapshot, num_experts: int, *, noise: float = 0.0, seed: int = 0) -> Snapshot:
-    config = plan_upcycling(source.config, num_experts, noise=noise).config
+    config = plan_upcycling(source.config, num_experts, noise=noise or None).config
     read = UpcycledReader([source.state.__getitem__], source.config, config, noise, seed)
     state = {name: read(name) for name in tensor_shapes(build_meta_model(config))}
     return Snapshot(config, state)
@@ -107,9 +115,15 @@ def make_soup(bench: Workbench) -> tuple[float, int]:
         model = Snapshot(bench.dense.config, state).build()
         return compute_mean_loss(model, texts, SEQ_LEN, NUM_WINDOWS // 2)
 
-    soup = select_greedy_soup(states, lambda state: loss(state, selection_texts))
+    def mean_of(indices: Sequence[int]) -> StateDict:
+        return {
+            name: torch.stack([states[index][name] for index in indices]).mean(dim=0)
+            for name in states[0]
+        }
+
+    chosen = select_greedy_soup(len(states), lambda each: loss(mean_of(each), selection_texts))
     best_loss = min(loss(state, test_texts) for state in states)
-    return loss(soup.state, test_texts) / best_loss, len(soup.ingredients)
+    return loss(mean_of(chosen), test_texts) / best_loss, len(chosen)
 
 
 def test_a_soup_is_no_worse_than_its_best_ingredient_on_other_text(

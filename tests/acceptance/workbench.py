@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
+from statistics import fmean
 from typing import Any
+
+from torch import nn
 
 from decentra.data.domains import read_embedded_domain
 from decentra.models.checkpoints import StateDict
-from decentra.models.evaluate import compute_mean_loss
+from decentra.models.evaluate import evaluate
 from decentra.models.scratch import build_model, make_config
 from tests.support.tiny import copy_state, model_with
 from tests.support.training import WindowSampler, train
@@ -63,3 +66,9 @@ class Workbench:
     def loss(self, snapshot: Snapshot) -> float:
         """Returns the mean held-out loss over all domains."""
         return compute_mean_loss(snapshot.build(), self.held_out, SEQ_LEN, NUM_WINDOWS)
+
+
+def compute_mean_loss(
+    model: nn.Module, texts: dict[str, bytes], seq_len: int, max_windows: int
+) -> float:
+    return fmean(evaluate(model, text, seq_len, max_windows=max_windows) for text in texts.values())

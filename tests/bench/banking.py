@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from decentra.tools.evaluation import compare as evaluation
-from decentra.tools.evaluation import scores as product
+from decentra.inference.evaluation import compare as evaluation
+from decentra.inference.evaluation import scores as product
 from tests.support.chats import write_jsonl
 
 BANKING = Path(__file__).with_name("banking77")

@@ -63,7 +63,7 @@ BENCHMARKS = {
     "real_size.writes": "real_size --only writes",
     "real_size.run": "real_size --only run",
     "real_size.finetune": "real_size --only finetune",
-    "adapters": "adapters",
+    "parts": "parts --keep KEEP",
 }
 PRODUCT_FILES = "decentra/*.py"  # git's asterisk also matches folders
 LOAD_SAMPLE_S = 5.0

@@ -9,7 +9,6 @@
     mixture   the same desks train shares of Granite's experts, one seed: simulated in 32 bits, and
               as a real swarm in which the desks have 32, 16 and 4 bits
     facts     the made-up facts that are recalled: 8 of each peer, and 150 with `--memorise`
-    routing   the test questions that `model add-expert` sends to their owner's adapter
 
 All runs have the defaults of `decentra init`. The first seed of trades is a real swarm, and its
 others are simulated. TRL is tuned on validation rows, and all figures are those of test rows.
@@ -27,16 +26,14 @@ from pathlib import Path
 from statistics import fmean
 
 import datasets
-from peft import LoraConfig, get_peft_model
-from transformers import AutoModelForCausalLM
+from peft import LoraConfig
 from trl import SFTConfig, SFTTrainer
 
 from decentra.hub.download import resolve_model
+from decentra.inference.model_source import tokenizer_of
 from decentra.runs.creating.defaults import SLICED_RANK
 from decentra.runs.loading import load_for_inference
 from decentra.simulation.report import EVERYBODY
-from decentra.tools.adapter_routing import BASE_MODEL, RoutedAdapterModel, combine_adapters
-from decentra.tools.model_source import tokenizer_of
 from tests.bench import banking, splits, splits_trial
 from tests.bench.commands import FASTER_ON_A_CPU, run_decentra, scratch_folder
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
@@ -48,13 +45,11 @@ from tests.bench.results_trial import (
     Result,
     Trial,
     forgetting_of,
-    read_task,
     read_trades,
     run_trial,
     score_assistant,
 )
 from tests.bench.splits_trial import MIXTURE
-from tests.support.chats import write_jsonl
 from tests.support.command_line import CLI, loopback_options
 
 MIXTURE_BITS = (32, 16, 4)
@@ -251,43 +246,11 @@ def measure_facts(keep: Path, _num_seeds: int) -> Result:
     }
 
 
-def route_questions(task: str) -> Result:
-    """The router reads only the base model and the owners' questions, so no adapter is trained."""
-    train, test = read_task(Trial(task))
-    with scratch_folder("routing") as folder:
-        adapter = LoraConfig(r=1, target_modules=["q_proj"], task_type="CAUSAL_LM")
-        untrained = get_peft_model(AutoModelForCausalLM.from_pretrained(MODEL), adapter)
-        untrained.save_pretrained(str(folder / "adapter"))
-        adapters = [f"{owner}={folder / 'adapter'}" for owner in train]
-        files = {owner: write_jsonl(folder / f"{owner}.jsonl", train[owner]) for owner in train}
-        examples = [f"{owner}={file}" for owner, file in files.items()]
-        combine_adapters(MODEL, folder / "routed", adapters, examples, load_for_inference)
-        model = RoutedAdapterModel(folder / "routed", load_for_inference)
-        choices = []
-        for owner, rows in test.items():
-            for row in rows:
-                question = row.get("prompt") or row["messages"][0]["content"]
-                choices.append((owner, model.choose_owner(question)))
-    return {
-        "questions": len(choices),
-        "to_owner": fmean(chosen == owner for owner, chosen in choices),
-        "to_base": fmean(chosen == BASE_MODEL for _, chosen in choices),
-    }
-
-
-def measure_routing(keep: Path, _num_seeds: int) -> Result:
-    return {
-        task: stored(keep / f"routing-{task}.json", partial(route_questions, task))
-        for task in ("trades", "banking")
-    }
-
-
 PARTS = {
     "trades": measure_trades,
     "banking": measure_banking,
     "mixture": measure_mixture,
     "facts": measure_facts,
-    "routing": measure_routing,
 }
 
 

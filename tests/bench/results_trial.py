@@ -29,12 +29,12 @@ import torch
 from peft.helpers import rescale_adapter_scale
 
 from decentra.ids import digest_of
+from decentra.inference.evaluation.rows import store_eval_rows
 from decentra.models.generate import generate_batch
 from decentra.runs.run_dir import RunDir
 from decentra.simulation import arms, recipe
 from decentra.simulation.questions import Questions
 from decentra.simulation.report import ArmResult
-from decentra.tools.evaluation.rows import store_eval_rows
 from decentra.train.trainer import SwarmTrainer
 from tests.bench import banking, general
 from tests.bench.commands import scratch_folder

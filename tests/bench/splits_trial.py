@@ -34,12 +34,12 @@ import typer
 from decentra.cli.commands import app
 from decentra.config import ADAPTER
 from decentra.ids import digest_of, experts_of
+from decentra.inference.evaluation.scoring import score_rows
 from decentra.runs.run_dir import RunDir
 from decentra.simulation import recipe
 from decentra.simulation.arms import Experiment, run_arm
 from decentra.simulation.partition import Partition
 from decentra.simulation.swarm import Learner
-from decentra.tools.evaluation.scoring import score_rows
 from decentra.train.evaluation import GeneralTextLoss
 from decentra.train.rows.encoding import IGNORED_LABEL
 from decentra.train.run import Run
@@ -178,7 +178,7 @@ class _Training:
                 weights[fragment.id] = self._experiment.initial_weights[fragment.id]
         model.load(weights)
         with recipe.open_test_rows(self.run, BANKING / f"{rows}.jsonl", OPTIONS) as test_rows:
-            scores = score_rows(lambda _: model.module.eval(), test_rows, rows)
+            scores = score_rows(model.module.eval(), test_rows)
         return {"scores": {name: figures.tolist() for name, figures in vars(scores).items()}}
 
 

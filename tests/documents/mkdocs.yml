@@ -29,6 +29,7 @@ nav:
       - tutorials/fine-tune.md
       - tutorials/pretrain.md
       - tutorials/own-loop.md
+      - tutorials/train-apart.md
   - Guides:
       - joining.md
       - data.md
@@ -55,7 +56,7 @@ nav:
   - Python API:
       - api/index.md
       - api/recipes.md
-      - api/tools.md
+      - api/modular.md
       - api/models.md
       - api/config.md
   - Internals:

@@ -11,10 +11,12 @@ from pathlib import Path
 import peft
 import pytest
 
+from decentra.inference.routing.encoder import DEFAULT_ENCODER
 from tests.support.chats import chat, write_jsonl
 from tests.support.command_line import REPOSITORY
 from tests.support.in_process import decentra
 from tests.support.mixtures import save_mixture
+from tests.support.owners import save_encoder
 from tests.support.pretrained import pretrained
 from tests.support.processes import Command, LocalCluster
 
@@ -145,3 +147,23 @@ def test_the_commands_that_simulate_a_run_work(
         result = decentra(*args)
         assert result.code == 0, result.err
     assert "pooled" in result.out
+
+
+@pytest.mark.trial
+@pytest.mark.timeout(600)
+def test_the_commands_that_train_apart_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    pretrained(Path("base"))
+    save_encoder(Path(DEFAULT_ENCODER))
+    shutil.copytree(REPOSITORY / "peers", "peers")
+    for _, *args in commands_in("docs/tutorials/train-apart.md"):
+        if args[0] == "train":
+            args.append("--model=base")
+        if args[:2] == ["library", "add"]:  # it takes a folder only from the user
+            args.append("--base=base")
+        result = decentra(*args)
+        assert result.code == 0, result.err
+    assert has_learnt("both")
+    assert sorted(path.name for path in Path("helpers/adapters").iterdir()) == ["guide", "tutor"]

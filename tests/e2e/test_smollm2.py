@@ -8,8 +8,8 @@ import pytest
 from transformers import AutoConfig, AutoTokenizer
 
 from decentra.hub.files import hash_file
-from decentra.tools.merge import merge
-from decentra.tools.merge_methods import MergeConfig
+from decentra.modular.merge import merge
+from decentra.modular.merge_methods import MergeConfig
 from tests.support.smollm2 import ModelUnavailable, smollm2
 
 pytestmark = pytest.mark.trial

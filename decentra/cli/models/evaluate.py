@@ -15,8 +15,7 @@ from decentra.cli.app import (
     JsonOpt,
     ModelArg,
     app,
-    configure_plain_logging,
-    disable_progress_bars,
+    loading_libraries,
     parse_columns,
     parse_sft_arguments,
 )
@@ -26,8 +25,8 @@ from decentra.errors import ConfigError, without_escapes
 from decentra.runtime import activity
 
 if TYPE_CHECKING:
-    from decentra.tools.evaluation.compare import Comparison
-    from decentra.tools.evaluation.scores import Estimate, Scores
+    from decentra.inference.evaluation.compare import Comparison
+    from decentra.inference.evaluation.scores import Estimate, Scores
 
 MAX_CELL_CHARS = 200
 
@@ -64,13 +63,11 @@ def evaluate(
     check_locations(data)
     column_map = parse_columns(columns)
     arguments = parse_sft_arguments(sft)
-    configure_plain_logging()
-    with activity.step(activity.LOADING_LIBRARIES):
+    with loading_libraries():
+        from decentra.inference.evaluation.answers import check_answers_file, write_answers
+        from decentra.inference.evaluation.compare import compare
+        from decentra.inference.model_source import find_base, open_model
         from decentra.runs.sft_arguments import check_arguments
-        from decentra.tools.evaluation.answers import check_answers_file, write_answers
-        from decentra.tools.evaluation.compare import compare
-        from decentra.tools.model_source import find_base, open_model
-    disable_progress_bars()
     if arguments:
         check_arguments(arguments)
     if answers_file is not None:
@@ -115,6 +112,7 @@ def _to_json(result: Comparison) -> dict[str, Any]:
         "num_rows": len(result.model.nats_R),
         "num_left_out": result.report.num_left_out,
         "num_cut": result.report.num_cut,
+        "num_routed": result.num_routed,
         **_figures(result.model),
         "base": None if base is None else _figures(base),
         "difference": None if base is None else _figures(result.model.minus(base)),
@@ -160,6 +158,9 @@ def _print_scores(result: Comparison) -> None:
         print(f"{name:10}{loss:>20}{match:>20}")
     num_rows = len(result.model.nats_R)
     print(f"rows: {num_rows}; the loss is in nats per token, and +- is one standard error")
+    if result.num_routed is not None:
+        counts = ", ".join(f"{count} to {name}" for name, count in result.num_routed.items())
+        print(f"routed: {counts}")
 
 
 def _format(estimate: Estimate | None, *, scale: int, digits: int) -> str:

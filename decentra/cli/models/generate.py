@@ -6,7 +6,12 @@ from typing import Annotated, Literal
 
 import typer
 
-from decentra.cli.app import JsonOpt, ModelArg, app, configure_plain_logging, disable_progress_bars
+from decentra.cli.app import (
+    JsonOpt,
+    ModelArg,
+    app,
+    loading_libraries,
+)
 from decentra.cli.output import print_json, print_note
 from decentra.errors import ConfigError, without_escapes
 from decentra.runtime import activity
@@ -20,6 +25,10 @@ def generate(
     system: Annotated[
         str | None,
         typer.Option(help="the system prompt that your chats had"),
+    ] = None,
+    adapter: Annotated[
+        str | None,
+        typer.Option(help="for a library: the adapter that answers, or 'base'; default: routed"),
     ] = None,
     kind: Annotated[
         Literal["chat", "completion", "text"] | None,
@@ -46,11 +55,9 @@ def generate(
     """
     if not prompt:
         raise ConfigError("the prompt is empty; give at least one character")
-    with activity.step(activity.LOADING_LIBRARIES):
-        from decentra.tools.inference import generate_text
-        from decentra.tools.model_source import open_model
-    configure_plain_logging()
-    disable_progress_bars()
+    with loading_libraries():
+        from decentra.inference.generation import generate_text
+        from decentra.inference.model_source import open_model
 
     with open_model(model) as folder:
         generation = generate_text(
@@ -62,11 +69,18 @@ def generate(
             seed=seed,
             kind=kind,
             system=system,
+            adapter=adapter,
             report=print_note,
         )
     if as_json:
         print_json(
-            {"ok": True, "prompt": prompt, "format": generation.kind, "text": generation.text}
+            {
+                "ok": True,
+                "prompt": prompt,
+                "format": generation.kind,
+                "text": generation.text,
+                "adapter": generation.adapter,
+            }
         )
     else:
         separator = "\n" if generation.kind == "chat" else ""

@@ -90,7 +90,7 @@ def pull(
         )
     )
     if result["is_servable"]:
-        from decentra.tools.serving import serving_commands
+        from decentra.inference.serving import serving_commands
 
         result["serving"] = serving_commands(target)
     if as_json:
@@ -112,7 +112,7 @@ def pull(
 
 
 def _write_modelfile(folder: Path) -> None:
-    from decentra.tools.serving import write_modelfile  # it loads more than other pulls need
+    from decentra.inference.serving import write_modelfile  # it loads more than other pulls need
 
     write_modelfile(folder)
 

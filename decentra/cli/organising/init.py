@@ -24,6 +24,7 @@ from decentra.runtime.system import shell_command
 
 if TYPE_CHECKING:
     from decentra.config import Manifest
+    from decentra.runs.creating.recipe import Lora
 
 
 OPTION_GROUPS = {
@@ -33,6 +34,18 @@ OPTION_GROUPS = {
     "Mixtures of experts": "--num-experts --placement --shared",
     "A public dataset": "--dataset --dataset-config --dataset-split --columns",
 }
+
+LoraTargetsOpt = Annotated[
+    str | None,
+    typer.Option(
+        help="the layers that get adapters, such as q_proj,v_proj; "
+        "default: all linear layers, or the experts of an MoE"
+    ),
+]
+ChatTemplateOpt = Annotated[
+    Path | None,
+    typer.Option(help="a Jinja file, to replace the model's chat template"),
+]
 
 
 @app.command(cls=with_option_groups(OPTION_GROUPS))
@@ -118,13 +131,7 @@ def init(
             "model; in an async run 16",
         ),
     ] = None,
-    lora_targets: Annotated[
-        str | None,
-        typer.Option(
-            help="the layers that get adapters, such as q_proj,v_proj; "
-            "default: all linear layers, or the experts of an MoE"
-        ),
-    ] = None,
+    lora_targets: LoraTargetsOpt = None,
     placement: Annotated[
         Literal["owned", "movable"] | None,
         typer.Option(
@@ -142,10 +149,7 @@ def init(
         ),
     ] = None,
     sft: SftOpt = None,
-    chat_template: Annotated[
-        Path | None,
-        typer.Option(help="a Jinja file, to replace the model's chat template"),
-    ] = None,
+    chat_template: ChatTemplateOpt = None,
     config: Annotated[
         Path | None,
         typer.Option(
@@ -196,7 +200,7 @@ def init(
     """Create a run: run.toml, run.key (back it up), manifest.json and the initial weights."""
     with activity.step(activity.LOADING_LIBRARIES):
         from decentra.config import merge_settings, parse_settings
-        from decentra.runs.creating.recipe import Lora, Sharing, create_run
+        from decentra.runs.creating.recipe import Sharing, create_run
     disable_progress_bars()
 
     overrides = parse_settings(settings or ())
@@ -211,19 +215,15 @@ def init(
         options["model"] = {"bits": bits}
     stop = {"epochs": epochs, "rounds": rounds, "patience_s": patience}
     options["stop"] = {key: value for key, value in stop.items() if value is not None}
-    lora = None
-    if lora_rank is not None or lora_targets is not None:
-        targets = [] if lora_targets is None else lora_targets.split(",")
-        lora = Lora(lora_rank, tuple(target.strip() for target in targets))
     manifest = create_run(
         run_dir,
         model,
         is_full=full,
-        lora=lora,
+        lora=parse_lora(lora_rank, lora_targets),
         sharing=Sharing(peers, num_experts, shared, placement),
         config_file=config,
         tokenizer=tokenizer,
-        chat_template=None if chat_template is None else _read_chat_template(chat_template),
+        chat_template=read_chat_template(chat_template),
         rules=source,
         arguments=parse_sft_arguments(sft),
         settings=merge_settings(options, overrides),
@@ -257,7 +257,20 @@ def _dataset_settings(
     return {"dataset": dataset.model_dump(mode="json")}
 
 
-def _read_chat_template(path: Path) -> str:
+def parse_lora(rank: int | None, targets: str | None) -> Lora | None:
+    """Parses `--lora-rank` and `--lora-targets`."""
+    from decentra.runs.creating.recipe import Lora
+
+    if rank is None and targets is None:
+        return None
+    names = [] if targets is None else targets.split(",")
+    return Lora(rank, tuple(name.strip() for name in names))
+
+
+def read_chat_template(path: Path | None) -> str | None:
+    """Reads the file of `--chat-template`, or raises ConfigError."""
+    if path is None:
+        return None
     try:
         return path.read_text("utf-8-sig")
     except (OSError, UnicodeDecodeError) as error:

@@ -1,7 +1,7 @@
 """Loads adapters with PEFT so that each has exactly the effect that it was trained to have.
 
 By itself PEFT only warns of a tensor that has no place in the model, and the base model then
-answers in the adapter's name. It also lets an adapter write into the base model.
+answers in the adapter's name.
 """
 
 from __future__ import annotations
@@ -11,24 +11,22 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import torch
 from torch import Tensor
 
 from decentra.errors import ConfigError
 from decentra.hub.files import TensorFiles
 from decentra.hub.sanitiser import ADAPTER_WEIGHTS
 from decentra.models.hf.architecture import embedding_of
-from decentra.models.hf.pretrained import adapter_view, load_adapter_config
+from decentra.models.hf.pretrained import adapter_view
 
 if TYPE_CHECKING:
-    from peft import LoraConfig, PeftModel
+    from peft import PeftModel
 
     from decentra.models.hf.types import Model
 
 # With other values of `init_lora_weights`, such as "pissa", PEFT rewrites the base weights.
 HARMLESS_INITS = (True, False, "gaussian", "eva", "orthogonal")
 _WRAPPERS = re.compile(r"^base_model\.model\.|\.(base_layer|original_module|token_adapter)(?=\.)")
-_LORA_TENSOR = re.compile(r"\.(lora_\w+|trainable_tokens_delta)(\.weight|\.bias)?$")
 # PEFT saves a resized embedding that is in `modules_to_save` a second time, and never reads that.
 _SPARE_COPY = re.compile(r"\.modules_to_save\.(weight|bias)$")
 
@@ -49,31 +47,7 @@ def load_single_adapter(model: Model, folder: Path) -> PeftModel:
             num_tokens = _count_tokens(model, tensors)
         if num_tokens != len(embedding_of(model)):
             model.resize_token_embeddings(num_tokens, mean_resizing=False)
-        return _load_strictly(model, view, "default", folder)
-
-
-def add_isolated_adapter(model: Model, folder: Path, name: str) -> PeftModel:
-    """Adds an adapter that changes nothing while it is not active, and returns the `PeftModel`.
-
-    Args:
-        model: The base model, or the result of an earlier call.
-        folder: The folder of a LoRA adapter.
-        name: Its name in PEFT. PEFT confuses two names if one is a part of the other.
-
-    Raises:
-        ConfigError: The adapter would change the base model, or a tensor has no place or is
-            missing.
-        IntegrityError: The adapter does not pass the sanitiser.
-    """
-    with adapter_view(folder, model.config) as view:
-        with TensorFiles(folder, ADAPTER_WEIGHTS) as tensors:
-            change = _describe_change_of_base(model, load_adapter_config(folder), tensors)
-        if change is not None:
-            raise ConfigError(
-                f"{folder} {change}. That would change the base model for the other adapters too. "
-                "Use it alone, with 'decentra generate', or train a plain LoRA adapter"
-            )
-        return _load_strictly(model, view, name, folder)
+        return _load_strictly(model, view, folder)
 
 
 def check_tensors_fit(
@@ -114,18 +88,13 @@ def _check_names(unplaced: Collection[str], missing: Collection[str], origin: st
         )
 
 
-def _load_strictly(model: Model, view: str, name: str, folder: Path) -> PeftModel:
+def _load_strictly(model: Model, view: str, folder: Path) -> PeftModel:
     from peft import PeftModel
 
     try:
-        if not isinstance(model, PeftModel):
-            model = PeftModel.from_pretrained(model, view, name, strict_adapter_check="ignore")
-        # Only this method returns what did not fit, so a first adapter is read twice.
-        result = model.load_adapter(
-            view,
-            name,
-            strict_adapter_check="ignore",
-        )
+        model = PeftModel.from_pretrained(model, view, strict_adapter_check="ignore")
+        # Only this method returns what did not fit, so the adapter is read twice.
+        result = model.load_adapter(view, "default", strict_adapter_check="ignore")
     except (OSError, ValueError, KeyError, TypeError, RuntimeError) as error:
         reason = " ".join(str(error).split())[:400]
         raise ConfigError(
@@ -155,33 +124,3 @@ def _count_tokens(model: Model, tensors: TensorFiles) -> int:
         if is_embedding and shape[1:] == embedding_VD.shape[1:]:
             return shape[0]
     return len(embedding_VD)
-
-
-def _describe_change_of_base(model: Model, config: LoraConfig, tensors: TensorFiles) -> str | None:
-    """Returns how loading an adapter would change the base model, or None if it would not."""
-    if config.init_lora_weights not in HARMLESS_INITS:
-        return f"rewrites the base weights (init_lora_weights={config.init_lora_weights!r:.40})"
-    if config.layer_replication:
-        return "repeats layers (layer_replication)"
-    num_tokens = _count_tokens(model, tensors)
-    num_base_tokens = len(embedding_of(model))
-    if num_tokens != num_base_tokens:
-        return f"has added or removed tokens: it has {num_tokens}, the base model {num_base_tokens}"
-
-    base_tensors = _base_tensors(model)
-    for name in tensors:
-        if _belongs_to_adapter(name, config):
-            continue
-        base = base_tensors.get(_plain_name(name))
-        if base is None or not torch.equal(tensors(name).to(base), base):
-            return f"has its own values for {_plain_name(name)!r:.120}"
-    return None
-
-
-def _belongs_to_adapter(name: str, config: LoraConfig) -> bool:
-    """Returns whether PEFT loads a tensor into a place that only this adapter uses."""
-    if _LORA_TENSOR.search(name) or _SPARE_COPY.search(name):
-        return True
-    if ".original_module." in name or ".modules_to_save." in name:
-        return False
-    return any(f".{module}." in name for module in config.modules_to_save or ())

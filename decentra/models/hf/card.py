@@ -16,6 +16,7 @@ from typing import Any
 import yaml
 from huggingface_hub import RepoCard
 
+from decentra.config.manifest import MAX_LICENCE_CHARS
 from decentra.hub.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json
 from decentra.hub.sanitiser import ADAPTER_CONFIG, TOKENIZER_CONFIG
 
@@ -83,7 +84,7 @@ def write_card(folder: Path, card: ModelCard) -> None:
         code += "\ntokenizer = AutoTokenizer.from_pretrained(FOLDER)"
 
     sections = [
-        front_matter(library, card.licence, base_model),
+        front_matter(library, card.licence.split(", "), base_model),
         f"# {escape(card.name)}",
         escape(card.description),
         *_training_sections(card.training),
@@ -95,16 +96,18 @@ def write_card(folder: Path, card: ModelCard) -> None:
     (folder / README_FILE).write_text(f"{text}\n", encoding="utf-8")
 
 
-def front_matter(library: str, licence: str, base_model: str | None = None) -> str:
+def front_matter(library: str, licences: Sequence[str], base_model: str | None = None) -> str:
     """Returns the metadata at the top of a card.
 
     Args:
         library: The library that loads the model.
-        licence: Becomes "other" unless it has the form of the Hub's identifiers.
+        licences: Each becomes "other" unless it has the form of the Hub's identifiers.
         base_model: Is left out unless it is `owner/name[@commit]`.
     """
-    licence_id = licence.lower() if _LICENCE_ID.fullmatch(licence.lower()) else "other"
-    lines = [f"library_name: {library}", f"license: {_yaml_string(licence_id)}"]
+    ids = [each if _LICENCE_ID.fullmatch(each) else "other" for each in map(str.lower, licences)]
+    words = list(dict.fromkeys(map(_yaml_string, ids)))
+    licence = words[0] if len(words) == 1 else f"[{', '.join(words)}]"
+    lines = [f"library_name: {library}", f"license: {licence}"]
     base_name = (base_model or "").partition("@")[0]
     if _HUB_NAME.fullmatch(base_name):
         lines.append(f"base_model: {base_name}")
@@ -117,12 +120,19 @@ def escape(text: str) -> str:
     return _MARKUP.sub(lambda match: f"&#{ord(match[0])};", printable.strip())
 
 
+def read_licences(folder: Path) -> list[str]:
+    """Returns the licences in the metadata of a folder's card."""
+    named = _read_metadata(folder).get("license")
+    values = named if isinstance(named, list) else [named]
+    return [
+        each for each in values if isinstance(each, str) and _LICENCE_ID.fullmatch(each.lower())
+    ]
+
+
 def read_licence(folder: Path) -> str | None:
-    """Returns the first licence in the metadata of a folder's card, or None if it names none."""
-    match _read_metadata(folder).get("license"):
-        case str(licence) | [str(licence), *_] if _LICENCE_ID.fullmatch(licence.lower()):
-            return licence
-    return None
+    """Returns `read_licences` as the text that a manifest has, or None if there are none."""
+    text = ", ".join(read_licences(folder))
+    return "other" if len(text) > MAX_LICENCE_CHARS else text or None
 
 
 def read_base_model(folder: Path) -> str | None:
@@ -163,7 +173,7 @@ def _yaml_string(word: str) -> str:
 
 
 def _training_sections(training: TrainingRecord) -> list[str]:
-    summary = f"Trained together with decentra, up to round {training.num_rounds}."
+    summary = f"Trained with decentra, up to round {training.num_rounds}."
     if training.warning:
         summary += f" **{escape(training.warning)}**"
     if len(training.table) < 2:

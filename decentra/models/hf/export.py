@@ -268,7 +268,7 @@ def write_small_files(folder: Path, files: Mapping[str, bytes], base: str | None
         sanitiser.write(folder, files)
         return None
 
-    adapter_config = _export_adapter_config(files.pop(ADAPTER), model_config, base)
+    adapter_config = export_adapter_config(files.pop(ADAPTER), model_config, base)
     files[ADAPTER_CONFIG] = json.dumps(adapter_config, indent=2).encode()
     files.pop(CONFIG_FILE, None)  # transformers would take the folder for a whole model
     sanitiser.write(folder, files)
@@ -339,11 +339,12 @@ def _export_tensors(
             yield saved_name, file.get_tensor(saved_name)
 
 
-def _export_adapter_config(
+def export_adapter_config(
     run_adapter: bytes,
     model_config: Mapping[str, Any],
     base: str | None,
 ) -> dict[str, Any]:
+    """Returns an adapter's configuration with a base model, as in `write_small_files`."""
     config: dict[str, Any] = json.loads(run_adapter)
     if config.get("task_type") == "CAUSAL_LM":
         config |= peft_loader_settings(model_config)

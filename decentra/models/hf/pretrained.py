@@ -189,36 +189,50 @@ def check_is_causal_lm(config: PreTrainedConfig) -> None:
     )
 
 
-def _model_class(config: PreTrainedConfig) -> Any:
+def _model_class(config: PreTrainedConfig, *, has_head: bool = True) -> Any:
     """Returns the class that config.json names, as TRL does, if that class has a head."""
     import transformers
     from transformers.models.auto.modeling_auto import MODEL_MAPPING_NAMES
 
+    if not has_head:
+        return transformers.AutoModel
     name = (config.architectures or [""])[0]
-    has_head = name not in MODEL_MAPPING_NAMES.values()
-    named_class = getattr(transformers, name, None) if has_head else None
+    names_head = name not in MODEL_MAPPING_NAMES.values()
+    named_class = getattr(transformers, name, None) if names_head else None
     if isinstance(named_class, type) and issubclass(named_class, transformers.PreTrainedModel):
         return named_class
     return transformers.AutoModelForCausalLM
 
 
-def build_meta_model(config: PreTrainedConfig, **arguments: Any) -> PreTrainedModel:
+def build_meta_model(
+    config: PreTrainedConfig, *, has_head: bool = True, **arguments: Any
+) -> PreTrainedModel:
     """Returns the meta model of a configuration: its model on the meta device.
 
     Args:
         config: A configuration of transformers, which is not changed.
+        has_head: With False, the model only returns hidden states.
         **arguments: For `from_config`, such as `dtype`.
 
     Raises:
         ConfigError: transformers cannot build this model.
     """
-    from_config = transformers_internals.from_config(_model_class(config))
+    from_config = transformers_internals.from_config(_model_class(config, has_head=has_head))
     try:
         with torch.device("meta"):
             return from_config(deepcopy(config), **arguments)
     except Exception as error:  # a constructor meets a wrong configuration in many ways
         reason = str(error).strip()[:500]
         raise ConfigError(f"transformers cannot make this model: {reason}") from None
+
+
+def build_without_weights(config: PreTrainedConfig) -> PreTrainedModel:
+    """Returns a meta model in fp32 whose buffers, such as those of RoPE, are real."""
+    from accelerate import init_empty_weights
+
+    from_config = transformers_internals.from_config(_model_class(config))
+    with init_empty_weights(include_buffers=False):
+        return from_config(deepcopy(config), dtype=torch.float32)
 
 
 def load_model_config(source: Path | str) -> PreTrainedConfig:
@@ -398,11 +412,12 @@ def precision_arguments(
     return {"dtype": compute_dtype, "quantization_config": quantization, **placement}
 
 
-def load_model(source: Path | str, **arguments: Any) -> PreTrainedModel:
+def load_model(source: Path | str, *, has_head: bool = True, **arguments: Any) -> PreTrainedModel:
     """Returns the model in a folder, or `owner/name@commit` on the Hub.
 
     Args:
         source: The folder or the name.
+        has_head: With False, the model only returns hidden states.
         **arguments: For `from_pretrained`, such as those of `precision_arguments`.
 
     Raises:
@@ -410,7 +425,7 @@ def load_model(source: Path | str, **arguments: Any) -> PreTrainedModel:
         IntegrityError: Its files do not pass the sanitiser, or config.json is of a larger model.
     """
     config = load_model_config(source)
-    meta_model = build_meta_model(config)
+    meta_model = build_meta_model(config, has_head=has_head)
     folder = download_weights_for(source, meta_model)
     with TensorFiles(folder) as weights:
         shards = [folder / name for name in weights.files]
@@ -425,7 +440,7 @@ def load_model(source: Path | str, **arguments: Any) -> PreTrainedModel:
     small_files = {name: sanitiser.read(folder, name) for name in names}
     with sanitiser.view(small_files, shards) as view:
         try:
-            loaded, loading_info = _model_class(config).from_pretrained(
+            loaded, loading_info = _model_class(config, has_head=has_head).from_pretrained(
                 view,
                 config=config,
                 use_safetensors=True,
@@ -438,6 +453,7 @@ def load_model(source: Path | str, **arguments: Any) -> PreTrainedModel:
             raise ConfigError(f"{source}: transformers cannot load this model: {reason}") from None
     model: PreTrainedModel = loaded
     matrices = {name for name, parameter in model.named_parameters() if parameter.ndim > 1}
+    matrices.discard("pooler.dense.weight")  # no hidden state depends on it
     if missing := sorted(matrices.intersection(loading_info["missing_keys"])):
         raise ConfigError(
             f"{source} lacks the weights {', '.join(missing):.300}, which would be random in each "

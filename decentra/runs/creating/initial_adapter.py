@@ -99,8 +99,8 @@ class InitialAdapter:
         merged = f"{Path(self.name).resolve().name}-merged"
         command = shell_command("python", "-c", script, self.folder, tokenizer, merged)
         return ConfigError(
-            f"a run cannot go on from the adapter {self.name}: {reason}. "
-            f"Merge it into its base model, and then give --model {merged}: {command}"
+            f"the adapter {self.name} cannot be used as it is: {reason}. "
+            f"Merge it into its base model, and then give {merged} instead: {command}"
         )
 
     def lora_config(self) -> LoraConfig:
@@ -149,6 +149,17 @@ class InitialAdapter:
             IntegrityError: They are damaged, or the adapter exceeds the sanitiser's limits.
         """
         config = self.lora_config()
+        saved = self.read_saved(model_config)
+        if not self.adapts_experts:
+            self._check_linear_layers(saved, build_adapted_meta_model(model_config, config))
+            return saved
+        b_matrices = read_b_matrices(saved, model_config, config)
+        if b_matrices is None:
+            raise self.refusal("on experts, peers train only adapters that 'decentra pull' wrote")
+        return b_matrices
+
+    def read_saved(self, model_config: PreTrainedConfig) -> dict[str, Tensor]:
+        """Returns each A and B in fp32, by its name in the file. Raises as `read_weights` does."""
         with pretrained.adapter_view(self.folder, model_config) as view:
             with TensorFiles(Path(view), sanitiser.ADAPTER_WEIGHTS) as file:
                 saved = {name: file(name).float() for name in file}
@@ -160,14 +171,7 @@ class InitialAdapter:
                 )
             if not name.endswith((".lora_A.weight", ".lora_B.weight")):
                 raise self.refusal(f"expected LoRA on linear layers only, got {name!r:.120}")
-
-        if not self.adapts_experts:
-            self._check_linear_layers(saved, build_adapted_meta_model(model_config, config))
-            return saved
-        b_matrices = read_b_matrices(saved, model_config, config)
-        if b_matrices is None:
-            raise self.refusal("on experts, peers train only adapters that 'decentra pull' wrote")
-        return b_matrices
+        return saved
 
     def _check_linear_layers(self, saved: dict[str, Tensor], adapted: Model) -> None:
         if hasattr(adapted.get_output_embeddings(), "lora_A"):

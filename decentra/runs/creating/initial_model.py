@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from decentra.errors import ConfigError
 from decentra.hub import sanitiser
-from decentra.hub.download import download_card, resolve_model
-from decentra.hub.files import CONFIG_FILE, INDEX_FILE, TensorFiles, read_json
+from decentra.hub.download import download_extras, resolve_model
+from decentra.hub.files import CONFIG_FILE, INDEX_FILE, README_FILE, TensorFiles, read_json
 from decentra.hub.sanitiser import GENERATION_CONFIG, TEMPLATE_FILE, TOKENIZER_CONFIG
 from decentra.models.hf import pretrained
 from decentra.models.hf.architecture import check_has_plain_head
@@ -106,7 +106,7 @@ def open_pretrained(model: str, *, is_full: bool, chat_template: str | None) -> 
     base = InitialModel(config, files, source, hub)
     _check_end_of_turn(base, meta_model, tokenizer, is_full=is_full)
     if hub is not None:
-        download_card(source, hub)  # for its licence
+        download_extras(source, hub, [README_FILE])  # for its licence
     return base
 
 

@@ -20,7 +20,6 @@ from decentra.hub.sanitiser import ADAPTER_WEIGHTS, CHECKPOINT_FORMAT_FILE, EXPO
 from decentra.models.adapters import (
     build_adapted_meta_model,
     changes_of_b_matrices,
-    changes_of_peft_adapter,
     write_adapter,
 )
 from decentra.models.checkpoints import ChangeTensor, tensor_shapes, write_model
@@ -36,6 +35,7 @@ from decentra.models.hf.pretrained import (
     load_model_config,
 )
 from decentra.models.hf.quantization import check_can_finetune, saved_quantization
+from decentra.models.lora_factors import read_factors
 from decentra.models.merging import merge_adapter, merged_config
 from decentra.runs.creating.initial_weights import adapter_weights
 from decentra.runs.size_check import check_size, max_adapter_parameters, max_weights_bytes
@@ -190,7 +190,8 @@ def _changes_of_adapter(
     check_adapter_limits(config, adapter, max_adapter_parameters(trained.manifest))
     with TensorFiles(scratch, ADAPTER_WEIGHTS) as file:
         tensors = {name: file(name).float() for name in file}
-    return changes_of_peft_adapter(tensors, config, adapter)
+    factors = read_factors(tensors, config, adapter, "the run's adapter")
+    return {name: change.added_to for name, change in factors.items()}
 
 
 def _checked_adapter(trained: TrainedModel, config: PreTrainedConfig) -> LoraConfig:

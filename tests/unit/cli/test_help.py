@@ -86,7 +86,7 @@ def test_every_command_is_in_one_group_and_seven_come_first() -> None:
     assert len(GROUPS["Start here"]) == 7
 
 
-@pytest.mark.parametrize("name", ["join", "model", "model add-expert"])
+@pytest.mark.parametrize("name", ["join", "model", "library add"])
 def test_h_is_short_for_help(name: str) -> None:
     result = decentra(*name.split(), "-h")
     assert result.code == 0
@@ -113,7 +113,7 @@ def test_the_documented_commands_exist() -> None:
     for_peers = {"join", "store", "status", "show", "pull", "generate", "history", "doctor"}
     for_organisers = {"init", "host", "bootstrap", "invite", "revoke", "stop", "rollback", "demo"}
     assert for_peers | for_organisers <= COMMANDS.keys()
-    for name in ("upcycle", "merge", "soup", "slice", "add-expert", "forget", "route"):
+    for name in ("upcycle", "merge", "slice", "route"):
         assert f"model {name}" in COMMANDS
     assert len(root_command().commands) <= 23
 

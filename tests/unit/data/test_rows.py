@@ -20,7 +20,7 @@ from decentra.data.chats import KNOWN_KEYS, MEDIA_REASON
 from decentra.data.normalize import KNOWN_COLUMNS, normalize_row
 from decentra.data.readers import PASSAGE_CHARACTERS
 from decentra.data.report import RowReport
-from decentra.data.rows import read_rows, read_text
+from decentra.data.rows import read_rows
 from decentra.errors import DataError
 
 QUESTION = {"role": "user", "content": "1+1?"}
@@ -523,12 +523,6 @@ def test_unknown_columns_are_refused(tmp_path: Path) -> None:
     path = write_jsonl(tmp_path / "a.jsonl", {"question": "1+1?", "answer": "2"})
     with pytest.raises(DataError, match="has the columns question, answer; expected messages"):
         read_dicts(path)
-
-
-def test_chats_are_refused_where_plain_text_is_needed(tmp_path: Path) -> None:
-    chats = write_jsonl(tmp_path / "chats.jsonl", {"messages": CHAT})
-    with pytest.raises(DataError, match="plain text is needed here"):
-        read_text([chats])
 
 
 def test_a_named_file_without_rows_is_refused(tmp_path: Path) -> None:

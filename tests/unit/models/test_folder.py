@@ -19,8 +19,8 @@ from decentra.models.folder import (
     save_checkpoint,
 )
 from decentra.models.scratch import make_config
-from decentra.tools.merge import merge
-from decentra.tools.merge_methods import MergeConfig
+from decentra.modular.merge import merge
+from decentra.modular.merge_methods import MergeConfig
 from tests.support.mixtures import FAMILIES, save_mixture
 from tests.support.pretrained import TEMPLATE, pretrained
 from tests.support.tiny import CONFIG, save_model, tiny_model

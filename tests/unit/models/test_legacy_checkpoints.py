@@ -18,8 +18,8 @@ from decentra.models.checkpoints import StateDict
 from decentra.models.evaluate import evaluate
 from decentra.models.folder import open_checkpoint
 from decentra.models.hf.tokenizer import load_tokenizer
-from decentra.tools.merge import merge
-from decentra.tools.merge_methods import MergeConfig
+from decentra.modular.merge import merge
+from decentra.modular.merge_methods import MergeConfig
 from tests.support.tiny import model_with
 from tests.support.tokenizer import save_tokenizer, train_tokenizer
 

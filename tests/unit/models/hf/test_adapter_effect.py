@@ -20,7 +20,6 @@ from decentra.models.building import replace_experts
 from decentra.models.hf.pretrained import load_adapter_config, load_model
 from decentra.models.moe.frozen import FrozenStorage
 from decentra.runs.loading import load_for_inference
-from decentra.tools.adapter_routing import BASE_MODEL, RoutedAdapterModel, combine_adapters
 from tests.support.mixtures import save_mixture
 from tests.support.pretrained import multimodal, pretrained
 
@@ -50,21 +49,11 @@ def save_adapter(model: Any, folder: Path, **settings: Any) -> Tensor:
     return logits(adapted)
 
 
-def combine(base: Path, root: Path, *owners: str) -> RoutedAdapterModel:
-    (root / "examples.txt").write_text("Who keeps the bees?\n")
-    adapters = [f"{owner}={root / owner}" for owner in owners]
-    examples = [f"{owner}={root / 'examples.txt'}" for owner in owners]
-    combine_adapters(str(base), root / "combined", adapters, examples)
-    return RoutedAdapterModel(root / "combined")
-
-
 def test_an_adapter_of_another_class_is_refused(tmp_path: Path) -> None:
     base = multimodal(tmp_path / "base")
     save_adapter(AutoModelForCausalLM.from_pretrained(base), tmp_path / "anna")
     with pytest.raises(ConfigError, match="no place"):
         load_for_inference(tmp_path / "anna")
-    with pytest.raises(ConfigError, match="no place"):
-        combine(base, tmp_path, "anna")
 
 
 def test_an_incomplete_adapter_is_refused(base: Path, tmp_path: Path) -> None:
@@ -88,37 +77,6 @@ def test_an_adapter_with_added_tokens_works_alone(
     model.resize_token_embeddings(390, mean_resizing=False)
     expected = save_adapter(model, tmp_path / "anna", **settings)
     torch.testing.assert_close(logits(load_for_inference(tmp_path / "anna")), expected)
-    with pytest.raises(ConfigError, match="has added or removed tokens"):
-        combine(base, tmp_path, "anna")
-
-
-def test_no_owner_changes_what_another_computes(base: Path, tmp_path: Path) -> None:
-    settings_by_owner: dict[str, dict[str, Any]] = {
-        "benno": {"modules_to_save": ["lm_head"]},
-        "ben": {"use_dora": True},
-        "lora": {"target_modules": ["embed_tokens", "v_proj"]},  # PEFT saves the embeddings too
-    }
-    expected = {BASE_MODEL: logits(load_model(base))}
-    for owner, settings in settings_by_owner.items():
-        expected[owner] = save_adapter(load_model(base), tmp_path / owner, **settings)
-    combined = combine(base, tmp_path, *settings_by_owner)
-    for owner in [*expected, *reversed(expected), *expected]:
-        torch.testing.assert_close(logits(combined.activate(owner)), expected[owner], msg=owner)
-
-
-@pytest.mark.parametrize(
-    "settings",
-    [{"init_lora_weights": "pissa"}, {"target_modules": ["embed_tokens"]}],
-    ids=str,
-)
-def test_an_adapter_that_writes_into_the_base_model_is_not_combined(
-    settings: dict[str, Any], base: Path, tmp_path: Path
-) -> None:
-    model = load_model(base)
-    model.get_input_embeddings().weight.data[3] += 1
-    save_adapter(model, tmp_path / "anna", **settings)
-    with pytest.raises(ConfigError, match="for the other adapters too"):
-        combine(base, tmp_path, "anna")
 
 
 def test_packed_experts_take_an_adapter_as_peft_does(tmp_path: Path) -> None:

@@ -1,0 +1,135 @@
+"""`decentra model merge`: makes one model or adapter of several."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+import typer
+
+from decentra.cli.app import ColumnsOpt, JsonOpt, loading_libraries, model_app, parse_columns
+from decentra.cli.models.model import TargetArg
+from decentra.cli.output import print_json
+from decentra.data.files import check_locations
+from decentra.errors import ConfigError, without_escapes
+from decentra.runtime import activity
+from decentra.runtime.units import format_figure, format_table
+
+COMPARED_MODELS = ("base", "own", "merged")
+
+
+@model_app.command("merge")
+@activity.announce("merging")
+def merge_models(
+    target: TargetArg,
+    models: Annotated[
+        list[str],
+        typer.Argument(
+            help="adapters or whole models: folders, runs, or names on the Hub", metavar="MODEL..."
+        ),
+    ],
+    method: Annotated[
+        str | None,
+        typer.Option(
+            help="linear, regmean, soup, slerp, task_arithmetic, ties, dare_linear or dare_ties; "
+            "default: regmean with --data, else linear"
+        ),
+    ] = None,
+    data: Annotated[
+        list[str] | None,
+        typer.Option(help="for regmean: a sample of each owner's rows, in the models' order"),
+    ] = None,
+    eval_data: Annotated[
+        list[str] | None,
+        typer.Option(help="held-out rows, for a report or a soup: once, or once for each model"),
+    ] = None,
+    columns: ColumnsOpt = None,
+    base: Annotated[
+        str | None,
+        typer.Option(help="their base model; default: the one that the adapters name"),
+    ] = None,
+    whole: Annotated[
+        bool,
+        typer.Option("--whole", help="write a whole model, also where an adapter would do"),
+    ] = False,
+    weights: Annotated[str | None, typer.Option(help="one per model, such as 0.5,0.5")] = None,
+    density: Annotated[
+        float | None,
+        typer.Option(help="the fraction of a task vector that TIES and DARE keep; default: 0.2"),
+    ] = None,
+    t: Annotated[
+        float | None,
+        typer.Option(help="for slerp: 0 gives the first model, 1 the second; default: 0.5"),
+    ] = None,
+    scale: Annotated[
+        float | None,
+        typer.Option(help="the factor for the merged task vector; default: 1"),
+    ] = None,
+    only: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="merge only tensors that match, such as '*.experts.3.*'; "
+            "the rest comes from the base or the first model"
+        ),
+    ] = None,
+    seed: Annotated[int | None, typer.Option(min=0, help="for DARE; default: 0")] = None,
+    as_json: JsonOpt = False,
+) -> None:
+    """Merge adapters or whole models into one.
+
+    Example: decentra model merge both anna ben --data anna.jsonl --data ben.jsonl
+    """
+    check_locations([*(data or ()), *(eval_data or ())])
+    with loading_libraries():
+        from decentra.modular.merge import MergeRows, merge
+        from decentra.modular.merge_methods import MergeConfig
+
+    config = MergeConfig.from_options(
+        method or ("regmean" if data else "linear"),
+        weights=_parse_weights(weights),
+        density=density,
+        t=t,
+        scale=scale,
+        seed=seed,
+        only=tuple(only) if only else None,
+    )
+    rows = MergeRows(data or (), eval_data or (), parse_columns(columns))
+    report = merge(models, target, config, base, rows=rows, is_whole=whole)
+    if as_json:
+        print_json(report)
+    else:
+        _print_report(report)
+
+
+def _parse_weights(text: str | None) -> tuple[float, ...] | None:
+    if text is None:
+        return None
+    try:
+        return tuple(float(item) for item in text.split(","))
+    except ValueError:
+        raise ConfigError(f"--weights: expected numbers such as 0.5,0.5, got {text!r}") from None
+
+
+def _print_report(report: Mapping[str, Any]) -> None:
+    form = "an adapter" if report["is_adapter"] else "a whole model"
+    print(f"{report['dir']} is {form}: {report['method']} of {', '.join(report['ingredients'])}")
+    if report["base"]:
+        print(without_escapes(f"base model {report['base']}"))
+    if not report["owners"]:
+        print("Nothing was measured. With --eval-data, a merge shows what each owner loses.")
+        return
+    rows = [["held-out loss", *COMPARED_MODELS, "gain kept"]]
+    has_matches = any(owner["own"].get("exact_match") for owner in report["owners"])
+    for owner in report["owners"]:
+        cells = [_format_metrics(owner[model], has_matches) for model in COMPARED_MODELS]
+        rows.append([owner["name"], *cells, format_figure(owner["kept_gain"], ".0%")])
+    print(format_table(rows))
+    if has_matches:
+        print("Exact matches are in brackets.")
+    if report["advice"]:
+        print(report["advice"])
+
+
+def _format_metrics(metrics: Mapping[str, float], has_matches: bool) -> str:
+    loss = format_figure(metrics.get("loss"), ".3f")
+    return f"{loss} ({format_figure(metrics.get('exact_match'), '.0%')})" if has_matches else loss

@@ -1,0 +1,126 @@
+"""`decentra train`: fine-tunes an adapter on this machine, without a host."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from decentra.cli.app import (
+    ColumnsOpt,
+    JsonOpt,
+    SftOpt,
+    app,
+    loading_libraries,
+    parse_columns,
+    parse_sft_arguments,
+)
+from decentra.cli.joining.join import BitsOpt
+from decentra.cli.models.library import EMBEDDINGS_WARNING, EncoderOpt
+from decentra.cli.organising.init import (
+    ChatTemplateOpt,
+    LoraTargetsOpt,
+    parse_lora,
+    read_chat_template,
+)
+from decentra.cli.output import print_json, print_note
+from decentra.data.files import check_locations
+from decentra.errors import ConfigError
+from decentra.runtime import activity
+from decentra.runtime.system import shell_command
+
+
+@app.command()
+@activity.announce("training")
+def train(
+    target: Annotated[Path, typer.Argument(metavar="OUT", help="a new folder for the adapter")],
+    model: Annotated[
+        str,
+        typer.Option(
+            help="a pretrained model, or a LoRA adapter to continue: "
+            "a folder, or a name on the Hugging Face Hub"
+        ),
+    ],
+    data: Annotated[list[str], typer.Option(help="your rows, as for 'join'; repeatable")],
+    columns: ColumnsOpt = None,
+    eval_data: Annotated[
+        list[str] | None,
+        typer.Option(help="rows that choose the best epoch, or 'none'; default: some of --data"),
+    ] = None,
+    embed: Annotated[
+        bool,
+        typer.Option(
+            "--embed",
+            help="add the embeddings of your questions, which a library routes by. "
+            "They can reveal the questions",
+        ),
+    ] = False,
+    encoder: EncoderOpt = None,
+    epochs: Annotated[
+        int | None,
+        typer.Option(min=1, help="the passes over your rows; default: 3"),
+    ] = None,
+    memorise: Annotated[
+        bool,
+        typer.Option("--memorise", help="learn the rows by heart: hold none out, for 10 epochs"),
+    ] = False,
+    lora_rank: Annotated[
+        int | None,
+        typer.Option(min=1, help="the rank of the adapter; default: 8"),
+    ] = None,
+    lora_targets: LoraTargetsOpt = None,
+    chat_template: ChatTemplateOpt = None,
+    device: Annotated[str, typer.Option(help="auto, cpu, mps, cuda or cuda:N")] = "auto",
+    bits: BitsOpt = None,
+    sft: SftOpt = None,
+    settings: Annotated[
+        list[str] | None,
+        typer.Option("--set", help="seed, licence, description or inner.KEY, as in seed=1"),
+    ] = None,
+    as_json: JsonOpt = False,
+) -> None:
+    """Fine-tune a LoRA adapter on this machine alone, to merge or route it later.
+
+    After an interruption, the same command continues.
+
+    Example: decentra train anna --model HuggingFaceTB/SmolLM2-135M-Instruct --data anna.jsonl
+    """
+    from decentra.config import PeerConfig, parse_config, parse_settings
+
+    check_locations(data)
+    if encoder is not None and not embed:
+        raise ConfigError("--encoder has no effect without --embed")
+    peer = parse_config(PeerConfig, {"device": device, "bits": bits}, "train")
+    column_map = parse_columns(columns)
+    with loading_libraries():
+        from decentra.hub.files import EMBEDDINGS_FILE
+        from decentra.inference.routing.embeddings import embed_questions
+        from decentra.inference.routing.encoder import SentenceEncoder
+        from decentra.models.folder import check_target
+        from decentra.runs.result import describe_result
+        from decentra.simulation.alone import AdapterRecipe, train_alone
+        from decentra.simulation.recipe import CommonOptions
+    recipe = AdapterRecipe(
+        model=model,
+        num_epochs=epochs,
+        memorises=memorise,
+        lora=parse_lora(lora_rank, lora_targets),
+        chat_template=read_chat_template(chat_template),
+        settings=parse_settings(settings or ()),
+    )
+    options = CommonOptions(column_map, parse_sft_arguments(sft), peer.device, peer.bits)
+    check_target(target)
+    files = {}
+    if embed:
+        files[EMBEDDINGS_FILE] = embed_questions(SentenceEncoder(encoder), data, column_map)
+    report = train_alone(
+        target, recipe, data, options, eval_data=eval_data or (), extra_files=files
+    )
+    if embed:
+        print_note(EMBEDDINGS_WARNING)
+    if as_json:
+        print_json({"ok": True, "dir": str(target), "result": report})
+        return
+    print(describe_result(report))
+    print(f"next: {shell_command('decentra', 'generate', target, 'a question')}")

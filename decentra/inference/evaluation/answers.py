@@ -1,0 +1,101 @@
+"""Lets a model answer the questions of an evaluation, and compares its answers with the rows'."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import takewhile
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from decentra.errors import ConfigError
+from decentra.inference.evaluation.rows import EvalRow
+from decentra.models.generate import generate_batch
+from decentra.models.hf.architecture import count_positions
+from decentra.models.hf.tokenizer import decode
+from decentra.runtime import activity
+from decentra.train.rows.encoding import IGNORED_LABEL
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+    from decentra.models.hf.types import Model
+
+BATCH_TOKENS = 8192  # this counts prompts, answers and padding
+# A model that does not stop is cut at this multiple of the expected answer, or at the minimum.
+MAX_LENGTH_RATIO = 2
+MIN_ANSWER_TOKENS = 64
+
+
+@activity.step("answering")
+def answer_rows(
+    model: Model, tokenizer: PreTrainedTokenizerBase, rows: Sequence[EvalRow]
+) -> list[str]:
+    """Returns the model's greedy answer to each of some rows that have an answer."""
+    answers: dict[int, str] = {}
+    for batch in _batches(model, rows, BATCH_TOKENS):
+        activity.set_progress(f"{len(answers)} of {len(rows)} rows")
+        prompts = [rows[index].tokens[: rows[index].answer_start] for index in batch]
+        num_tokens = max(_max_answer_tokens(rows[index]) for index in batch)
+        texts = generate_batch(model, prompts, num_tokens, is_greedy=True)
+        for index, text in zip(batch, texts, strict=True):
+            answers[index] = _decode(tokenizer, text[: _max_answer_tokens(rows[index])])
+    return [answers[index] for index in range(len(rows))]
+
+
+def _batches(model: Model, rows: Sequence[EvalRow], max_tokens: int) -> Iterator[list[int]]:
+    """Yields indices of rows. No row's prompt takes the positions that another's answer needs."""
+    if not rows:
+        return
+    max_width = count_positions(model.config) or max_tokens
+    batch: list[int] = []
+    for index in sorted(range(len(rows)), key=lambda index: _width([rows[index]])):
+        width = _width([rows[each] for each in (*batch, index)])
+        if batch and (width > max_width or width * (len(batch) + 1) > max_tokens):
+            yield batch
+            batch = []
+        batch.append(index)
+    yield batch
+
+
+def _width(rows: Sequence[EvalRow]) -> int:
+    return max(row.answer_start for row in rows) + max(map(_max_answer_tokens, rows))
+
+
+def expected_answer(tokenizer: PreTrainedTokenizerBase, row: EvalRow) -> str:
+    """Returns the first answer of a row."""
+    return _decode(tokenizer, _expected_tokens(row))
+
+
+def compute_chrf(answers: Sequence[str], expected: Sequence[str]) -> float:
+    """Returns chrF of all answers together, from 0 to 100 (Popovic, WMT 2015), by sacreBLEU."""
+    from sacrebleu.metrics.chrf import CHRF
+
+    return float(CHRF().corpus_score(answers, [expected]).score)
+
+
+def check_answers_file(path: Path) -> None:
+    """Raises ConfigError unless `write_answers` can create this file."""
+    if path.exists() or path.is_symlink():
+        raise ConfigError(f"--answers {path}: the file exists; name a new one")
+    if not path.absolute().parent.is_dir():
+        raise ConfigError(f"--answers {path}: there is no folder {path.parent}")
+
+
+def write_answers(path: Path, records: Iterable[Mapping[str, object]]) -> None:
+    """Writes a new file with one line of JSON for each record."""
+    with path.open("x", encoding="utf-8") as file:
+        for record in records:
+            print(json.dumps(record, ensure_ascii=False), file=file)
+
+
+def _expected_tokens(row: EvalRow) -> list[int]:
+    return list(takewhile(lambda label: label != IGNORED_LABEL, row.labels[row.answer_start :]))
+
+
+def _max_answer_tokens(row: EvalRow) -> int:
+    return max(MIN_ANSWER_TOKENS, MAX_LENGTH_RATIO * len(_expected_tokens(row)))
+
+
+def _decode(tokenizer: PreTrainedTokenizerBase, tokens: list[int]) -> str:
+    return decode(tokenizer, tokens, skip_special_tokens=True).strip()

@@ -1,0 +1,91 @@
+"""Runs one model over the rows of an evaluation.
+
+Greedy decoding gives an answer exactly if each of its tokens is the likeliest after those before
+it. So one forward pass gives both the loss and the exact match.
+
+Shapes: R rows, B batch, T tokens, A learnt tokens of a row, V vocabulary.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch.nn.utils.rnn import pad_sequence
+
+from decentra.errors import TrainingError
+from decentra.inference.evaluation.rows import EvalRow, EvalRows
+from decentra.inference.evaluation.scores import Scores
+from decentra.models.evaluate import check_tokens
+from decentra.runtime import activity
+from decentra.train.rows.encoding import IGNORED_LABEL
+from decentra.train.rows.packing import make_batches
+
+if TYPE_CHECKING:
+    from decentra.models.hf.types import Model
+
+BATCH_TOKENS = 512  # with padding; their logits take 0.5 GB in the largest vocabularies
+SORTED_TOKENS = 1 << 16  # rows are sorted by length in groups of this size, to save padding
+
+_NumberedRow = tuple[int, EvalRow]
+
+
+def score_rows(model: Model, rows: EvalRows, label: str = "scoring") -> Scores:
+    """Returns the scores in the order of the rows.
+
+    Args:
+        model: A causal language model in evaluation mode.
+        rows: The rows.
+        label: Names this step in the lines of progress.
+
+    Raises:
+        ConfigError: The model has no embedding for a token.
+        TrainingError: Its loss is not finite.
+    """
+    figures_R3 = np.empty((rows.num_rows, 3))
+    num_scored = 0
+    with activity.step(label):
+        for batch in _batches(rows, BATCH_TOKENS):
+            activity.set_progress(f"{num_scored} of {rows.num_rows} rows")
+            numbers, batch_rows = zip(*batch, strict=True)
+            figures_R3[list(numbers)] = _score_batch(model, batch_rows)
+            num_scored += len(batch)
+    return Scores(*figures_R3.T)
+
+
+def _batches(rows: Iterable[EvalRow], max_tokens: int) -> Iterator[list[_NumberedRow]]:
+    def length_of(numbered: _NumberedRow) -> int:
+        return len(numbered[1].tokens)
+
+    for group in make_batches(enumerate(rows), length_of, SORTED_TOKENS):
+        group.sort(key=length_of, reverse=True)
+        while group:
+            batch_size = max(1, max_tokens // length_of(group[0]))
+            yield group[:batch_size]
+            del group[:batch_size]
+
+
+@torch.no_grad()
+def _score_batch(model: Model, rows: Sequence[EvalRow]) -> list[tuple[float, int, float]]:
+    """A causal model needs no mask for padding on the right."""
+    tokens_BT = pad_sequence([torch.tensor(row.tokens) for row in rows], batch_first=True)
+    check_tokens(model, tokens_BT)
+    tokens_BT = tokens_BT.to(model.device)
+    logits_BTV = model(input_ids=tokens_BT, use_cache=False).logits
+
+    figures = []
+    for row, logits_TV in zip(rows, logits_BTV, strict=True):
+        targets_T = torch.tensor(row.labels[1:], device=logits_TV.device)
+        is_learnt_T = targets_T != IGNORED_LABEL
+        targets_A = targets_T[is_learnt_T]
+        logits_AV = logits_TV[: len(targets_T)][is_learnt_T].float()
+        nats = float(F.cross_entropy(logits_AV, targets_A, reduction="sum"))
+        if not math.isfinite(nats):
+            raise TrainingError(f"the model's loss is {nats}; its training may have diverged")
+        is_match = torch.equal(logits_AV.argmax(dim=-1), targets_A)
+        figures.append((nats, len(targets_A), float(is_match) if row.has_answer else math.nan))
+    return figures

@@ -1,0 +1,123 @@
+"""Shows which experts of a mixture get the tokens of a text, for `decentra model route`.
+
+Shapes: B batch, T tokens, V vocabulary, L layers with experts, E experts, K experts of a token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from itertools import groupby
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from decentra.errors import ConfigError
+from decentra.inference.routing.library import is_library
+from decentra.models.building import EXACT
+from decentra.models.evaluate import check_tokens
+from decentra.models.folder import open_checkpoint
+from decentra.models.hf.architecture import count_positions
+from decentra.models.hf.pretrained import build_meta_model
+from decentra.models.hf.tokenizer import decode, load_tokenizer
+from decentra.models.moe.experts import count_experts, expert_layers
+from decentra.runs.loading import load_base
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
+
+
+@dataclass(frozen=True)
+class RoutingTrace:
+    """The result of a forward pass, with the choices of the routers.
+
+    Attributes:
+        logits_BTV: The model's output.
+        experts_LTK: The experts that each layer chose for each token of the flattened batch.
+        weights_LTK: Their weights, scaled so that those of a token add up to 1.
+    """
+
+    logits_BTV: Tensor
+    experts_LTK: Tensor
+    weights_LTK: Tensor
+
+
+def route_text(source: Path, text: str) -> dict[str, Any]:
+    """Returns the expert with the most weight for each span of a text, and the loss on that text.
+
+    Args:
+        source: The folder of a mixture.
+        text: Its tokens beyond the model's positions are ignored.
+
+    Raises:
+        ConfigError: The model has no experts, or the text has fewer than two tokens.
+    """
+    if is_library(source):
+        raise ConfigError(f"{source} is a library of adapters; use 'decentra library route'")
+    with open_checkpoint(source) as checkpoint:
+        config = checkpoint.config
+    num_experts = count_experts(build_meta_model(config))
+    if not num_experts:
+        raise ConfigError(
+            f"{source} has no experts to route to; 'decentra model upcycle' makes a mixture"
+        )
+    tokenizer = load_tokenizer(source)
+    tokens = tokenizer.encode(text.encode(errors="replace").decode(), add_special_tokens=False)
+    tokens_T = torch.tensor(tokens)[: count_positions(config)]
+    if len(tokens_T) < 2:
+        raise ConfigError("the text is too short; give two tokens or more")
+
+    model = load_base(source, EXACT).eval()
+    trace = trace_routing(model, tokens_T[None])
+    zeros_LTE = torch.zeros(*trace.experts_LTK.shape[:2], num_experts)
+    shares_TE = zeros_LTE.scatter(-1, trace.experts_LTK, trace.weights_LTK).mean(dim=0)
+    top_experts = shares_TE.argmax(dim=-1).tolist()
+    return {
+        "ok": True,
+        "loss": float(F.cross_entropy(trace.logits_BTV[0, :-1], tokens_T[1:])),
+        "pieces": _decode_spans(tokenizer, tokens_T.tolist(), top_experts),
+        "share_per_expert": shares_TE.mean(dim=0).tolist(),
+    }
+
+
+@torch.inference_mode()
+def trace_routing(model: PreTrainedModel, tokens_BT: Tensor) -> RoutingTrace:
+    """Runs a mixture, and reads the routers' choices from the calls of its separated experts.
+
+    Raises:
+        ConfigError: The model has no embedding for one of the tokens.
+    """
+    experts: list[Tensor] = []
+    weights: list[Tensor] = []
+
+    def record(_module: nn.Module, arguments: tuple[Tensor, ...]) -> None:
+        _x_TD, experts_TK, weights_TK = arguments
+        experts.append(experts_TK)
+        weights.append(weights_TK.float())
+
+    check_tokens(model, tokens_BT)
+    with ExitStack() as hooks:
+        for layer in expert_layers(model).values():
+            hooks.enter_context(layer.register_forward_pre_hook(record))
+        logits_BTV = model(tokens_BT, use_cache=False).logits
+    return RoutingTrace(
+        logits_BTV=logits_BTV,
+        experts_LTK=torch.stack(experts),
+        weights_LTK=F.normalize(torch.stack(weights), p=1, dim=-1),
+    )
+
+
+def _decode_spans(
+    tokenizer: PreTrainedTokenizerBase,
+    tokens: Sequence[int],
+    experts: Sequence[int],
+) -> list[tuple[int, str]]:
+    """Joins consecutive tokens of the same expert. Returns the expert and text of each span."""
+    spans = []
+    for expert, positions in groupby(range(len(tokens)), key=experts.__getitem__):
+        spans.append((expert, decode(tokenizer, [tokens[position] for position in positions])))
+    return spans

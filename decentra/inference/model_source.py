@@ -1,0 +1,106 @@
+"""Finds the folder of a model that a user names, and what belongs to it. It loads no weights."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
+
+from decentra.data.files import is_hub_name
+from decentra.errors import ConfigError
+from decentra.hub.download import download_model_or_adapter, resolve_model
+from decentra.hub.sanitiser import ADAPTER_CONFIG, TOKENIZER_CONFIG, TOKENIZER_FILE
+from decentra.inference.routing.library import Library, is_library, read_library
+from decentra.models.hf.card import read_base_model
+from decentra.models.hf.pretrained import load_model_config
+from decentra.models.hf.tokenizer import load_tokenizer
+from decentra.protocol.auth.invite import Invite, is_invite
+from decentra.runs.loading import base_of_adapter
+from decentra.runs.run_dir import MANIFEST_FILE, read_invite
+from decentra.runtime import activity
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedTokenizerBase
+
+
+@contextmanager
+def open_model(source: str) -> Iterator[Path]:
+    """Yields a model's folder. That of a run is pulled into a temporary one.
+
+    Args:
+        source: A model's or an adapter's folder, `owner/name` on the Hub, or what `decentra pull`
+            takes: an invite, a file with one, a run's folder or a peer's state directory.
+
+    Raises:
+        ConfigError: It is none of these.
+        Unreachable: The run does not answer.
+    """
+    path = Path(os.path.expanduser(source))
+    # Unlike the methods of Path, these functions do not raise for an invite, which is too long.
+    if is_invite(source) or os.path.isfile(path):
+        yield from _pull(read_invite(source))
+    elif os.path.isfile(path / MANIFEST_FILE):
+        yield from _pull(path)
+    elif os.path.isdir(path):
+        yield path
+    elif is_hub_name(source.partition("@")[0]):
+        yield download_model_or_adapter(source)
+    else:
+        raise ConfigError(
+            f"{source:.200}: no such folder; expected a model from 'decentra pull', an invite, "
+            "or owner/name on the Hugging Face Hub"
+        )
+
+
+def _pull(source: Invite | Path) -> Iterator[Path]:
+    from decentra.runs.exporting import export
+    from decentra.runtime.event_loop import run_once
+
+    with TemporaryDirectory(prefix="decentra-") as temporary:
+        folder = Path(temporary) / "model"
+        with activity.step("getting the model"):
+            summary = run_once(lambda: export.pull(source, folder))
+        activity.print_line(f"the run's model is that of round {summary['num_rounds']}")
+        yield folder
+
+
+def find_base(folder: Path) -> Path | None:
+    """Returns the folder of the model that this one was tuned from, or None if that is unknown.
+
+    Raises:
+        ConfigError: That model cannot be downloaded.
+    """
+    base = _model_below(folder) or read_base_model(folder)
+    return None if base is None else resolve_model(base, with_weights=True)[0]
+
+
+def routed_folder(library: Library, adapter: str | None) -> Path:
+    """Returns the folder of what a router has chosen: an adapter, or for None the base model."""
+    if adapter is None:
+        return resolve_model(library.base, with_weights=True)[0]
+    return library.folder_of(adapter)
+
+
+def config_of(folder: Path) -> PreTrainedConfig:
+    """Returns the configuration of a model, or of the model below an adapter."""
+    return load_model_config(_model_below(folder) or folder)
+
+
+def tokenizer_of(folder: Path) -> PreTrainedTokenizerBase:
+    """Returns a folder's tokenizer. An adapter without one has that of its base model."""
+    has_own = any((folder / name).is_file() for name in (TOKENIZER_FILE, TOKENIZER_CONFIG))
+    base = None if has_own else _model_below(folder)
+    if base is not None:
+        folder, _ = resolve_model(base, with_weights=False)
+    return load_tokenizer(folder)
+
+
+def _model_below(folder: Path) -> str | None:
+    if is_library(folder):
+        return read_library(folder).base
+    if (folder / ADAPTER_CONFIG).is_file():
+        return base_of_adapter(folder)
+    return None

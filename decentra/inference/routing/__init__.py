@@ -1,0 +1,1 @@
+"""Chooses the adapter of a library that answers a chat. Begin with `router`."""

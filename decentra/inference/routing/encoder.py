@@ -1,0 +1,117 @@
+"""Embeds questions with a sentence encoder in the format of sentence-transformers.
+
+transformers runs the model, behind the sanitiser. sentence-transformers itself would import the
+classes that a folder names.
+
+Shapes: N texts, B batch, T tokens, D width of an embedding.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+from pathlib import Path
+
+import torch
+from torch import Tensor
+from torch.nn.functional import normalize
+from torch.nn.utils.rnn import pad_sequence
+
+from decentra.errors import ConfigError
+from decentra.hub.download import download_extras, resolve_model
+from decentra.hub.files import read_json
+from decentra.models.hf.architecture import count_positions
+from decentra.models.hf.pretrained import load_model
+from decentra.models.hf.tokenizer import load_tokenizer
+from decentra.runtime import activity
+
+# Chosen among four, in English and German: tests/bench/LOG.md, "models from parts".
+DEFAULT_ENCODER = "ibm-granite/granite-embedding-107m-multilingual"
+POOLING_FILE = "1_Pooling/config.json"
+PROJECTION_FILE = "2_Dense/config.json"
+MAX_TOKENS = 256
+MAX_CHARACTERS = 16 * MAX_TOKENS
+RESERVED_POSITIONS = 2  # RoBERTa counts its positions from 2
+BATCH_SIZE = 16
+
+_POOLING_BY_FLAG = {"cls_token": "cls", "mean_tokens": "mean"}
+
+
+class SentenceEncoder:
+    """A sentence encoder on the CPU.
+
+    Args:
+        source: A folder, or a name on the Hub. Default: `DEFAULT_ENCODER`.
+
+    Attributes:
+        name: Its absolute path, or `owner/name@commit`.
+
+    Raises:
+        ConfigError: It cannot be loaded, or pools in an unknown way.
+        IntegrityError: Its files do not pass the sanitiser.
+    """
+
+    @activity.step("loading the sentence encoder")
+    def __init__(self, source: str | None = None) -> None:
+        folder, hub = resolve_model(source or DEFAULT_ENCODER, with_weights=False)
+        if hub is not None:
+            download_extras(folder, hub, [POOLING_FILE, PROJECTION_FILE])
+        self.name = hub or str(folder.resolve())
+        self._pooling = _read_pooling(folder, self.name)
+        with warnings.catch_warnings():
+            if self.name.partition("@")[0] == DEFAULT_ENCODER:  # its unknown keys have no effect
+                warnings.filterwarnings("ignore", ".*ignoring keys that are not known")
+            self._tokenizer = load_tokenizer(folder)
+            self._model = load_model(self.name, has_head=False, dtype=torch.float32).eval()
+        num_positions = count_positions(self._model.config) or MAX_TOKENS
+        self._max_tokens = min(MAX_TOKENS, num_positions - RESERVED_POSITIONS)
+
+    def embed(self, texts: Sequence[str]) -> Tensor:
+        """Returns embeddings of length 1, fp32 [N, D]. A long text counts by its two ends."""
+        token_lists = [self._tokenize(text) for text in texts]
+        order_N = torch.tensor(list(map(len, token_lists))).argsort(stable=True)
+        batches = []
+        for number, indices_B in enumerate(torch.split(order_N, BATCH_SIZE)):
+            activity.set_progress(f"{number * BATCH_SIZE} of {len(texts)}")
+            batches.append(self._embed_batch([token_lists[index] for index in indices_B]))
+        return torch.cat(batches)[order_N.argsort()]
+
+    def _tokenize(self, text: str) -> Tensor:
+        """An instruction stands before a long text or after it, so the middle is cut."""
+        if len(text) > MAX_CHARACTERS:
+            text = text[: MAX_CHARACTERS // 2] + text[-MAX_CHARACTERS // 2 :]
+        text = text.encode(errors="replace").decode()
+        tokens = self._tokenizer(text, verbose=False)["input_ids"] or [0]
+        if len(tokens) > self._max_tokens:
+            half = self._max_tokens // 2
+            tokens = tokens[:half] + tokens[-half:]
+        return torch.tensor(tokens)
+
+    @torch.no_grad()
+    def _embed_batch(self, token_lists: list[Tensor]) -> Tensor:
+        tokens_BT = pad_sequence(token_lists, batch_first=True)
+        mask_BT = pad_sequence([torch.ones_like(each) for each in token_lists], batch_first=True)
+        states_BTD = self._model(input_ids=tokens_BT, attention_mask=mask_BT).last_hidden_state
+        if self._pooling == "cls":
+            return normalize(states_BTD[:, 0])
+        return normalize((states_BTD * mask_BT[..., None]).sum(dim=1))
+
+
+def _read_pooling(folder: Path, name: str) -> str:
+    """Like sentence-transformers, it takes the mean for a model that names no pooling."""
+    if (folder / PROJECTION_FILE).is_file():
+        raise ConfigError(f"the encoder {name} has a layer after its pooling; take another")
+    if not (folder / POOLING_FILE).is_file():
+        return "mean"
+    modes = []
+    for key, value in read_json(folder / POOLING_FILE).items():
+        if key == "pooling_mode":
+            modes.append(value)
+        elif key.startswith("pooling_mode_") and value:
+            flag = key.removeprefix("pooling_mode_")
+            modes.append(_POOLING_BY_FLAG.get(flag, flag))
+    if modes not in (["cls"], ["mean"]):
+        raise ConfigError(
+            f"the encoder {name}: expected cls or mean pooling, got {modes!r:.80}; take another"
+        )
+    return str(modes[0])

@@ -1,0 +1,101 @@
+"""Writes a copy of a model with more experts or fewer layers, one tensor at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from decentra.errors import ConfigError
+from decentra.models.checkpoints import tensor_shapes
+from decentra.models.folder import check_target
+from decentra.models.hf.pretrained import build_meta_model, count_parameters
+from decentra.models.slicing import slice_config
+from decentra.modular.derived import Derivation
+from decentra.modular.sources import (
+    Report,
+    describe_experts,
+    open_checkpoints,
+    open_sources,
+    tensor_reader,
+)
+from decentra.modular.upcycle import UpcycledReader, plan_upcycling
+
+
+def upcycle_model(
+    source: str | Path,
+    target: Path,
+    *,
+    num_experts: int,
+    top_k: int | None = None,
+    others: Sequence[str | Path] = (),
+    noise: float | None = None,
+    seed: int = 0,
+) -> Report:
+    """Writes a model with more experts, see `modular.upcycle`.
+
+    Args:
+        source: A dense model or a mixture, or an adapter on one.
+        target: The new folder.
+        num_experts: The experts in a layer of the result.
+        top_k: The experts of a token.
+        others: More models of the same shape, each of which gives its own experts.
+        noise: Added to copies, in units of each tensor's standard deviation.
+        seed: For the noise, and for a new router.
+
+    Raises:
+        ConfigError: The models cannot be upcycled in this way, or the target exists.
+    """
+    check_target(target)
+    with ExitStack() as stack:
+        origin = Derivation("upcycle", *open_sources(stack, [source, *others]))
+        checkpoints = open_checkpoints(stack, origin.sources)
+        models = list(map(tensor_reader, origin.sources, checkpoints))
+        (lead,) = open_checkpoints(stack, [origin.lead])
+        plan = plan_upcycling(
+            lead.config,
+            num_experts,
+            top_k,
+            num_models=len(models),
+            noise=noise,
+        )
+        read = UpcycledReader(models, lead.config, plan.config, noise=plan.noise, seed=seed)
+        origin.save_model(target, plan.config, read, lead)
+    return {
+        "ok": True,
+        "dir": str(target),
+        "before": describe_experts(lead.config),
+        "after": describe_experts(plan.config),
+        "is_exact": plan.is_exact,
+        "noise": plan.noise,
+        "num_parameters": count_parameters(build_meta_model(plan.config)),
+    }
+
+
+def slice_model(source: str | Path, target: Path, num_layers: int) -> Report:
+    """Writes the smaller model that exits after its first layers.
+
+    Args:
+        source: A model or an adapter.
+        target: The new folder.
+        num_layers: The number of layers to keep.
+
+    Raises:
+        ConfigError: The model has fewer layers or cannot be cut, or the target exists.
+    """
+    check_target(target)
+    with ExitStack() as stack:
+        origin = Derivation("slice", *open_sources(stack, [source]))
+        (checkpoint,) = open_checkpoints(stack, origin.sources)
+        num_before = checkpoint.config.get_text_config().num_hidden_layers
+        if num_layers > num_before:
+            raise ConfigError(f"slice: --layers {num_layers}, and {source} has {num_before}")
+        config = slice_config(checkpoint.config, num_layers)
+        shapes = tensor_shapes(build_meta_model(config))
+        if not shapes.items() <= checkpoint.shapes.items():
+            raise ConfigError(
+                f"slice: the first layers of a model of type {config.model_type!r} "
+                "are not a model of that type"
+            )
+        origin.save_model(target, config, tensor_reader(origin.sources[0], checkpoint), checkpoint)
+    return {"ok": True, "dir": str(target), "kind": describe_experts(config), "layers": num_layers}

@@ -1,0 +1,201 @@
+"""Writes a model that is made from others, and decides what it inherits from them.
+
+    tokenizer, chat template, formats    those of the lead: the source of the largest weight,
+    and configuration                    among those with a chat template
+    stop tokens                          those of all sources
+    licences                             the card lists all, and their files are copied
+
+Where the sources disagree, a warning says what was taken.
+"""
+
+from __future__ import annotations
+
+import json
+import warnings
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import product
+from pathlib import Path
+from string import ascii_uppercase
+from typing import TYPE_CHECKING
+
+from torch import Tensor
+
+from decentra.config import ADAPTER
+from decentra.errors import IntegrityError
+from decentra.hub import sanitiser
+from decentra.hub.files import CONFIG_FILE, README_FILE, ROW_ARGUMENTS_FILE, save_tensors
+from decentra.hub.sanitiser import ADAPTER_WEIGHTS, GENERATION_CONFIG, PROMPT_FORMAT_FILE
+from decentra.models.checkpoints import CheckpointReader, ReadTensor
+from decentra.models.folder import atomic_folder, save_checkpoint
+from decentra.models.hf import card
+from decentra.models.hf.export import write_small_files
+from decentra.models.hf.pretrained import serialize_adapter_config
+from decentra.models.hf.row_arguments import read_row_arguments
+from decentra.models.hf.tokenizer import PLAIN_TEMPLATE
+from decentra.models.lora_factors import LoraFactors, to_peft
+from decentra.modular.sources import Source
+from decentra.runtime import activity
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig
+
+
+@dataclass(frozen=True)
+class Derivation:
+    """The origin of a new model.
+
+    Attributes:
+        command: The one of `decentra model` that makes it.
+        sources: What it is made from.
+        base: Their base model.
+        weights: How much each source counts. Default: all the same.
+    """
+
+    command: str
+    sources: Sequence[Source]
+    base: Source | None = None
+    weights: Sequence[float] = ()
+
+    @property
+    def parents(self) -> list[Source]:
+        """The sources, and then the base model."""
+        return list(filter(None, [*self.sources, self.base]))
+
+    @cached_property
+    def lead(self) -> Source:
+        """The parent whose settings the result has. The base model has the weight 0."""
+        weights = [*(self.weights or [1.0] * len(self.sources)), 0.0]
+
+        def precedence(number: int) -> tuple[bool, bool, float]:
+            parent = self.parents[number]
+            can_chat = _template_of(parent) not in (None, PLAIN_TEMPLATE)
+            return can_chat, parent.tokenizer is not None, weights[number]
+
+        return self.parents[max(range(len(self.parents)), key=precedence)]
+
+    @activity.step("writing the model")
+    def save_model(
+        self, target: Path, config: PreTrainedConfig, read: ReadTensor, like: CheckpointReader
+    ) -> None:
+        """Writes a whole model, one layer at a time.
+
+        Args:
+            target: The new folder.
+            config: The model's configuration.
+            read: Returns its tensors.
+            like: Gives the dtypes and, within a family, the convention for tensor names.
+
+        Raises:
+            IntegrityError: A tensor is not finite. Nothing is written then.
+        """
+        main_dtype = like.weights.main_dtype()
+
+        def read_checked(name: str) -> Tensor:
+            activity.set_progress(name)
+            dtype = like(name).dtype if name in like.shapes else main_dtype
+            return _check_finite(name, read(name).to(dtype))
+
+        named_like = like.weights if config.model_type == like.config.model_type else None
+        files = self._files(target.name, "transformers")
+        save_checkpoint(target, config, read_checked, files, named_like=named_like)
+
+    def save_adapter(self, target: Path, factors: LoraFactors) -> None:
+        """Writes an adapter on the base model, and raises as `save_model` does."""
+        assert self.base is not None
+        config, tensors = to_peft(factors, self.base.config)
+        for name, tensor in tensors.items():
+            _check_finite(name, tensor)
+        files = self._files(target.name, "peft")
+        files[CONFIG_FILE] = self.base.files[CONFIG_FILE]
+        files[ADAPTER] = serialize_adapter_config(config)
+        with atomic_folder(target) as draft:
+            save_tensors(draft / ADAPTER_WEIGHTS, tensors)
+            write_small_files(draft, files, self.base.name)
+
+    def base_name(self) -> str | None:
+        """Returns the base model, or else the one that the cards of all sources name."""
+        if self.base is not None:
+            return self.base.name
+        names = {card.read_base_model(source.folder) for source in self.sources}
+        return names.pop() if len(names) == 1 else None
+
+    def _files(self, name: str, library: str) -> dict[str, bytes]:
+        self._warn_of_other_prompts()
+        files = self.lead.files | self._other_licence_files()
+        files[README_FILE] = self._card(name, library).encode()
+        if arguments := read_row_arguments(self.lead.folder):
+            files[ROW_ARGUMENTS_FILE] = json.dumps(arguments).encode()
+        stops = [token for each in (self.lead, *self.parents) for token in _stop_tokens(each)]
+        if set(stops) != set(_stop_tokens(self.lead)):
+            settings = json.loads(files.get(GENERATION_CONFIG, b"{}"))
+            settings["eos_token_id"] = list(dict.fromkeys(stops))
+            files[GENERATION_CONFIG] = json.dumps(settings, indent=2).encode()
+        return files
+
+    def _warn_of_other_prompts(self) -> None:
+        readers: dict[str, Callable[[Source], object]] = {
+            "chat template": _template_of,
+            "prompt format": lambda source: source.files.get(PROMPT_FORMAT_FILE),
+        }
+        for subject, read in readers.items():
+            others = [
+                each.name for each in self.sources if read(each) not in (None, read(self.lead))
+            ]
+            if others:
+                warnings.warn(
+                    f"the result has the {subject} of {self.lead.name}, "
+                    f"which differs from that of {', '.join(others)}",
+                    stacklevel=1,
+                )
+
+    def _other_licence_files(self) -> dict[str, bytes]:
+        texts = []
+        for parent in self.parents:
+            texts += [
+                parent.files[name] for name in filter(sanitiser.is_licence_file, parent.files)
+            ]
+        new_texts = [text for text in dict.fromkeys(texts) if text not in self.lead.files.values()]
+        names = (f"LICENSE-{''.join(letters)}" for letters in product(ascii_uppercase, repeat=2))
+        free_names = (name for name in names if name not in self.lead.files)
+        return dict(zip(free_names, new_texts, strict=False))
+
+    def _card(self, name: str, library: str) -> str:
+        lines = []
+        licences = set()
+        for parent in self.parents:
+            own = card.read_licences(parent.folder) or [card.UNKNOWN_LICENCE]
+            licences.update(own)
+            lines.append(f"- {card.escape(Path(parent.name).name)}: {card.escape(', '.join(own))}")
+        if len(licences - {card.UNKNOWN_LICENCE}) > 1:
+            listed = ", ".join(sorted(licences))
+            warnings.warn(f"all licences of the sources bind the result: {listed}", stacklevel=1)
+        sections = [
+            card.front_matter(library, sorted(licences), self.base_name()),
+            f"# {card.escape(name)}",
+            f"Made with `decentra model {self.command}` from these models, under their licences:",
+            "\n".join(lines),
+        ]
+        return "\n\n".join(sections) + "\n"
+
+
+def _template_of(source: Source) -> object:
+    return None if source.tokenizer is None else source.tokenizer.chat_template
+
+
+def _stop_tokens(source: Source) -> list[int]:
+    tokens = json.loads(source.files.get(GENERATION_CONFIG, b"{}")).get("eos_token_id")
+    if tokens is None:
+        tokens = getattr(source.config.get_text_config(), "eos_token_id", None)
+    listed = tokens if isinstance(tokens, list) else [tokens]
+    return [token for token in listed if isinstance(token, int)]
+
+
+def _check_finite(name: str, tensor: Tensor) -> Tensor:
+    if not tensor.isfinite().all():
+        raise IntegrityError(
+            f"{name} of the result is not finite in {tensor.dtype}, so nothing was written. "
+            "A source has diverged, or a weight or scale is too large"
+        )
+    return tensor

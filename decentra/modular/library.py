@@ -1,0 +1,213 @@
+"""Adds adapters to a library, and removes them. `inference.routing.library` has its layout."""
+
+from __future__ import annotations
+
+import gc
+import json
+import shutil
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from decentra.config import ColumnMap
+from decentra.data.files import expand_path
+from decentra.errors import ConfigError, IntegrityError
+from decentra.hub import sanitiser
+from decentra.hub.files import (
+    CONFIG_FILE,
+    EMBEDDINGS_FILE,
+    README_FILE,
+    ROW_ARGUMENTS_FILE,
+    TensorFiles,
+)
+from decentra.hub.sanitiser import ADAPTER_CONFIG, ADAPTER_WEIGHTS
+from decentra.inference.model_source import tokenizer_of
+from decentra.inference.routing.embeddings import embed_questions, read_embeddings
+from decentra.inference.routing.encoder import SentenceEncoder
+from decentra.inference.routing.library import (
+    ADAPTER_NAME,
+    ADAPTERS_FOLDER,
+    BASE_NAME,
+    INDEX_FILE,
+    Library,
+    is_library,
+    read_library,
+)
+from decentra.inference.routing.router import Router
+from decentra.models.folder import atomic_folder, check_target
+from decentra.models.hf.card import UNKNOWN_LICENCE, read_licence
+from decentra.models.hf.export import export_adapter_config
+from decentra.models.hf.pretrained import load_model_config
+from decentra.modular.sources import Report, Source, common_base, open_source, pin
+from decentra.runs.loading import load_for_inference
+from decentra.runtime import activity
+from decentra.storage.output_folder import SCRATCH_PREFIX
+
+
+def add_adapters(
+    folder: Path,
+    specs: Sequence[str],
+    data: Sequence[str] = (),
+    *,
+    base: str | None = None,
+    encoder_name: str | None = None,
+    columns: ColumnMap | None = None,
+) -> Report:
+    """Copies adapters into a library, which it creates if necessary. It adds all or none.
+
+    Args:
+        folder: The library.
+        specs: Each is `ADAPTER` or `NAME=ADAPTER`. The default name is that of its folder.
+        data: The questions of each adapter. Without them, the adapters need their embeddings.
+        base: The base model. Default: the library's, or the one on the Hub that the adapters name.
+        encoder_name: The sentence encoder of a new library.
+        columns: What the columns of `data` mean.
+
+    Returns:
+        See `describe`.
+
+    Raises:
+        ConfigError: An adapter does not fit the library, or its name is taken.
+        DataError: Some questions cannot be read.
+        IntegrityError: An adapter is damaged.
+    """
+    existing = read_library(folder) if is_library(folder) else None
+    if existing is None:
+        check_target(folder)
+    if data and len(data) != len(specs):
+        raise ConfigError(f"expected --data for each of {len(specs)} adapters, got {len(data)}")
+    if columns is not None and not data:
+        raise ConfigError("--columns has no effect without --data; leave it out")
+    locations = _parse_specs(specs, taken=existing.names() if existing else [])
+
+    with ExitStack() as stack:
+        sources = [_open_adapter(stack, location) for location in locations.values()]
+        pinned_base = _choose_base(existing, sources, base)
+        encoder = SentenceEncoder(_choose_encoder(existing, encoder_name))
+        root = folder if existing else stack.enter_context(atomic_folder(folder))
+        drafts = Path(stack.enter_context(TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=root)))
+        for number, (name, source) in enumerate(zip(locations, sources, strict=True)):
+            if data:
+                embeddings = embed_questions(encoder, [data[number]], columns)
+            else:
+                read_embeddings(source.folder, encoder)
+                embeddings = (source.folder / EMBEDDINGS_FILE).read_bytes()
+            _copy_adapter(source, drafts / name, pinned_base)
+            (drafts / name / EMBEDDINGS_FILE).write_bytes(embeddings)
+            _check_adapter(source, drafts / name)
+
+        if existing is None:
+            (root / INDEX_FILE).write_text(Library(folder, pinned_base, encoder.name).index())
+        (root / ADAPTERS_FOLDER).mkdir(exist_ok=True)
+        for name in locations:
+            (drafts / name).rename(root / ADAPTERS_FOLDER / name)
+    return describe(Router(folder, encoder))
+
+
+def forget_adapter(folder: Path, name: str) -> Report:
+    """Deletes an adapter. The library then has the bytes of one that never had it.
+
+    Raises:
+        ConfigError: The folder is no library, or has no such adapter.
+    """
+    library = read_library(folder)
+    adapter = library.folder_of(name)
+    with TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=folder) as scratch:
+        adapter.rename(Path(scratch) / name)
+    for copy in folder.glob(f"{SCRATCH_PREFIX}*/{name}"):  # a killed command leaves its drafts
+        shutil.rmtree(copy.parent)
+    return {"ok": True, "dir": str(folder), "forgotten": name, "adapters": library.names()}
+
+
+@activity.step("comparing the owners' questions")
+def describe(router: Router) -> Report:
+    """Returns a library's models, each adapter's licence, and `Router.confusion`."""
+    library = router.library
+    licences = {name: read_licence(library.folder_of(name)) for name in library.names()}
+    return {
+        "ok": True,
+        "dir": str(library.folder),
+        "base": library.base,
+        "encoder": library.encoder,
+        "licences": {name: licence or UNKNOWN_LICENCE for name, licence in licences.items()},
+        "confusion": router.confusion(),
+    }
+
+
+def _parse_specs(specs: Sequence[str], taken: Sequence[str]) -> dict[str, str]:
+    locations: dict[str, str] = {}
+    for spec in specs:
+        name, _, location = spec.partition("=")
+        if not location or expand_path(spec).is_dir():
+            location = spec
+            name = expand_path(spec).resolve().name.partition("@")[0]
+        if not ADAPTER_NAME.fullmatch(name):
+            raise ConfigError(
+                f"{spec}: a name has up to 64 letters, digits, '.', '-' and '_'; write NAME=ADAPTER"
+            )
+        if name.casefold() in map(str.casefold, [BASE_NAME, *taken, *locations]):
+            raise ConfigError(
+                f"the name {name} is taken. Give another with NAME=ADAPTER, "
+                "or first remove the older adapter with 'decentra library forget'"
+            )
+        locations[name] = location
+    return locations
+
+
+def _open_adapter(stack: ExitStack, location: str) -> Source:
+    source = open_source(stack, location)
+    if not source.is_adapter or not (source.folder / ADAPTER_WEIGHTS).is_file():
+        raise ConfigError(f"{source.name} is not an adapter of PEFT with weights in safetensors")
+    return source
+
+
+def _choose_base(existing: Library | None, sources: Sequence[Source], chosen: str | None) -> str:
+    if existing is not None:
+        _check_unchanged("--base", chosen, existing.base)
+        return common_base(sources, existing.base, is_chosen=chosen is not None)
+    base = common_base(sources, chosen, is_chosen=chosen is not None)
+    if chosen is None and Path(base).is_absolute():
+        raise ConfigError(
+            f"{sources[0].name} names a folder of this machine as its base model. "
+            f"If that is right, add --base {base}"
+        )
+    return base
+
+
+def _choose_encoder(existing: Library | None, chosen: str | None) -> str | None:
+    if existing is None:
+        return chosen
+    _check_unchanged("--encoder", chosen, existing.encoder)
+    return existing.encoder
+
+
+def _check_unchanged(option: str, chosen: str | None, pinned: str) -> None:
+    if chosen is not None and chosen != pinned.partition("@")[0] and pin(chosen) != pinned:
+        raise ConfigError(f"{option} {chosen}: the library has {pinned}; make a new one for that")
+
+
+def _copy_adapter(source: Source, target: Path, base: str) -> None:
+    """The copy names the library's base model, and keeps its own tokenizer and template."""
+    files = sanitiser.read_auxiliary_files(source.folder, lambda name: name != CONFIG_FILE)
+    for name in (README_FILE, ROW_ARGUMENTS_FILE):
+        if (source.folder / name).is_file():
+            files[name] = sanitiser.read(source.folder, name)
+    saved = sanitiser.read(source.folder, ADAPTER_CONFIG)
+    config = export_adapter_config(saved, load_model_config(base).to_dict(), base)
+    files[ADAPTER_CONFIG] = json.dumps(config, indent=2).encode()
+    sanitiser.write(target, files)
+    shutil.copyfile(source.folder / ADAPTER_WEIGHTS, target / ADAPTER_WEIGHTS)
+
+
+def _check_adapter(source: Source, copy: Path) -> None:
+    """Loads it as `generate` will."""
+    try:
+        with TensorFiles(copy, ADAPTER_WEIGHTS) as tensors:
+            if not all(tensors(name).float().isfinite().all() for name in tensors):
+                raise IntegrityError(f"{copy} has weights that are not finite; train it again")
+        tokenizer_of(copy)
+        load_for_inference(copy)
+    except (ConfigError, IntegrityError) as error:
+        raise type(error)(str(error).replace(str(copy), source.name)) from None
+    gc.collect()  # a model has cycles of references

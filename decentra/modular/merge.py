@@ -1,0 +1,263 @@
+"""`decentra model merge`: writes one model or adapter from several, and reports what each loses."""
+
+from __future__ import annotations
+
+import gc
+import random
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from decentra.config import ColumnMap
+from decentra.errors import ConfigError
+from decentra.hub import sanitiser
+from decentra.inference.evaluation.compare import make_eval_encoder
+from decentra.inference.evaluation.rows import EvalRows, open_eval_rows
+from decentra.inference.evaluation.scores import Scores
+from decentra.inference.evaluation.scoring import score_rows
+from decentra.models.evaluate import evenly_spaced_indices
+from decentra.models.folder import check_target
+from decentra.models.hf.pretrained import build_meta_model
+from decentra.models.hf.row_arguments import read_row_arguments
+from decentra.models.lora_factors import LoraFactors, with_changes
+from decentra.models.moe.experts import fused_tensors
+from decentra.modular.derived import Derivation
+from decentra.modular.merge_methods import (
+    LINEAR_METHODS,
+    MergeConfig,
+    make_merged_reader,
+    merge_factors,
+)
+from decentra.modular.merge_report import OwnerScores, report_losses
+from decentra.modular.regmean import regmean
+from decentra.modular.soup import select_greedy_soup
+from decentra.modular.sources import (
+    Report,
+    Source,
+    describe_experts,
+    open_base,
+    open_checkpoints,
+    open_sources,
+    tensor_reader,
+)
+from decentra.runtime import activity
+
+MAX_SAMPLED_ROWS = 1000
+
+
+@dataclass(frozen=True)
+class MergeRows:
+    """The rows of a merge, which are read as in `decentra eval`.
+
+    Attributes:
+        samples: For regmean, some training rows of each model.
+        held_out: Rows to score on: of each model, or one location for all.
+        columns: What the columns of a table mean.
+    """
+
+    samples: Sequence[str | Path] = ()
+    held_out: Sequence[str | Path] = ()
+    columns: ColumnMap | None = None
+
+    def check(self, method: str, num_models: int) -> None:
+        """Raises ConfigError for rows that the method lacks, or would not read."""
+        if method != "regmean" and self.samples:
+            raise ConfigError(f"--data has no effect on {method}; held-out rows are --eval-data")
+        if method == "regmean" and len(self.samples) != num_models:
+            raise ConfigError(
+                f"regmean needs --data for each of the {num_models} adapters, with a sample of its "
+                f"owner's rows; got it {len(self.samples)} times"
+            )
+        if method == "soup" and not self.held_out:
+            raise ConfigError("a soup is chosen on held-out rows; give them with --eval-data")
+        if len(self.held_out) not in (0, 1, num_models):
+            raise ConfigError(
+                f"expected --eval-data once, or for each model; got it {len(self.held_out)} times"
+            )
+        if self.columns is not None and not self.samples and not self.held_out:
+            raise ConfigError("--columns has no effect without --data or --eval-data")
+
+
+def merge(
+    models: Sequence[str | Path],
+    target: Path,
+    config: MergeConfig,
+    base: str | None = None,
+    *,
+    rows: MergeRows = MergeRows(),
+    is_whole: bool = False,
+) -> Report:
+    """Merges models or adapters. Of adapters, the linear methods and regmean make an adapter.
+
+    Args:
+        models: Folders, runs, or names on the Hub.
+        target: The new folder.
+        config: The method and its settings.
+        base: Their common base model. Default: the one that the adapters name.
+        rows: For regmean, for a soup, and for the report.
+        is_whole: Write a whole model in any case.
+
+    Raises:
+        ConfigError: The models do not fit each other or the settings, or the target exists.
+        DataError: Some rows cannot be read.
+        IntegrityError: A model is damaged, or the result is not finite.
+    """
+    check_target(target)
+    config.check(len(models))
+    rows.check(config.method, len(models))
+    with ExitStack() as stack:
+        sources, below = open_sources(stack, models, base)
+        origin = Derivation("merge", sources, below, config.weights)
+        _check_has_effect(origin, config, rows, is_whole=is_whole)
+        held_out = [
+            stack.enter_context(_open_rows(origin.lead, location, rows.columns))
+            for location in rows.held_out
+        ]
+        chosen = origin
+        if config.method == "soup":
+            chosen = _choose_soup(origin, held_out, target)
+        _write(chosen, target, config, rows, is_whole=is_whole)
+        scores = _score_owners(origin, target, held_out, rows)
+        return {
+            "ok": True,
+            "dir": str(target),
+            "method": config.method,
+            "ingredients": [source.name for source in chosen.sources],
+            "is_adapter": (target / sanitiser.ADAPTER_CONFIG).is_file(),
+            "base": origin.base_name(),
+            "kind": describe_experts(origin.lead.config),
+            **report_losses(scores, can_route=_has_only_adapters(origin) and len(held_out) > 1),
+        }
+
+
+def _has_only_adapters(origin: Derivation) -> bool:
+    return all(source.is_adapter for source in origin.sources)
+
+
+def _check_has_effect(
+    origin: Derivation, config: MergeConfig, rows: MergeRows, *, is_whole: bool
+) -> None:
+    first = origin.sources[0]
+    has_adapter = any(source.is_adapter for source in origin.sources)
+    reads_base = config.needs_base or bool(config.only)
+    if config.needs_base and origin.base is None:
+        raise ConfigError(
+            f"{config.method} merges what models learned since a common base; give it with --base"
+        )
+    if origin.base is not None and not (reads_base or has_adapter or rows.held_out):
+        raise ConfigError(f"--base has no effect on {config.method}; leave it out")
+    joins_base = origin.base is not None and (reads_base or (has_adapter and is_whole))
+    if len(origin.sources) == 1 and not joins_base:
+        raise ConfigError(
+            f"merge: one model, {first.name}, is not merged with anything; the first folder is "
+            "OUT, the models follow. --whole merges an adapter into its base model"
+        )
+    is_regmean = config.method == "regmean"
+    if is_regmean and (not _has_only_adapters(origin) or _has_experts(first)):
+        raise ConfigError("regmean merges adapters of a dense model; take another --method")
+
+
+def _has_experts(source: Source) -> bool:
+    return any(fused_tensors(build_meta_model(source.config)))
+
+
+def _write(
+    origin: Derivation, target: Path, config: MergeConfig, rows: MergeRows, *, is_whole: bool
+) -> None:
+    factors = None
+    if config.method == "regmean":
+        factors = _merge_by_regmean(origin, config, rows)
+    elif _has_only_adapters(origin):
+        adapters = [source.factors for source in origin.sources]
+        config.check_patterns({name for adapter in adapters for name in adapter})
+        if config.method in LINEAR_METHODS:
+            factors = merge_factors(adapters, config)
+    if factors is not None and not is_whole:
+        origin.save_adapter(target, factors)
+        return
+
+    with ExitStack() as stack:
+        checkpoints = open_checkpoints(stack, origin.parents)
+        like = checkpoints[origin.parents.index(origin.lead)]
+        if factors is None:
+            config.check_patterns(like.shapes)
+            readers = list(map(tensor_reader, origin.sources, checkpoints))
+            base = None if origin.base is None else checkpoints[-1]
+            read = make_merged_reader(readers, base, config)
+        else:
+            read = with_changes(like, factors)
+        origin.save_model(target, like.config, read, like)
+
+
+def _merge_by_regmean(origin: Derivation, config: MergeConfig, rows: MergeRows) -> LoraFactors:
+    adapters = [source.factors for source in origin.sources]
+    samples = []
+    for source, location in zip(origin.sources, rows.samples, strict=True):
+        with _open_rows(source, location, rows.columns) as encoded:
+            numbers = set(evenly_spaced_indices(encoded.num_rows, MAX_SAMPLED_ROWS).tolist())
+            sample = [row.tokens for number, row in enumerate(encoded) if number in numbers]
+        random.Random(0).shuffle(sample)
+        samples.append(sample)
+    with ExitStack() as stack:
+        (base,) = open_checkpoints(stack, origin.sources[:1])
+        return regmean(base, adapters, samples, config.weights_of(len(adapters)))
+
+
+def _choose_soup(origin: Derivation, held_out: Sequence[EvalRows], target: Path) -> Derivation:
+    """Each candidate is written beside the target, so only one model is in memory."""
+
+    def of(indices: Sequence[int]) -> Derivation:
+        return replace(origin, sources=[origin.sources[index] for index in indices])
+
+    def compute_loss(indices: Sequence[int]) -> float:
+        candidate = of(indices)
+        with TemporaryDirectory(prefix=f".{target.name}.", dir=target.parent) as scratch:
+            model = candidate.sources[0]
+            if len(indices) > 1:
+                model = Source("soup", Path(scratch) / "soup")
+                _write(candidate, model.folder, MergeConfig(), MergeRows(), is_whole=False)
+            loss = Scores.concatenate(_score(model, held_out)).loss.value
+        names = ", ".join(source.name for source in candidate.sources)
+        activity.print_line(f"loss {loss:.4f} with {names}")
+        return loss
+
+    target.parent.mkdir(parents=True, exist_ok=True)
+    return of(select_greedy_soup(len(origin.sources), compute_loss))
+
+
+@contextmanager
+def _open_rows(
+    source: Source, location: str | Path, columns: ColumnMap | None
+) -> Iterator[EvalRows]:
+    arguments = read_row_arguments(source.folder)
+    with sanitiser.view(source.files) as folder:
+        encoder, window_tokens = make_eval_encoder(folder, arguments)
+        with open_eval_rows([location], columns, encoder, window_tokens) as rows:
+            activity.print_line(f"{location}: {rows.report}")
+            yield rows
+
+
+def _score(source: Source, held_out: Sequence[EvalRows]) -> list[Scores]:
+    gc.collect()  # the model before has cycles of references
+    model = source.load()
+    return [score_rows(model, rows) for rows in held_out]
+
+
+def _score_owners(
+    origin: Derivation, target: Path, held_out: Sequence[EvalRows], rows: MergeRows
+) -> list[OwnerScores]:
+    """Each owner's own model reads the rows with its own template."""
+    if not held_out:
+        return []
+    merged = _score(Source(str(target), target), held_out)
+    base_name = origin.base_name()
+    base = None if base_name is None else _score(open_base(base_name), held_out)
+    owners = []
+    for number, source in enumerate(origin.sources):
+        place = number % len(held_out)
+        with _open_rows(source, rows.held_out[place], rows.columns) as own_rows:
+            (own,) = _score(source, [own_rows])
+        owners.append(OwnerScores(source.name, base[place] if base else None, own, merged[place]))
+    return owners

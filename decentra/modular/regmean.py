@@ -1,0 +1,191 @@
+"""RegMean for LoRA adapters on a dense model (arXiv 2212.09849, equation 2).
+
+Each merged layer is the least-squares fit to what each owner's layer outputs on her own inputs.
+With G, the Gram matrix of an owner's inputs, her change B A becomes B A G inverse(sum of all G). So
+only her A changes, and the result is again an adapter.
+
+All owners' tokens pass through the base model in one batch, each with its owner's adapter. A layer
+is read from disk and merged when they reach it, so the memory does not grow with the depth.
+
+Shapes: M owners, W windows of each, T tokens of a window, N = W * T, I inputs, O outputs, R rank.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import cycle
+from typing import TYPE_CHECKING, Any
+
+import accelerate
+import torch
+from torch import Tensor, nn
+
+from decentra.errors import ConfigError, IntegrityError
+from decentra.models.checkpoints import CheckpointReader
+from decentra.models.evaluate import check_tokens
+from decentra.models.hf.architecture import count_positions
+from decentra.models.hf.pretrained import build_without_weights
+from decentra.models.lora_factors import LoraFactors, LowRankChange, add_changes
+from decentra.runtime import activity
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel
+
+MAX_TOKENS = 12_288  # of all owners together; each has at least one window
+MIN_WINDOW_TOKENS = 256
+MAX_WINDOW_TOKENS = 2048
+OFF_DIAGONAL_FACTOR = 0.95  # the paper's alpha; it keeps a Gram matrix of few tokens invertible
+MIN_ENERGY = 1e-12  # an input that no sample excites gets the weighted mean of the changes
+
+Rows = Sequence[Sequence[int]]  # token ids
+
+
+@activity.step("merging layer by layer")
+@torch.no_grad()
+def regmean(
+    base: CheckpointReader,
+    adapters: Sequence[LoraFactors],
+    samples: Sequence[Rows],
+    weights: Sequence[float],
+) -> LoraFactors:
+    """Returns the merged adapter, whose rank is the sum of the ranks.
+
+    Args:
+        base: A dense model.
+        adapters: Each owner's adapter.
+        samples: Each owner's rows in random order. The first that fit are used.
+        weights: How much each owner's error counts, above 0.
+
+    Raises:
+        ConfigError: An adapted layer is not one of the decoder.
+        IntegrityError: The activations are not finite.
+    """
+    model = _load_lazily(base)
+    merger = _LayerMerger(adapters, weights)
+    for name in merger.names:
+        layer = model.get_submodule(name.removesuffix(".weight"))
+        layer.register_forward_hook(partial(merger.merge_and_adapt, name))
+    tokens_MWT, positions_MWT = _pack(samples, count_positions(base.config) or MAX_WINDOW_TOKENS)
+    check_tokens(model, tokens_MWT)
+    model.base_model(
+        input_ids=tokens_MWT.flatten(0, 1),
+        position_ids=positions_MWT.flatten(0, 1),
+        use_cache=False,
+    )
+    if unreached := merger.names - merger.merged.keys():
+        raise ConfigError(f"regmean cannot merge {min(unreached)}; take another method")
+    return merger.merged
+
+
+class _LayerMerger:
+    """Collects the merged change of each layer during the forward pass."""
+
+    def __init__(self, adapters: Sequence[LoraFactors], weights: Sequence[float]) -> None:
+        self.names = {name for adapter in adapters for name in adapter}
+        self.merged: dict[str, LowRankChange] = {}
+        self._adapters = adapters
+        self._weights = weights
+
+    def merge_and_adapt(
+        self, name: str, _layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor
+    ) -> None:
+        """A forward hook, which also adds each owner's adapter to her part of the output."""
+        activity.set_progress(f"{len(self.merged)} of {len(self.names)}")
+        x_MNI = inputs[0].reshape(len(self._adapters), -1, inputs[0].shape[-1])
+        y_MNO = output.view(len(self._adapters), -1, output.shape[-1])
+        changes = [adapter.get(name) for adapter in self._adapters]
+        self.merged[name] = merge_layer(changes, x_MNI, self._weights)
+        for change, x_NI, y_NO in zip(changes, x_MNI, y_MNO, strict=True):
+            if change is not None:
+                y_NO.addmm_(x_NI @ change.a_RI.T, change.b_OR.T)
+
+
+def merge_layer(
+    changes: Sequence[LowRankChange | None], x_MNI: Tensor, weights: Sequence[float]
+) -> LowRankChange:
+    """Returns the merged change of one layer. It forms only the sum of the Gram matrices.
+
+    Args:
+        changes: Each owner's; None if she left the layer as it was.
+        x_MNI: Each owner's inputs.
+        weights: How much each owner counts.
+
+    Raises:
+        IntegrityError: The inputs are not finite.
+    """
+    num_inputs = x_MNI.shape[2]
+    total_II = torch.zeros(num_inputs, num_inputs)
+    weighted = []
+    for change, x_NI, weight in zip(changes, x_MNI, weights, strict=True):
+        energy_I = torch.linalg.vector_norm(x_NI, dim=0).square()
+        diagonal_I = (1 - OFF_DIAGONAL_FACTOR) * energy_I + MIN_ENERGY
+        total_II.addmm_(x_NI.T, x_NI, alpha=weight * OFF_DIAGONAL_FACTOR)
+        total_II.diagonal().add_(diagonal_I, alpha=weight)
+        if change is not None:
+            projected_RI = (change.a_RI @ x_NI.T) @ x_NI
+            a_times_gram_RI = OFF_DIAGONAL_FACTOR * projected_RI + change.a_RI * diagonal_I
+            weighted.append(replace(change, a_RI=weight * a_times_gram_RI))
+    factor_II, failure = torch.linalg.cholesky_ex(total_II)
+    del total_II
+    if failure:
+        raise IntegrityError("regmean met activations that are not finite; evaluate each adapter")
+    summed = add_changes(weighted)
+    return replace(summed, a_RI=torch.cholesky_solve(summed.a_RI.T, factor_II).T)
+
+
+def _pack(samples: Sequence[Rows], num_positions: int) -> tuple[Tensor, Tensor]:
+    """Returns tokens and positions, [M, W, T]. The positions keep the rows of a window apart."""
+    budget = max(MIN_WINDOW_TOKENS, MAX_TOKENS // len(samples))
+    longest = max(len(row) for rows in samples for row in rows)
+    length = min(max(MIN_WINDOW_TOKENS, longest), MAX_WINDOW_TOKENS, num_positions, budget)
+    most_tokens = max(sum(map(len, rows)) for rows in samples)
+    num_windows = min(budget // length, math.ceil(most_tokens / length))
+    activity.print_line(f"regmean reads {num_windows * length:,} tokens of each owner")
+
+    tokens_MWT = torch.empty(len(samples), num_windows, length, dtype=torch.int64)
+    positions_MWT = torch.empty_like(tokens_MWT)
+    for owner, rows in enumerate(map(cycle, samples)):
+        for window in range(num_windows):
+            start = 0
+            while start < length:
+                row = next(rows)[: length - start]
+                place = (owner, window, slice(start, start + len(row)))
+                tokens_MWT[place] = torch.tensor(row)
+                positions_MWT[place] = torch.arange(len(row))
+                start += len(row)
+    return tokens_MWT, positions_MWT
+
+
+class _LazyState(Mapping[str, Tensor]):
+    """A checkpoint as the `state_dict` that accelerate reads from."""
+
+    def __init__(self, checkpoint: CheckpointReader) -> None:
+        self._checkpoint = checkpoint
+
+    def __getitem__(self, name: str) -> Tensor:
+        return self._checkpoint(name)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._checkpoint.shapes)
+
+    def __len__(self) -> int:
+        return len(self._checkpoint.shapes)
+
+
+def _load_lazily(checkpoint: CheckpointReader) -> PreTrainedModel:
+    """Returns a model in fp32 whose blocks have their weights only while they compute."""
+    model = build_without_weights(checkpoint.config)
+    model.eval()
+    for name, buffer in model.named_buffers():
+        if name in checkpoint.shapes:
+            buffer.copy_(checkpoint(name))
+    stacks = [module for module in model.modules() if isinstance(module, nn.ModuleList)]
+    block_classes = {type(block).__name__ for stack in stacks for block in stack}
+    state: Any = _LazyState(checkpoint)
+    accelerate.cpu_offload(
+        model, torch.device("cpu"), state_dict=state, preload_module_classes=list(block_classes)
+    )
+    return model

@@ -1,0 +1,302 @@
+"""Opens the models and adapters that an operation combines, and checks that they fit each other."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from huggingface_hub import constants
+
+from decentra.config import is_pinned_hub_name
+from decentra.errors import ConfigError, IntegrityError
+from decentra.hub import sanitiser
+from decentra.hub.download import download_extras, download_weights, resolve_model
+from decentra.hub.files import README_FILE
+from decentra.inference.model_source import open_model
+from decentra.inference.routing.library import ADAPTERS_FOLDER, is_library
+from decentra.models.checkpoints import CheckpointReader, ReadTensor
+from decentra.models.folder import open_checkpoint
+from decentra.models.hf.pretrained import build_meta_model, load_adapter_config, load_model_config
+from decentra.models.hf.tokenizer import load_tokenizer
+from decentra.models.lora_factors import LoraFactors, read_factors, with_changes
+from decentra.models.moe.experts import count_experts
+from decentra.protocol.auth.invite import is_invite
+from decentra.runs.creating.initial_adapter import InitialAdapter
+from decentra.runs.loading import base_of_adapter, load_for_inference
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedTokenizerBase
+
+    from decentra.models.hf.types import Model
+
+Report = dict[str, Any]  # the result of an operation, as its command prints it with --json
+
+_DO_NOT_MERGE = "they are of different architectures and do not merge"
+# Where one of these differs, tensors of the same shape mean different things.
+_DEFINING_CONFIG_KEYS = (
+    "model_type",
+    "num_attention_heads",
+    "num_key_value_heads",
+    "hidden_act",
+    "rope_parameters",
+)
+# A difference in these is not worth a warning.
+_IGNORED_CONFIG_KEYS = {
+    "_name_or_path",
+    "architectures",
+    "attention_dropout",
+    "bos_token_id",
+    "dtype",
+    "eos_token_id",
+    "initializer_range",
+    "output_router_logits",
+    "pad_token_id",
+    "router_aux_loss_coef",
+    "transformers_version",
+    "use_cache",
+}
+
+
+@dataclass(frozen=True)
+class Source:
+    """A whole model or an adapter.
+
+    Attributes:
+        name: What the user called it. That of a base model is from `pin`.
+        folder: Its files. The weights of a base model are downloaded when they are read.
+        base: The model below an adapter, from `open_sources`.
+    """
+
+    name: str
+    folder: Path
+    base: Source | None = None
+
+    @property
+    def is_adapter(self) -> bool:
+        """Whether it is an adapter of PEFT."""
+        return (self.folder / sanitiser.ADAPTER_CONFIG).is_file()
+
+    @cached_property
+    def config(self) -> PreTrainedConfig:
+        """The configuration of the model, or of the one below the adapter."""
+        return load_model_config(self.folder) if self.base is None else self.base.config
+
+    @cached_property
+    def files(self) -> dict[str, bytes]:
+        """Its auxiliary files. An adapter has those of its base model where it lacks its own."""
+        own = sanitiser.read_auxiliary_files(self.folder)
+        below = {} if self.base is None else self.base.files
+        if sanitiser.TOKENIZER_CONFIG in own or sanitiser.TOKENIZER_FILE in own:
+            below = {name: below[name] for name in below if not sanitiser.is_tokenizer_file(name)}
+        return below | own
+
+    @cached_property
+    def tokenizer(self) -> PreTrainedTokenizerBase | None:
+        """Its tokenizer, if it has one."""
+        if not any(map(sanitiser.is_tokenizer_file, self.files)):
+            return None
+        with sanitiser.view(self.files) as folder:
+            return load_tokenizer(folder)
+
+    @cached_property
+    def factors(self) -> LoraFactors:
+        """The adapter's weights. Raises ConfigError unless it is plain LoRA on its base model."""
+        assert self.base is not None
+        saved = load_adapter_config(self.folder)
+        adapter = InitialAdapter(self.name, self.folder, saved, self.base.name, self.base.folder)
+        lora = adapter.lora_config()
+        return read_factors(adapter.read_saved(self.config), self.config, lora, self.name)
+
+    def weights_folder(self) -> Path:
+        """Returns the folder with the weights of the model, or of the one below the adapter."""
+        whole = self.base or self
+        return download_weights(whole.name) if is_pinned_hub_name(whole.name) else whole.folder
+
+    def load(self) -> Model:
+        """Returns it for inference, and raises as `load_for_inference` does."""
+        if self.base is None:
+            return load_for_inference(self.weights_folder())
+        return load_for_inference(self.folder, self.base.name)
+
+
+def open_base(model: str) -> Source:
+    """Opens a folder or a name on the Hub, without downloading its weights yet."""
+    folder, hub = resolve_model(model, with_weights=False)
+    if hub is not None:
+        download_extras(folder, hub, [README_FILE])
+    return Source(hub or str(folder.resolve()), folder)
+
+
+def pin(model: str) -> str:
+    """Returns `owner/name@commit` for a model on the Hub, and else its absolute path."""
+    folder, hub = resolve_model(model, with_weights=False)
+    return hub or str(folder.resolve())
+
+
+def open_source(stack: ExitStack, location: str | Path) -> Source:
+    """Opens what `open_model` takes, for as long as `stack`, and raises as that does."""
+    folder = stack.enter_context(open_model(os.fspath(location)))
+    if is_library(folder):
+        raise ConfigError(f"{location} is a library; name those in {folder / ADAPTERS_FOLDER}")
+    source = Source("run" if is_invite(str(location)) else str(location), folder)
+    if source.is_adapter:
+        _check_links(source)
+    return source
+
+
+def _is_in_hub_cache(folder: Path) -> bool:
+    return folder.resolve().is_relative_to(Path(constants.HF_HUB_CACHE).resolve())
+
+
+def _check_links(adapter: Source) -> None:
+    """A link in a friend's folder would copy a file of this machine into the result."""
+    folder = adapter.folder.resolve()
+    root = Path(constants.HF_HUB_CACHE).resolve() if _is_in_hub_cache(folder) else folder
+    for path in [*folder.glob("*"), *folder.glob(f"{sanitiser.TEMPLATES_FOLDER}/*")]:
+        if not Path(os.path.realpath(path)).is_relative_to(root):
+            raise IntegrityError(
+                f"{adapter.name}: {path.name} is a link that leads out of the folder; "
+                "delete it, or replace it with a copy"
+            )
+
+
+def open_sources(
+    stack: ExitStack, locations: Sequence[str | Path], base: str | None = None
+) -> tuple[list[Source], Source | None]:
+    """Opens models and adapters whose weights can be combined.
+
+    Args:
+        stack: They stay open as long as this.
+        locations: What `open_model` takes.
+        base: Their base model. Default: the one that the adapters among them name.
+
+    Returns:
+        The sources, and the base model if there is one.
+
+    Raises:
+        ConfigError: They differ in their base model, architecture or vocabulary.
+    """
+    sources = [open_source(stack, location) for location in locations]
+    adapters = [source for source in sources if source.is_adapter]
+    below = None
+    if adapters or base is not None:
+        below = open_base(common_base(adapters, base, is_chosen=base is not None))
+    sources = [replace(each, base=below) if each.is_adapter else each for each in sources]
+    for other in filter(None, [*sources[1:], below]):
+        _check_same_architecture(sources[0], other)
+        _check_same_vocabulary(sources[0], other)
+    return sources, below
+
+
+def common_base(adapters: Sequence[Source], base: str | None, *, is_chosen: bool) -> str:
+    """Returns the base model on which adapters are combined, after `pin`.
+
+    Args:
+        adapters: The adapters.
+        base: The model. Default: the one that the first adapter names.
+        is_chosen: The user has named it, so an adapter that names another only gets a warning.
+
+    Raises:
+        ConfigError: The model is missing, or an adapter names another.
+    """
+    try:
+        pinned = pin(base or base_of_adapter(adapters[0].folder))
+    except ConfigError as error:
+        raise ConfigError(f"the base model is missing: {error}. Name it with --base") from None
+    if (Path(pinned) / sanitiser.ADAPTER_CONFIG).is_file():
+        raise ConfigError(f"the base model {pinned} is an adapter itself; give a whole model")
+    if base is None and os.path.isabs(pinned) and _is_in_hub_cache(adapters[0].folder):
+        raise ConfigError(f"{adapters[0].name} on the Hub names the folder {pinned}; give --base")
+    hub_name, _, commit = pinned.partition("@")
+    for adapter in adapters:
+        config = load_adapter_config(adapter.folder)
+        named = str(config.base_model_name_or_path)
+        if named == hub_name and config.revision not in (None, "main", commit):
+            message = f"{adapter.name} was trained on revision {config.revision} of {pinned}"
+            warnings.warn(f"{message}; that matters only if the weights differ", stacklevel=1)
+        # Older models on the Hub also have a name without an owner.
+        if named in (hub_name, hub_name.partition("/")[2]) or _is_same_folder(named, pinned):
+            continue
+        message = f"{adapter.name} was trained on {named!r:.200}, and the base model is {pinned}"
+        if not is_chosen:
+            raise ConfigError(f"{message}. If both have the same weights, add --base {pinned}")
+        warnings.warn(f"{message}; it works only if both have the same weights", stacklevel=1)
+    return pinned
+
+
+def _is_same_folder(named: str, pinned: str) -> bool:
+    return os.path.isdir(named) and os.path.realpath(named) == pinned
+
+
+def open_checkpoints(stack: ExitStack, sources: Sequence[Source]) -> list[CheckpointReader]:
+    """Opens the weights of each model, or of the model below each adapter.
+
+    Raises:
+        ConfigError: They cannot be downloaded, are quantised, or differ in their shapes.
+    """
+    checkpoints = []
+    for source in sources:
+        checkpoints.append(stack.enter_context(open_checkpoint(source.weights_folder())))
+        expected, found = checkpoints[0].shapes, checkpoints[-1].shapes
+        for name in sorted(expected.keys() | found.keys()):
+            if found.get(name) != expected.get(name):
+                raise ConfigError(
+                    f"{source.name}: the shape of {name} is {found.get(name)}, "
+                    f"{sources[0].name} has {expected.get(name)}; {_DO_NOT_MERGE}"
+                )
+    return checkpoints
+
+
+def tensor_reader(source: Source, checkpoint: CheckpointReader) -> ReadTensor:
+    """Returns the tensors of a whole model by name. Those that an adapter changes are in fp32."""
+    return with_changes(checkpoint, source.factors) if source.is_adapter else checkpoint
+
+
+def describe_experts(config: PreTrainedConfig) -> str:
+    """Returns "dense", or for example "8 experts, 2 per token"."""
+    num_experts = count_experts(build_meta_model(config))
+    if not num_experts:
+        return "dense"
+    top_k = getattr(config.get_text_config(), "num_experts_per_tok", None)
+    if not top_k:
+        return f"{num_experts} experts"
+    return f"{num_experts} experts, {top_k} per token"
+
+
+def _check_same_architecture(first: Source, other: Source) -> None:
+    configs = [source.config.get_text_config() for source in (first, other)]
+    common_keys = configs[0].to_dict().keys() & configs[1].to_dict().keys()
+    for key in (*_DEFINING_CONFIG_KEYS, *sorted(common_keys - _IGNORED_CONFIG_KEYS)):
+        expected, value = (getattr(config, key, None) for config in configs)
+        if value == expected:
+            continue
+        difference = f"{other.name}: {key} is {value!s:.200}, {first.name} has {expected!s:.200}"
+        if key in _DEFINING_CONFIG_KEYS:
+            raise ConfigError(f"{difference}; {_DO_NOT_MERGE}")
+        warnings.warn(f"{difference}; check the result's config.json", stacklevel=1)
+
+
+def _check_same_vocabulary(first: Source, other: Source) -> None:
+    """Special tokens that only one of the vocabularies has do not count."""
+    if first.tokenizer is None or other.tokenizer is None:
+        return
+    first_tokens = _tokens_by_id(first.tokenizer)
+    other_tokens = _tokens_by_id(other.tokenizer)
+    special = {*first.tokenizer.added_tokens_decoder, *other.tokenizer.added_tokens_decoder}
+    ignored = special - (first_tokens.keys() & other_tokens.keys())
+    for token_id in sorted((first_tokens.keys() | other_tokens.keys()) - ignored):
+        if first_tokens.get(token_id) != other_tokens.get(token_id):
+            raise ConfigError(
+                f"{other.name}: token {token_id} differs from that in {first.name}; "
+                "they have different vocabularies and do not merge"
+            )
+
+
+def _tokens_by_id(tokenizer: PreTrainedTokenizerBase) -> dict[int, str]:
+    return {token_id: token for token, token_id in tokenizer.get_vocab().items()}

@@ -1,0 +1,313 @@
+"""Trains one owner's adapter for `decentra train`: the arm "alone", whose result is kept.
+
+It creates a sync run of one peer with a round for each epoch, and never hosts it. So the defaults,
+the steps, the choice of the result and the exported folder are those of any run.
+
+Until the adapter is written, a hidden folder beside it holds that run and the checkpoints.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import shutil
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from filelock import FileLock, Timeout
+
+from decentra.config import Manifest, Settings, merge_settings
+from decentra.errors import ConfigError, IntegrityError, TrainingError
+from decentra.hub import sanitiser
+from decentra.hub.auxiliary_files import small_files_to_fetch
+from decentra.ids import digest_of
+from decentra.inference.evaluation.rows import store_eval_rows
+from decentra.inference.evaluation.scoring import score_rows
+from decentra.models.folder import atomic_folder, check_target
+from decentra.models.hf.card import TrainingRecord
+from decentra.models.hf.format_file import write_prompt_format
+from decentra.models.hf.row_arguments import write_row_arguments
+from decentra.protocol import log, results
+from decentra.runs.cache import run_state_dir
+from decentra.runs.creating import defaults
+from decentra.runs.creating.initial_adapter import open_adapter
+from decentra.runs.creating.recipe import Lora, Sharing, create_run
+from decentra.runs.exporting.trained_model import TrainedModel, write_result
+from decentra.runs.exporting.weight_average import to_state_dict
+from decentra.runs.loading import mapping_out_of_memory
+from decentra.runs.result import ResultReport, legend_of, report_alone, result_table
+from decentra.runs.run_dir import MANIFEST_FILE, RunDir
+from decentra.runtime import activity
+from decentra.runtime.ranks import Ranks
+from decentra.runtime.system import create_private_dir
+from decentra.runtime.units import format_duration
+from decentra.simulation.arms import read_initial_weights
+from decentra.simulation.recipe import (
+    CommonOptions,
+    digest_of_inputs,
+    make_common_trainer,
+    make_learner,
+    open_run,
+)
+from decentra.simulation.swarm import CommonModel, Learner, Weights
+from decentra.storage.files import Folder
+from decentra.storage.tensor_file import encode_tensors, open_tensors
+from decentra.train.evaluation import GeneralTextLoss
+from decentra.train.optimizer_state import OptimizerFile, save_interval_s
+from decentra.train.rows.preparation import PreparedRows
+from decentra.train.run import Run
+from decentra.train.trainer import SwarmTrainer
+
+LATEST = "latest"
+PROGRESS_INTERVAL_S = 5.0
+
+
+@dataclass(frozen=True)
+class AdapterRecipe:
+    """The options that `decentra train` shares with `decentra init`. See `create_run`."""
+
+    model: str
+    num_epochs: int | None = None
+    memorises: bool = False
+    lora: Lora | None = None
+    chat_template: str | None = None
+    settings: Settings = field(default_factory=dict)
+
+
+def train_alone(
+    target: Path,
+    recipe: AdapterRecipe,
+    data: Sequence[str | Path],
+    options: CommonOptions,
+    *,
+    eval_data: Sequence[str | Path] = (),
+    extra_files: Mapping[str, bytes] = {},
+) -> ResultReport:
+    """Trains an adapter, and writes that of its best epoch. An interrupted training continues.
+
+    Args:
+        target: The adapter's folder, which must be new or empty.
+        recipe: The model, and what is trained on it.
+        data: As for `decentra join`.
+        options: How the rows are read and trained.
+        eval_data: Rows to validate on, instead of holding some out.
+        extra_files: More files for the folder, by name.
+
+    Raises:
+        ConfigError: A setting is wrong, the model does not fit, or the target exists.
+        DataError: The data cannot be read, or no row is usable.
+        TrainingError: The training has diverged.
+    """
+    check_target(target)
+    name = target.resolve().name
+    with _workspace(target) as workspace:
+        source = _create_run_once(workspace, name, recipe)
+        with open_run(source.root) as run:
+            rows = run.prepare_rows(data, options.sft, options.columns, eval_data)
+            activity.print_line(f"{rows.report}\n{rows.held_out_notice}")
+            splits = {"train": rows.train, "held_out": rows.held_out or ()}
+            folder = source.root.with_name(digest_of_inputs(str(options.sft), [splits]))
+            if not _has_checkpoint(folder) and _has_checkpoint(workspace):
+                activity.print_line("the rows or the options have changed, so it starts anew")
+            trainer = make_common_trainer(run, {name: rows.train}, options)
+            model = CommonModel(trainer.model, source.layout(run.manifest))
+            model.load(read_initial_weights(source, run.manifest))
+            checkpoints = _Checkpoints(folder, model)
+            assert trainer.plan is not None
+            with mapping_out_of_memory(trainer.plan):
+                _train(trainer, rows, name, checkpoints)
+
+            report = report_alone(run.manifest, name, checkpoints.scores)
+            state = to_state_dict(model.layout, checkpoints.weights_of(report["round"]))
+            with atomic_folder(target) as draft:
+                _export(draft, run, state, report, _base_of(run.manifest, recipe.model))
+                write_prompt_format(draft, rows.prompt_format)
+                write_row_arguments(draft, {**(run.manifest.sft or {}), **options.sft})
+                sanitiser.write(draft, extra_files)
+    return report
+
+
+@contextmanager
+def _workspace(target: Path) -> Iterator[Path]:
+    """Yields the hidden folder. It stays only after a failure, and only with a checkpoint."""
+    target = target.resolve()
+    folder = target.with_name(f".{target.name}.decentra-unfinished")
+    target.parent.mkdir(parents=True, exist_ok=True)
+    create_private_dir(folder)
+    lock = FileLock(folder / "lock", blocking=False)
+    try:
+        lock.acquire()
+    except Timeout:
+        raise ConfigError(f"another process trains {target}; give another folder") from None
+    is_finished = False
+    try:
+        yield folder
+        is_finished = True
+    finally:
+        if is_finished or not _has_checkpoint(folder):
+            for file in folder.glob(f"*/*/{MANIFEST_FILE}"):
+                run_id = RunDir(file.parent).manifest().run_id()
+                shutil.rmtree(run_state_dir(run_id), ignore_errors=True)
+            shutil.rmtree(folder)
+        else:
+            activity.print_line(f"the same command continues from the checkpoint in {folder}")
+        lock.release()
+
+
+def _has_checkpoint(folder: Path) -> bool:
+    return any(folder.rglob(f"{LATEST}.safetensors"))
+
+
+def _create_run_once(workspace: Path, name: str, recipe: AdapterRecipe) -> RunDir:
+    folder = workspace / digest_of(repr(recipe).encode())[:16]
+    if unused := recipe.settings.keys() - {"seed", "inner", "licence", "description"}:
+        raise ConfigError(f"--set {min(unused)}: it would have no effect on one machine")
+    if not folder.exists():
+        usual_epochs = defaults.MEMORISING_EPOCHS if recipe.memorises else defaults.EPOCHS
+        num_epochs = recipe.num_epochs or usual_epochs
+        budget = {"epochs": num_epochs, "rounds": num_epochs}
+        settings = {"mode": "sync", "memorise": recipe.memorises, "stop": budget}
+        with atomic_folder(folder) as draft:
+            create_run(
+                draft / name,
+                recipe.model,
+                lora=recipe.lora,
+                sharing=Sharing(num_peers=1),
+                chat_template=recipe.chat_template,
+                settings=merge_settings(settings, recipe.settings),
+            )
+    return RunDir(folder / name)
+
+
+class _Checkpoints:
+    """The weights of the validated epochs and the latest ones, which a new instance loads.
+
+    Attributes:
+        folder: Holds them.
+        num_steps: The steps behind the model's weights.
+        scores: Those of the validated epochs so far.
+    """
+
+    def __init__(self, folder: Path, model: CommonModel) -> None:
+        self.folder = folder
+        self.num_steps = 0
+        self.scores: list[log.Score] = []
+        self._model = model
+        if _has_checkpoint(folder):
+            with self._open(LATEST) as file:
+                metadata = file.metadata()
+            self.num_steps = int(metadata["num_steps"])
+            self.scores = [log.Score(**each) for each in json.loads(metadata["scores"])]
+            model.load(self.weights_of(LATEST))
+            activity.print_line(f"it continues after step {self.num_steps}")
+
+    def save(self, label: int | str) -> None:
+        fragments = self._model.layout.fragments
+        weights = {each.id: torch.empty(each.num_elements) for each in fragments}
+        self._model.copy_to(weights)
+        if not all(values.isfinite().all() for values in weights.values()):
+            raise TrainingError("the training has diverged; give a lower --sft learning_rate")
+        shapes = {str(fragment): values.shape for fragment, values in weights.items()}
+        scores = json.dumps([asdict(score) for score in self.scores])
+        metadata = {"num_steps": str(self.num_steps), "scores": scores}
+        parts = encode_tensors(shapes, weights.values(), metadata)
+        Folder(self.folder).replace(f"{label}.safetensors", *parts)
+
+    def weights_of(self, label: int | str) -> Weights:
+        with self._open(label) as file:
+            return {each.id: file.get_tensor(each.id) for each in self._model.layout.fragments}
+
+    def _open(self, label: int | str) -> Any:
+        try:
+            return open_tensors(self.folder / f"{label}.safetensors")
+        except IntegrityError:
+            raise IntegrityError(
+                f"a checkpoint is damaged; to start anew, delete {self.folder}"
+            ) from None
+
+
+def _train(trainer: SwarmTrainer, rows: PreparedRows, name: str, checkpoints: _Checkpoints) -> None:
+    manifest = trainer.manifest
+    first_step = checkpoints.num_steps
+    torch.manual_seed(manifest.seed + first_step)
+    learner = make_learner(trainer, manifest, {name: rows.train}, [name], manifest.seed, first_step)
+    moments = OptimizerFile(
+        checkpoints.folder,
+        manifest.run_id(),
+        trainer.model,
+        trainer.optimizer,
+        trainer.accelerator.scaler,
+        Ranks.connect(),
+    )
+    moments.restore()
+    validate = partial(_validate, trainer, rows, name)
+    if not checkpoints.scores:
+        checkpoints.scores.append(validate(0))
+
+    steps_per_epoch = learner.num_steps // manifest.stop.num_slices
+    save_at = -math.inf
+    for num_steps in _take_steps(learner, first_step):
+        checkpoints.num_steps = num_steps
+        epoch, steps_into_epoch = divmod(num_steps, steps_per_epoch)
+        is_validated = not steps_into_epoch and results.is_validated(manifest, epoch)
+        if is_validated:
+            checkpoints.save(epoch)
+            checkpoints.scores.append(validate(epoch))
+        began_at = time.monotonic()
+        if is_validated or began_at > save_at:
+            checkpoints.save(LATEST)
+            moments.save()
+            now = time.monotonic()
+            save_at = now + save_interval_s(moments.count_bytes(), now - began_at)
+
+
+def _take_steps(learner: Learner, first_step: int) -> Iterator[int]:
+    """Yields the number of finished steps after each, and prints the progress."""
+    began_at = time.monotonic()
+    print_at = -math.inf
+    for number in range(first_step + 1, learner.num_steps + 1):
+        loss = learner.step(number - 1)
+        yield number
+        now = time.monotonic()
+        if now > print_at and number < learner.num_steps:
+            print_at = now + PROGRESS_INTERVAL_S
+            step_s = (now - began_at) / (number - first_step)
+            left = format_duration(step_s * (learner.num_steps - number))
+            activity.print_line(
+                f"step {number} of {learner.num_steps}: loss {loss:.3f}; about {left} left"
+            )
+
+
+def _validate(trainer: SwarmTrainer, rows: PreparedRows, name: str, epoch: int) -> log.Score:
+    loss = None
+    if rows.held_out:
+        with store_eval_rows(rows.held_out, rows.report) as held_out:
+            loss = score_rows(trainer.model.eval(), held_out, "validating").loss.value
+        activity.print_line(f"epoch {epoch}: held-out loss {loss:.3f}")
+    return log.Score(name, epoch, loss, GeneralTextLoss(trainer)())
+
+
+def _base_of(manifest: Manifest, model: str) -> str:
+    if manifest.hub is not None:
+        return manifest.hub
+    continued = open_adapter(model)
+    return str(Path(model if continued is None else continued.base).expanduser().resolve())
+
+
+def _export(
+    folder: Path, run: Run, state: Mapping[str, torch.Tensor], report: ResultReport, base: str
+) -> None:
+    files = {name: (run.folder / name).read_bytes() for name in small_files_to_fetch(run.manifest)}
+    record = TrainingRecord(
+        num_rounds=report["round"],
+        table=result_table(report),
+        remark=f"{report['choice']} {legend_of(report)}",
+        warning=report["warning"],
+    )
+    write_result(folder, TrainedModel(run.manifest, files, state, training=record), base)

@@ -1,1 +1,0 @@
-"""Operations on models, on one machine: upcycle, merge, route, evaluate and generate."""

@@ -1,0 +1,133 @@
+"""The real Ollama imports a merged folder, and gives the answers that transformers gives."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+import socket
+import subprocess
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from decentra.errors import ConfigError
+from decentra.hub.download import resolve_model
+from decentra.hub.files import CONFIG_FILE, README_FILE, read_json
+from decentra.inference.serving import write_modelfile
+from tests.support import smollm2
+from tests.support.local_nodes import eventually
+from tests.support.without_host import finetuning_run, merge, random_state
+
+pytestmark = [
+    pytest.mark.trial,
+    pytest.mark.timeout(1800),
+    pytest.mark.skipif(
+        shutil.which("ollama") is None,
+        reason="needs ollama on PATH; conda-forge has a package of that name",
+    ),
+]
+
+TIMEOUT_S = 600
+NUM_TOKENS = 12
+TIE_LOGITS = 0.05  # Ollama computes in 16 bits
+SYSTEM_PROMPT = "You are a helpful assistant."
+QUESTIONS = (
+    "Who keeps the bees?",
+    "Translate into French: cannot find the file",
+    "Name three rivers.",
+    "Why is the sky blue?",
+)
+
+
+@pytest.fixture
+def address(tmp_path: Path) -> Iterator[str]:
+    """The address of an Ollama server that keeps all its files in `tmp_path`."""
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    environment = os.environ | {"HOME": str(tmp_path), "OLLAMA_HOST": address}
+    environment["OLLAMA_MODELS"] = str(tmp_path / "models")
+    log_file = tmp_path / "ollama.log"
+    with log_file.open("w") as log:
+        server = subprocess.Popen(["ollama", "serve"], env=environment, stdout=log, stderr=log)
+    try:
+        asyncio.run(eventually(lambda: "Listening on" in log_file.read_text(), TIMEOUT_S, "Ollama"))
+        yield address
+    finally:
+        server.terminate()
+        server.wait(TIMEOUT_S)
+
+
+def call(address: str, method: str, request: dict[str, Any]) -> dict[str, Any]:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    url = f"http://{address}/api/{method}"
+    with opener.open(url, json.dumps(request).encode(), TIMEOUT_S) as response:
+        return json.load(response)
+
+
+def chat_for(question: str) -> list[dict[str, str]]:
+    return [{"role": "system", "content": SYSTEM_PROMPT}, {"role": "user", "content": question}]
+
+
+def ask_ollama(address: str, question: str) -> str:
+    options = {"num_predict": NUM_TOKENS, "num_thread": 1}
+    request = {"model": "tuned", "messages": chat_for(question), "options": options}
+    return call(address, "chat", request | {"stream": False})["message"]["content"].strip()
+
+
+def ask_transformers(folder: Path) -> list[str]:
+    """Returns each greedy answer, up to its first tie between two tokens."""
+    model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    tokenizer = AutoTokenizer.from_pretrained(folder)
+    answers = []
+    for question in QUESTIONS:
+        prompt = tokenizer.apply_chat_template(
+            chat_for(question), add_generation_prompt=True, return_tensors="pt"
+        )
+        tokens_1T = model.generate(**prompt, do_sample=False, max_new_tokens=NUM_TOKENS)
+        start = prompt["input_ids"].shape[1]
+        best_N, second_N = model(tokens_1T).logits[0, start - 1 : -1].topk(2).values.T
+        is_before_tie_N = (best_N - second_N < TIE_LOGITS).cumsum(0) == 0
+        answer_N = tokens_1T[0, start:][is_before_tie_N]
+        answers.append(tokenizer.decode(answer_N, skip_special_tokens=True).strip())
+    return answers
+
+
+def test_ollama_gives_the_greedy_answers_of_transformers(address: str, tmp_path: Path) -> None:
+    try:
+        base, hub = resolve_model(smollm2.NAME, with_weights=True)
+    except ConfigError as reason:
+        pytest.skip(str(reason))
+    run = finetuning_run(tmp_path, hub)
+    merged = merge(run, random_state(run), hub)
+    assert f"license: apache-2.0\nbase_model: {smollm2.NAME}" in (merged / README_FILE).read_text()
+
+    write_modelfile(merged)
+    environment = os.environ | {"HOME": str(tmp_path), "OLLAMA_HOST": address}
+    create = ["ollama", "create", "tuned"]
+    subprocess.run(create, cwd=merged, env=environment, timeout=TIMEOUT_S, check=True)
+    imported = call(address, "show", {"model": "tuned"})["model_info"]
+    assert imported["llama.rope.freq_base"] == read_json(base / CONFIG_FILE)["rope_theta"]
+
+    # Without a system prompt, SmolLM2's template adds its own.
+    _, *chat = chat_for(QUESTIONS[0])
+    prompt = AutoTokenizer.from_pretrained(merged).apply_chat_template(
+        chat, add_generation_prompt=True
+    )
+    options = {"num_predict": 1, "num_thread": 1}
+    request = {"model": "tuned", "messages": chat, "options": options, "stream": False}
+    assert call(address, "chat", request)["prompt_eval_count"] == len(prompt["input_ids"])
+
+    # Not the unmerged adapter: rounding the merged weights to bf16 can decide a tie between tokens.
+    expected = ask_transformers(merged)
+    assert expected != ask_transformers(base)
+    assert all(expected)
+    for question, beginning in zip(QUESTIONS, expected, strict=True):
+        assert ask_ollama(address, question).startswith(beginning)

@@ -1,0 +1,62 @@
+"""`decentra train` writes the best adapter of one machine, also after an interruption."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from decentra.hub.files import read_json
+from tests.support.chats import chat, write_jsonl
+from tests.support.in_process import decentra
+from tests.support.mixtures import save_mixture
+from tests.support.owners import run_command, weights_of
+from tests.support.pretrained import pretrained
+
+
+def write_rows(path: Path, answer: str) -> Path:
+    return write_jsonl(path, [chat(f"hive {number}?", answer) for number in range(7)])
+
+
+def test_an_interrupted_training_continues_to_the_same_adapter(tmp_path: Path) -> None:
+    data = write_rows(tmp_path / "rows.jsonl", "lazy dog")
+    options = ("--model", pretrained(tmp_path / "base"), "--data", data, "--eval-data", data)
+    expected = run_command("train", tmp_path / "whole", *options)["result"]["peers"][0]
+    evaluated = run_command("eval", tmp_path / "whole", "--data", data, "--examples=0")
+    assert evaluated["loss"] == pytest.approx(expected["loss"])
+    assert evaluated["loss"] < expected["initial_loss"]
+
+    def interrupt(optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if any(state["step"] == 20 for state in optimizer.state.values()):
+            raise KeyboardInterrupt
+
+    with register_optimizer_step_post_hook(interrupt):
+        assert decentra("train", tmp_path / "anna", *options).code == 130
+    assert not (tmp_path / "anna").exists()
+    assert "it continues after step 1" in decentra("train", tmp_path / "anna", *options).err
+    torch.testing.assert_close(weights_of(tmp_path / "anna"), weights_of(tmp_path / "whole"))
+    assert not list(tmp_path.glob(".*unfinished"))
+
+
+def test_the_adapters_of_a_mixture_merge_at_their_own_rank(tmp_path: Path) -> None:
+    base = save_mixture(tmp_path / "base")
+    owners = [tmp_path / "anna", tmp_path / "ben"]
+    for owner in owners:
+        data = write_rows(owner.with_suffix(".jsonl"), owner.name)
+        options = ("--epochs=1", "--set=inner.replay=false")
+        run_command("train", owner, "--model", base, "--data", data, *options)
+    run_command("model", "merge", tmp_path / "both", *owners)
+    torch.testing.assert_close(weights_of(tmp_path / "both"), sum(map(weights_of, owners)) / 2)
+    assert not torch.equal(*map(weights_of, owners))
+    assert read_json(tmp_path / "both" / "adapter_config.json")["r"] == 8
+
+
+def test_a_refused_training_leaves_nothing(tmp_path: Path) -> None:
+    data = write_rows(tmp_path / "rows.jsonl", "yes")
+    command = ("train", tmp_path / "anna", "--model", pretrained(tmp_path / "base"), "--data", data)
+    decentra(*command, "--encoder=other").refused(2, "without --embed")
+    decentra(*command, "--set=codec.name=int4").refused(2, "no effect")
+    decentra(*command, "--sft=num_train_epochs=2").refused(2, "epochs")
+    assert not list(tmp_path.glob("*anna*"))
