@@ -6,12 +6,16 @@ in parts of at most `PART_BYTES`. Each part is a blob, and the manifest lists th
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
+from collections.abc import Iterable, Mapping
+from itertools import product
+from string import ascii_uppercase
 
 from decentra.config import Manifest
 from decentra.errors import IntegrityError
 from decentra.hub import sanitiser
-from decentra.hub.sanitiser import MAX_SMALL_FILES_BYTES
+from decentra.hub.files import CONFIG_FILE
+from decentra.hub.sanitiser import GENERATION_CONFIG, MAX_SMALL_FILES_BYTES
 from decentra.ids import Digest, digest_of
 
 PART_BYTES = 64 << 20
@@ -37,6 +41,36 @@ def split_into_blobs(
         digests_by_file[name] = digests
         blobs.update(zip(digests, parts, strict=True))
     return digests_by_file, blobs
+
+
+def missing_licence_files(
+    files: Mapping[str, object], others: Iterable[Mapping[str, bytes]]
+) -> dict[str, bytes]:
+    """Returns the licence files of other models that `files` lacks, under names that are free."""
+    texts = [other[name] for other in others for name in filter(sanitiser.is_licence_file, other)]
+    new_texts = [text for text in dict.fromkeys(texts) if text not in files.values()]
+    names = (f"LICENSE-{''.join(letters)}" for letters in product(ascii_uppercase, repeat=3))
+    return dict(zip((name for name in names if name not in files), new_texts, strict=False))
+
+
+def read_stop_tokens(files: Mapping[str, bytes]) -> list[int]:
+    """Returns the tokens at which the model of these sanitised files stops writing."""
+    config = json.loads(files.get(CONFIG_FILE, b"{}"))
+    generation = json.loads(files.get(GENERATION_CONFIG, b"{}"))
+    for settings in (generation, config, config.get("text_config")):
+        match settings:
+            case {"eos_token_id": int(token)}:
+                return [token]
+            case {"eos_token_id": list(tokens)}:
+                return [token for token in tokens if isinstance(token, int)]
+    return []
+
+
+def with_stop_tokens(files: Mapping[str, bytes], tokens: Iterable[int]) -> dict[str, bytes]:
+    """Returns the file that makes this model stop at these tokens, by its name."""
+    settings = json.loads(files.get(GENERATION_CONFIG, b"{}"))
+    settings["eos_token_id"] = list(dict.fromkeys(tokens))
+    return {GENERATION_CONFIG: json.dumps(settings, indent=2).encode()}
 
 
 def files_to_fetch(manifest: Manifest) -> list[str]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import os
 import re
 import tempfile
 import warnings
@@ -23,7 +24,14 @@ from decentra.config import ADAPTER
 from decentra.config.prompt_format import PromptFormat, PromptKind
 from decentra.errors import IntegrityError
 from decentra.hub.config_keys import Json, all_text_matches, filter_config, filter_plain_entries
-from decentra.hub.files import CONFIG_FILE, INDEX_FILE, is_weights_name, parse_json
+from decentra.hub.files import (
+    CONFIG_FILE,
+    INDEX_FILE,
+    README_FILE,
+    ROW_ARGUMENTS_FILE,
+    is_weights_name,
+    parse_json,
+)
 
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
@@ -215,6 +223,21 @@ def read_auxiliary_files(
     return {
         name: read(folder, name) for name in names if is_auxiliary_file(name) and is_wanted(name)
     }
+
+
+def check_links(folder: Path) -> None:
+    """Raises IntegrityError if copying a folder's small files would copy others of this machine.
+
+    The Hub's cache has links into its own folder of blobs, which pass.
+    """
+    for path in [*folder.glob("*"), *folder.glob(f"{TEMPLATES_FOLDER}/*")]:
+        name = path.relative_to(folder).as_posix()
+        real = Path(os.path.realpath(path))
+        is_copied = is_auxiliary_file(name) or name in (README_FILE, ROW_ARGUMENTS_FILE)
+        if is_copied and not real.is_relative_to(folder.resolve()) and "blobs" not in real.parts:
+            raise IntegrityError(
+                f"{path} is a link that leads out of the folder; replace it with a copy"
+            )
 
 
 def write(folder: Path, files: Mapping[str, bytes]) -> None:

@@ -73,9 +73,10 @@ def generate_text(
     prompt = prompt.encode(errors="replace").decode()  # arguments may hold bytes that are no UTF-8
     system = system and system.encode(errors="replace").decode()
     if is_library(folder):
-        adapter = Router(folder).choose(prompt, adapter)
+        library = read_library(folder)
+        adapter = library.parse_choice(adapter) if adapter else Router(folder).choose(prompt)
         report(f"answered by {adapter or 'the base model'}")
-        folder = routed_folder(read_library(folder), adapter)
+        folder = routed_folder(library, adapter)
     elif adapter is not None:
         raise ConfigError(f"--adapter chooses from a library, and {folder} is none; leave it out")
     tokenizer = tokenizer_of(folder)

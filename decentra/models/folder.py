@@ -106,6 +106,10 @@ def atomic_folder(folder: Path) -> Iterator[Path]:
 
 def check_target(folder: Path) -> None:
     """Raises ConfigError if writing a model to `folder` would overwrite anything."""
+    if folder.resolve() == Path.cwd():
+        raise ConfigError(
+            f"{folder} is the current folder, which cannot be replaced; name a new one"
+        )
     is_empty = folder.is_dir() and not any(folder.iterdir())
     if folder.is_symlink() or (folder.exists() and not is_empty):
         raise ConfigError(

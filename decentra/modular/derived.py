@@ -15,18 +15,16 @@ import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import product
 from pathlib import Path
-from string import ascii_uppercase
 from typing import TYPE_CHECKING
 
 from torch import Tensor
 
 from decentra.config import ADAPTER
 from decentra.errors import IntegrityError
-from decentra.hub import sanitiser
+from decentra.hub.auxiliary_files import missing_licence_files, read_stop_tokens, with_stop_tokens
 from decentra.hub.files import CONFIG_FILE, README_FILE, ROW_ARGUMENTS_FILE, save_tensors
-from decentra.hub.sanitiser import ADAPTER_WEIGHTS, GENERATION_CONFIG, PROMPT_FORMAT_FILE
+from decentra.hub.sanitiser import ADAPTER_WEIGHTS, PROMPT_FORMAT_FILE
 from decentra.models.checkpoints import CheckpointReader, ReadTensor
 from decentra.models.folder import atomic_folder, save_checkpoint
 from decentra.models.hf import card
@@ -123,15 +121,20 @@ class Derivation:
 
     def _files(self, name: str, library: str) -> dict[str, bytes]:
         self._warn_of_other_prompts()
-        files = self.lead.files | self._other_licence_files()
+        licences = missing_licence_files(self.lead.files, [each.files for each in self.parents])
+        files = self.lead.files | licences
         files[README_FILE] = self._card(name, library).encode()
         if arguments := read_row_arguments(self.lead.folder):
             files[ROW_ARGUMENTS_FILE] = json.dumps(arguments).encode()
-        stops = [token for each in (self.lead, *self.parents) for token in _stop_tokens(each)]
-        if set(stops) != set(_stop_tokens(self.lead)):
-            settings = json.loads(files.get(GENERATION_CONFIG, b"{}"))
-            settings["eos_token_id"] = list(dict.fromkeys(stops))
-            files[GENERATION_CONFIG] = json.dumps(settings, indent=2).encode()
+        own_stops = read_stop_tokens(files)
+        all_stops = {token for each in self.parents for token in read_stop_tokens(each.files)}
+        if added := sorted(all_stops.difference(own_stops)):
+            warnings.warn(
+                f"the result also stops at {len(added)} tokens at which {self.lead.name} does not: "
+                f"{added!s:.100}",
+                stacklevel=1,
+            )
+            files |= with_stop_tokens(files, [*own_stops, *added])
         return files
 
     def _warn_of_other_prompts(self) -> None:
@@ -150,24 +153,13 @@ class Derivation:
                     stacklevel=1,
                 )
 
-    def _other_licence_files(self) -> dict[str, bytes]:
-        texts = []
-        for parent in self.parents:
-            texts += [
-                parent.files[name] for name in filter(sanitiser.is_licence_file, parent.files)
-            ]
-        new_texts = [text for text in dict.fromkeys(texts) if text not in self.lead.files.values()]
-        names = (f"LICENSE-{''.join(letters)}" for letters in product(ascii_uppercase, repeat=2))
-        free_names = (name for name in names if name not in self.lead.files)
-        return dict(zip(free_names, new_texts, strict=False))
-
     def _card(self, name: str, library: str) -> str:
         lines = []
         licences = set()
         for parent in self.parents:
-            own = card.read_licences(parent.folder) or [card.UNKNOWN_LICENCE]
-            licences.update(own)
-            lines.append(f"- {card.escape(Path(parent.name).name)}: {card.escape(', '.join(own))}")
+            licences.update(card.read_licences(parent.folder) or [card.UNKNOWN_LICENCE])
+            label = card.escape(Path(parent.name).name)
+            lines.append(f"- {label}: {card.describe_licences(parent.folder)}")
         if len(licences - {card.UNKNOWN_LICENCE}) > 1:
             listed = ", ".join(sorted(licences))
             warnings.warn(f"all licences of the sources bind the result: {listed}", stacklevel=1)
@@ -182,14 +174,6 @@ class Derivation:
 
 def _template_of(source: Source) -> object:
     return None if source.tokenizer is None else source.tokenizer.chat_template
-
-
-def _stop_tokens(source: Source) -> list[int]:
-    tokens = json.loads(source.files.get(GENERATION_CONFIG, b"{}")).get("eos_token_id")
-    if tokens is None:
-        tokens = getattr(source.config.get_text_config(), "eos_token_id", None)
-    listed = tokens if isinstance(tokens, list) else [tokens]
-    return [token for token in listed if isinstance(token, int)]
 
 
 def _check_finite(name: str, tensor: Tensor) -> Tensor:

@@ -22,7 +22,7 @@ from decentra.hub.files import (
     TensorFiles,
 )
 from decentra.hub.sanitiser import ADAPTER_CONFIG, ADAPTER_WEIGHTS
-from decentra.inference.model_source import tokenizer_of
+from decentra.inference.evaluation.compare import make_eval_encoder
 from decentra.inference.routing.embeddings import embed_questions, read_embeddings
 from decentra.inference.routing.encoder import SentenceEncoder
 from decentra.inference.routing.library import (
@@ -39,7 +39,7 @@ from decentra.models.folder import atomic_folder, check_target
 from decentra.models.hf.card import UNKNOWN_LICENCE, read_licence
 from decentra.models.hf.export import export_adapter_config
 from decentra.models.hf.pretrained import load_model_config
-from decentra.modular.sources import Report, Source, common_base, open_source, pin
+from decentra.modular.sources import Report, Source, common_base, open_base, open_source
 from decentra.runs.loading import load_for_inference
 from decentra.runtime import activity
 from decentra.storage.output_folder import SCRATCH_PREFIX
@@ -76,7 +76,10 @@ def add_adapters(
     if existing is None:
         check_target(folder)
     if data and len(data) != len(specs):
-        raise ConfigError(f"expected --data for each of {len(specs)} adapters, got {len(data)}")
+        raise ConfigError(
+            f"expected --data for each of {len(specs)} adapters, got {len(data)}; "
+            "add those with embeddings in a command of their own"
+        )
     if columns is not None and not data:
         raise ConfigError("--columns has no effect without --data; leave it out")
     locations = _parse_specs(specs, taken=existing.names() if existing else [])
@@ -183,7 +186,11 @@ def _choose_encoder(existing: Library | None, chosen: str | None) -> str | None:
 
 
 def _check_unchanged(option: str, chosen: str | None, pinned: str) -> None:
-    if chosen is not None and chosen != pinned.partition("@")[0] and pin(chosen) != pinned:
+    if (
+        chosen is not None
+        and chosen != pinned.partition("@")[0]
+        and open_base(chosen).name != pinned
+    ):
         raise ConfigError(f"{option} {chosen}: the library has {pinned}; make a new one for that")
 
 
@@ -201,12 +208,12 @@ def _copy_adapter(source: Source, target: Path, base: str) -> None:
 
 
 def _check_adapter(source: Source, copy: Path) -> None:
-    """Loads it as `generate` will."""
+    """Loads it as `generate` and `eval` will."""
     try:
         with TensorFiles(copy, ADAPTER_WEIGHTS) as tensors:
             if not all(tensors(name).float().isfinite().all() for name in tensors):
                 raise IntegrityError(f"{copy} has weights that are not finite; train it again")
-        tokenizer_of(copy)
+        make_eval_encoder(copy, {})
         load_for_inference(copy)
     except (ConfigError, IntegrityError) as error:
         raise type(error)(str(error).replace(str(copy), source.name)) from None

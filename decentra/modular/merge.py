@@ -7,11 +7,12 @@ import random
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from itertools import cycle
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from decentra.config import ColumnMap
-from decentra.errors import ConfigError
+from decentra.errors import ConfigError, TrainingError
 from decentra.hub import sanitiser
 from decentra.inference.evaluation.compare import make_eval_encoder
 from decentra.inference.evaluation.rows import EvalRows, open_eval_rows
@@ -109,24 +110,31 @@ def merge(
     rows.check(config.method, len(models))
     with ExitStack() as stack:
         sources, below = open_sources(stack, models, base)
-        origin = Derivation("merge", sources, below, config.weights)
+        origin = Derivation("merge", sources, below, config.weights_of(len(sources)))
         _check_has_effect(origin, config, rows, is_whole=is_whole)
         held_out = [
             stack.enter_context(_open_rows(origin.lead, location, rows.columns))
             for location in rows.held_out
         ]
+        base_name = origin.base_name()
+        base_scores = _score(open_base(base_name), held_out) if base_name and held_out else None
+        own_scores = _score_on_own_rows(sources, rows)
+
         chosen = origin
         if config.method == "soup":
             chosen = _choose_soup(origin, held_out, target)
         _write(chosen, target, config, rows, is_whole=is_whole)
-        scores = _score_owners(origin, target, held_out, rows)
+        merged_scores = _score(Source(str(target), target), held_out) if held_out else []
+        names = [source.name for source in sources]
+        base_of_each = cycle(base_scores or [None])
+        scores = list(map(OwnerScores, names, base_of_each, own_scores, cycle(merged_scores)))
         return {
             "ok": True,
             "dir": str(target),
             "method": config.method,
             "ingredients": [source.name for source in chosen.sources],
             "is_adapter": (target / sanitiser.ADAPTER_CONFIG).is_file(),
-            "base": origin.base_name(),
+            "base": base_name,
             "kind": describe_experts(origin.lead.config),
             **report_losses(scores, can_route=_has_only_adapters(origin) and len(held_out) > 1),
         }
@@ -209,7 +217,7 @@ def _choose_soup(origin: Derivation, held_out: Sequence[EvalRows], target: Path)
     """Each candidate is written beside the target, so only one model is in memory."""
 
     def of(indices: Sequence[int]) -> Derivation:
-        return replace(origin, sources=[origin.sources[index] for index in indices])
+        return replace(origin, sources=[origin.sources[index] for index in indices], weights=())
 
     def compute_loss(indices: Sequence[int]) -> float:
         candidate = of(indices)
@@ -235,29 +243,24 @@ def _open_rows(
     with sanitiser.view(source.files) as folder:
         encoder, window_tokens = make_eval_encoder(folder, arguments)
         with open_eval_rows([location], columns, encoder, window_tokens) as rows:
-            activity.print_line(f"{location}: {rows.report}")
+            if rows.report.left_out or rows.report.cut or rows.report.unread or rows.report.notes:
+                activity.print_line(f"{location}: {rows.report}")
             yield rows
 
 
 def _score(source: Source, held_out: Sequence[EvalRows]) -> list[Scores]:
     gc.collect()  # the model before has cycles of references
     model = source.load()
-    return [score_rows(model, rows) for rows in held_out]
+    try:
+        return [score_rows(model, rows) for rows in held_out]
+    except TrainingError as error:
+        raise TrainingError(f"{source.name}: {error}") from None
 
 
-def _score_owners(
-    origin: Derivation, target: Path, held_out: Sequence[EvalRows], rows: MergeRows
-) -> list[OwnerScores]:
-    """Each owner's own model reads the rows with its own template."""
-    if not held_out:
-        return []
-    merged = _score(Source(str(target), target), held_out)
-    base_name = origin.base_name()
-    base = None if base_name is None else _score(open_base(base_name), held_out)
-    owners = []
-    for number, source in enumerate(origin.sources):
-        place = number % len(held_out)
-        with _open_rows(source, rows.held_out[place], rows.columns) as own_rows:
-            (own,) = _score(source, [own_rows])
-        owners.append(OwnerScores(source.name, base[place] if base else None, own, merged[place]))
-    return owners
+def _score_on_own_rows(sources: Sequence[Source], rows: MergeRows) -> list[Scores]:
+    """Each model reads its held-out rows with its own template."""
+    scores = []
+    for source, location in zip(sources, cycle(rows.held_out)):
+        with _open_rows(source, location, rows.columns) as own_rows:
+            scores += _score(source, [own_rows])
+    return scores

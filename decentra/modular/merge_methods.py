@@ -96,6 +96,8 @@ class MergeConfig:
 
     def weights_of(self, num_models: int) -> tuple[float, ...]:
         """Returns the weight of each model."""
+        if self.method == "slerp":
+            return (1 - self.t, self.t)
         return self.weights or (1.0,) * num_models
 
     def selects(self, name: str) -> bool:
@@ -109,10 +111,14 @@ class MergeConfig:
             raise ConfigError(f"slerp interpolates between two models, got {num_models}")
         if len(weights) != num_models:
             raise ConfigError(f"{num_models} models need as many weights, got {len(weights)}")
-        if not all(math.isfinite(factor) and factor != 0 for factor in (*weights, self.scale)):
+        if not all(math.isfinite(factor) and factor != 0 for factor in (*self.weights, self.scale)):
             raise ConfigError("--weights and --scale: expected finite numbers other than 0")
-        if self.method == "linear" and abs(sum(weights)) < MIN_WEIGHT * max(map(abs, weights)):
-            raise ConfigError("--weights add up to zero, and are divided by their sum; give others")
+        is_mean = num_models > 1 and sum(weights) > MIN_WEIGHT * max(map(abs, weights))
+        if self.weights and not self.needs_base and not is_mean:
+            raise ConfigError(
+                f"--weights: {self.method} needs several with a positive sum, by which it divides; "
+                "task_arithmetic scales and subtracts"
+            )
         if self.method == "regmean" and min(weights) < 0:
             raise ConfigError("--weights: regmean needs positive ones; task_arithmetic subtracts")
         if not 0 < self.density <= 1:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from huggingface_hub import constants
 
 from decentra.config import is_pinned_hub_name
-from decentra.errors import ConfigError, IntegrityError
+from decentra.errors import ConfigError
 from decentra.hub import sanitiser
 from decentra.hub.download import download_extras, download_weights, resolve_model
 from decentra.hub.files import README_FILE
@@ -68,7 +68,7 @@ class Source:
     """A whole model or an adapter.
 
     Attributes:
-        name: What the user called it. That of a base model is from `pin`.
+        name: What the user called it. For a base model, its absolute path or `name@commit`.
         folder: Its files. The weights of a base model are downloaded when they are read.
         base: The model below an adapter, from `open_sources`.
     """
@@ -130,13 +130,8 @@ def open_base(model: str) -> Source:
     folder, hub = resolve_model(model, with_weights=False)
     if hub is not None:
         download_extras(folder, hub, [README_FILE])
+    sanitiser.check_links(folder)
     return Source(hub or str(folder.resolve()), folder)
-
-
-def pin(model: str) -> str:
-    """Returns `owner/name@commit` for a model on the Hub, and else its absolute path."""
-    folder, hub = resolve_model(model, with_weights=False)
-    return hub or str(folder.resolve())
 
 
 def open_source(stack: ExitStack, location: str | Path) -> Source:
@@ -144,26 +139,12 @@ def open_source(stack: ExitStack, location: str | Path) -> Source:
     folder = stack.enter_context(open_model(os.fspath(location)))
     if is_library(folder):
         raise ConfigError(f"{location} is a library; name those in {folder / ADAPTERS_FOLDER}")
-    source = Source("run" if is_invite(str(location)) else str(location), folder)
-    if source.is_adapter:
-        _check_links(source)
-    return source
+    sanitiser.check_links(folder)
+    return Source("run" if is_invite(str(location)) else str(location), folder)
 
 
 def _is_in_hub_cache(folder: Path) -> bool:
     return folder.resolve().is_relative_to(Path(constants.HF_HUB_CACHE).resolve())
-
-
-def _check_links(adapter: Source) -> None:
-    """A link in a friend's folder would copy a file of this machine into the result."""
-    folder = adapter.folder.resolve()
-    root = Path(constants.HF_HUB_CACHE).resolve() if _is_in_hub_cache(folder) else folder
-    for path in [*folder.glob("*"), *folder.glob(f"{sanitiser.TEMPLATES_FOLDER}/*")]:
-        if not Path(os.path.realpath(path)).is_relative_to(root):
-            raise IntegrityError(
-                f"{adapter.name}: {path.name} is a link that leads out of the folder; "
-                "delete it, or replace it with a copy"
-            )
 
 
 def open_sources(
@@ -195,7 +176,7 @@ def open_sources(
 
 
 def common_base(adapters: Sequence[Source], base: str | None, *, is_chosen: bool) -> str:
-    """Returns the base model on which adapters are combined, after `pin`.
+    """Returns the base model on which adapters are combined, as `open_base` names it.
 
     Args:
         adapters: The adapters.
@@ -206,9 +187,12 @@ def common_base(adapters: Sequence[Source], base: str | None, *, is_chosen: bool
         ConfigError: The model is missing, or an adapter names another.
     """
     try:
-        pinned = pin(base or base_of_adapter(adapters[0].folder))
+        pinned = open_base(base or base_of_adapter(adapters[0].folder)).name
     except ConfigError as error:
-        raise ConfigError(f"the base model is missing: {error}. Name it with --base") from None
+        raise ConfigError(
+            f"the base model is missing: {error}. "
+            "'model merge' and 'library add' take another with --base"
+        ) from None
     if (Path(pinned) / sanitiser.ADAPTER_CONFIG).is_file():
         raise ConfigError(f"the base model {pinned} is an adapter itself; give a whole model")
     if base is None and os.path.isabs(pinned) and _is_in_hub_cache(adapters[0].folder):

@@ -10,7 +10,7 @@ from typing import TypedDict
 
 from decentra.config import Manifest, RunKind
 from decentra.protocol import log
-from decentra.protocol.results import MIN_GAIN, choose_result, losses_in
+from decentra.protocol.results import MIN_GAIN, losses_in
 from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import MIN_COVERAGE, CoverageReport, report_coverage
 from decentra.runtime.units import format_figure, format_table
@@ -72,13 +72,19 @@ def report_result(
 
 
 def report_alone(manifest: Manifest, name: str, scores: Sequence[log.Score]) -> ResultReport:
-    """Chooses and reports the result of a peer that has trained alone, with an epoch in a round."""
+    """Reports the best epoch of a peer that has trained alone, with an epoch in each round.
+
+    A run demands a clear lead over its last round, for the sake of the other peers. Here are none.
+    """
     by_epoch = {score.round: score for score in scores}
     last = max(by_epoch)
-    best = choose_result(manifest, {name: losses_in(by_epoch)}, range(last + 1)).round
+    losses = losses_in(by_epoch)
+    best = last
+    if losses and not manifest.memorise:
+        best = min(losses.keys() - {0}, key=losses.__getitem__)
     choice = f"The result is the last epoch, {last}."
     if best < last:
-        choice = f"The result is epoch {best} of {last}: its held-out loss is clearly lower."
+        choice = f"The result is epoch {best} of {last}: its held-out loss is the lowest."
     peers = [_compare(name, by_epoch[0], by_epoch[best], coverage=1.0)]
     return ResultReport(
         round=best,

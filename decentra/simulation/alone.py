@@ -1,7 +1,7 @@
 """Trains one owner's adapter for `decentra train`: the arm "alone", whose result is kept.
 
 It creates a sync run of one peer with a round for each epoch, and never hosts it. So the defaults,
-the steps, the choice of the result and the exported folder are those of any run.
+the steps and the exported folder are those of any run.
 
 Until the adapter is written, a hidden folder beside it holds that run and the checkpoints.
 """

@@ -43,6 +43,10 @@ class Library:
             raise ConfigError(f"{self.folder} has no adapter {name!r:.80}; it has {listed}")
         return self.folder / ADAPTERS_FOLDER / name
 
+    def parse_choice(self, name: str) -> str | None:
+        """Returns an adapter's name, or None for `BASE_NAME`. Raises as `folder_of` does."""
+        return None if name == BASE_NAME else self.folder_of(name).name
+
     def index(self) -> str:
         """Returns the contents of `INDEX_FILE`."""
         return json.dumps({"base": self.base, "encoder": self.encoder}, indent=2)

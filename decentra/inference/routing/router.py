@@ -54,7 +54,7 @@ class Router:
             ConfigError: The library has no such adapter, or a message has another form.
         """
         if adapter is not None:
-            return None if adapter == BASE_NAME else self.library.folder_of(adapter).name
+            return self.library.parse_choice(adapter)
         tied_owner = None
         for question in filter(None, map(str.strip, _questions_of(messages))):
             match = self._index.match(self._encoder.embed([question])[0])

@@ -129,9 +129,18 @@ def read_licences(folder: Path) -> list[str]:
     ]
 
 
-def read_licence(folder: Path) -> str | None:
-    """Returns `read_licences` as the text that a manifest has, or None if there are none."""
-    text = ", ".join(read_licences(folder))
+def describe_licences(folder: Path) -> str:
+    """Returns `read_licences` in Markdown, with the name and address of a custom licence."""
+    metadata = _read_metadata(folder)
+    custom = [
+        f"{metadata[key]!s:.200}" for key in ("license_name", "license_link") if key in metadata
+    ]
+    return escape(", ".join([*read_licences(folder), *custom]) or UNKNOWN_LICENCE)
+
+
+def read_licence(*folders: Path) -> str | None:
+    """Returns `read_licences` of all folders as a manifest has them, or None if there are none."""
+    text = ", ".join(dict.fromkeys(each for folder in folders for each in read_licences(folder)))
     return "other" if len(text) > MAX_LICENCE_CHARS else text or None
 
 

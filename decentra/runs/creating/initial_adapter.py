@@ -7,14 +7,16 @@ computes exactly what the adapter does. An adapter for which that cannot hold is
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hub import sanitiser
+from decentra.hub.auxiliary_files import missing_licence_files, read_stop_tokens, with_stop_tokens
 from decentra.hub.download import find_adapter, resolve_model
 from decentra.hub.files import TensorFiles
 from decentra.models.adapters import DENSE_ALPHA, build_adapted_meta_model, read_b_matrices
@@ -137,6 +139,15 @@ class InitialAdapter:
         if not own.chat_template or own.chat_template == of_base.chat_template:
             return None
         return str(own.get_chat_template())
+
+    def inherited_files(self, run_files: Mapping[str, Any]) -> dict[str, bytes]:
+        """Returns the files that add the adapter's licences and stop tokens to those of a run."""
+        sanitiser.check_links(self.folder)
+        own = sanitiser.read_auxiliary_files(self.folder)
+        files = missing_licence_files(run_files, [own])
+        if own_stops := read_stop_tokens(own):
+            files |= with_stop_tokens(run_files, [*read_stop_tokens(run_files), *own_stops])
+        return files
 
     def read_weights(self, model_config: PreTrainedConfig) -> dict[str, Tensor]:
         """Returns the tensors that peers go on to train, by their names in the run.

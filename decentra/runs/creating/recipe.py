@@ -221,7 +221,8 @@ def create_run(
         else:
             usual = _finetuning_defaults(weights, size, sharing, early, rank)
         if initial.folder is not None:  # its licence binds what is made of the model
-            licence = read_licence(initial.folder) or UNKNOWN_LICENCE
+            parents = [initial.folder] if trained is None else [initial.folder, trained.folder]
+            licence = read_licence(*parents) or UNKNOWN_LICENCE
             usual = merge_settings(usual, {"licence": licence})
         if sharing.placement is not None and (is_adapter or not sharing.trains_dense):
             usual["sft"]["router_aux_loss_coef"] = 0.0  # a frozen router has nothing to balance
@@ -356,6 +357,7 @@ def _add_trained_adapter(
     initial: InitialModel, trained: InitialAdapter
 ) -> tuple[InitialModel, InitialWeights]:
     tensors = trained.read_weights(initial.config)
+    initial = replace(initial, files={**initial.files, **trained.inherited_files(initial.files)})
     initial, weights = _add_adapter(initial, trained.lora_config())
     return initial, replace(weights, vector=partial(read_fragment, tensors.__getitem__))
 

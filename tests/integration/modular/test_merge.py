@@ -120,7 +120,7 @@ def test_template_stop_tokens_and_licences_of_all_sources_survive(tmp_path: Path
         (folder / "README.md").write_text(f"---\nlicense: {licence}\n---\n")
         (folder / "LICENSE").write_text(licence)
     out = tmp_path / "out"
-    with pytest.warns(UserWarning, match="max_window_layers|licences"):
+    with pytest.warns(UserWarning, match="max_window_layers|licences|also stops"):
         run_command("model", "merge", out, raw, assistant)
     assert (out / "chat_template.jinja").read_text() == TEMPLATE
     assert read_json(out / "generation_config.json")["eos_token_id"] == [7, 5]
@@ -143,6 +143,7 @@ def test_what_would_be_silently_wrong_is_refused(tmp_path: Path) -> None:
     merge = ("model", "merge", tmp_path / "out", anna)
     decentra(*merge, ben, "--only=*norm*").refused(2, "matches no tensor")
     decentra(*merge, save_adapter(tmp_path / "dora", base, use_dora=True)).refused(2, "use_dora")
+    decentra(*merge, "--whole", "--weights=0.5").refused(2, "task_arithmetic")
     for method in ("task_arithmetic", "ties"):
         decentra(*merge, ben, "--method", method, "--scale=1e300").refused(5, "not finite")
     assert not (tmp_path / "out").exists()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -9,10 +10,11 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from decentra.hub.files import read_json
+from decentra.models.hf.card import read_licence
 from tests.support.chats import chat, write_jsonl
 from tests.support.in_process import decentra
 from tests.support.mixtures import save_mixture
-from tests.support.owners import run_command, weights_of
+from tests.support.owners import run_command, save_adapter, weights_of
 from tests.support.pretrained import pretrained
 
 
@@ -60,3 +62,30 @@ def test_a_refused_training_leaves_nothing(tmp_path: Path) -> None:
     decentra(*command, "--set=codec.name=int4").refused(2, "no effect")
     decentra(*command, "--sft=num_train_epochs=2").refused(2, "epochs")
     assert not list(tmp_path.glob("*anna*"))
+
+
+def test_a_continued_adapter_keeps_its_licence_and_stop_tokens(tmp_path: Path) -> None:
+    anna = save_adapter(tmp_path / "anna", pretrained(tmp_path / "base"))
+    for name, licence in {"base": "apache-2.0", "anna": "cc-by-nc-4.0"}.items():
+        (tmp_path / name / "README.md").write_text(f"---\nlicense: {licence}\n---\n")
+        (tmp_path / name / "LICENSE").write_text(licence)
+    (anna / "generation_config.json").write_text('{"eos_token_id": 77}')
+    out = tmp_path / "out"
+    data = write_rows(tmp_path / "rows.jsonl", "yes")
+    run_command("train", out, "--model", anna, "--data", data, "--epochs=1")
+    assert read_licence(out) == "apache-2.0, cc-by-nc-4.0"
+    assert {file.read_text() for file in out.glob("LICENSE*")} == {"apache-2.0", "cc-by-nc-4.0"}
+    assert 77 in read_json(out / "generation_config.json")["eos_token_id"]
+
+
+def test_the_best_epoch_is_the_result(tmp_path: Path) -> None:
+    data = write_rows(tmp_path / "rows.jsonl", "lazy dog")
+    unlike = write_rows(tmp_path / "unlike.jsonl", "QXZJ#%" * 8)
+    options = ("--data", data, "--eval-data", unlike, "--set=inner.replay=false")
+    trained = decentra(
+        "train", tmp_path / "anna", "--model", pretrained(tmp_path / "base"), *options
+    )
+    losses = list(map(float, re.findall(r"epoch [1-3]: held-out loss (.*)", trained.err)))
+    evaluated = run_command("eval", tmp_path / "anna", "--data", unlike, "--examples=0")
+    assert min(losses) < losses[-1]
+    assert evaluated["loss"] == pytest.approx(min(losses), abs=1e-3)

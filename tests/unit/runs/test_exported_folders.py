@@ -268,7 +268,7 @@ def test_the_card_shows_the_run_and_its_text_adds_no_markup(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("metadata", "licence"),
     [
-        ("license: [mit, apache-2.0]", "mit"),
+        ("license: [mit, apache-2.0]", "mit, apache-2.0"),
         ("license:\n- 'llama3.2'", "llama3.2"),
         ("url: https://example.org/?a=1&b=2\nlicense: mit", "mit"),
         ("license: {a: b}", None),
