@@ -25,6 +25,7 @@ from decentra.models.hf.format_file import write_prompt_format
 from decentra.models.moe.experts import unfreeze_experts
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import training_loss
+from decentra.runs.cache import run_state_dir
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.callback import SwarmCallback
@@ -120,7 +121,8 @@ class SwarmTrainer(SFTTrainer):
         self.replay = None
         if self.manifest.inner.replay:
             encoder = run.row_encoder({"max_length": self.args.max_length})
-            folder = run.folder.with_name(f"replay-{plan.workload.bits}-bits") if plan else None
+            state_dir = run_state_dir(self.manifest.run_id())
+            folder = state_dir / f"replay-{plan.workload.bits}-bits" if plan else None
             self.replay = Replay(self.model, encoder, self.manifest.seed, folder)
             self.add_callback(ReplayCallback(self.replay, self.accelerator, self._step_and_seed))
 
