@@ -11,7 +11,8 @@
     regmean    its memory, on layers of Llama-8B's shape
     depth      the loss and speed of a model's first layers, with and without early exits
 
-All commands have their defaults. Figures other than those of `encoders` are from test rows.
+All commands have their defaults, but for the scale of the sum.
+Figures other than those of `encoders` are from test rows.
 """
 
 from __future__ import annotations
@@ -65,12 +66,12 @@ def library_of(keep: Path, seed: int, owners: Sequence[str]) -> Path:
     return folder
 
 
-def merged_trades(keep: Path, seed: int, method: str) -> Path:
+def merged_trades(keep: Path, seed: int, method: str, options: Sequence[str] = ()) -> Path:
     folder = keep / f"seed-{seed}" / method
     if not folder.exists():
         adapters = [adapter_of(keep, seed, owner) for owner in TRADE_NAMES]
         arguments = with_rows(keep, seed, TRADE_NAMES) if method == "regmean" else adapters
-        run_decentra("model", "merge", folder, *arguments, "--method", method)
+        run_decentra("model", "merge", folder, *arguments, "--method", method, *options)
     return folder
 
 
@@ -92,6 +93,7 @@ def measure_trades(keep: Path, num_seeds: int) -> Result:
         "routed": partial(library_of, keep, owners=TRADE_NAMES),
         "merged": partial(merged_trades, keep, method="regmean"),
         "mean": partial(merged_trades, keep, method="linear"),
+        "sum": partial(merged_trades, keep, method="task_arithmetic", options=["--scale=0.6"]),
     }
     figures: Result = {}
     for way, make in ways.items():
