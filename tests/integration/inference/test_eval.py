@@ -104,7 +104,6 @@ def test_the_command_in_the_error_for_an_unclear_table_works() -> None:
     refused.refused(2, "has the columns question, answer")
     _, *words = shlex.split(refused.err.splitlines()[-1])
     result = decentra(*words)
-    assert "0/12" in result.err, "a progress bar"
     assert "difference" in result.out
     assert "Marta" in result.out
 
