@@ -26,6 +26,7 @@ from decentra.errors import IntegrityError
 from decentra.hub.config_keys import Json, all_text_matches, filter_config, filter_plain_entries
 from decentra.hub.files import (
     CONFIG_FILE,
+    EMBEDDINGS_FILE,
     INDEX_FILE,
     README_FILE,
     ROW_ARGUMENTS_FILE,
@@ -226,15 +227,19 @@ def read_auxiliary_files(
 
 
 def check_links(folder: Path) -> None:
-    """Raises IntegrityError if copying a folder's small files would copy others of this machine.
+    """Raises IntegrityError if copying a folder's files would copy others of this machine.
 
     The Hub's cache has links into its own folder of blobs, which pass.
     """
+    root = folder.resolve()
+    is_snapshot = root.match("models--*/snapshots/*")
+    blob_folders = [parent / "blobs" for parent in root.parents[1:3]] if is_snapshot else []
+    other_copied = (README_FILE, ROW_ARGUMENTS_FILE, ADAPTER_WEIGHTS, EMBEDDINGS_FILE)
     for path in [*folder.glob("*"), *folder.glob(f"{TEMPLATES_FOLDER}/*")]:
         name = path.relative_to(folder).as_posix()
         real = Path(os.path.realpath(path))
-        is_copied = is_auxiliary_file(name) or name in (README_FILE, ROW_ARGUMENTS_FILE)
-        if is_copied and not real.is_relative_to(folder.resolve()) and "blobs" not in real.parts:
+        is_copied = is_auxiliary_file(name) or name in other_copied
+        if is_copied and not any(map(real.is_relative_to, [root, *blob_folders])):
             raise IntegrityError(
                 f"{path} is a link that leads out of the folder; replace it with a copy"
             )

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class LowRankChange:
-    """What an adapter adds to one matrix, in fp32. B includes the adapter's scale.
+    """An adapter's update to one matrix, in fp32. B includes the adapter's scale.
 
     Attributes:
         a_RI: The first factor.

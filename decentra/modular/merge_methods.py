@@ -105,7 +105,7 @@ class MergeConfig:
         return any(fnmatchcase(name, pattern) for pattern in self.only or ("*",))
 
     def check(self, num_models: int) -> None:
-        """Raises ConfigError if the settings are impossible for so many models."""
+        """Raises ConfigError if the settings are invalid for this number of models."""
         weights = self.weights_of(num_models)
         if self.method == "slerp" and num_models != 2:
             raise ConfigError(f"slerp interpolates between two models, got {num_models}")

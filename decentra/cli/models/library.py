@@ -17,7 +17,7 @@ from decentra.runtime.units import format_table
 
 MAX_NAMED_RECEIVERS = 3
 MAX_TAKEN_FRACTION = 0.25
-EMBEDDINGS_WARNING = "whoever gets the embeddings can reconstruct much of your questions from them"
+EMBEDDINGS_WARNING = "the embeddings can reveal your questions to anyone who receives them"
 
 LibraryArg = Annotated[Path, typer.Argument(help="the library's folder", metavar="LIBRARY")]
 EncoderOpt = Annotated[
@@ -74,7 +74,7 @@ def add(
 @library_app.command()
 @activity.announce("reading the library")
 def show(library: LibraryArg, as_json: JsonOpt = False) -> None:
-    """List the adapters, and how well their questions can be told apart.
+    """List the adapters, with the estimated routing accuracy of each.
 
     Example: decentra library show helpers
     """

@@ -28,7 +28,7 @@ NUM_NEIGHBOURS = 16
 LOCALITY = 0.1  # the penalty on a neighbour's weight, per unit of its squared distance
 MIN_PENALTY = 1e-4  # far above the squared error of an embedding in fp16
 MIN_LEAD = 0.02  # a smaller lead in the vote is a tie
-NUM_SAMPLED = 200  # of each owner's examples, for her threshold and for the report
+NUM_SAMPLED = 200  # thresholds and the report use at most this many examples per owner
 
 Owner = str | None  # None is the base model
 

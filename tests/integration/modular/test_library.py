@@ -168,8 +168,12 @@ def test_a_friends_folder_chooses_no_path_and_no_encoder(inputs: Path, tmp_path:
         add(inputs, library, hostile).refused(5, "finite embeddings")
     (hostile / EMBEDDINGS_FILE).unlink()
     add(inputs, library, hostile).refused(2, "has no embeddings")
-    (hostile / "LICENSE").symlink_to(inputs / "ben.jsonl")
-    add(inputs, library, hostile).refused(5, "leads out of the folder")
+    private = write_jsonl(tmp_path / "blobs" / "private", [])
+    for name in ("LICENSE", EMBEDDINGS_FILE, "adapter_model.safetensors"):
+        (hostile / name).unlink(missing_ok=True)
+        (hostile / name).symlink_to(private)
+        add(inputs, library, hostile).refused(5, "leads out of the folder")
+        (hostile / name).unlink()
     assert not library.exists()
 
 
