@@ -42,6 +42,15 @@ library_app = typer.Typer(
 )
 app.add_typer(library_app, name="library")
 
+
+def _checked_model(context: typer.Context, source: str) -> str:
+    from decentra.runs.model_names import check_model_source
+
+    if not context.resilient_parsing:  # as in the shell's completion
+        check_model_source(source)
+    return source
+
+
 InviteArg = Annotated[
     str,
     typer.Argument(
@@ -58,6 +67,7 @@ ModelArg = Annotated[
     typer.Argument(
         help="a model's folder, an invite or a file that holds it, or owner/name on the Hub",
         metavar="MODEL",
+        callback=_checked_model,
     ),
 ]
 JsonOpt = Annotated[

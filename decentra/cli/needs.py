@@ -20,7 +20,13 @@ from decentra.devices.forecast import (
 )
 from decentra.errors import ConfigError
 from decentra.protocol.coordination.clock import DEFAULT_PEERS
-from decentra.runtime.units import format_bytes, format_count, format_duration, format_gib
+from decentra.runtime.units import (
+    format_bytes,
+    format_count,
+    format_duration,
+    format_gib,
+    pluralise,
+)
 
 
 def base_model_name(manifest: Manifest) -> str:
@@ -49,7 +55,8 @@ def describe_model(manifest: Manifest, base: str | None = None) -> str:
     text += f". A peer trains {manifest.experts_per_peer} of {num_experts} experts"
     text += f", {format_count(num_own)} parameters"
     if manifest.placement.has_fixed_shares:
-        text += f", and keeps them; the run expects {manifest.placement.num_shares} peers"
+        peers = pluralise(manifest.placement.num_shares or 1, "peer")
+        text += f", and keeps them; the run expects {peers}"
     return text
 
 
@@ -88,7 +95,7 @@ def describe_costs(manifest: Manifest) -> dict[str, str]:
     """Returns the rows that say how long a run takes, and how much it writes to disks."""
     forecast = forecast_resources(manifest)
     num_peers = expected_peers(manifest)
-    peers = "1 peer" if num_peers == 1 else f"{num_peers} peers"
+    peers = pluralise(num_peers, "peer")
     uplink = f"uplink at {manifest.rounds.up}"
     download_s = forecast["late_download_s"]
     rows = {
@@ -137,14 +144,15 @@ def describe_budget(manifest: Manifest) -> str:
     stop = manifest.stop
     limits = []
     if stop.epochs is not None:
-        limits.append(f"{stop.epochs:g} epochs over each peer's rows, in {stop.num_slices} rounds")
+        epochs = pluralise(stop.epochs, "epoch")
+        limits.append(f"{epochs} over each peer's rows, in {pluralise(stop.num_slices, 'round')}")
     elif stop.rounds is not None:
         limits.append(f"{stop.rounds} rounds")
     if stop.tokens is not None:
         limits.append(f"{format_count(stop.tokens)} tokens")
     text = ", or ".join(limits) or "until 'decentra stop'"
     if (stop.peers or 1) > 1:
-        text += f"; the run waits for {stop.peers} peers at its start (init --peers)"
+        text += f"; the run waits for {pluralise(stop.peers, 'peer')} at its start (init --peers)"
     elif manifest.is_sync and stop.peers is None:
         text += f"; the run waits for the names of 'host --invite', or else {DEFAULT_PEERS} peers"
     return text
@@ -161,7 +169,7 @@ def describe_host_uplink(manifest: Manifest) -> str:
         text += f", {format_bytes(forecast['total_down_bytes'])} to each in the whole run"
     elif rounds.min_interval_s:
         mbit_per_s = 8 * host_bytes_per_interval(manifest) / rounds.min_interval_s / 1e6
-        peers = "1 peer" if num_peers == 1 else f"{num_peers} peers"
+        peers = pluralise(num_peers, "peer")
         text += f", up to {mbit_per_s:.1f} Mbit/s for {peers}"
     return f"{text}; less if peers have open ports"
 

@@ -87,7 +87,9 @@ def train(
     Example: decentra train anna --model HuggingFaceTB/SmolLM2-135M-Instruct --data anna.jsonl
     """
     from decentra.config import PeerConfig, parse_config, parse_settings
+    from decentra.runs.model_names import check_base_model
 
+    check_base_model(model)
     check_locations(data)
     if encoder is not None and not embed:
         raise ConfigError("--encoder has no effect without --embed")

@@ -231,7 +231,8 @@ class CodecSpec(FrozenConfig):
     )
     updates: CodecName | None = Field(
         None,
-        description="codec of updates; default: the sparsest codec among an update's deltas",
+        description="codec of updates; default: the sparsest codec among an update's deltas, "
+        "or int8 for own loops in a sync run of up to 6 rounds",
     )
     error_decay: float = Field(
         0.0,

@@ -96,7 +96,7 @@ def generate_text(
     transformers.set_seed(seed)
     new_N = generate(model, prompt_T, num_tokens, temperature=temperature, top_k=top_k)
     text = _decode_continuation(tokenizer, prompt_T, new_N)
-    read = decode(tokenizer, prompt_T, clean_up_tokenization_spaces=False)
+    read = decode(tokenizer, prompt_T)
     repeats_space = prompt.endswith(" ") and not read.endswith(" ")
     if prompt_format.kind == "chat" or repeats_space:
         text = text.removeprefix(" ")
@@ -124,7 +124,6 @@ def _decode_continuation(
     tokenizer: PreTrainedTokenizerBase, prompt_T: Tensor, new_N: Tensor
 ) -> str:
     """Decodes new tokens after their prompt, since SentencePiece drops a space at the start."""
-    options = {"skip_special_tokens": True, "clean_up_tokenization_spaces": False}
-    before = decode(tokenizer, prompt_T, **options)
-    whole = decode(tokenizer, torch.cat([prompt_T, new_N]), **options)
+    before = decode(tokenizer, prompt_T, skip_special_tokens=True)
+    whole = decode(tokenizer, torch.cat([prompt_T, new_N]), skip_special_tokens=True)
     return whole[len(before) :]

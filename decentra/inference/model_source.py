@@ -9,8 +9,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
-from decentra.data.files import is_hub_name
-from decentra.errors import ConfigError
 from decentra.hub.download import download_model_or_adapter, resolve_model
 from decentra.hub.sanitiser import ADAPTER_CONFIG, TOKENIZER_CONFIG, TOKENIZER_FILE
 from decentra.inference.routing.library import Library, is_library, read_library
@@ -19,6 +17,7 @@ from decentra.models.hf.pretrained import load_model_config
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.protocol.auth.invite import Invite, is_invite
 from decentra.runs.loading import base_of_adapter
+from decentra.runs.model_names import check_model_source
 from decentra.runs.run_dir import MANIFEST_FILE, read_invite
 from decentra.runtime import activity
 
@@ -38,6 +37,7 @@ def open_model(source: str) -> Iterator[Path]:
         ConfigError: It is none of these.
         Unreachable: The run does not answer.
     """
+    check_model_source(source)
     path = Path(os.path.expanduser(source))
     # Unlike the methods of Path, these functions do not raise for an invite, which is too long.
     if is_invite(source) or os.path.isfile(path):
@@ -46,13 +46,8 @@ def open_model(source: str) -> Iterator[Path]:
         yield from _pull(path)
     elif os.path.isdir(path):
         yield path
-    elif is_hub_name(source.partition("@")[0]):
-        yield download_model_or_adapter(source)
     else:
-        raise ConfigError(
-            f"{source:.200}: no such folder; expected a model from 'decentra pull', an invite, "
-            "or owner/name on the Hugging Face Hub"
-        )
+        yield download_model_or_adapter(source)
 
 
 def _pull(source: Invite | Path) -> Iterator[Path]:

@@ -126,8 +126,12 @@ class EvaluationLog:
             stats=counters.stats,
             training_round=num_rounds,
             training_loss=counters.loss,
+            work=counters.work,
         )
-        if not _is_new(reported, self._curves.get(trainer.peer, ())):
+        curve = self._curves.get(trainer.peer, ())
+        recorded_steps = curve[-1].work.num_steps if curve else 0
+        has_just_left = not trainer.is_live and counters.num_steps > recorded_steps
+        if not (has_just_left or _is_new(reported, curve)):
             return None
         return replace(reported, stats=self._with_base_loss(counters.stats))
 

@@ -6,7 +6,7 @@ No I/O.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median, median_high
 
 from decentra.config import Manifest, RunKind
@@ -58,6 +58,8 @@ def summarise_evaluations(
 ) -> EvaluationSummary:
     """Summarises the newest evaluation of each peer, unless it is out of date.
 
+    Once a sync run has chosen its result, the figures are those of that round.
+
     Args:
         evaluations: Each peer's oldest first.
         state: The run.
@@ -66,6 +68,8 @@ def summarise_evaluations(
     """
     newest = newest_of_each(evaluations)
     current = current_evaluations(newest, state)
+    if state.result is not None and state.result.round < state.num_rounds:
+        current = _evaluations_of_round(newest, state, state.result.round)
     covered = [item for item in current if item.held_out_loss is not None]
 
     loss = _median_of(item.held_out_loss for item in covered)
@@ -98,6 +102,18 @@ def describe_evaluation(evaluation: PeerEvaluation) -> str:
     if evaluation.stats.num_rows is not None:
         known.insert(0, f"{evaluation.stats.num_rows} rows")
     return f"{evaluation.name} at round {evaluation.training_round}: {', '.join(known)}"
+
+
+def _evaluations_of_round(
+    newest: Sequence[PeerEvaluation], state: RunState, number: int
+) -> list[PeerEvaluation]:
+    evaluations = []
+    for item in newest:
+        score = state.scores.get(item.name, {}).get(number)
+        if score is not None:
+            stats = replace(item.stats, general_loss=score.general_loss)
+            evaluations.append(replace(item, round=number, held_out_loss=score.loss, stats=stats))
+    return evaluations
 
 
 def _median_of(values: Iterable[float | None]) -> float | None:

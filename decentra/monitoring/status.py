@@ -33,7 +33,7 @@ from decentra.ids import (
 from decentra.monitoring.evaluations import count_unit, loss_unit, summarise_evaluations
 from decentra.protocol import log, results
 from decentra.protocol.coordination.views import RunStatus
-from decentra.protocol.evaluation import PeerEvaluation
+from decentra.protocol.evaluation import PeerEvaluation, Work
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import NO_PEER, PeerView, Role, Route, Share, SwarmView
 from decentra.protocol.run_state import RunState
@@ -45,6 +45,7 @@ from decentra.runs.coverage import (
     with_folder,
 )
 from decentra.runs.result import ResultReport, report_chosen_result
+from decentra.runtime.units import pluralise
 
 SCHEMA_VERSION = 8
 NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it
@@ -59,7 +60,7 @@ class PeerReport(TypedDict):
     name: str
     role: str
     is_live: bool
-    absence: str  # "away", "not joined", "excused" or "revoked"; "" while it is connected
+    absence: str  # "away", "not joined", "excused" or "revoked"; "" if it is connected or done
     is_participating: bool
     is_trusted: bool  # it may reduce
     experts: list[int]
@@ -195,7 +196,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
     )
     experts = _trainable_experts(manifest, states)
     has_fixed_shares = manifest.placement.has_fixed_shares
-    # A peer's counters restart with its process, so the log may know of more tokens.
+    # Peers that left long ago are not listed, so the log may know of more tokens.
     num_tokens = max(log.num_tokens(states), sum(peer["num_tokens"] for peer in peers))
 
     status = RunReport(
@@ -283,7 +284,9 @@ def _absence_of(peer: PeerView, state: RunState) -> str:
         return "revoked"
     if participant.is_excused:
         return "excused"
-    return "away" if peer.peer else "not joined"
+    if not peer.peer:
+        return "not joined"
+    return "" if state.is_over else "away"
 
 
 def _peer_reports(run: RunStatus, coverage: Mapping[str, float]) -> list[PeerReport]:
@@ -327,6 +330,7 @@ def _peer_report(
             is_overfitting=newest.stats.is_overfitting,
         )
         newest = replace(newest, training_loss=counters.loss, stats=stats)
+    work = newest.work if counters.work == Work() else counters.work
     return PeerReport(
         peer=peer.peer,
         name=peer.name,
@@ -337,12 +341,12 @@ def _peer_report(
         is_trusted=peer.is_trusted,
         experts=list(peer.experts),
         state=counters.state,
-        num_steps=counters.num_steps,
+        num_steps=work.num_steps,
         round_steps=counters.round_steps,
-        num_tokens=counters.num_tokens,
+        num_tokens=work.num_tokens,
         tokens_per_s=round(counters.tokens_per_s, 1),
-        sent_bytes=counters.sent_bytes,
-        received_bytes=counters.received_bytes,
+        sent_bytes=work.sent_bytes,
+        received_bytes=work.received_bytes,
         max_up=counters.max_upload_bytes_per_s,
         position=peer.position,
         addresses=list(peer.addresses),
@@ -480,12 +484,11 @@ def _describe_pass(status: RunReport) -> str:
 
 
 def _describe_state(status: RunReport) -> str:
-    num_rounds = status["num_rounds"]
-    rounds_done = "1 round done" if num_rounds == 1 else f"{num_rounds} rounds done"
-    if status["is_host_away"]:
-        return f"The host is away; this is the view of {status['view_of']}. {rounds_done}."
+    rounds_done = f"{pluralise(status['num_rounds'], 'round')} done"
     if status["is_over"]:
         return f"The run is finished, with {rounds_done}. 'decentra pull' gets the model."
+    if status["is_host_away"]:
+        return f"The host is away; this is the view of {status['view_of']}. {rounds_done}."
     if status["is_stopping"]:
         return f"The run is ending: its peers send their last deltas. {rounds_done}."
 
@@ -570,13 +573,9 @@ def describe_traffic(live_peers: Sequence[PeerReport], host: PeerId) -> str:
     sentences = []
     if reducers == [host]:
         sentences.append("The host is the only reducer, so all deltas pass its link.")
-    if Route.RELAYED in routes:
-        sentences.append(f"A relay carries traffic of {_count_peers(routes.count(Route.RELAYED))}.")
+    if num_relayed := routes.count(Route.RELAYED):
+        sentences.append(f"A relay carries traffic of {pluralise(num_relayed, 'peer')}.")
     return " ".join(sentences)
-
-
-def _count_peers(num_peers: int) -> str:
-    return "1 peer" if num_peers == 1 else f"{num_peers} peers"
 
 
 def describe_shares(status: RunReport) -> str:

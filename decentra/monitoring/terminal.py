@@ -174,6 +174,8 @@ def _module_order(module: ModuleReport) -> tuple[bool, bool, tuple[int, ...]]:
 
 
 def _explain_no_trainer(status: RunReport, module: ModuleReport) -> Text:
+    if status["is_over"]:
+        return Text()
     experts = experts_of(module["module"])
     if not status["has_fixed_shares"] or not experts:
         return Text("no peer", "red")

@@ -184,6 +184,11 @@ class Agent:
         )
 
     @property
+    def is_trial(self) -> bool:
+        """Whether its trainer only tries some steps, which count for nothing."""
+        return self.sender is not None and self.sender.activity == "trial"
+
+    @property
     def name(self) -> str:
         """The name that the run gave this peer. Until that is known, the one it asked for."""
         return self.view.peer(self.hello.peer).name or self.hello.name

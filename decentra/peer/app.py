@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
+from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,6 +24,7 @@ from decentra.peer.run_files import keep_run_files
 from decentra.peer.tasks import report_failure
 from decentra.peer.weights.residency import Residency
 from decentra.peer.weights.trainer_sync import TrainerSync
+from decentra.peer.work import keep_work
 from decentra.protocol import timing
 from decentra.protocol.addresses import is_hidden
 from decentra.protocol.auth.invite import Invite
@@ -175,6 +177,7 @@ async def open_peer(
         was_admitted=access.is_returning,
         routes=routes,
     )
+    keep_work(stack, agent)
     run_optional_task(stack, routes.run(), events)
     if access.layout.is_large:
         residency = Residency(access.manifest, agent.replica.weights, events, available_bytes)
@@ -287,7 +290,6 @@ async def _save_share_size(agent: Agent, root: Path) -> None:
 
 def _summarise(agent: Agent, invite: Invite, root: Path, elapsed_s: float) -> dict[str, Any]:
     view = agent.view
-    counters = agent.heartbeats.counters()
     return {
         "ok": True,
         "is_over": view.swarm.is_over,
@@ -296,16 +298,13 @@ def _summarise(agent: Agent, invite: Invite, root: Path, elapsed_s: float) -> di
         "run": invite.run_id,
         "peer": view.me,
         "name": agent.name,
-        "num_steps": counters.num_steps,
-        "num_tokens": counters.num_tokens,
-        "loss": counters.loss,
-        "sent_bytes": counters.sent_bytes,
-        "received_bytes": counters.received_bytes,
+        **asdict(agent.heartbeats.own_work()),
+        "loss": agent.heartbeats.counters().loss,
         "seconds": round(elapsed_s, 1),
         "experts": list(view.peer(view.me).experts),
         "weights": agent.replica.weights.digests(),
         "state_dir": str(root),
-        "is_trial": agent.sender is not None and agent.sender.activity == "trial",
+        "is_trial": agent.is_trial,
         "num_rounds": view.state.num_rounds,
         "result": report_chosen_result(view.state),
         **report_coverage(view.state),

@@ -15,6 +15,7 @@ from decentra.runs.peer_state import (
     OPTIMIZER_FILE,
     RUN_KEY_FILE,
     SHARE_FILE,
+    WORK_FILE,
 )
 from decentra.storage.contacts import CONTACTS_FILE
 from decentra.storage.files import Folder
@@ -52,7 +53,7 @@ def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
         return
     delete_weights(root)
     shutil.rmtree(root / FILES_DIR, ignore_errors=True)
-    for name in (LAYOUT_FILE, SHARE_FILE, CONTACTS_FILE):
+    for name in (LAYOUT_FILE, SHARE_FILE, WORK_FILE, CONTACTS_FILE):
         folder.delete(name)
     folder.replace(RUN_FILE, invite.run_id.encode())
 

@@ -5,16 +5,37 @@ Every view shows `PeerEvaluation.metrics`, so a new metric needs only a call of 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import operator
+from dataclasses import astuple, dataclass, field
 from typing import ClassVar
 
 from decentra.config.prompt_format import PromptFormat
 from decentra.ids import PeerId
-from decentra.protocol.bounds import Count, Label, Loss, NamedValues, Rate, Seconds
+from decentra.protocol.bounds import Count, Label, Loss, NamedValues, Rate, Seconds, clamp_count
 from decentra.protocol.loss_trend import LossRise
 
 # These belong to the weights that a trainer evaluated last, and all others to its newest step.
 EVALUATED_METRICS = ("held_out_loss", "initial_held_out_loss", "forgetting")
+
+
+@dataclass(frozen=True, slots=True)
+class Work:
+    """The counters of a peer that only grow. Sums and differences stay within their bounds."""
+
+    TAG: ClassVar[str] = "work"
+
+    num_steps: Count = 0
+    num_tokens: Count = 0
+    sent_bytes: Count = 0
+    received_bytes: Count = 0
+
+    def __add__(self, other: Work) -> Work:
+        sums = map(operator.add, astuple(self), astuple(other))
+        return Work(*map(clamp_count, sums))
+
+    def __sub__(self, other: Work) -> Work:
+        differences = map(operator.sub, astuple(self), astuple(other))
+        return Work(*map(clamp_count, differences))
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +95,7 @@ class PeerEvaluation:
         stats: The trainer's other figures at that time.
         training_round: The run's round at that time.
         training_loss: Its recent training loss.
+        work: Its counters.
     """
 
     TAG: ClassVar[str] = "peer-evaluation"
@@ -87,6 +109,7 @@ class PeerEvaluation:
     stats: TrainingStats = field(default_factory=TrainingStats)
     training_round: Count = 0
     training_loss: Loss | None = None
+    work: Work = field(default_factory=Work)
 
     @property
     def metrics(self) -> dict[str, float]:

@@ -32,7 +32,7 @@ from decentra.protocol.bounds import (
     Text,
     Total,
 )
-from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
+from decentra.protocol.evaluation import PeerEvaluation, TrainingStats, Work
 from decentra.protocol.shards import ShardReport
 
 NO_PEER = PeerId("")
@@ -284,6 +284,11 @@ class Counters:
     route: Route | None = None
     num_reduced_fragments: Count = 0
     round_steps: Count = 0
+
+    @property
+    def work(self) -> Work:
+        """Those that only grow."""
+        return Work(self.num_steps, self.num_tokens, self.sent_bytes, self.received_bytes)
 
 
 @dataclass(frozen=True, slots=True)

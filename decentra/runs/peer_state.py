@@ -19,6 +19,7 @@ RUN_KEY_FILE = "run-public-key"
 BLOBS_DIR = "blobs"
 FILES_DIR = "files"  # the small files of the run by their digests, for others that pull
 SHARE_FILE = "share"  # the number of experts that the peer owns
+WORK_FILE = "work"  # its steps, tokens and traffic so far
 OPTIMIZER_FILE = "optimizer.safetensors"
 TRAINER_LOG_FILE = "trainer.log"
 CLAIM_FILE = ".decentra-peer"  # marks a folder in which a peer may replace and delete files

@@ -248,6 +248,24 @@ def check_initial_checkpoint(
             )
 
 
+def new_run(root: Path) -> RunDir:
+    """Checks that a folder can take a new run. It writes nothing.
+
+    Raises:
+        ConfigError: The folder holds a run, or files that a run would replace.
+    """
+    if (root / MANIFEST_FILE).exists():
+        raise ConfigError(
+            f"{root} holds a run already, whose settings cannot change. Choose another directory"
+        )
+    run = RunDir(root)
+    if run.host.exists():  # a host replaces and deletes files there
+        raise ConfigError(
+            f"{run.host} exists, and a run needs that name for its host. Choose another directory"
+        )
+    return run
+
+
 def read_invite(text: str) -> Invite:
     """Returns an invite with which to read a run. Of several for one run, any will do.
 

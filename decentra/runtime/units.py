@@ -19,6 +19,11 @@ def format_count(number: int) -> str:
     return str(number)
 
 
+def pluralise(count: float, noun: str) -> str:
+    """Returns "1 peer" or "2 peers"."""
+    return f"1 {noun}" if count == 1 else f"{count:.12g} {noun}s"
+
+
 def format_bytes(num_bytes: float) -> str:
     """Formats a size in decimal units: 1500 becomes "1.5 kB"."""
     for unit, unit_bytes in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):

@@ -6,6 +6,7 @@ sync run, each arm hands over its best validated weights, by the run's rule.
 
 from __future__ import annotations
 
+import itertools
 import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -15,7 +16,6 @@ from pathlib import Path
 
 import torch
 from pydantic import ValidationError
-from tqdm import tqdm
 
 from decentra.config import Manifest
 from decentra.deltas.outer.optimizers import OuterOptimizer
@@ -31,8 +31,6 @@ from decentra.simulation.swarm import CommonModel, Costs, Learner, SimulatedSwar
 from decentra.simulation.validation import Validation
 from decentra.storage.files import Folder
 from decentra.storage.fragment_store import decode_weights
-
-PROGRESS_INTERVAL_S = 2.0
 
 
 @dataclass(frozen=True)
@@ -66,7 +64,7 @@ class Experiment:
 def run_arms(
     experiment: Experiment, arms: Collection[str], num_seeds: int, folder: Path | None = None
 ) -> SimulationReport:
-    """Scores the initial weights, and trains and scores some arms. Progress goes to stderr.
+    """Scores the initial weights, and trains and scores some arms.
 
     Args:
         experiment: What to train.
@@ -96,17 +94,17 @@ def run_arm(experiment: Experiment, arm: str, seed: int, peer: str = "") -> ArmR
     """Trains and scores one arm, whose weights stay in the model. `peer` is for the arm "alone"."""
     learners = start_arm(experiment, arm, seed, peer)
     began_at = time.perf_counter()
-    bar = tqdm(
-        desc=label_of(arm, seed, peer),
-        total=sum(learner.num_steps for learner in learners.values()),
-        unit=" steps",
-        mininterval=PROGRESS_INTERVAL_S,
-    )
+    num_steps = sum(learner.num_steps for learner in learners.values())
+    step_numbers = itertools.count(1)
+
+    def count_step() -> None:
+        activity.set_progress(f"{next(step_numbers)} of {num_steps} steps")
+
     num_rounds = experiment.manifest.stop.num_slices
     trends = {name: LossTrend() for name in learners}
     for name, trend in trends.items():
-        learners[name] = _watched(learners[name], num_rounds, trend, bar.update)
-    with activity.pause(), bar:
+        learners[name] = _watched(learners[name], num_rounds, trend, count_step)
+    with activity.step(label_of(arm, seed, peer)):
         validation = _start_validation(experiment, [peer] if peer else experiment.peers)
         if arm == "together":
             costs, coverage = _train_together(experiment, learners, validation)

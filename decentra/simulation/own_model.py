@@ -17,6 +17,7 @@ from decentra.deltas.outer.optimizers import OuterOptimizer, check_fits_mode
 from decentra.errors import ConfigError
 from decentra.ids import digest_of
 from decentra.runs.run_dir import RunDir
+from decentra.runtime import activity
 from decentra.simulation.arms import (
     Experiment,
     check_budget,
@@ -133,7 +134,8 @@ def simulate(
     sizes = [(name, length_of(rows)) for name, rows in [*train.items(), *test.items()]]
     inputs = repr((manifest.run_id(), sizes, num_epochs, batch_size, outer_optimizer))
     folder = None if results is None else Path(results) / digest_of(inputs.encode())[:16]
-    return run_arms(experiment, arms, num_seeds, folder)
+    with activity.announce("simulating"):
+        return run_arms(experiment, arms, num_seeds, folder)
 
 
 def _check_data(train: Mapping[str, Dataset[Any]], test: Mapping[str, Dataset[Any]]) -> None:

@@ -70,9 +70,9 @@ class SwarmCallback(TrainerCallback):
     In a synchronous run, a restarted trainer goes on with the rows and the learning rate of the
     run's step, with or without a checkpoint. `train` also follows an excuse or a rollback.
 
-    With `do_eval` and no `eval_strategy`, the trainer evaluates the run's weights now and then, and
-    `decentra status` shows their progress. Peers draw their data in different orders, unless the
-    script sets a seed.
+    With `do_eval`, the trainer evaluates the run's weights now and then, and `decentra status`
+    shows their progress. One that chooses its own best checkpoint does not. Peers draw their data
+    in different orders, unless the script sets a seed.
 
     Args:
         invite: The invite that `decentra host` printed, or a file with it.
@@ -181,7 +181,7 @@ class SwarmCallback(TrainerCallback):
         if swarm.result and args.do_eval and state.global_step == state.max_steps:
             swarm.finish()  # the last round of slices has closed inside this step
             self._evaluated_weights = "last"
-        elif args.eval_strategy == "no" and (is_last_step or swarm.evaluations.is_due):
+        elif _may_add_evaluations(args) and (is_last_step or swarm.evaluations.is_due):
             if args.do_eval:
                 self._prepare_evaluation(swarm, kwargs["model"])
             elif self.evaluator is not None:
@@ -219,7 +219,8 @@ class SwarmCallback(TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         metrics = {name: value for name, value in kwargs["logs"].items() if _is_metric(name, value)}
-        if args.eval_strategy == "no" and "eval_loss" in metrics:
+        is_own = args.eval_strategy != "no" and self._evaluated_weights is None
+        if "eval_loss" in metrics and not is_own:
             if self._evaluated_weights not in ("newest", "last"):
                 return  # it may be the base model's
             del metrics["eval_loss"]  # `on_evaluate` reports it as the held-out loss
@@ -269,6 +270,11 @@ class SwarmCallback(TrainerCallback):
 
     def _measure_general_loss(self) -> float | None:
         return None if self.evaluator is None else self.evaluator.general_loss()
+
+
+def _may_add_evaluations(args: TrainingArguments) -> bool:
+    """Early stopping and the best checkpoint must see only the script's own evaluations."""
+    return args.eval_strategy == "no" or args.metric_for_best_model is None
 
 
 def _is_metric(name: str, value: object) -> bool:

@@ -7,13 +7,15 @@ from pathlib import Path
 
 import pytest
 import torch
+from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
 
-from decentra import SidecarOptions, Swarm
+from decentra import SidecarOptions, Swarm, SwarmCallback
 from decentra.protocol import log
 from decentra.runs.run_dir import RunDir
 from tests.e2e.tuning import start_host
 from tests.support.chats import chat, write_jsonl
 from tests.support.in_process import decentra
+from tests.support.pretrained import pretrained
 from tests.support.processes import LocalCluster, read_log
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -62,6 +64,10 @@ def test_a_run_that_overfits_hands_over_an_earlier_round(
 
     (anna,) = result["peers"]
     assert joined["held_out_loss"] == anna["loss"] < last["result"]["peers"][0]["loss"]
+    assert status["held_out_loss"] == pytest.approx(anna["loss"], abs=1e-4)
+    assert status["forgetting"] == pytest.approx(anna["forgetting"], abs=1e-4)
+    assert f"; round {best})" in status["headline"]
+    assert not any(peer["absence"] for peer in status["peers"])
     card = (Path(joined["model"]) / "README.md").read_text()
     assert f"| anna | {anna['initial_loss']:.3f} | {anna['loss']:.3f} | 100% |" in card
     scored = decentra("eval", joined["model"], "--data", validation, "--json", "--examples", "0")
@@ -93,3 +99,26 @@ def test_an_own_loop_validates_the_runs_rounds(tmp_path: Path, skips_last_score:
     assert swarm.metrics()["swarm/evaluations"] == (3 if skips_last_score else 4)
     assert swarm.metrics()["swarm/held_out_loss"] == losses[4 if skips_last_score else 6]
     assert swarm.result["result"]["round"] == (NUM_ROUNDS if skips_last_score else 4)
+
+
+def test_a_trainer_with_evaluations_of_its_own_also_validates(tmp_path: Path) -> None:
+    model = AutoModelForCausalLM.from_pretrained(pretrained(tmp_path / "model"))
+    rows = [{"input_ids": [token] * 8, "labels": [token] * 8} for token in range(3 * NUM_ROUNDS)]
+    run = RunDir(tmp_path / "run")
+    Swarm.create(run.root, model, rounds=NUM_ROUNDS, peers=1)
+    args = TrainingArguments(
+        str(tmp_path / "out"),
+        num_train_epochs=2,
+        per_device_train_batch_size=1,
+        eval_strategy="epoch",
+        use_cpu=True,
+    )
+    with LocalCluster(tmp_path) as cluster:
+        invite = cluster.invite_of(cluster.host(run).start())
+        sidecar = SidecarOptions(dir=tmp_path / "peer", through_host=True)
+        callback = SwarmCallback(invite, sidecar=sidecar)
+        trainer = Trainer(model, args, train_dataset=rows, eval_dataset=rows, callbacks=[callback])
+        trainer.train()
+    entries = [numbered.entry for numbered in read_log(run)]
+    assert {entry.round for entry in entries if isinstance(entry, log.Score)} == {0, 2, 4, 6}
+    assert len(rows) in [row["step"] for row in trainer.state.log_history if "eval_loss" in row]

@@ -88,10 +88,9 @@ def test_the_default_does_not_overshoot_where_a_sum_does(rounds: int) -> None:
     assert loss_of(fit_linear_map(SUM, rounds)) > limit
 
 
-def test_two_rounds_reach_fedavg_with_finer_updates() -> None:
-    """With the default int4 they do not; see docs/limits.md."""
-    limit = 1.05 * loss_of(fit_linear_map(FEDAVG, rounds=2))
-    assert loss_of(fit_linear_map({"codec": {"updates": "int8"}}, rounds=2)) < limit
+@pytest.mark.parametrize("rounds", [2, 6])
+def test_a_short_run_reaches_fedavg(rounds: int) -> None:
+    assert loss_of(fit_linear_map({}, rounds)) < 1.05 * loss_of(fit_linear_map(FEDAVG, rounds))
 
 
 def test_a_simulation_says_that_it_has_diverged() -> None:

@@ -198,12 +198,15 @@ def init(
     as_json: JsonOpt = False,
 ) -> None:
     """Create a run: run.toml, run.key (back it up), manifest.json and the initial weights."""
+    from decentra.config import merge_settings, parse_settings
+
+    _check_paths(run_dir, model, tokenizer, files=[config, source])
+    template = read_chat_template(chat_template)
+    overrides = parse_settings(settings or ())
     with activity.step(activity.LOADING_LIBRARIES):
-        from decentra.config import merge_settings, parse_settings
         from decentra.runs.creating.recipe import Sharing, create_run
     disable_progress_bars()
 
-    overrides = parse_settings(settings or ())
     options = _dataset_settings(dataset, dataset_config, dataset_split, columns, model is not None)
     if upload is not None:
         options["rounds"] = {"up": upload}
@@ -223,7 +226,7 @@ def init(
         sharing=Sharing(peers, num_experts, shared, placement),
         config_file=config,
         tokenizer=tokenizer,
-        chat_template=read_chat_template(chat_template),
+        chat_template=template,
         rules=source,
         arguments=parse_sft_arguments(sft),
         settings=merge_settings(options, overrides),
@@ -232,6 +235,18 @@ def init(
         print_json(_to_json(run_dir, manifest))
     else:
         _print_summary(run_dir, manifest, model)
+
+
+def _check_paths(run_dir: Path, *models: str | None, files: list[Path | None]) -> None:
+    from decentra.runs.model_names import check_base_model
+    from decentra.runs.run_dir import new_run
+
+    new_run(run_dir)
+    for model in filter(None, models):
+        check_base_model(model)
+    for file in filter(None, files):
+        if not file.exists():
+            raise ConfigError(f"{file}: no such file; check the path")
 
 
 def _dataset_settings(

@@ -13,6 +13,7 @@ from decentra.cli.app import JsonOpt, RunDirArg, ServiceOpt, app
 from decentra.cli.output import print_answer, print_json, print_note
 from decentra.errors import ConfigError
 from decentra.runtime.system import shell_command
+from decentra.runtime.units import pluralise
 
 if TYPE_CHECKING:
     from decentra.protocol.auth.credentials import Token
@@ -151,7 +152,7 @@ def _print_invites(
         print_json({**result, "uses": first_token.uses, "days": days, "warning": warning})
         return
     for token, created in invites.items():
-        peers = token.name or ("1 peer" if token.uses == 1 else f"{token.uses} peers")
+        peers = token.name or pluralise(token.uses, "peer")
         revoke_command = shell_command("decentra", "revoke", run_dir, f"invite:{token.id}")
         print_note(f"valid for {peers} and {days:g} days; revoke it with: {revoke_command}")
         print(created.encode(), flush=True)

@@ -136,7 +136,7 @@ def _find_question(row: DataRow, sequence: TokenSequence, encoder: RowEncoder) -
     if len(row.questions) < 2:
         return row.question
     prompt_tokens = sequence["input_ids"][: _count_prompt_tokens(sequence["labels"])]
-    prompt = decode(encoder.tokenizer, prompt_tokens, clean_up_tokenization_spaces=False)
+    prompt = decode(encoder.tokenizer, prompt_tokens)
 
     def end_and_length(question: str) -> tuple[int, int]:
         text = question.strip()

@@ -236,5 +236,5 @@ def find_tokenizer_differences(folder: Path, original: Path) -> list[str]:
 
 
 def decode(tokenizer: PreTrainedTokenizerBase, tokens: list[int] | Tensor, **options: bool) -> str:
-    """Returns the text of one sequence. The tokenizer's own method also takes batches."""
-    return cast(str, tokenizer.decode(tokens, **options))
+    """Returns the text of one sequence, with the spaces that it has before punctuation."""
+    return cast(str, tokenizer.decode(tokens, clean_up_tokenization_spaces=False, **options))

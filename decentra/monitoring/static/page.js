@@ -137,7 +137,7 @@ function showSummary(run) {
 function peerRow(peer, columns) {
   const cells = columns.map(([, className, textOf]) => dataCell(textOf(peer), className));
   const row = tableRow(cells);
-  row.classList.toggle("away", !peer.is_live);
+  row.classList.toggle("away", Boolean(peer.absence));
   row.classList.toggle("overfitting", peer.is_overfitting);
   return row;
 }
@@ -182,7 +182,7 @@ function expertsRow(trainer, experts) {
   const marks = experts.map((expert) => {
     return trained.has(expert) ? dataCell("\u2713", "own") : dataCell("");
   });
-  return tableRow([headerCell(trainer.name, "row"), ...marks], trainer.is_live ? "" : "away");
+  return tableRow([headerCell(trainer.name, "row"), ...marks], trainer.absence ? "away" : "");
 }
 
 function showExperts(peers, numExperts) {

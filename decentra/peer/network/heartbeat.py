@@ -15,6 +15,7 @@ from decentra.peer.reducing.inboxes import Inboxes
 from decentra.peer.sending.sender import Sender
 from decentra.peer.weights.replica import Replica
 from decentra.protocol.bounds import clamp_count, clamp_rate, loss_or_none
+from decentra.protocol.evaluation import Work
 from decentra.protocol.messages import Counters, Heartbeat, Hello, PeerView
 
 
@@ -22,6 +23,9 @@ class HeartbeatSender:
     """Builds and sends this peer's heartbeats.
 
     `trainer` and `sender` are None at storage peers, and `routes` on a simulated network.
+
+    Attributes:
+        earlier_work: That of the peer's earlier processes.
     """
 
     def __init__(
@@ -37,6 +41,7 @@ class HeartbeatSender:
         progress: ProgressReporter,
         routes: RouteWatch | None = None,
     ) -> None:
+        self.earlier_work = Work()
         self._session = session
         self._replica = replica
         self._traffic = traffic
@@ -93,17 +98,24 @@ class HeartbeatSender:
             position=self._replica.position,
         )
 
+    def own_work(self) -> Work:
+        """Returns the work of this process and its trainer."""
+        totals = TrainerTotals() if self._trainer is None else self._trainer.totals
+        traffic = self._traffic
+        return Work(totals.num_steps, totals.num_tokens, traffic.sent_bytes, traffic.received_bytes)
+
     def counters(self) -> Counters:
         """Returns this peer's work so far, within the bounds of the protocol."""
         totals = TrainerTotals() if self._trainer is None else self._trainer.totals
         expert_tokens = sorted(totals.expert_tokens.items())
         held_out_loss, initial_held_out_loss = totals.held_out_losses
         view = self._session.view
+        work = self.earlier_work + self.own_work()
         return Counters(
-            num_steps=clamp_count(totals.num_steps),
-            num_tokens=clamp_count(totals.num_tokens),
-            sent_bytes=self._traffic.sent_bytes,
-            received_bytes=self._traffic.received_bytes,
+            num_steps=work.num_steps,
+            num_tokens=work.num_tokens,
+            sent_bytes=work.sent_bytes,
+            received_bytes=work.received_bytes,
             loss=loss_or_none(totals.loss),
             tokens_per_s=clamp_rate(totals.tokens_per_s),
             state=self._describe_state(),

@@ -21,8 +21,9 @@ from decentra.models.hf.export import check_base_is_loaded, list_saved_tensors
 from decentra.models.hf.pretrained import count_parameters
 from decentra.models.sharing.shared import frozen_matrices, frozen_samples, shared_tensors
 from decentra.runs.creating import defaults
-from decentra.runs.creating.initial_checkpoint import InitialWeights, new_run, write_run
+from decentra.runs.creating.initial_checkpoint import InitialWeights, write_run
 from decentra.runs.creating.rules import parse_early_rules, read_rules, with_mode
+from decentra.runs.run_dir import new_run
 
 
 def create_custom_run(
@@ -74,6 +75,7 @@ def create_custom_run(
     rules = merge_settings(
         defaults.adapter(weights.num_parameters, early) if is_adapter else defaults.ALL_WEIGHTS,
         {"kind": RunKind.CUSTOM, "placement": {"experts_per_peer": ceil(weights.num_experts / 2)}},
+        {"codec": defaults.update_codec(early)},
         chosen,
     )
     files = {**files, EXPORTED_TENSORS_FILE: json.dumps(saved_names).encode()}

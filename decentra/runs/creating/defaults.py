@@ -93,6 +93,17 @@ ALL_WEIGHTS: Settings = {
     "codec": {"name": "int4"},
     "rounds": {"inner_steps": 50},
 }
+# Later rounds repair the rounding of an update. With fewer than these, an own loop can end at
+# several times FedAvg's loss (1 January 2027).
+MIN_ROUNDS_FOR_COARSE_UPDATES = 7
+
+
+def update_codec(rules: Manifest) -> Settings:
+    """Returns the defaults of the section `codec` that follow from the length of a custom run."""
+    is_short = rules.is_sync and rules.stop.num_slices < MIN_ROUNDS_FOR_COARSE_UPDATES
+    return {"updates": "int8"} if is_short and rules.codec.name is None else {}
+
+
 # The codec is dense. What a sparse one holds back stays with an expert's owner, so the other peers
 # would train beside weights that the final model does not have (26 December 2026).
 EXPERT_ADAPTERS: Settings = {

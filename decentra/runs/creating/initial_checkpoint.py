@@ -39,24 +39,6 @@ from decentra.storage.files import BlobStore, Folder
 NONCE_BITS = 53  # a JSON number holds this many exactly
 
 
-def new_run(root: Path) -> RunDir:
-    """Checks that a folder can take a new run. It writes nothing.
-
-    Raises:
-        ConfigError: The folder holds a run, or files that a run would replace.
-    """
-    if (root / MANIFEST_FILE).exists():
-        raise ConfigError(
-            f"{root} holds a run already, whose settings cannot change. Choose another directory"
-        )
-    run = RunDir(root)
-    if run.host.exists():  # a host replaces and deletes files there
-        raise ConfigError(
-            f"{run.host} exists, and a run needs that name for its host. Choose another directory"
-        )
-    return run
-
-
 # ---------------------------------------------------------------- the initial weights
 
 

@@ -50,7 +50,6 @@ from decentra.runs.creating.initial_adapter import InitialAdapter, open_adapter
 from decentra.runs.creating.initial_checkpoint import (
     InitialWeights,
     add_layout,
-    new_run,
     read_fragment,
     write_run,
 )
@@ -62,6 +61,7 @@ from decentra.runs.creating.initial_model import (
 )
 from decentra.runs.creating.initial_weights import adapter_weights, full_weights, sample_base_model
 from decentra.runs.creating.rules import parse_early_rules, read_rules, with_mode
+from decentra.runs.run_dir import new_run
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runtime import libraries
 

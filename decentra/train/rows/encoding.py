@@ -257,7 +257,7 @@ def _find_stop_tokens(tokenizer: PreTrainedTokenizerBase, folder: Path) -> list[
     tokens = [tokenizer.eos_token]
     for token_id in stop_ids:
         if isinstance(token_id, int) and 0 <= token_id < len(tokenizer):
-            tokens.append(decode(tokenizer, [token_id], clean_up_tokenization_spaces=False))
+            tokens.append(decode(tokenizer, [token_id]))
     return [token for token in dict.fromkeys(tokens) if token]
 
 

@@ -45,7 +45,7 @@ def decode_parts(
     for is_trained, group in groupby(labels, key=lambda label: label != IGNORED_LABEL):
         num_tokens += len(list(group))
         # Decoded on its own, a part would lose its first space with some tokenizers.
-        text = decode(tokenizer, row["input_ids"][:num_tokens], clean_up_tokenization_spaces=False)
+        text = decode(tokenizer, row["input_ids"][:num_tokens])
         parts.append(RowPart(text[common_prefix_length(earlier_text, text) :], is_trained))
         earlier_text = text
     return parts

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from tests.integration.cli.bad_input import INTEGRITY, USAGE, HostedRun, decentra, join
+from tests.support.command_line import CLI
 from tests.support.tiny import save_model, tiny_model
 
 pytestmark = pytest.mark.timeout(180)
@@ -81,3 +84,25 @@ def test_truncated_weights_or_a_damaged_config_are_noticed(tmp_path: Path) -> No
     decentra("eval", model, "--data", __file__).refused(INTEGRITY, "not a whole safetensors file")
     (model / "config.json").write_text("{")
     decentra("generate", model).refused(INTEGRITY, "damaged")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "init run --model ./missing",
+        "init run --config missing",
+        "init run --chat-template missing",
+        "train out --model ./missing --data .",
+        "simulate missing --data . --split 2",
+        "generate missing",
+        "model upcycle missing out",
+    ],
+)
+def test_a_wrong_path_is_refused_before_torch_is_loaded(line: str, tmp_path: Path) -> None:
+    environment = os.environ | {"PYTHONPROFILEIMPORTTIME": "1"}
+    command = [*CLI, *line.split()]
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert result.returncode == USAGE
+    assert "missing" in result.stderr
+    assert " typer\n" in result.stderr
+    assert " torch\n" not in result.stderr

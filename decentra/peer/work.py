@@ -1,0 +1,46 @@
+"""Keeps a peer's counters in its state directory, so that they go on after a restart.
+
+They are only for people. A killed peer loses its last seconds, and a damaged file counts as none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack, suppress
+
+from decentra.errors import RejectedPayload
+from decentra.peer.agent import Agent
+from decentra.protocol import serialization
+from decentra.protocol.evaluation import Work
+from decentra.runs.peer_state import WORK_FILE
+from decentra.runtime.event_loop import run_optional_task
+
+SAVE_INTERVAL_S = 10.0
+
+
+def keep_work(stack: AsyncExitStack, agent: Agent) -> None:
+    """Gives the agent the counters of its earlier processes, and saves them until `stack` ends."""
+    with suppress(RejectedPayload):
+        content = agent.ports.disk.read(WORK_FILE) or b""
+        saved = serialization.unpack(content, serialization.classes_by_tag(Work))
+        # A trainer that has outlived its sidecar still counts the steps that are saved.
+        agent.heartbeats.earlier_work = saved - agent.heartbeats.own_work()
+    stack.callback(lambda: _save(agent, agent.heartbeats.counters().work))
+    run_optional_task(stack, _save_counters(agent), agent.ports.events)
+
+
+async def _save_counters(agent: Agent) -> None:
+    saved = agent.heartbeats.earlier_work
+    while True:
+        await asyncio.sleep(SAVE_INTERVAL_S)
+        work = agent.heartbeats.counters().work
+        if work != saved:
+            await agent.ports.compute(_save, agent, work)
+            saved = work
+
+
+def _save(agent: Agent, work: Work) -> None:
+    if agent.is_trial:
+        return
+    with suppress(OSError):  # a full disk is reported where it holds up the weights
+        agent.ports.disk.replace(WORK_FILE, serialization.pack(work))

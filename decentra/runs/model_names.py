@@ -1,0 +1,34 @@
+"""Refuses a mistyped model. It imports no heavy library, so a command can call it first."""
+
+from __future__ import annotations
+
+import os
+
+from decentra.data.files import is_hub_name
+from decentra.errors import ConfigError
+from decentra.protocol.auth.invite import is_invite
+
+
+def check_model_source(source: str) -> None:
+    """Raises ConfigError unless this is a path that exists, an invite, or like owner/name."""
+    if not (_exists(source) or is_invite(source) or is_hub_name(source.partition("@")[0])):
+        raise ConfigError(
+            f"{source:.200}: no such folder; expected a model from 'decentra pull', an invite, "
+            "or owner/name on the Hugging Face Hub"
+        )
+
+
+def check_base_model(model: str) -> None:
+    """Raises ConfigError for a path that does not exist, and cannot be a name on the Hub."""
+    name = model.partition("@")[0]
+    may_lack_owner = "/" not in name  # as with gpt2
+    if not (_exists(model) or may_lack_owner or is_hub_name(name)):
+        raise ConfigError(
+            f"{model:.200}: no such folder; expected a model's folder, "
+            "or its name on the Hugging Face Hub"
+        )
+
+
+def _exists(path: str) -> bool:
+    """Unlike `Path.exists`, it does not raise for an invite, which is too long."""
+    return os.path.exists(os.path.expanduser(path))
