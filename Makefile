@@ -41,7 +41,7 @@ check: .venv/.dev ## check style, types, imports, dependencies and proto/; build
 docs: .venv/.dev ## write the generated documents
 	$(BIN)/python -m tests.documents.generate
 
-report: .venv/.locked .venv-torchft/.ready .venv-flower/.ready ## run the benchmarks, for hours
+report: .venv/.locked .venv-torchft/.ready .venv-flower/.ready ## run the benchmarks, for days; ARGS names some
 	$(BIN)/python -m tests.bench.report $(ARGS)
 
 wheel: .venv/bin/python ## build the wheel in dist/

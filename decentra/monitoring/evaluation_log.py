@@ -129,11 +129,11 @@ class EvaluationLog:
             work=counters.work,
         )
         curve = self._curves.get(trainer.peer, ())
-        recorded_steps = curve[-1].work.num_steps if curve else 0
-        has_just_left = not trainer.is_live and counters.num_steps > recorded_steps
-        if not (has_just_left or _is_new(reported, curve)):
-            return None
-        return replace(reported, stats=self._with_base_loss(counters.stats))
+        if _is_new(reported, curve):
+            return replace(reported, stats=self._with_base_loss(counters.stats))
+        if curve and not trainer.is_live and counters.num_steps > curve[-1].work.num_steps:
+            return replace(curve[-1], work=counters.work)  # the counters that it has left with
+        return None
 
     def _is_taken_back(self, counters: Counters) -> bool:
         """A trainer repeats its last evaluation until it makes another, also after a rollback."""

@@ -322,7 +322,8 @@ def _peer_report(
     counters = peer.counters
     newest = evaluation or PeerEvaluation(peer.peer, peer.name, time_s=0, round=0)
     # A restarted host has no counters of the peers that are gone, but it has their evaluations.
-    if counters.num_steps:
+    has_trained_since = counters.num_steps > newest.work.num_steps
+    if has_trained_since or counters.loss is not None:
         stats = replace(
             counters.stats,
             initial_general_loss=newest.stats.initial_general_loss,

@@ -20,7 +20,7 @@ SAVE_INTERVAL_S = 10.0
 
 def keep_work(stack: AsyncExitStack, agent: Agent) -> None:
     """Gives the agent the counters of its earlier processes, and saves them until `stack` ends."""
-    with suppress(RejectedPayload):
+    with suppress(RejectedPayload, OSError):
         content = agent.ports.disk.read(WORK_FILE) or b""
         saved = serialization.unpack(content, serialization.classes_by_tag(Work))
         # A trainer that has outlived its sidecar still counts the steps that are saved.

@@ -2,7 +2,8 @@
 
 Code at any level names its work with `step`, which prints nothing by itself. A command wraps its
 work in `announce`, whose thread prints the innermost step with its elapsed time. So a script that
-uses decentra as a library gets no such lines. Both also work as decorators of plain functions.
+uses decentra as a library gets such lines only from `decentra.simulate`. Both also work as
+decorators of plain functions.
 
 A log needs no sign of life, so there the pause before a name doubles each time it is printed.
 

@@ -71,8 +71,9 @@ class SwarmCallback(TrainerCallback):
     run's step, with or without a checkpoint. `train` also follows an excuse or a rollback.
 
     With `do_eval`, the trainer evaluates the run's weights now and then, and `decentra status`
-    shows their progress. One that chooses its own best checkpoint does not. Peers draw their data
-    in different orders, unless the script sets a seed.
+    shows their progress. With its own `eval_strategy` it does so only in a sync run, and only
+    without a `metric_for_best_model`. Peers draw their data in different orders, unless the script
+    sets a seed.
 
     Args:
         invite: The invite that `decentra host` printed, or a file with it.
@@ -181,9 +182,9 @@ class SwarmCallback(TrainerCallback):
         if swarm.result and args.do_eval and state.global_step == state.max_steps:
             swarm.finish()  # the last round of slices has closed inside this step
             self._evaluated_weights = "last"
-        elif _may_add_evaluations(args) and (is_last_step or swarm.evaluations.is_due):
+        elif _wants_evaluation(args, swarm, is_last_step=is_last_step):
             if args.do_eval:
-                self._prepare_evaluation(swarm, kwargs["model"])
+                self._prepare_evaluation(swarm, kwargs["model"], args)
             elif self.evaluator is not None:
                 self._evaluate_forgetting(swarm)
         if self._evaluated_weights is not None:
@@ -249,10 +250,13 @@ class SwarmCallback(TrainerCallback):
                 "for you, write callback.train(trainer) instead of trainer.train()"
             )
 
-    def _prepare_evaluation(self, swarm: TrainerSwarm, model: Model) -> None:
+    def _prepare_evaluation(
+        self, swarm: TrainerSwarm, model: Model, args: TrainingArguments
+    ) -> None:
         """Gives the model the weights to evaluate until `on_evaluate`, unless the run is over."""
         lacks_initial_loss = swarm.evaluations.initial_loss is None and not self._has_tried_base
         can_show_base = hasattr(model, "disable_adapter") and self.evaluator is None
+        can_show_base &= args.eval_strategy == "no"  # else it would spoil the script's own curve
         if lacks_initial_loss and can_show_base and not swarm.is_over:
             # This is outside the schedule, so the run's weights follow after the next step.
             self._has_tried_base = True
@@ -272,9 +276,12 @@ class SwarmCallback(TrainerCallback):
         return None if self.evaluator is None else self.evaluator.general_loss()
 
 
-def _may_add_evaluations(args: TrainingArguments) -> bool:
-    """Early stopping and the best checkpoint must see only the script's own evaluations."""
-    return args.eval_strategy == "no" or args.metric_for_best_model is None
+def _wants_evaluation(args: TrainingArguments, swarm: TrainerSwarm, *, is_last_step: bool) -> bool:
+    """A script with evaluations of its own gets only those that choose a sync run's result."""
+    if args.eval_strategy == "no":
+        return is_last_step or swarm.evaluations.is_due
+    compares_its_own = args.metric_for_best_model is not None  # as early stopping does
+    return swarm.is_sync and not compares_its_own and swarm.evaluations.is_due
 
 
 def _is_metric(name: str, value: object) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -48,6 +49,21 @@ def desks_by_topic(*, has_more_rows: bool = False) -> dict[str, list[Row]]:
     return {desk: [row for row in rows if row["completion"] in own] for desk, own in topics.items()}
 
 
+def equal_desks(num_desks: int) -> dict[str, list[Row]]:
+    """Deals the 510 rows by their intents, which go round the desks in alphabetical order."""
+    rows = [row for name in DESKS for row in read_rows(name)]
+    intents = sorted({row["completion"] for row in rows})
+    topics = {f"desk-{index}": intents[index::num_desks] for index in range(num_desks)}
+    return {desk: [row for row in rows if row["completion"] in own] for desk, own in topics.items()}
+
+
+def desks_at_random(names: Sequence[str]) -> dict[str, list[Row]]:
+    """Deals the 510 rows evenly."""
+    rows = [row for name in DESKS for row in read_rows(name)]
+    random.Random(0).shuffle(rows)
+    return {name: rows[index :: len(names)] for index, name in enumerate(names)}
+
+
 def banking(scale: float) -> Task:
     """Three help desks sort their customers' messages into the same 30 intents."""
 
@@ -77,20 +93,6 @@ def loss(scores: Scores) -> float:
 
 def accuracy(scores: Scores) -> float:
     return _restore(scores).exact_match.value
-
-
-def compare(scores: Scores, baseline: Scores) -> dict[str, float]:
-    """Compares two models on the same rows. Each `_se` is a paired standard error over the rows."""
-    ours = _restore(scores)
-    theirs = _restore(baseline)
-    ratio = product.estimate_ratio(ours.nats_R, theirs.nats_R)
-    gain = ours.minus(theirs).exact_match
-    return {
-        "loss_ratio": ratio.value,
-        "loss_ratio_se": ratio.standard_error,
-        "accuracy_gain": gain.value,
-        "accuracy_gain_se": gain.standard_error,
-    }
 
 
 def _restore(scores: Scores) -> product.Scores:

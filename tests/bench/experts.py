@@ -27,6 +27,7 @@ import json
 import random
 import re
 import statistics
+import sys
 import time
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -57,7 +58,6 @@ from tests.bench.measure import (
     report_progress,
 )
 from tests.support.chats import write_jsonl
-from tests.support.command_line import CLI
 from tests.support.mixtures import save_mixture
 from tests.support.runs import ENDLESS
 
@@ -69,6 +69,7 @@ TOPICS = ("capital", "longest river", "currency", "highest mountain") * 2
 NUM_STEPS = 45
 STEP_TOKENS = 256
 DEADLINE_S = 3600.0
+TIMED_CLI = (sys.executable, "-m", "tests.bench.timed_steps")
 
 Fact = dict[str, str]
 
@@ -114,7 +115,7 @@ class Peer:
         self.peak_bytes = max(self.peak_bytes, num_bytes)
 
 
-def train(run: Path, data: dict[str, Path], *options: str, sample_s: float) -> list[Peer]:
+def train(run: Path | str, data: dict[str, Path], *options: str, sample_s: float) -> list[Peer]:
     """Runs one peer for each name to its end. A failure ends the benchmark.
 
     Memory is sampled every `sample_s`, which takes about 30 ms of CPU time for each peer.
@@ -124,7 +125,7 @@ def train(run: Path, data: dict[str, Path], *options: str, sample_s: float) -> l
         for name, file in data.items():
             log = file.with_suffix(".log")
             output = stack.enter_context(log.open("w"))
-            command = [*CLI, "join", str(run), "--name", name, "--data", str(file), "--json"]
+            command = [*TIMED_CLI, "join", str(run), "--name", name, "--data", str(file), "--json"]
             process = psutil.Popen([*command, *options], stdout=output, stderr=output)
             stack.callback(_kill, process)
             peers.append(Peer(process, log))

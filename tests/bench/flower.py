@@ -4,8 +4,6 @@
 
 Both have the same model, rows and epochs. The server and each desk have a network
 namespace. decentra has its defaults. Flower runs `flower_app`, and the better of two rates counts.
-In the arms `decentra_killed` and `flower_killed`, the second desk loses all its processes after a
-third of the run, and starts them again half a minute later.
 
 Figures of each arm:
     accuracy, loss   exact match, and nats per answer token, on unseen rows
@@ -21,7 +19,6 @@ from __future__ import annotations
 
 import argparse
 import ast
-import json
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -33,8 +30,8 @@ from typing import Any, NamedTuple
 from decentra.hub.download import resolve_model
 from decentra.runs.creating.defaults import EPOCHS
 from decentra.runs.run_dir import RunDir
-from tests.bench.banking import Task, accuracy, banking, compare, loss, score
-from tests.bench.commands import run_decentra, run_process, scratch_folder
+from tests.bench.banking import Task, accuracy, banking, loss, score
+from tests.bench.commands import run_decentra, scratch_folder
 from tests.bench.measure import describe_machine, leave_out, make_parser, print_result, stored
 from tests.netlab.namespaces import KernelLab, lab_unavailable_reason
 from tests.support.chats import write_jsonl
@@ -45,13 +42,9 @@ from tests.support.pretrained import pretrained
 Result = dict[str, Any]
 
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
-ARMS = ("decentra", "flower", "decentra_killed", "flower_killed")
+ARMS = ("decentra", "flower")
 DESKS = ("large", "medium", "small")
-VICTIM = "medium"
-KILL_PROGRESS = 1 / 3
-OUTAGE_S = 30.0
-POLL_S = 5.0
-STATUS_POLL_S = 20.0  # each poll starts an interpreter
+POLL_S = 1.0
 DEADLINE_S = 3600.0
 
 FLOWER_BIN = REPOSITORY / ".venv-flower" / "bin"
@@ -83,18 +76,13 @@ class Arena:
     lab: KernelLab
     model: str
     data: dict[str, Path]
-    has_outage: bool
 
-    def wait_for(self, what: str, condition: Callable[[], bool], poll_s: float = POLL_S) -> None:
+    def wait_for(self, what: str, condition: Callable[[], bool]) -> None:
         deadline_s = time.monotonic() + DEADLINE_S
         while not condition():
             if time.monotonic() > deadline_s:
                 raise SystemExit(f"waited {DEADLINE_S:g} s for {what}")
-            time.sleep(poll_s)
-
-    def cut_power(self) -> None:
-        self.lab.kill_processes(VICTIM)
-        time.sleep(OUTAGE_S)
+            time.sleep(POLL_S)
 
 
 def train_with_decentra(arena: Arena, *, epochs: int) -> Trained:
@@ -108,15 +96,7 @@ def train_with_decentra(arena: Arena, *, epochs: int) -> Trained:
         options = ["--name", desk, "--data", str(arena.data[desk]), "--json"]
         return launcher.start(desk, [*CLI, "join", invite, *options], host=desk)
 
-    def progress() -> float:
-        status = arena.lab.command(ORGANISER, [*CLI, "status", invite, "--json"])
-        return json.loads(run_process(status, "decentra status"))["progress"] or 0.0
-
     peers = {desk: join(desk) for desk in DESKS}
-    if arena.has_outage:
-        arena.wait_for("a third of the run", lambda: progress() >= KILL_PROGRESS, STATUS_POLL_S)
-        arena.cut_power()
-        peers[VICTIM] = join(VICTIM)
     results = [final_result(peer, DEADLINE_S) for peer in peers.values()]
     return Trained(
         adapter=Path(results[0]["model"]),
@@ -149,18 +129,13 @@ def train_with_flower(arena: Arena, *, epochs: int, lr: float, num_rounds: int) 
     (launcher.folder / ORGANISER).mkdir()
     (launcher.folder / ORGANISER / "config.toml").write_text("\n".join(connection))
     start("superlink", ORGANISER, ["flower-superlink", "--insecure", "--host", "0.0.0.0"])
-    arena.wait_for("the SuperLink", partial(has_logged, "superlink", "Uvicorn running"), poll_s=1)
+    arena.wait_for("the SuperLink", partial(has_logged, "superlink", "Uvicorn running"))
     for desk in DESKS:
         start_node(desk)
 
     config = f"model='{arena.model}' output='{adapter}' epochs={epochs} rounds={num_rounds} lr={lr}"
     command = ["flwr", "run", str(FLOWER_APP), "desks", "--stream", "--run-config", config]
     run = start("run", ORGANISER, command)
-    if arena.has_outage:
-        next_round = f"[ROUND {round(KILL_PROGRESS * num_rounds) + 1}/"
-        arena.wait_for("a third of the run", partial(has_logged, "run", next_round))
-        arena.cut_power()
-        start_node(VICTIM)
     run.wait(DEADLINE_S)
     if not adapter.exists():
         raise SystemExit(f"Flower wrote no adapter: {launcher.log_path('run').read_text()[-2000:]}")
@@ -176,16 +151,14 @@ def count_flower_lines() -> int:
     return sum(line.strip()[:1] not in ("", "#") for line in lines)
 
 
-def run_arm(
-    train: Callable[[Arena], Trained], model: str, task: Task, folder: Path, *, has_outage: bool
-) -> Result:
+def run_arm(train: Callable[[Arena], Trained], model: str, task: Task, folder: Path) -> Result:
     folder.mkdir()
     data = {}
     for desk, rows in zip(DESKS, task.train.values(), strict=True):
         data[desk] = write_jsonl(folder / f"{desk}.jsonl", rows)
     start_s = time.monotonic()
     with KernelLab([ORGANISER, *DESKS]) as lab, Launcher(folder, lab) as launcher:
-        trained = train(Arena(launcher, lab, model, data, has_outage))
+        trained = train(Arena(launcher, lab, model, data))
         seconds = time.monotonic() - start_s
         num_bytes = sum(map(lab.sent_bytes, lab.hosts))
     scores = score(trained.adapter, task.test)
@@ -198,7 +171,6 @@ def run_arm(
         "seconds": seconds,
         "commands": trained.num_commands,
         "lines": trained.num_lines,
-        "scores": scores,
     }
 
 
@@ -213,27 +185,21 @@ def measure(args: argparse.Namespace, folder: Path) -> Result:
     num_rounds = 2 if args.quick else FLOWER_ROUNDS
 
     def result_of(arm: str, name: str, train: Callable[[Arena], Trained]) -> Result | None:
-        run = partial(run_arm, train, model, task, folder / name, has_outage="killed" in arm)
+        run = partial(run_arm, train, model, task, folder / name)
         return stored((args.keep or folder) / f"{name}.json", run, is_wanted=arm in args.only)
 
-    def flower_at(arm: str, lr: float) -> Result | None:
+    def flower_at(lr: float) -> Result | None:
         train = partial(train_with_flower, epochs=epochs, lr=lr, num_rounds=num_rounds)
-        return result_of(arm, f"{arm}-{lr:g}", train)
+        return result_of("flower", f"flower-{lr:g}", train)
 
     arms = {"decentra": result_of("decentra", "decentra", with_decentra)}
-    by_rate = {lr: result for lr in args.rates if (result := flower_at("flower", lr))}
+    by_rate = {lr: result for lr in args.rates if (result := flower_at(lr))}
     if by_rate:
         best_lr = min(by_rate, key=lambda lr: by_rate[lr]["loss"])
         losses = {lr: result["loss"] for lr, result in by_rate.items()}
         arms["flower"] = by_rate[best_lr] | {"lr": best_lr, "loss_by_rate": losses}
-        arms["flower_killed"] = flower_at("flower_killed", best_lr)
-    arms["decentra_killed"] = result_of("decentra_killed", "decentra_killed", with_decentra)
 
-    figures = {arm: result for arm, result in arms.items() if result}
-    scores = {arm: result.pop("scores") for arm, result in figures.items()}
-    if {"decentra", "flower"} <= scores.keys():
-        figures["paired"] = compare(scores["decentra"], scores["flower"])
-    return figures
+    return {arm: result for arm, result in arms.items() if result}
 
 
 def main() -> None:
@@ -244,7 +210,6 @@ def main() -> None:
     args = parser.parse_args()
     if args.quick:
         args.rates = args.rates[:1]
-        args.only = [arm for arm in args.only if "killed" not in arm]  # too short for an outage
     if reason := lab_unavailable_reason():
         leave_out(reason)
     if not FLOWER_BIN.exists():

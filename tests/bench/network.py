@@ -1,4 +1,4 @@
-"""Measures rounds and downloads on simulated home links, and a take-over with real processes.
+"""Measures rounds and downloads on simulated home links.
 
     python -m tests.bench.network [--only rounds_open,host_copies,...] [--json]
 
@@ -8,9 +8,8 @@ rounds_open             the same with trusted peers that have open ports
 host_copies             copies of an update that the host sends to 24 peers, 8 with open ports
 crowd_over_host_alone   the time in which 100 newcomers get the weights, a third with open ports,
                         over the time in which the host's uplink carries 100 copies
-take_over_ok            a run behind routers goes on after its host is gone for good
 
-All links carry 10 Mbit/s up and 50 down, and the weights have 2.2 MB, as has a delta. The simulated
+All links carry 10 Mbit/s up and 50 down, and the weights have 2.2 MB, as has a delta. The
 figures are in virtual time, so they do not depend on the machine.
 """
 
@@ -18,10 +17,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import tempfile
 from collections.abc import Callable, Sequence
 from itertools import combinations
-from pathlib import Path
 
 import pytest
 import torch
@@ -136,13 +133,6 @@ async def time_crowd(num_peers: int) -> float:
     return (now() - began_s) / (num_peers * MODEL_BYTES / UP_BYTES_PER_S)
 
 
-def _take_over() -> bool:
-    from tests.netlab.take_over import take_over_behind_routers
-
-    with tempfile.TemporaryDirectory() as folder:
-        return take_over_behind_routers(Path(folder))
-
-
 def _measurements(*, is_quick: bool) -> dict[str, Callable[[], float]]:
     duration_s = 30.0 if is_quick else 660.0
     return {
@@ -151,7 +141,6 @@ def _measurements(*, is_quick: bool) -> dict[str, Callable[[], float]]:
         "rounds_open": lambda: run(count_rounds(duration_s, has_open_ports=True, is_trusted=True)),
         "host_copies": lambda: run(count_host_copies(1 if is_quick else 10)),
         "crowd_over_host_alone": lambda: run(time_crowd(12 if is_quick else 100)),
-        "take_over_ok": _take_over,
     }
 
 

@@ -80,7 +80,7 @@ class Rival:
             trial = replace(swarm, init=init, seed=RIVAL_SEED, has_late_updates=False)
             if self.is_one_machine:  # its rounds only decide which weights are averaged
                 trial = replace(trial, inner_steps=min(ROUND_STEPS), num_peers=1)
-            results.append(_result_of(trial, RIVAL_RESULTS))
+            results.append(result_of(trial, RIVAL_RESULTS))
         by_rate = {result["learning_rate"]: result["loss"] for result in results}
         return min(results, key=lambda result: result["loss"]) | {"loss_by_rate": by_rate}
 
@@ -90,7 +90,7 @@ ONE_MACHINE = Rival(NO_OUTER_STEP, 4, (0.0007, 0.0014, 0.0028), is_one_machine=T
 DATA_PARALLEL = Rival(f"{ADAMW} {NO_OUTER_STEP}", 16, (0.002,), is_one_machine=True)
 
 
-def _result_of(trial: Trial, folder: Path) -> Result:
+def result_of(trial: Trial, folder: Path) -> Result:
     return stored(folder / f"{trial.key()}.json", partial(run_trial, trial))
 
 
@@ -124,7 +124,7 @@ def count_topk256_bytes(trial: Trial) -> int:
 def compare_rounds(inner_steps: int, keep: Path) -> dict[str, Any]:
     """Returns the row in which DiLoCo has rounds of this many steps."""
     trial = Trial(inner_steps)
-    swarms = [_result_of(Trial(ROUND_STEPS[inner_steps], seed=seed), keep) for seed in SEEDS]
+    swarms = [result_of(Trial(ROUND_STEPS[inner_steps], seed=seed), keep) for seed in SEEDS]
     rival = DILOCO if inner_steps == TUNED_STEPS else diloco_at(DILOCO_RATE)
     diloco = rival.best_result(trial)
     one_machine = ONE_MACHINE.best_result(trial)
@@ -163,10 +163,10 @@ def compare_once(trial: Trial, keep: Path) -> dict[str, float]:
     For another model, DiLoCo's rate changes by the same factor as the rate of `init`.
     """
     round_steps = ROUND_STEPS[trial.inner_steps]
-    swarm = _result_of(replace(trial, inner_steps=round_steps), keep)
+    swarm = result_of(replace(trial, inner_steps=round_steps), keep)
     factor = 1.0
     if trial.init:
-        usual = _result_of(Trial(round_steps, seed=SEEDS[0]), keep)
+        usual = result_of(Trial(round_steps, seed=SEEDS[0]), keep)
         factor = swarm["learning_rate"] / usual["learning_rate"]
     diloco = diloco_at(factor * DILOCO_RATE).best_result(trial)
     return {
@@ -190,7 +190,7 @@ def main() -> None:
         if "rounds" in parts:
             figures["rows"] = [compare_rounds(steps, keep) for steps in ROUND_STEPS]
         if "short" in parts:
-            figures["short"] = {"loss": _result_of(Trial(5, num_steps=600), keep)["loss"]}
+            figures["short"] = {"loss": result_of(Trial(5, num_steps=600), keep)["loss"]}
         if "eight" in parts:
             figures["eight"] = compare_once(Trial(30, num_peers=8, num_steps=1000), keep)
         if "large" in parts:

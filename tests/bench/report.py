@@ -2,11 +2,13 @@
 
     python -m tests.bench.report [NAME ...]     (make report ARGS="NAME ...")
 
-The benchmarks run one after the other, for some hours in all. Each result goes to
-`docs/benchmarks/NAME.json`, with the commit, the machine and its load. A benchmark that has a
-result for the present code runs again only if it is named, and long ones keep their finished parts
-in `.report`. So the same command goes on after an interruption. After a small fix, name the
-benchmarks that it can touch; `docs/benchmarks.md` gives the commit of each result.
+The benchmarks run one after the other, for days in all. Each result goes to
+`docs/benchmarks/NAME.json`, with the commit, the defaults, the machine and its load. A benchmark
+that has a result for the present code runs again only if it is named, and long ones keep their
+finished parts in `.report`. So the same command goes on after an interruption.
+
+`make docs` names the results whose defaults have changed. Measure those again, or move them to
+LOG.md. If a change cannot touch the figures, add it to the result's "unaffected_by", with why.
 
 NAME.PART, such as `real_size.cpu`, measures one part of a result and keeps the other parts.
 Several such commands may run at the same time.
@@ -23,6 +25,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from datetime import date
 from pathlib import Path
 from typing import Any
@@ -31,39 +34,68 @@ import psutil
 
 from decentra.config import merge_settings
 from tests.bench.measure import describe_machine, report_progress
+from tests.bench.settings import present_settings
 from tests.documents.generate import RESULTS, read_measurements, write_documents
 from tests.support.command_line import REPOSITORY
 
-# The module and the options of each benchmark. KEEP stands for the folder of its finished parts.
+
+@dataclass(frozen=True)
+class Benchmark:
+    """One result, or a part of one.
+
+    Attributes:
+        command: Its module and options. KEEP stands for the folder of its finished trainings.
+        kinds: The `settings.KINDS` whose defaults it uses.
+    """
+
+    command: str
+    kinds: tuple[str, ...] = ()
+
+
+def _part(name: str, *kinds: str, keeps: bool = True) -> dict[str, Benchmark]:
+    command = name.replace(".", " --only ")
+    return {name: Benchmark(f"{command} --keep KEEP" if keeps else command, kinds)}
+
+
 BENCHMARKS = {
-    "splits": "splits --bf16 --keep KEEP",
-    "federated.cells": "federated --only cells --keep KEEP",
-    "federated.hostile": "federated --only hostile --keep KEEP",
-    "federated.published": "federated --only published --keep KEEP",
-    "federated.flower": "federated --only flower --keep KEEP",
-    "federated.desks": "federated --only desks --keep KEEP",
-    "federated.pretrained": "federated --only pretrained --keep KEEP",
-    "results": "results --keep KEEP",
-    "simulate": "simulate --keep KEEP",
-    "flower": "flower --keep KEEP",
-    "facts": "experts --only facts,step,whole",
-    "counts": "experts --only counts,needs",
-    "pretraining": "pretraining --keep KEEP",
-    "pretraining_real": "pretraining_real --init '--set model.config.num_hidden_layers=1'",
-    "crowd": "crowd",
-    "round": "round",
-    "round_slow": "round --rate-mbit 50 --rtt-ms 50",
-    "network": "network",
-    "homes": "homes",
-    "ages": "ages",
-    "hostile": "hostile",
-    "leakage": "leakage",
-    "machines": "machines",
-    "real_size.cpu": "real_size --only cpu",
-    "real_size.writes": "real_size --only writes",
-    "real_size.run": "real_size --only run",
-    "real_size.finetune": "real_size --only finetune",
-    "parts": "parts --keep KEEP",
+    **_part("results.trades", "adapter"),
+    **_part("results.banking", "adapter"),
+    **_part("results.ten", "adapter"),
+    **_part("results.hostile", "adapter"),
+    **_part("results.facts", "adapter", "memorising"),
+    **_part("shares.pretraining", "pretraining"),
+    **_part("shares.granite", "MoE adapter"),
+    **_part("shares.costs", "pretraining", "MoE adapter"),
+    **_part("shares.forecast", "pretraining"),
+    **_part("federated.cells", "own loop", "async own loop"),
+    **_part("federated.hostile", "own loop", "async own loop"),
+    **_part("federated.published", "own loop"),
+    **_part("federated.flower"),
+    **_part("federated.desks", "adapter", "all weights"),
+    **_part("federated.pretrained", "short own loop"),
+    **_part("flower.decentra", "adapter"),
+    **_part("flower.flower"),
+    **_part("real_size.cpu", "pretraining", keeps=False),
+    **_part("real_size.writes", "pretraining", keeps=False),
+    **_part("real_size.run", "pretraining", keeps=False),
+    **_part("real_size.finetune", "adapter", keeps=False),
+    "parts": Benchmark("parts --keep KEEP", ("adapter", "pretraining")),
+    "facts": Benchmark("experts --only facts,step,whole", ("async MoE adapter",)),
+    "counts": Benchmark("experts --only counts,needs", ("MoE adapter",)),
+    "pretraining": Benchmark("pretraining --keep KEEP", ("pretraining",)),
+    "pretraining_real": Benchmark(
+        "pretraining_real --init '--set model.config.num_hidden_layers=1'", ("pretraining",)
+    ),
+    "crowd": Benchmark("crowd", ("async own loop",)),
+    "round": Benchmark("round", ("sync pretraining",)),
+    "round_slow": Benchmark("round --rate-mbit 50 --rtt-ms 50", ("sync pretraining",)),
+    "network": Benchmark("network"),
+    "ages": Benchmark("ages"),
+    "hostile": Benchmark("hostile", ("pretraining",)),
+    "leakage": Benchmark("leakage", ("pretraining", "async own loop")),
+    "machines": Benchmark(
+        "machines --only memory,pause,rows", ("short own loop", "async own loop", "pretraining")
+    ),
 }
 PRODUCT_FILES = "decentra/*.py"  # git's asterisk also matches folders
 LOAD_SAMPLE_S = 5.0
@@ -95,7 +127,9 @@ def run_benchmark(name: str, commit: str) -> dict[str, Any] | None:
     busy_cores = count_busy_cores()
     if busy_cores > MAX_BUSY_CORES:
         report_progress(f"other programs use {busy_cores:.1f} cores; the report will say so")
-    module, *options = shlex.split(BENCHMARKS[name].replace("KEEP", f".report/{commit}/{name}"))
+    benchmark = BENCHMARKS[name]
+    settings = present_settings(benchmark.kinds)
+    module, *options = shlex.split(benchmark.command.replace("KEEP", f".report/{commit}/{name}"))
     command = [sys.executable, "-m", f"tests.bench.{module}", "--json", *options]
     start_s = time.monotonic()
     process = subprocess.run(command, cwd=REPOSITORY, stdout=subprocess.PIPE, text=True)
@@ -105,12 +139,13 @@ def run_benchmark(name: str, commit: str) -> dict[str, Any] | None:
         return None
     figures = json.loads(last_line)
     return {
-        "command": "python -m tests.bench." + BENCHMARKS[name].removesuffix(" --keep KEEP"),
+        "command": "python -m tests.bench." + benchmark.command.removesuffix(" --keep KEEP"),
         "commit": commit,
         "date": date.today().isoformat(),
         "machine": f"{psutil.cpu_count()} cores, {figures.pop('machine', describe_machine())}",
         "busy_cores_before": round(busy_cores, 1),
         "duration_s": round(time.monotonic() - start_s),
+        "settings": settings,
         "figures": figures,
     }
 
@@ -122,7 +157,10 @@ def record(name: str, result: dict[str, Any], folder: Path = RESULTS) -> None:
     if part:
         stored = json.loads(path.read_text()) if path.exists() else {}
         origin = {key: value for key, value in result.items() if key != "figures"}
-        result = merge_settings(stored, {"parts": {part: origin}, "figures": result["figures"]})
+        result = {
+            "parts": stored.get("parts", {}) | {part: origin},
+            "figures": merge_settings(stored.get("figures", {}), result["figures"]),
+        }
     path.write_text(json.dumps(result, indent=1) + "\n")
 
 

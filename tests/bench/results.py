@@ -6,8 +6,8 @@
               gains on the pooled rows, at the best of two learning rates and of 1 and 3 epochs
     banking   labels. The accuracy below pooled training, in points; the rise of the loss on prose;
               the general questions that get a label or a stub; and the time that replay adds
-    mixture   the same desks train shares of Granite's experts, one seed: simulated in 32 bits, and
-              as a real swarm in which the desks have 32, 16 and 4 bits
+    ten       the same rows at ten desks with three intents each; one seed
+    hostile   one hostile desk of four, beside the three honest ones alone; one seed
     facts     the made-up facts that are recalled: 8 of each peer, and 150 with `--memorise`
 
 All runs have the defaults of `decentra init`. The first seed of trades is a real swarm, and its
@@ -29,12 +29,9 @@ import datasets
 from peft import LoraConfig
 from trl import SFTConfig, SFTTrainer
 
-from decentra.hub.download import resolve_model
-from decentra.inference.model_source import tokenizer_of
 from decentra.runs.creating.defaults import SLICED_RANK
-from decentra.runs.loading import load_for_inference
 from decentra.simulation.report import EVERYBODY
-from tests.bench import banking, splits, splits_trial
+from tests.bench import banking
 from tests.bench.commands import FASTER_ON_A_CPU, run_decentra, scratch_folder
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
 from tests.bench.results_trial import (
@@ -47,16 +44,12 @@ from tests.bench.results_trial import (
     forgetting_of,
     read_trades,
     run_trial,
-    score_assistant,
 )
-from tests.bench.splits_trial import MIXTURE
 from tests.support.command_line import CLI, loopback_options
 
-MIXTURE_BITS = (32, 16, 4)
-MIXTURE_SEED = 1  # the real swarms of `splits` have seed 0
 TRL_RATES = (3e-4, 1e-3)
 TRL_EPOCHS = (1, 3)
-WITHOUT_REPLAY = Trial("banking", init="--set inner.replay=false", adapter_scales=(0.5, 0.7))
+WITHOUT_REPLAY = Trial("banking", init="--set inner.replay=false", with_forgetting=True)
 
 
 def result_of(trial: Trial, keep: Path) -> Result:
@@ -176,9 +169,9 @@ def measure_trades(keep: Path, num_seeds: int) -> Result:
 
 
 def measure_banking(keep: Path, num_seeds: int) -> Result:
-    base = result_of(Trial("banking", "base"), keep)
+    base = result_of(Trial("banking", "base", with_forgetting=True), keep)
     trials = [Trial("banking", seed=seed) for seed in range(num_seeds)]
-    swarms = [result_of(trial, keep) for trial in trials]
+    swarms = [result_of(replace(trial, with_forgetting=True), keep) for trial in trials]
     pooled = [result_of(replace(trial, arm="pooled"), keep) for trial in trials]
     without_replay = result_of(WITHOUT_REPLAY, keep)
     points = {
@@ -195,9 +188,8 @@ def measure_banking(keep: Path, num_seeds: int) -> Result:
         "worst_peer_points_below_pooled": max(points.values()),
         **{name: fmean(each[name] for each in forgotten) for name in forgotten[0]},
         "without_replay": {
-            scale: forgetting_of(result, base)
-            | {"accuracy": mean_of([result], EVERYBODY, "exact_match")}
-            for scale, result in {"1.0": without_replay, **without_replay["scaled"]}.items()
+            **forgetting_of(without_replay, base),
+            "accuracy": mean_of([without_replay], EVERYBODY, "exact_match"),
         },
         "added_time": least_disturbed_s / without_replay["duration_s"] - 1,
         **summarise_runs(swarms),
@@ -213,29 +205,22 @@ def summarise_runs(swarms: Sequence[Result]) -> Result:
     }
 
 
-def score_as_assistant(model: Path) -> Result:
-    return score_assistant(load_for_inference(model), tokenizer_of(model))
-
-
-def measure_mixed_bits(keep: Path) -> Result:
-    train = partial(splits.train_real_desks, MIXTURE, MIXTURE_BITS, keep / "mixture", MIXTURE_SEED)
-    joined = stored(keep / "mixture-joined.json", train)
-    model = Path(joined["model"])
-    base_model, _ = resolve_model(MIXTURE, with_weights=True)
-    scores = stored(keep / "mixture-scores.json", partial(splits.score_by_desk, model))
-    tuned = stored(keep / "mixture-tuned.json", partial(score_as_assistant, model))
-    base = stored(keep / "mixture-base.json", partial(score_as_assistant, base_model))
-    return scores | forgetting_of(tuned, base)
-
-
-def measure_mixture(keep: Path, _num_seeds: int) -> Result:
-    trial = splits_trial.Trial("topics-3", MIXTURE_SEED, MIXTURE)
-    simulated = splits_trial.run_trial(trial, splits.TEST_ROWS, keep)
-    scores = splits.summarise([simulated], simulated["intents"])
+def measure_desks(task: str, keep: Path) -> Result:
+    result = result_of(Trial(task), keep)
     return {
-        "simulated": scores | {"forgetting": simulated["forgetting"]},
-        "mixed_bits": measure_mixed_bits(keep),
+        "accuracy": mean_of([result], EVERYBODY, "exact_match"),
+        "loss": mean_of([result], EVERYBODY, "loss"),
+        "coverage": result["coverage"],
+        "choice": result["choice"],
     }
+
+
+def measure_ten(keep: Path, _num_seeds: int) -> Result:
+    return measure_desks("ten-desks", keep)
+
+
+def measure_hostile(keep: Path, _num_seeds: int) -> Result:
+    return {"attacked": measure_desks("hostile", keep), "honest": measure_desks("honest", keep)}
 
 
 def measure_facts(keep: Path, _num_seeds: int) -> Result:
@@ -249,7 +234,8 @@ def measure_facts(keep: Path, _num_seeds: int) -> Result:
 PARTS = {
     "trades": measure_trades,
     "banking": measure_banking,
-    "mixture": measure_mixture,
+    "ten": measure_ten,
+    "hostile": measure_hostile,
     "facts": measure_facts,
 }
 

@@ -1,10 +1,13 @@
-"""Fine-tunes SmolLM2 once with the code of `decentra init` and `decentra simulate`, and scores it.
+"""Fine-tunes a model once with the code of `decentra init` and `decentra simulate`, and scores it.
 
     python -m tests.bench.results_trial banking --init "--set inner.replay=false" [--answers]
 
-    trades    three peers with free answers
-    banking   three help desks, each with intents of its own
-    facts     three peers with made-up facts, which are asked again
+    trades      three peers with free answers
+    banking     three help desks, each with intents of its own
+    ten-desks   the same rows at ten desks, with three intents each
+    hostile     four desks with random rows; the last sends its delta reversed and 100 times as long
+    honest      the other three of those
+    facts       three peers with made-up facts, which are asked again
 
 It scores validation rows. `tests.bench.results` reports on the test rows.
 """
@@ -17,32 +20,37 @@ import shlex
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict, dataclass, field, replace
-from functools import partial
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 import torch
-from peft.helpers import rescale_adapter_scale
 
 from decentra.ids import digest_of
 from decentra.inference.evaluation.rows import store_eval_rows
 from decentra.models.generate import generate_batch
 from decentra.runs.run_dir import RunDir
+from decentra.runtime import activity
 from decentra.simulation import arms, recipe
 from decentra.simulation.questions import Questions
-from decentra.simulation.report import ArmResult
+from decentra.simulation.report import EVERYBODY, ArmResult
+from decentra.simulation.swarm import Learner
 from decentra.train.trainer import SwarmTrainer
 from tests.bench import banking, general
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import make_parser, print_result
+from tests.support.attacks import ATTACKS
 from tests.support.chats import chat, write_jsonl
 from tests.support.command_line import REPOSITORY
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+MIXTURE = "ibm-granite/granite-3.1-1b-a400m-instruct"
+TASKS = ("trades", "banking", "ten-desks", "hostile", "honest", "facts")
+ATTACKER = "mallory"
+ATTACK = ATTACKS["reversed, scaled, false tokens"]
 TRADES = REPOSITORY / "peers" / "trades"
 TRADE_NAMES = ("clinic", "guide", "tutor")
 # These save a CPU time, and change no result.
@@ -60,13 +68,14 @@ class Trial:
     """One training.
 
     Attributes:
-        task: "trades", "banking" or "facts".
+        task: One of `TASKS`.
         arm: "together" or "pooled".
         seed: Decides the order of the rows.
         init: Further options of `decentra init`.
         split: The rows that are scored: "validation" or "test".
         num_facts: Of each peer.
-        adapter_scales: Also score the result with its adapter scaled by each of these.
+        model: The base model.
+        with_forgetting: Also score the model on prose and on general questions.
         with_answers: Also score the loss and chrF at each validated round.
     """
 
@@ -76,7 +85,8 @@ class Trial:
     init: str = ""
     split: str = "test"
     num_facts: int = 8
-    adapter_scales: tuple[float, ...] = field(default=(), repr=False)
+    model: str = MODEL
+    with_forgetting: bool = False
     with_answers: bool = False
 
     def key(self) -> str:
@@ -105,8 +115,13 @@ def read_task(trial: Trial) -> tuple[Rows, Rows]:
     if trial.task == "facts":
         facts = {peer: make_facts(peer, trial.num_facts) for peer in ("anna", "ben", "cleo")}
         return facts, facts
-    desks = banking.desks_by_topic()
     scored = banking.read_rows("test-all" if trial.split == "test" else "validation")
+    if trial.task in ("hostile", "honest"):
+        desks = banking.desks_at_random(["anna", "ben", "cleo", ATTACKER])
+        if trial.task == "honest":
+            del desks[ATTACKER]
+        return desks, {EVERYBODY: scored}
+    desks = banking.equal_desks(10) if trial.task == "ten-desks" else banking.desks_by_topic()
     intents = {desk: {row["completion"] for row in rows} for desk, rows in desks.items()}
     return desks, {
         desk: [row for row in scored if row["completion"] in intents[desk]] for desk in desks
@@ -119,7 +134,7 @@ def open_experiment(trial: Trial) -> Iterator[tuple[SwarmTrainer, arms.Experimen
     with ExitStack() as stack:
         folder = stack.enter_context(scratch_folder("results"))
         command = [sys.executable, "-m", "decentra.cli.main", "init", str(folder / "run")]
-        command += ["--model", MODEL, "--peers", "3", *shlex.split(trial.init)]
+        command += ["--model", trial.model, "--peers", str(len(train)), *shlex.split(trial.init)]
         subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
         run = stack.enter_context(recipe.open_run(folder / "run"))
         rows, held_out, test_rows = {}, {}, {}
@@ -130,6 +145,7 @@ def open_experiment(trial: Trial) -> Iterator[tuple[SwarmTrainer, arms.Experimen
             if prepared.held_out is not None:
                 stored = store_eval_rows(prepared.held_out, prepared.report)
                 held_out[name] = stack.enter_context(stored)
+        for name in scored:
             file = write_jsonl(folder / f"{name}-scored.jsonl", scored[name])
             test_rows[name] = stack.enter_context(recipe.open_test_rows(run, file, OPTIONS))
         trainer = recipe.make_common_trainer(run, rows, OPTIONS)
@@ -163,10 +179,16 @@ def forgetting_of(result: Result, base: Result) -> dict[str, float]:
     return rises | {"forgetting": fmean(rises.values()), "broken_answers": fmean(are_broken)}
 
 
+@activity.announce("preparing")
 def run_trial(trial: Trial) -> Result:
     """Returns an arm's scores and times. The arm "base" trains nothing."""
     with open_experiment(trial) as (trainer, experiment, questions):
-        assistant_scores = partial(score_assistant, trainer.model, trainer.processing_class)
+
+        def assistant_scores() -> Result:
+            if not trial.with_forgetting:
+                return {}
+            return score_assistant(trainer.model, trainer.processing_class)
+
         if trial.arm == "base":
             experiment.model.restart(experiment.initial_weights)
             return {"metrics": experiment.evaluate(), **assistant_scores()}
@@ -184,16 +206,15 @@ def run_trial(trial: Trial) -> Result:
             validation_s.append(time.perf_counter() - began_at)
             return held_out_losses[peer][-1]
 
-        watched = replace(experiment, held_out_loss=held_out_loss)
+        def make_learner(peers: Sequence[str], seed: int) -> Learner:
+            learner = experiment.make_learner(peers, seed)
+            return replace(learner, forge=ATTACK.forge) if ATTACKER in peers else learner
+
+        watched = replace(experiment, held_out_loss=held_out_loss, make_learner=make_learner)
         result = arms.run_arm(watched, trial.arm, trial.seed)
-        scaled = {}
-        for scale in trial.adapter_scales:
-            with rescale_adapter_scale(trainer.model, scale):
-                scaled[str(scale)] = {"metrics": experiment.evaluate(), **assistant_scores()}
         return {
             "trial": asdict(trial),
-            "scaled": scaled,
-            **result.model_dump(include={"metrics", "coverage", "choice", "duration_s"}),
+            **result.model_dump(include={"metrics", "coverage", "choice", "costs", "duration_s"}),
             "validation_s": sum(validation_s),
             "held_out_losses": held_out_losses,
             "curve": curve,
@@ -203,7 +224,8 @@ def run_trial(trial: Trial) -> Result:
 
 def main() -> None:
     parser = make_parser(__doc__)
-    parser.add_argument("task", choices=["trades", "banking", "facts"])
+    parser.add_argument("task", choices=TASKS)
+    parser.add_argument("--model", default=MODEL)
     parser.add_argument("--arm", default="together", choices=["together", "pooled", "base"])
     parser.add_argument("--seed", type=int, default=7, help="the report uses 0, 1 and 2")
     parser.add_argument("--init", default="", help="options for 'decentra init'")
@@ -211,7 +233,8 @@ def main() -> None:
     parser.add_argument("--answers", action="store_true", help="score chrF at each validated round")
     args = parser.parse_args()
     init = f"{args.init} --epochs 0.1 --rounds 3" if args.quick else args.init
-    trial = Trial(args.task, args.arm, args.seed, init, "validation", args.facts, args.answers)
+    trial = Trial(args.task, args.arm, args.seed, init, "validation", args.facts, args.model)
+    trial = replace(trial, with_forgetting=not args.quick, with_answers=args.answers)
     print_result(run_trial(trial), args.json)
 
 

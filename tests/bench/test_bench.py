@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.bench import settings
 from tests.bench.measure import EXIT_LEFT_OUT
 from tests.bench.report import record
 from tests.support.command_line import REPOSITORY
@@ -22,7 +23,7 @@ QUICK_BENCHMARKS = (
     "leakage",
     "real_size",
     "round",
-    "splits",
+    "shares",
 )
 
 
@@ -39,9 +40,22 @@ def test_a_benchmark_runs_in_quick_mode(name: str) -> None:
 
 
 def test_recording_a_part_keeps_the_other_parts(tmp_path: Path) -> None:
+    record("size.cpu", {"note": "about an earlier measurement", "figures": {}}, tmp_path)
     for part, commit, value in (("cpu", "a", 1), ("run", "b", 2), ("cpu", "c", 3)):
         record(f"size.{part}", {"commit": commit, "figures": {"both": {part: value}}}, tmp_path)
     assert json.loads((tmp_path / "size.json").read_text()) == {
         "parts": {"cpu": {"commit": "c"}, "run": {"commit": "b"}},
         "figures": {"both": {"cpu": 3, "run": 2}},
     }
+
+
+def test_changed_new_and_removed_defaults_are_named() -> None:
+    present = settings.defaults_of("adapter")
+    assert settings.changes_since({"adapter": present}) == []
+    recorded = present | {"lora.rank": 3, "outer.gone": 1}
+    del recorded["inner.replay"]
+    assert settings.changes_since({"adapter": recorded}) == [
+        "`inner.replay` from unset to True",
+        f"`lora.rank` from 3 to {present['lora.rank']}",
+        "`outer.gone` from 1 to unset",
+    ]

@@ -2,7 +2,8 @@
 
     python -m tests.documents.generate     (make docs)
 
-`docs/benchmarks.md`, its plots and the README's table come from the results of `make report`.
+`docs/benchmarks.md`, `docs/measurements.md`, the plots and the README's table come from the results
+of `make report`. It names the results that were measured with other defaults than the present ones.
 `docs/reference.md` comes from the commands and settings in the code.
 """
 
@@ -14,6 +15,7 @@ from typing import Any
 
 import jinja2
 
+from tests.bench.settings import changes_since
 from tests.documents import plots, reference
 from tests.support.command_line import REPOSITORY
 
@@ -34,7 +36,7 @@ _TEMPLATES.filters |= {
     "percent": lambda value, digits=1: f"{100 * value:z.{digits}f} %",
     "mb": lambda num_bytes, digits=0: f"{num_bytes / 1e6:,.{digits}f} MB",
     "billions": lambda count: f"{count / 1e9:.2f} B",
-    "labelled": lambda value, label: (label, value),
+    "gb": lambda num_bytes: f"{num_bytes / 1e9:.1f} GB",
     "yes": lambda is_true: "yes" if is_true else "**no**",
 }
 
@@ -55,6 +57,25 @@ def read_measurements() -> dict[str, dict[str, Any]]:
     return measurements
 
 
+def find_outdated() -> dict[str, list[str]]:
+    """Returns by result the changes of its defaults, without those that it says cannot touch it."""
+    outdated = {}
+    for name, result in read_measurements().items():
+        changes = set(changes_since(result["settings"])) - result.get("unaffected_by", {}).keys()
+        if changes:
+            outdated[name] = sorted(changes)
+    return outdated
+
+
+def _harmless_changes() -> dict[tuple[str, str], list[str]]:
+    """Returns the names of the results by a change, and by why it does not touch them."""
+    names: dict[tuple[str, str], list[str]] = {}
+    for name, result in read_measurements().items():
+        for change_and_reason in result.get("unaffected_by", {}).items():
+            names.setdefault(change_and_reason, []).append(name)
+    return names
+
+
 def render_documents() -> dict[Path, str]:
     """Returns the text that each generated document should have."""
     results = read_results()
@@ -63,11 +84,17 @@ def render_documents() -> dict[Path, str]:
     def render(template: str, **values: Any) -> str:
         return _TEMPLATES.get_template(f"{template}.md.jinja").render(**values)
 
+    evidence = figures | {
+        "stored": read_measurements(),
+        "outdated": find_outdated(),
+        "harmless": _harmless_changes(),
+    }
     before, _, rest = README.read_text().partition(TABLE_START)
     _, _, after = rest.partition(TABLE_END)
     return {
         README: before + TABLE_START + render("table", **figures) + TABLE_END + after,
-        DOCS / "benchmarks.md": render("benchmarks", stored=read_measurements(), **figures),
+        DOCS / "benchmarks.md": render("benchmarks", **evidence),
+        DOCS / "measurements.md": render("measurements", **evidence),
         DOCS / "reference.md": render("reference", **reference.describe()),
     }
 
@@ -78,6 +105,8 @@ def write_documents() -> None:
     for name, result in read_results().items():
         if name in plots.PLOTS:
             plots.PLOTS[name](result["figures"]).savefig(RESULTS / f"{name}.png", dpi=110)
+    for name, changes in find_outdated().items():
+        print(f"{name} is out of date: {', '.join(changes)}. Run: make report ARGS={name}")
 
 
 if __name__ == "__main__":

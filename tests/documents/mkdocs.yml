@@ -51,6 +51,7 @@ nav:
       - Commands and settings: reference.md
       - limits.md
       - benchmarks.md
+      - measurements.md
       - Examples: repository/peers/README.md
       - repository/CHANGELOG.md
   - Python API:

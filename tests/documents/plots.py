@@ -30,4 +30,39 @@ def plot_pretraining(figures: dict[str, Any]) -> Figure:
     return figure
 
 
-PLOTS = {"pretraining": plot_pretraining}
+def plot_federated(figures: dict[str, Any]) -> Figure:
+    """Plots each loop's lead over FedAvg, with its standard error."""
+    figure = Figure(SIZE_INCHES, layout="constrained")
+    axes = figure.subplots()
+    cells = figures["cells"]
+    names = [f"{cell['name']} ({cell['steps_per_round']:.0f})" for cell in cells]
+    leads = [100 * (cell["accuracy"] - cell["fedavg_accuracy"]) for cell in cells]
+    errors = [100 * cell["standard_error"] for cell in cells]
+    axes.axvline(0, color="grey")
+    axes.errorbar(leads, names, xerr=errors, fmt="o")
+    axes.invert_yaxis()
+    axes.tick_params(axis="y", labelsize=8)
+    axes.set(xlabel="points of accuracy above FedAvg", ylabel="loop (steps in a round)")
+    return figure
+
+
+def plot_shares(figures: dict[str, Any]) -> Figure:
+    """Plots the first seed's curves of pretraining, and each desk's accuracy with Granite."""
+    figure = Figure(SIZE_INCHES, layout="constrained")
+    by_step, by_desk = figure.subplots(ncols=2)
+    for share, arm in figures["pretraining"].items():
+        by_step.plot(*zip(*arm["curve"], strict=True), label=f"{share} of 8 experts")
+    by_step.set(title="pretraining", xlabel="steps of each peer", ylabel="held-out loss")
+    by_step.set_ylim(top=MAX_SHOWN_LOSS + 0.3)
+    by_step.legend(frameon=False)
+    labels = {"third": "a third of the experts", "all": "all experts", "pooled": "pooled"}
+    for (name, arm), marker in zip(figures["granite"].items(), "osx", strict=True):
+        desks = [desk.removeprefix("desk-") for desk in arm["accuracy_by_desk"]]
+        percentages = [100 * accuracy for accuracy in arm["accuracy_by_desk"].values()]
+        by_desk.plot(desks, percentages, marker, label=labels[name])
+    by_desk.set(title="Granite", xlabel="desk", ylabel="accuracy on its intents, %", xmargin=0.2)
+    by_desk.legend(frameon=False)
+    return figure
+
+
+PLOTS = {"pretraining": plot_pretraining, "federated": plot_federated, "shares": plot_shares}

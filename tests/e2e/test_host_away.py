@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench.homes_gossip import measure_spread, pull_without_last_update
+from tests.netlab.homes_gossip import measure_spread, pull_without_last_update
 
 pytestmark = pytest.mark.timeout(900)
 

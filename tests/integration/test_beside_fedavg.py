@@ -88,7 +88,7 @@ def test_the_default_does_not_overshoot_where_a_sum_does(rounds: int) -> None:
     assert loss_of(fit_linear_map(SUM, rounds)) > limit
 
 
-@pytest.mark.parametrize("rounds", [2, 6])
+@pytest.mark.parametrize("rounds", [2, 6, 7])
 def test_a_short_run_reaches_fedavg(rounds: int) -> None:
     assert loss_of(fit_linear_map({}, rounds)) < 1.05 * loss_of(fit_linear_map(FEDAVG, rounds))
 

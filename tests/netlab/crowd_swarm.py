@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
 
 from decentra.ids import PeerId
 from decentra.protocol import log
-from tests.bench import homes_peer
 from tests.bench.measure import process_tree
+from tests.netlab import homes_peer
 from tests.netlab.homes import HomesLab
 from tests.netlab.homes_swarm import RelayedSwarm
 from tests.support.processes import Command
@@ -38,15 +38,6 @@ class CrowdSwarm(RelayedSwarm):
 
     def __init__(self, lab: HomesLab, folder: Path) -> None:
         super().__init__(lab, folder, SETTINGS)
-
-    @contextmanager
-    def paused(self) -> Iterator[None]:
-        """Keeps every trainer inside its current step, so that no rounds happen."""
-        self._pause_file.touch()
-        try:
-            yield
-        finally:
-            self._pause_file.unlink()
 
     def wait_for_deltas(self, peers: Sequence[Command]) -> None:
         """Waits until each of these trainers has a delta in an entry written from now on."""
@@ -78,10 +69,6 @@ class CrowdSwarm(RelayedSwarm):
                 reducer = trainers.get(names.get(entry.updates[0].reducer, ""), reducer)
         return reducer
 
-    @property
-    def _pause_file(self) -> Path:
-        return self.folder / "pause"
-
     def _senders_after(self, number: int) -> set[str]:
         entries = [numbered.entry for numbered in self.log_entries()]
         names = _names_by_id(entries)
@@ -98,7 +85,6 @@ class CrowdSwarm(RelayedSwarm):
         command.env["XDG_STATE_HOME"] = str(home / "state")
         if verb == "join":
             command.module = ("-m", homes_peer.__name__)
-            command.env[homes_peer.PAUSE_VARIABLE] = str(self._pause_file)
         return command
 
 

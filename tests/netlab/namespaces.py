@@ -83,10 +83,6 @@ class NetworkLab(ABC):
         """Returns the processes that run on a host."""
         return _pids_in(self.namespace(host))
 
-    def kill_processes(self, host: str) -> None:
-        """Kills all that runs on a host, as a power cut would."""
-        _kill_processes_in(self.namespace(host))
-
     def sent_bytes(self, host: str) -> int:
         """Returns what a host has sent over its link so far, with the headers of the packets."""
         command = self.command(host, ["cat", "/sys/class/net/net0/statistics/tx_bytes"])

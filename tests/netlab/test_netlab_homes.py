@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench import homes_gossip, homes_relay
+from tests.netlab import homes_gossip, homes_relay
 from tests.netlab.homes import Uplink
 from tests.netlab.lab_swarm import MODES
 from tests.netlab.namespaces import lab_unavailable_reason

@@ -6,7 +6,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -21,8 +20,6 @@ from tests.netlab.namespaces import NetworkLab
 from tests.support.command_line import CLI, MANY_USES, REPOSITORY, loopback_options
 
 ORGANISER = "org"
-LOG_TIMEOUT_S = 1800.0  # a peer with a real mixture needs many minutes to start on a CPU
-POLL_S = 1.0
 EXIT_TIMEOUT_S = 20.0
 DESCENDANT_EXIT_TIMEOUT_S = 4.0
 
@@ -114,15 +111,6 @@ class Launcher:
     def cpu_s(self) -> float:
         """Returns the CPU time of all living processes and their descendants."""
         return sum(sum(cpu_s_by_pid(process.pid).values()) for process in self.processes)
-
-    def wait_for_log(self, name: str, text: str) -> None:
-        """Returns once a process has logged this text. The end of any process is a failure."""
-        deadline_s = time.monotonic() + LOG_TIMEOUT_S
-        while text not in self.log_path(name).read_text():
-            self.check_all_running()
-            if time.monotonic() > deadline_s:
-                raise SystemExit(f"{name} did not log {text!r} within {LOG_TIMEOUT_S:g} s")
-            time.sleep(POLL_S)
 
     def check_all_running(self) -> None:
         """Ends the benchmark if one of the processes has ended."""

@@ -60,6 +60,10 @@ def evaluate(
     """
     if base is not None and no_base:
         raise ConfigError("expected either --base or --no-base, got both")
+    if base is not None:
+        from decentra.runs.model_names import check_model_source
+
+        check_model_source(base)
     check_locations(data)
     column_map = parse_columns(columns)
     arguments = parse_sft_arguments(sft)

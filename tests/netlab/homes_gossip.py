@@ -1,4 +1,4 @@
-"""Measures gossip with real processes, for `tests.bench.homes`.
+"""Scenarios of gossip with real processes.
 
 `pull_between_hidden_peers` needs network namespaces. `measure_spread` uses loopback.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
@@ -16,7 +15,6 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from decentra.protocol import timing
 from decentra.runs.run_dir import RunDir
 from decentra.storage.contacts import read_contacts
 from decentra.storage.files import Folder
@@ -36,8 +34,6 @@ class Spread:
     Attributes:
         num_peers: The peers, that one included.
         num_missed_entries: The most entries that a peer lacked.
-        num_intervals: The gossip intervals from the restart of the others until all had the
-            entries and their weights on disk. It includes the start of their processes.
         pull_without_host: `pull` gave those weights, and `status` said that the host is away.
             That is asked for a peer's user, and for one who has only run `status` before.
         status: What `status --json` printed.
@@ -45,7 +41,6 @@ class Spread:
 
     num_peers: int
     num_missed_entries: int
-    num_intervals: float
     pull_without_host: bool
     status: dict[str, Any]
 
@@ -114,7 +109,6 @@ def measure_spread(root: Path, num_peers: int = 8) -> Spread:
         cluster.wait_for("anna to miss the host", lambda: anna.events("service-away"))
 
         oldest_entry = min(_saved_weights(root, peer.name)[0] for peer in others)
-        began_s = time.monotonic()
         for peer in others:
             peer.start()
 
@@ -124,7 +118,6 @@ def measure_spread(root: Path, num_peers: int = 8) -> Spread:
             return have_heard and all(weights == saved[0] for weights in saved)
 
         cluster.wait_for("all peers to catch up", have_all_caught_up, DEADLINE_S)
-        num_intervals = (time.monotonic() - began_s) / timing.GOSSIP_S
 
         with _as_other_user(root):
             observed = cluster.run("pull", invite, root / "mean")
@@ -139,7 +132,6 @@ def measure_spread(root: Path, num_peers: int = 8) -> Spread:
         return Spread(
             num_peers=num_peers,
             num_missed_entries=entry - oldest_entry,
-            num_intervals=round(num_intervals, 1),
             pull_without_host=has_weights and has_status,
             status=status,
         )

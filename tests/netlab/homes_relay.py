@@ -1,4 +1,4 @@
-"""Measures runs whose machines are behind routers, and meet at a relay. It needs root."""
+"""Scenarios of runs whose machines are behind routers, and meet at a relay. They need root."""
 
 from __future__ import annotations
 
