@@ -152,8 +152,7 @@ def describe_budget(manifest: Manifest) -> str:
         limits.append(f"{format_count(stop.tokens)} tokens")
     text = ", or ".join(limits) or "until 'decentra stop'"
     if (stop.peers or 1) > 1:
-        peers = pluralise(stop.peers or DEFAULT_PEERS, "peer")
-        text += f"; the run waits for {peers} at its start (init --peers)"
+        text += f"; the run waits for {stop.peers} peers at its start (init --peers)"
     elif manifest.is_sync and stop.peers is None:
         text += f"; the run waits for the names of 'host --invite', or else {DEFAULT_PEERS} peers"
     return text

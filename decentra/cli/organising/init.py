@@ -245,8 +245,10 @@ def _check_paths(run_dir: Path, *models: str | None, files: list[Path | None]) -
     for model in filter(None, models):
         check_base_model(model)
     for file in filter(None, files):
-        if not file.exists():
-            raise ConfigError(f"{file}: no such file; check the path")
+        try:
+            file.stat()
+        except OSError as error:
+            raise ConfigError(f"{file}: {error.strerror}; check the path") from None
 
 
 def _dataset_settings(
