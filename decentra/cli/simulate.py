@@ -84,7 +84,6 @@ def simulate(
     Example: decentra simulate my-run --data anna.csv --data ben.csv --test test.csv
     """
     from decentra.config import PeerConfig, parse_config
-    from decentra.runs.run_dir import RunDir
 
     test = test or []
     if split is None and (by is not None or dirichlet is not None):
@@ -97,7 +96,6 @@ def simulate(
         )
     check_locations([*data, *test])
     peer = parse_config(PeerConfig, {"device": device, "bits": bits, "up": upload}, "simulate")
-    RunDir(run_dir).manifest()
     with loading_libraries():
         from decentra.inference.evaluation.answers import check_answers_file
         from decentra.simulation.partition import Partition

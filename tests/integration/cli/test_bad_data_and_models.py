@@ -93,7 +93,6 @@ def test_truncated_weights_or_a_damaged_config_are_noticed(tmp_path: Path) -> No
         "init run --config missing",
         "init run --chat-template missing",
         "train out --model ./missing --data .",
-        "simulate missing --data . --split 2",
         "generate missing",
         "model upcycle missing out",
     ],
