@@ -286,6 +286,23 @@ def test_all_are_alive_and_pull_works_after_extreme_requests(
     runner.run(check_readers(host))
 
 
+@pytest.mark.parametrize("scene", ["storage"], indirect=True)
+def test_the_host_does_not_wait_for_an_entry_that_a_reducer_has_made_up(
+    runner: asyncio.Runner, scene: Scene
+) -> None:
+    report = UpdateReport(
+        fragment=DENSE,
+        start=1 << 40,
+        reducer=scene.mallory.key.peer_id,
+        update=digest_of(b"x"),
+        num_bytes=1,
+        included=(),
+        tokens=(1,),
+    )
+    with pytest.raises(DecentraError, match="lacks the entry"):
+        runner.run(scene.mallory.client.upload(PutUpdates((report,)), chunks_of(b"x")))
+
+
 def test_an_extreme_answer_only_fails_its_request(runner: asyncio.Runner, tmp_path: Path) -> None:
     answers: list[bytes] = []
 

@@ -97,12 +97,9 @@ class UpdateChecker:
 
     async def _wait_for_weights(self, reports: Sequence[UpdateReport]) -> None:
         """A reducer may have heard of the previous update before the host has applied it."""
-
-        def is_behind(report: UpdateReport) -> bool:
-            has_entry = report.start <= self._view.state.number
-            return not has_entry or not self._replica.is_newest(report.fragment)
-
-        while any(map(is_behind, reports)):
+        if any(report.start > self._view.state.number for report in reports):
+            raise Unreachable("the host's log lacks the entry that an update starts from")
+        while not all(self._replica.is_newest(report.fragment) for report in reports):
             if self._replica.fetcher.stuck_fragments() or not self._view.is_current:
                 raise Unreachable("the host does not have the newest weights yet")
             await self._replica.changed.next().wait()
