@@ -12,6 +12,7 @@ from types import FrameType
 import pytest
 import structlog
 from hypothesis import HealthCheck, settings
+from pytest_timeout import Settings as TimeoutSettings
 
 # gRPC warns about the fork before each p2p daemon. The fork is harmless, because exec follows.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
@@ -56,12 +57,13 @@ class Timeout(pytest.fail.Exception, SystemExit):
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_timeout_set_timer() -> Generator[None, bool, bool]:
+def pytest_timeout_set_timer(settings: TimeoutSettings) -> Generator[None, bool, bool]:
     """Makes a timeout fail its test, even if it interrupts a task that nobody awaits."""
     is_set = yield
     fail_test = signal.getsignal(signal.SIGALRM)
 
     def exit_test(number: int, frame: FrameType | None) -> None:
+        signal.setitimer(signal.ITIMER_REAL, settings.timeout)  # Hypothesis repeats a failure
         try:
             fail_test(number, frame)
         except pytest.fail.Exception as timeout:
