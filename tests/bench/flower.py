@@ -212,7 +212,7 @@ def main() -> None:
         args.rates = args.rates[:1]
     if reason := lab_unavailable_reason():
         leave_out(reason)
-    if not FLOWER_BIN.exists():
+    if "flower" in args.only and not FLOWER_BIN.exists():
         leave_out(".venv-flower is missing; 'make report' makes it")
     with scratch_folder("flower") as folder:
         figures = measure(args, folder)
