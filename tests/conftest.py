@@ -20,6 +20,8 @@ os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 os.environ["DECENTRA_NO_UPNP"] = "1"
 # A full collection walks all of torch and transformers. The `decentra` command does the same.
 gc.set_threshold(50_000)
+# A script's background job ignores Ctrl-C, and so would the loops that tests interrupt.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # The duration of an example depends on the machine's load, so it must not fail a test.
 _NO_CLOCK = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
