@@ -83,7 +83,7 @@ def ask_ollama(address: str, question: str) -> str:
 
 
 def ask_transformers(folder: Path) -> list[str]:
-    """Returns each greedy answer, up to its first tie between two tokens."""
+    """Returns each greedy answer, up to its first tie, or invalid UTF-8, which Ollama drops."""
     model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     tokenizer = AutoTokenizer.from_pretrained(folder)
     answers = []
@@ -96,7 +96,9 @@ def ask_transformers(folder: Path) -> list[str]:
         best_N, second_N = model(tokens_1T).logits[0, start - 1 : -1].topk(2).values.T
         is_before_tie_N = (best_N - second_N < TIE_LOGITS).cumsum(0) == 0
         answer_N = tokens_1T[0, start:][is_before_tie_N]
-        answers.append(tokenizer.decode(answer_N, skip_special_tokens=True).strip())
+        text = tokenizer.decode(answer_N, skip_special_tokens=True)
+        valid_text, _, _ = text.partition("\N{REPLACEMENT CHARACTER}")
+        answers.append(valid_text.strip())
     return answers
 
 
