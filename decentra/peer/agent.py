@@ -29,7 +29,7 @@ from decentra.peer.network.neighbours import Neighbours
 from decentra.peer.network.routes import RouteWatch
 from decentra.peer.network.session import ServiceSession
 from decentra.peer.ports import Ports
-from decentra.peer.progress import ProgressReporter, Work
+from decentra.peer.progress import FragmentProgress, ProgressReporter
 from decentra.peer.reducing.async_inboxes import AsyncInboxes
 from decentra.peer.reducing.inboxes import Inboxes
 from decentra.peer.reducing.reducer import Reducer
@@ -324,11 +324,11 @@ class Agent:
             except OSError as error:
                 report_failure(self.ports.events, "deleting old weights", error)
 
-    def _current_work(self) -> Work | None:
+    def _current_work(self) -> FragmentProgress | None:
         state = self.view.state
         merged = {report.fragment for report in self._checker.open_reports()}
         if merged and state.open_round is not None:
-            return Work(
+            return FragmentProgress(
                 f"merging round {state.open_round}", len(merged), len(state.fragment_states)
             )
         return self.replica.current_work()

@@ -11,7 +11,7 @@ from decentra.runtime.system import EventSink
 
 
 @dataclass(frozen=True)
-class Work:
+class FragmentProgress:
     """Something that a peer does fragment by fragment, such as "loading its weights"."""
 
     name: str
@@ -32,7 +32,7 @@ class ProgressReporter:
         description: The newest line, for `status`. Empty if nothing takes long.
     """
 
-    current_work: Callable[[], Work | None]
+    current_work: Callable[[], FragmentProgress | None]
     events: EventSink
     description: str = ""
 

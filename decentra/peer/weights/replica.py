@@ -21,7 +21,7 @@ from decentra.ids import Digest, FragmentId
 from decentra.peer.network.links import Links
 from decentra.peer.network.session import ServiceSession
 from decentra.peer.ports import Ports
-from decentra.peer.progress import Work
+from decentra.peer.progress import FragmentProgress
 from decentra.peer.tasks import Signal, loop_time, report_failure, uncancellable
 from decentra.peer.weights.apply import AppliedChange, ApplyJob, apply_batch
 from decentra.peer.weights.backlog import Backlog
@@ -84,7 +84,7 @@ class Replica:
         self._state = session.view.state
         self._ports = ports
         self._trainer_sync = trainer_sync
-        self._work: Work | None = None  # while it loads or restores
+        self._work: FragmentProgress | None = None  # while it loads or restores
         self._to_verify: set[FragmentId] = set()
         self._replayed_until = 0  # a newcomer's weights count from this entry on
         self._has_unsaved_news = False
@@ -156,27 +156,29 @@ class Replica:
         """Stores the weights of an earlier round for `read`. Raises like `WeightTable.restore`."""
         try:
             for num_done, files in enumerate(index.fragments):
-                self._work = Work("restoring earlier weights", num_done, len(index.fragments))
+                self._work = FragmentProgress(
+                    "restoring earlier weights", num_done, len(index.fragments)
+                )
                 await self.weights.restore(files)
         finally:
             self._work = None
 
-    def current_work(self) -> Work | None:
+    def current_work(self) -> FragmentProgress | None:
         """Returns what keeps the weights from being those of the log, for people."""
         waiting = self.backlog.next_changes()
         if self._work is not None or not waiting:
             return self._work
         num_all = len(self._state.fragment_states)
         if num_missing := sum(change.update is None for change in waiting):
-            return Work("fetching weights", num_all - num_missing, num_all)
+            return FragmentProgress("fetching weights", num_all - num_missing, num_all)
         num_rounds = self._state.num_rounds
         num_pending = len(self.backlog.all())
         if num_pending > num_all:
-            return Work(
+            return FragmentProgress(
                 f"catching up with round {num_rounds}", self.weights.num_rounds(), num_rounds
             )
         if self._state.manifest.is_sync or self._state.is_stopping:
-            return Work(
+            return FragmentProgress(
                 f"getting the updates of round {num_rounds}", num_all - num_pending, num_all
             )
         return None  # the trainer does not wait for these
@@ -381,7 +383,9 @@ class Replica:
         for num_done, files in enumerate(state.files):
             if is_cancelled():
                 return
-            self._work = Work("loading the weights on this disk", num_done, len(state.files))
+            self._work = FragmentProgress(
+                "loading the weights on this disk", num_done, len(state.files)
+            )
             if files.fragment in self._state.fragment_states:
                 pending = [change for change in state.pending if change.fragment == files.fragment]
                 await self._load_fragment(files, pending)
