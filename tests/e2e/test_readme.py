@@ -97,7 +97,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCl
     pretrained(Path("HuggingFaceTB/SmolLM2-135M-Instruct"))
     save_mixture(Path("ibm-granite/granite-3.1-1b-a400m-instruct"), "granitemoe")
     write_jsonl(Path("my-chats.jsonl"), [chat("a dog?", "lazy")])
-    for folder in ("peers", "decentra/models", "decentra/peer"):
+    for folder in ("peers", "decentra"):  # a part of the package would hide the installed one
         shutil.copytree(REPOSITORY / folder, folder)
 
     with LocalCluster(tmp_path) as cluster:
