@@ -5,7 +5,9 @@
 rounds_no_ports         rounds in 660 s of 8 peers that reach the host only
 rounds_open_untrusted   the same with open ports, through which peers pass updates on
 rounds_open             the same with trusted peers that have open ports
-host_copies             copies of an update that the host sends to 24 peers, 8 with open ports
+host_copies             copies of an update that the host sends to 24 peers, 8 with open ports,
+                        with the worst of five seeds
+median_host_copies      the median of those seeds
 crowd_over_host_alone   the time in which 100 newcomers get the weights, a third with open ports,
                         over the time in which the host's uplink carries 100 copies
 
@@ -18,7 +20,9 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable, Sequence
+from functools import cache
 from itertools import combinations
+from statistics import median
 
 import pytest
 import torch
@@ -40,10 +44,11 @@ DOWN_BYTES_PER_S = 50e6 / 8
 MAX_WAIT_S = 3600.0
 
 
-def _new_world() -> World:
+def _new_world(seed: int = 0) -> World:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(layout, "MIN_ELEMENTS", 1)  # so a small model is cut like a large one
         world = World(
+            seed=seed,
             latency_s=0.03,
             step_s=3.0,
             shapes=[(f"layers.{layer}.w", FRAGMENT_SHAPE) for layer in range(NUM_FRAGMENTS)],
@@ -103,9 +108,9 @@ async def count_rounds(duration_s: float, *, has_open_ports: bool, is_trusted: b
     return world.state.num_rounds
 
 
-async def count_host_copies(num_rounds: int) -> float:
+async def count_host_copies(num_rounds: int, seed: int) -> float:
     """Returns the bytes that the host sends over the bytes of the updates in the log."""
-    world = _new_world()
+    world = _new_world(seed)
     await _until_all_have_weights(world, await _start_swarm(world, 24, 8))
     _limit_links(world)
     traffic = world.agent(HOST).links.traffic
@@ -135,11 +140,19 @@ async def time_crowd(num_peers: int) -> float:
 
 def _measurements(*, is_quick: bool) -> dict[str, Callable[[], float]]:
     duration_s = 30.0 if is_quick else 660.0
+    num_rounds = 1 if is_quick else 10
+    num_seeds = 1 if is_quick else 5
+
+    @cache
+    def copies_by_seed() -> list[float]:
+        return [run(count_host_copies(num_rounds, seed)) for seed in range(num_seeds)]
+
     return {
         "rounds_no_ports": lambda: run(count_rounds(duration_s, has_open_ports=False)),
         "rounds_open_untrusted": lambda: run(count_rounds(duration_s, has_open_ports=True)),
         "rounds_open": lambda: run(count_rounds(duration_s, has_open_ports=True, is_trusted=True)),
-        "host_copies": lambda: run(count_host_copies(1 if is_quick else 10)),
+        "host_copies": lambda: max(copies_by_seed()),
+        "median_host_copies": lambda: median(copies_by_seed()),
         "crowd_over_host_alone": lambda: run(time_crowd(12 if is_quick else 100)),
     }
 
