@@ -389,9 +389,10 @@ class OverwriteDetector:
         self.watch(trained)
 
     def watch(self, trained: Sequence[SharedTensor]) -> None:
-        """Watches these tensors from now on. At least one of them must be a parameter."""
-        self._first_parameter = next(shared for shared in trained if shared.module == DENSE)
-        self._watched = trained[:: ceil(len(trained) / NUM_WATCHED_TENSORS)]
+        """Watches the parameters among these tensors. A forward pass changes the others."""
+        parameters = [shared for shared in trained if shared.module == DENSE]
+        self._first_parameter = parameters[0]
+        self._watched = parameters[:: ceil(len(parameters) / NUM_WATCHED_TENSORS)]
         self.remember()
 
     def remember(self) -> None:

@@ -297,6 +297,24 @@ async def test_an_update_just_before_an_evaluation_is_not_taken_for_a_checkpoint
 
 
 @in_event_loop
+async def test_evaluating_a_model_with_a_batch_norm_discards_no_training(tmp_path: Path) -> None:
+    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+
+        async def fill(_fragments: object) -> tuple[int, str]:
+            return 1, ""
+
+        await pair.snapshot()
+        pair.loop.make_evaluation_due()
+        measuring = in_thread(pair.loop.evaluate, lambda: 1.0)
+        await pair.proxy.evaluation_wanted.wait()
+        await pair.proxy.serve_evaluation(fill)
+        await measuring
+        model(torch.randn(8, 4))  # moves the statistics before the next step
+        assert not (await pair.snapshot()).is_replaced
+
+
+@in_event_loop
 async def test_the_runs_weights_may_arrive_while_a_large_model_is_on_hold(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
