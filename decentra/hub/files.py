@@ -28,6 +28,7 @@ WEIGHTS_FILE = "model.safetensors"
 ROW_ARGUMENTS_FILE = "row_arguments.json"
 EMBEDDINGS_FILE = "question_embeddings.safetensors"
 README_FILE = "README.md"
+BASE_FOLDER = "base"  # inside an exported adapter, for a base model that only the host has
 SHARD_BYTES = 2 << 30
 MAX_JSON_BYTES = 64 << 20
 

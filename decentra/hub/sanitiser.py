@@ -25,6 +25,7 @@ from decentra.config.prompt_format import PromptFormat, PromptKind
 from decentra.errors import IntegrityError
 from decentra.hub.config_keys import Json, all_text_matches, filter_config, filter_plain_entries
 from decentra.hub.files import (
+    BASE_FOLDER,
     CONFIG_FILE,
     EMBEDDINGS_FILE,
     INDEX_FILE,
@@ -33,10 +34,14 @@ from decentra.hub.files import (
     is_weights_name,
     parse_json,
 )
+from decentra.hub.generation_keys import is_generation_setting
+from decentra.hub.sentence_files import is_sentence_file, parse_sentence_file
 
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 GENERATION_CONFIG = "generation_config.json"
+BASE_CONFIG = f"{BASE_FOLDER}/{CONFIG_FILE}"  # of a base model that is exported with its adapter
+BASE_GENERATION_CONFIG = f"{BASE_FOLDER}/{GENERATION_CONFIG}"
 TOKENIZER_FILE = "tokenizer.json"
 TOKENIZER_CONFIG = "tokenizer_config.json"
 TEMPLATE_FILE = "chat_template.jinja"
@@ -53,7 +58,6 @@ MAX_FILE_BYTES = 64 << 20  # applies to every file but weights
 MAX_SETTINGS_BYTES = 16 << 20  # applies to JSON files other than vocabularies
 MAX_SMALL_FILES_BYTES = 256 << 20  # all together; they are in memory at one time
 MAX_RANK = 1024
-MAX_BEAMS = 16
 MAX_NAMED_IN_WARNING = 12  # dropped keys or files in a warning
 
 # Tokenizers read these as data. The names are those of `vocab_files_names` in transformers.
@@ -134,7 +138,8 @@ def is_auxiliary_file(name: str) -> bool:
 
 def is_run_file(name: str) -> bool:
     """Returns whether a peer fetches a file of this name from a run."""
-    return is_auxiliary_file(name) or is_weights_name(name) or name in (INDEX_FILE, *_ONLY_IN_RUNS)
+    is_listed = name in (INDEX_FILE, *_ONLY_IN_RUNS) or is_sentence_file(name)
+    return is_listed or is_auxiliary_file(name) or is_weights_name(name)
 
 
 def warn_of_dropped(message: str, names: Iterable[str]) -> None:
@@ -171,6 +176,8 @@ def sanitise(name: str, data: bytes) -> bytes:
     origin = f"the model's {name}"
     if name == TOKENIZER_FILE:
         _check_tokenizer(parse_json(data, origin))
+    if is_sentence_file(name):
+        return _encode(name, parse_sentence_file(name, data))
     if name not in _FILTERS:
         return data
     dropped: list[str] = []
@@ -184,7 +191,7 @@ def sanitise(name: str, data: bytes) -> bytes:
     return _encode(name, allowed)
 
 
-def _encode(name: str, values: Json) -> bytes:
+def _encode(name: str, values: object) -> bytes:
     """Checks the size on the way: indenting makes deeply nested lists hundreds of times as long."""
     data = bytearray()
     limit = _max_bytes(name)
@@ -268,7 +275,7 @@ def _max_bytes(name: str) -> int:
         EXPORTED_TENSORS_FILE,
         CHECKPOINT_FORMAT_FILE,
     )
-    return MAX_SETTINGS_BYTES if is_settings else MAX_FILE_BYTES
+    return MAX_SETTINGS_BYTES if is_settings or is_sentence_file(name) else MAX_FILE_BYTES
 
 
 def _check_size(name: str, num_bytes: int) -> None:
@@ -401,47 +408,9 @@ def _filter_added_tokens(values: Json, dropped: list[str]) -> Json:
 
 # ---------------------------------------------------------------- generation and processors
 
-# Other keys choose a cache, a compiler or a decoding method with code on the Hub.
-_GENERATION_KEYS = (
-    "alignment_heads",
-    "bad_words_ids",
-    "begin_suppress_tokens",
-    "do_sample",
-    "early_stopping",
-    "forced_decoder_ids",
-    "is_multilingual",
-    "lang_to_id",
-    "length_penalty",
-    "max_initial_timestamp_index",
-    "max_length",
-    "max_new_tokens",
-    "min_length",
-    "min_new_tokens",
-    "min_p",
-    "no_repeat_ngram_size",
-    "output_attentions",
-    "output_hidden_states",
-    "repetition_penalty",
-    "suppress_tokens",
-    "task_to_id",
-    "temperature",
-    "top_k",
-    "top_p",
-    "typical_p",
-    "use_cache",
-)
-
-
-def _is_generation_setting(key: str, value: Any) -> bool:
-    if key == "transformers_version":
-        return isinstance(value, str)
-    if key == "num_beams":
-        return isinstance(value, int) and value <= MAX_BEAMS
-    return (key in _GENERATION_KEYS or key.endswith("_token_id")) and all_text_matches(value, None)
-
 
 def _filter_generation_config(values: Json, dropped: list[str]) -> Json:
-    return _select(values, _is_generation_setting, dropped)
+    return _select(values, is_generation_setting, dropped)
 
 
 def _filter_prompt_format(values: Json, dropped: list[str]) -> Json:
@@ -590,11 +559,19 @@ def _filter_checkpoint_format(values: Json, _dropped: list[str]) -> Json:
     raise IntegrityError(f"the run's {CHECKPOINT_FORMAT_FILE} has no tensor names and dtype")
 
 
-_ONLY_IN_RUNS = (ADAPTER, EXPORTED_TENSORS_FILE, CHECKPOINT_FORMAT_FILE)
+_ONLY_IN_RUNS = (
+    ADAPTER,
+    EXPORTED_TENSORS_FILE,
+    CHECKPOINT_FORMAT_FILE,
+    BASE_CONFIG,
+    BASE_GENERATION_CONFIG,
+)
 # Each filter returns the entries that pass, and appends the paths of the others to its list.
 _FILTERS: dict[str, Callable[[Json, list[str]], Json]] = {
     CONFIG_FILE: filter_config,
     GENERATION_CONFIG: _filter_generation_config,
+    BASE_CONFIG: filter_config,
+    BASE_GENERATION_CONFIG: _filter_generation_config,
     PROMPT_FORMAT_FILE: _filter_prompt_format,
     TOKENIZER_CONFIG: _filter_tokenizer_config,
     "special_tokens_map.json": _filter_tokenizer_config,  # transformers takes any key there too

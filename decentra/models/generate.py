@@ -112,6 +112,8 @@ def _sampling_arguments(model: Model, temperature: float, top_k: int | None) -> 
     arguments: dict[str, Any] = {"do_sample": False, "repetition_penalty": 1.0}
     if temperature:
         arguments = {"do_sample": True, "temperature": temperature, "top_k": top_k or 0}
+    # A model's own settings may ask for several texts, or for what needs a tokenizer.
+    arguments |= {"num_return_sequences": 1, "stop_strings": None, "token_healing": False}
     if getattr(model.config, "output_router_logits", False):
         arguments["output_router_logits"] = False  # the router's loss fails with cached tokens
     return arguments

@@ -19,6 +19,7 @@ from huggingface_hub import RepoCard
 from decentra.config.manifest import MAX_LICENCE_CHARS
 from decentra.hub.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json
 from decentra.hub.sanitiser import ADAPTER_CONFIG, TOKENIZER_CONFIG
+from decentra.hub.sentence_files import MODEL_SETTINGS_FILE
 
 UNKNOWN_LICENCE = "unknown"  # the Hub's identifier
 MAX_FRONT_MATTER_CHARS = 1 << 16
@@ -71,7 +72,12 @@ class ModelCard:
 def write_card(folder: Path, card: ModelCard) -> None:
     """Writes README.md into a folder that already has the other files of a model or an adapter."""
     base_model = card.base_model
-    if (folder / ADAPTER_CONFIG).is_file():
+    has_modules = (folder / MODEL_SETTINGS_FILE).is_file()
+    if has_modules:
+        library = "sentence-transformers"
+        name = read_json(folder / MODEL_SETTINGS_FILE).get("model_type", "SentenceTransformer")
+        code = f"from sentence_transformers import {name}\n\nmodel = {name}(FOLDER)"
+    elif (folder / ADAPTER_CONFIG).is_file():
         adapter = read_json(folder / ADAPTER_CONFIG)
         library = "peft"
         code = _peft_example(adapter)
@@ -79,7 +85,7 @@ def write_card(folder: Path, card: ModelCard) -> None:
             base_model = adapter["base_model_name_or_path"]
     else:
         library, code = _model_example(card.model_class or _configured_class(folder))
-    if (folder / TOKENIZER_CONFIG).is_file():
+    if (folder / TOKENIZER_CONFIG).is_file() and not has_modules:
         code = f"from transformers import AutoTokenizer\n{code}"
         code += "\ntokenizer = AutoTokenizer.from_pretrained(FOLDER)"
 

@@ -11,7 +11,9 @@ import json
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from copy import deepcopy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -24,9 +26,18 @@ from decentra.config import ADAPTER
 from decentra.data.files import is_hub_name
 from decentra.errors import ConfigError, IntegrityError
 from decentra.hub import sanitiser
-from decentra.hub.files import CONFIG_FILE, INDEX_FILE, TensorFiles, save_tensors, write_weights
+from decentra.hub.files import (
+    BASE_FOLDER,
+    CONFIG_FILE,
+    INDEX_FILE,
+    TensorFiles,
+    save_tensors,
+    write_weights,
+)
 from decentra.hub.sanitiser import ADAPTER_CONFIG, ADAPTER_WEIGHTS, EXPORTED_TENSORS_FILE
-from decentra.models.hf import transformers_internals
+from decentra.models.hf import sentence_models, transformers_internals
+from decentra.models.hf.classes import is_transformers_model
+from decentra.models.hf.injected_adapters import injected_adapters, split_state
 from decentra.models.hf.pretrained import (
     peft_loader_settings,
     serialize_adapter_config,
@@ -62,6 +73,34 @@ class ExportedTensor(NamedTuple):
 # ---------------------------------------------------------------- when a run is created
 
 
+def saved_state(model: Any) -> dict[str, Any]:
+    """Returns what the model's `save_pretrained` would write, or else its state dict.
+
+    Args:
+        model: Any model. It may be compiled, distributed, or adapted by PEFT.
+
+    Returns:
+        The model's own tensors by their saved names; only of a trained prompt does PEFT make a
+        copy. A name such as "2_Dense/linear.bias" begins with the folder of its file.
+    """
+    model = _unwrap(model)
+    if _is_peft_model(model):
+        from peft import get_peft_model_state_dict
+
+        state = model.state_dict(keep_vars=True)
+        return dict(get_peft_model_state_dict(model, state, save_embedding_layers=False))
+
+    core = _transformers_core(model)
+    if core is None:
+        return dict(model.state_dict(keep_vars=True))
+    adapters = injected_adapters(core)
+    saved = split_state(core, adapters[0]) if adapters else dict(core.state_dict(keep_vars=True))
+    if core is not model:
+        for folder, head in sentence_models.head_folders(model).items():
+            saved |= head.state_dict(prefix=f"{folder}/", keep_vars=True)
+    return saved
+
+
 def list_saved_tensors(
     model: nn.Module,
     shared: Mapping[str, Tensor],
@@ -80,22 +119,18 @@ def list_saved_tensors(
         ConfigError: PEFT saves a tensor that it computes from the trained ones.
     """
     model = _unwrap(model)
-    state = model.state_dict(keep_vars=True)
-    model_tensor_ids = {id(tensor) for tensor in state.values()}
+    state = saved_state(model)
+    model_tensor_ids = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()}
     run_name_by_id = {id(tensor): name for name, tensor in shared.items()}
     tied_to: Mapping[str, str] = {}
-    if _is_peft_model(model):
-        from peft import get_peft_model_state_dict
-
-        state = get_peft_model_state_dict(model, state, save_embedding_layers=False)
-    else:
+    if not _is_peft_model(model):
         tied_to = getattr(model, "all_tied_weights_keys", None) or {}
 
     exported = {}
     frozen = {}
     for saved_name, value in state.items():
         run_name = run_name_by_id.get(id(value))
-        if id(value) not in model_tensor_ids:  # PEFT saves a copy of a trained prompt
+        if _is_peft_model(model) and id(value) not in model_tensor_ids:  # a trained prompt
             run_name = _find_original(saved_name, value, shared)
 
         if run_name is not None:
@@ -145,33 +180,64 @@ def check_base_is_loaded(model: nn.Module, frozen: Mapping[str, Tensor]) -> None
 
 
 def collect_model_files(
-    model: nn.Module, tokenizer: PreTrainedTokenizerBase | None = None
+    model: Any, tokenizer: PreTrainedTokenizerBase | None = None
 ) -> dict[str, bytes]:
     """Returns the configuration files of a model and the files of its tokenizer, by name.
 
     Args:
-        model: Only a model of transformers or PEFT has configuration files.
-        tokenizer: A tokenizer of transformers, if the model has one.
+        model: Only a model of transformers, PEFT or sentence-transformers has configuration files.
+            Any other gets none, so that no library takes its export for a model of its own.
+        tokenizer: A tokenizer of transformers, if the model has one. A model of
+            sentence-transformers brings its own.
     """
     model = _unwrap(model)
-    peft_model: Any = model if _is_peft_model(model) else None
-    base: Any = model if peft_model is None else peft_model.get_base_model()
+    if _is_peft_model(model):
+        base = model.get_base_model()
+        files = _save_components(base if is_transformers_model(base) else None, tokenizer)
+        return files | {ADAPTER: _serialize_adapter(model.peft_config["default"], base)}
 
-    config: Any = deepcopy(getattr(base, "config", None))
-    if hasattr(config, "save_pretrained"):
+    core = _transformers_core(model)
+    if core is None:
+        sentence_models.warn_of_unknown_modules(model)
+        return _save_components(None, tokenizer)
+    if core is model:
+        files = _save_components(core, tokenizer)
+    else:
+        files = _save_components(core, model[0].processor) | sentence_models.module_files(model)
+
+    adapters = injected_adapters(core)
+    if adapters:
+        files[ADAPTER] = serialize_adapter_config(core.peft_config[adapters[0]])
+        for name in files.keys() & {CONFIG_FILE, sanitiser.GENERATION_CONFIG}:
+            files[f"{BASE_FOLDER}/{name}"] = files[name]
+    return files
+
+
+def _save_components(model: Any, tokenizer: Any) -> dict[str, bytes]:
+    """Returns the files of a model of transformers and of a tokenizer. Either may be None."""
+    components = [tokenizer]
+    if model is not None:
+        config = deepcopy(model.config)
         # The model's own `save_pretrained` sets these two as well.
-        config.architectures = [type(base).__name__]
-        config.dtype = _dtype_name(base.dtype)
-    components: list[Any] = [config, getattr(base, "generation_config", None), tokenizer]
+        config.architectures = [type(model).__name__]
+        config.dtype = _dtype_name(model.dtype)
+        components += [config, getattr(model, "generation_config", None)]
     with tempfile.TemporaryDirectory() as temporary:
         for component in components:
             if hasattr(component, "save_pretrained"):
                 component.save_pretrained(Path(temporary))
-        files = sanitiser.read_auxiliary_files(Path(temporary))
+        return sanitiser.read_auxiliary_files(Path(temporary))
 
-    if peft_model is not None:
-        files[ADAPTER] = _serialize_adapter(peft_model.peft_config["default"], base)
-    return files
+
+def _transformers_core(model: Any) -> Any:
+    """Returns the model of transformers that is saved at the top of the folder, or None."""
+    core = model
+    if sentence_models.can_export_modules(model):
+        core = _unwrap(model[0].auto_model)
+    if _is_peft_model(core):
+        core = core.get_base_model()
+    fits_one_folder = len(injected_adapters(core)) <= 1
+    return core if is_transformers_model(core) and fits_one_folder else None
 
 
 def _unwrap(model: nn.Module) -> Any:
@@ -238,12 +304,28 @@ def write_listed_tensors(
     exported = {saved_name: ExportedTensor(*entry) for saved_name, entry in entries.items()}
     _check_exported(exported, state)
 
-    tensors = _export_tensors(exported, state, frozen)
-    if ADAPTER in files:
-        contiguous = {name: tensor.contiguous() for name, tensor in tensors}
-        save_tensors(folder / ADAPTER_WEIGHTS, contiguous)
-    else:
-        write_weights(folder, tensors)
+    with ExitStack() as stack:
+        frozen_file: Any = None
+        frozen_names = []
+        if frozen is not None:
+            frozen_file = stack.enter_context(safetensors.safe_open(frozen, framework="pt"))
+            frozen_names = frozen_file.keys()
+
+        def read(saved_name: str) -> Tensor:
+            if saved_name not in exported:
+                stored: Tensor = frozen_file.get_tensor(saved_name)
+                return stored
+            entry = exported[saved_name]
+            return state[entry.run_name].to(getattr(torch, entry.dtype))
+
+        for subfolder, names in _sort_into_folders([*exported, *frozen_names], files).items():
+            (folder / subfolder).mkdir(exist_ok=True)
+            tensors = ((name, read(saved_name)) for name, saved_name in names.items())
+            if ADAPTER in files and not subfolder:
+                contiguous = {name: tensor.contiguous() for name, tensor in tensors}
+                save_tensors(folder / ADAPTER_WEIGHTS, contiguous)
+            else:
+                write_weights(folder / subfolder, tensors)
 
 
 def write_small_files(folder: Path, files: Mapping[str, bytes], base: str | None) -> str | None:
@@ -324,19 +406,22 @@ def _check_exported(exported: Mapping[str, ExportedTensor], state: Mapping[str, 
         )
 
 
-def _export_tensors(
-    exported: Mapping[str, ExportedTensor],
-    state: Mapping[str, Tensor],
-    frozen: Path | None,
-) -> Iterator[tuple[str, Tensor]]:
-    for saved_name, tensor in exported.items():
-        yield saved_name, state[tensor.run_name].to(getattr(torch, tensor.dtype))
-    if frozen is None:
-        return
-    with safetensors.safe_open(frozen, framework="pt") as file:
-        saved_names = file.keys()
-        for saved_name in saved_names:
-            yield saved_name, file.get_tensor(saved_name)
+def _sort_into_folders(
+    saved_names: Sequence[str], files: Mapping[str, bytes]
+) -> dict[str, dict[str, str]]:
+    """Returns the saved names by their folder, and then by their name in its file.
+
+    A run chooses these names, so only the folder of a config.json that has passed the sanitiser
+    counts as one. Any other slash is part of a name at the top, whose folder is "".
+    """
+    names_by_folder: dict[str, dict[str, str]] = defaultdict(dict)
+    for saved_name in saved_names:
+        subfolder, _, name = saved_name.partition("/")
+        if f"{subfolder}/{CONFIG_FILE}" in files:
+            names_by_folder[subfolder][name] = saved_name
+        else:
+            names_by_folder[""][saved_name] = saved_name
+    return names_by_folder
 
 
 def export_adapter_config(

@@ -16,7 +16,8 @@ from decentra.config.prompt_format import PromptFormat, usual_format
 from decentra.devices.forecast import FLOAT_BYTES
 from decentra.devices.memory import check_resources
 from decentra.errors import ConfigError, Refused, Unreachable
-from decentra.hub.files import SHARD_BYTES
+from decentra.hub.files import BASE_FOLDER, SHARD_BYTES
+from decentra.hub.sanitiser import BASE_CONFIG
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE, copy_model
 from decentra.models.hf.format_file import write_prompt_format
 from decentra.models.hf.pretrained import load_model_config
@@ -44,7 +45,6 @@ from decentra.runs.size_check import check_size
 from decentra.runtime import activity
 from decentra.storage.output_folder import OutputFolder
 
-BASE_FOLDER = "base"  # inside the export, for a base model that only the host has
 LAST_ROUNDS_POLL_S = 1.0
 
 RoundChoice = int | Literal["last"] | None  # None stands for the run's result
@@ -279,6 +279,8 @@ async def _fetch_auxiliary_files(
 async def _provide_base_model(reader: RunReader, options: _PullOptions, folder: Path) -> str | None:
     """Returns where an adapter's base model is. If only the host has it, it joins the export."""
     manifest = reader.manifest
+    if BASE_CONFIG in manifest.files:  # `write_result` writes it with the adapter
+        return str(options.target / BASE_FOLDER)
     if manifest.hub is not None or not _has_base_model(manifest):
         return manifest.hub
     (folder / BASE_FOLDER).mkdir()
