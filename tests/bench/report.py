@@ -86,6 +86,7 @@ BENCHMARKS = {
     "pretraining_real": Benchmark(
         "pretraining_real --init '--set model.config.num_hidden_layers=1'", ("pretraining",)
     ),
+    "own_loops": Benchmark("own_loops", ("own loop",)),
     "crowd": Benchmark("crowd", ("async own loop",)),
     "round": Benchmark("round", ("sync pretraining",)),
     "round_slow": Benchmark("round --rate-mbit 50 --rtt-ms 50", ("sync pretraining",)),

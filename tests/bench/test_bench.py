@@ -21,6 +21,7 @@ QUICK_BENCHMARKS = (
     "federated",
     "flower",
     "leakage",
+    "own_loops",
     "real_size",
     "round",
     "shares",
