@@ -111,6 +111,7 @@ class TrainerHello:
         frozen: Samples of some frozen matrices, from `models.sharing.shared.frozen_samples`.
         report: What the trainer has trained beside earlier sidecars.
         packed_bits: The bits of each matrix that the sidecar is to pack while it is frozen.
+        meaning: Its settings, from `models.hf.meaning.meaning_of_weights`.
     """
 
     TAG: ClassVar[str] = "hello"
@@ -118,6 +119,7 @@ class TrainerHello:
     frozen: dict[str, str]
     report: StepReport
     packed_bits: dict[str, int] = field(default_factory=dict)
+    meaning: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

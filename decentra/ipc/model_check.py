@@ -11,6 +11,8 @@ from decentra.deltas.fragments.layout import APPROXIMATE_MARK, LORA_SCALE, Layou
 from decentra.errors import ConfigError, ManifestMismatch
 
 MAX_NAMED_TENSORS = 5  # in an error message
+MAX_NAMED_SETTINGS = 5
+MAX_SETTING_CHARS = 200  # of a value in an error message
 # Not all values of one base model are equal: loading it as fp16 changes a few.
 MIN_EQUAL_FRACTION = 0.9
 # Squared error over squared values. It is 0.01 to 0.02 in 4 bits, and 2 for another model.
@@ -38,6 +40,49 @@ def check_parameters(
     """
     _check_shapes(shapes, layout.shapes)
     _check_base_model(frozen, dict(layout.frozen))
+
+
+def check_meaning(ours: Mapping[str, str], layout: Layout) -> None:
+    """Checks that the run's weights mean the same in a trainer's model as in the run's.
+
+    A key that only one side has is not compared, since versions of a library add and remove keys.
+
+    Args:
+        ours: The trainer's settings, from `models.hf.meaning.meaning_of_weights`.
+        layout: The run's layout.
+
+    Raises:
+        ConfigError: A setting differs. The message has its key and both values.
+    """
+    differences = []
+    for key, theirs in layout.meaning:
+        if ours.get(key, theirs) != theirs:
+            our_part, their_part = _differing_parts(ours[key], theirs)
+            differences.append(f"{key} is {our_part} here and {their_part} in the run")
+    if not differences:
+        return
+    listed = "; ".join(differences[:MAX_NAMED_SETTINGS])
+    if len(differences) > MAX_NAMED_SETTINGS:
+        listed += f"; and {len(differences) - MAX_NAMED_SETTINGS} more"
+    printable = "".join(char if char.isprintable() else " " for char in listed)
+    raise ConfigError(
+        f"your model's configuration gives the run's weights another meaning: {printable}. "
+        "Build your model with the run's values; if labels differ, also number those of your "
+        "rows as the run does"
+    )
+
+
+def _differing_parts(ours: str, theirs: str) -> tuple[str, str]:
+    """Cuts two long values, such as tables of labels, to the place where they first differ."""
+    pairs = enumerate(zip(ours, theirs, strict=False))
+    first_difference = next((index for index, (our, their) in pairs if our != their), 0)
+    start = max(0, first_difference - MAX_SETTING_CHARS // 2)
+    end = start + MAX_SETTING_CHARS
+
+    def cut(text: str) -> str:
+        return ("..." if start else "") + text[start:end] + ("..." if end < len(text) else "")
+
+    return cut(ours), cut(theirs)
 
 
 def _check_shapes(

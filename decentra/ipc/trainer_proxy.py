@@ -23,7 +23,7 @@ from decentra.ids import Digest, FragmentId, experts_of, module_of_fragment
 from decentra.ipc import messages
 from decentra.ipc.memory_policy import describe_holding, must_hold_steps
 from decentra.ipc.messages import Pace
-from decentra.ipc.model_check import check_parameters
+from decentra.ipc.model_check import check_meaning, check_parameters
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_channel import TrainerChannel
 from decentra.protocol.evaluation import TrainingStats
@@ -208,8 +208,10 @@ class TrainerProxy:
 
         Raises:
             ManifestMismatch: The trainer's model is not the run's.
+            ConfigError: It has another adapter or configuration.
         """
         check_parameters(self._hello.shapes, self._hello.frozen, layout)
+        check_meaning(self._hello.meaning, layout)
         self._start_message = messages.StartTraining(seed, state_dir)
         self.layout = layout
         self.memory = SharedMemory(self._memory_fd, layout)

@@ -18,6 +18,7 @@ from decentra.ids import FragmentId
 from decentra.ipc import messages
 from decentra.ipc.messages import Pace
 from decentra.ipc.sidecar_channel import SidecarChannel
+from decentra.models.hf.meaning import meaning_of_weights
 from decentra.models.sharing.shared import SharedModel, frozen_samples
 from decentra.protocol.messages import NO_DIGEST
 from decentra.protocol.shards import ShardCursor, ShardGrant
@@ -298,7 +299,13 @@ class SidecarSession:
         self._conversation = _Conversation()
         self.channel.open(sum(math.prod(shape) for shape in shapes.values()))
         frozen = frozen_samples(model.model, model.shared)
-        hello = messages.TrainerHello(shapes, frozen, self._make_report(), model.packed_bits)
+        hello = messages.TrainerHello(
+            shapes,
+            frozen,
+            self._make_report(),
+            model.packed_bits,
+            meaning=meaning_of_weights(model.model),
+        )
         self.channel.send(hello)
 
     def _restart_sidecar(self) -> None:

@@ -143,10 +143,13 @@ class Layout:
         fragments: In a fixed order.
         frozen: The names and samples of some matrices that are not trained, by which the sidecar
             recognises the base model. See `models.sharing.shared.frozen_samples`.
+        meaning: The settings that decide what the weights mean, each as its key and its value. See
+            `models.hf.meaning.meaning_of_weights`.
     """
 
     fragments: tuple[Fragment, ...]
     frozen: tuple[tuple[str, str], ...] = ()
+    meaning: tuple[tuple[str, str], ...] = ()
 
     def __getitem__(self, fragment_id: FragmentId) -> Fragment:
         for fragment in self.fragments:
@@ -381,15 +384,20 @@ def _place_slots(fragment_id: FragmentId, module: ModuleId, slots: Iterable[Slot
 
 
 def pack_layout(
-    shared: Iterable[tuple[str, tuple[int, ...], ModuleId]], frozen: Mapping[str, str]
+    shared: Iterable[tuple[str, tuple[int, ...], ModuleId]],
+    frozen: Mapping[str, str],
+    meaning: Mapping[str, str] | None = None,
 ) -> bytes:
     """Returns the blob whose digest is in the manifest. Equal models give equal bytes.
 
     Args:
         shared: The name, shape and module of each shared tensor, in any order.
         frozen: The samples for `Layout.frozen`.
+        meaning: The settings for `Layout.meaning`.
     """
     contents = {"shared": sorted(shared), "frozen": frozen}
+    if meaning:
+        contents["meaning"] = meaning
     return json.dumps(contents, separators=(",", ":"), sort_keys=True).encode()
 
 
@@ -418,7 +426,8 @@ def _parse_layout(data: bytes, manifest: Manifest) -> Layout:
     _check_experts(shapes, modules, manifest)
     layout = build_layout(shapes, module_of=modules.__getitem__, groups=manifest.expert_groups())
     frozen = tuple((str(name), str(sample)) for name, sample in contents["frozen"].items())
-    return replace(layout, frozen=frozen)
+    meaning = tuple((str(key), str(value)) for key, value in contents.get("meaning", {}).items())
+    return replace(layout, frozen=frozen, meaning=meaning)
 
 
 def _check_size(shapes: Sequence[tuple[str, tuple[int, ...]]], manifest: Manifest) -> None:

@@ -18,6 +18,7 @@ from decentra.errors import ConfigError
 from decentra.hub.sanitiser import EXPORTED_TENSORS_FILE
 from decentra.ids import DENSE, STATISTICS, ModuleId
 from decentra.models.hf.export import check_base_is_loaded, list_saved_tensors
+from decentra.models.hf.meaning import meaning_of_weights
 from decentra.models.hf.pretrained import count_parameters
 from decentra.models.sharing.shared import frozen_matrices, frozen_samples, shared_tensors
 from decentra.runs.creating import defaults
@@ -64,6 +65,7 @@ def create_custom_run(
         vector=partial(flatten, tensors),
         frozen_samples=frozen_samples(model, shared),
         others=others,
+        meaning=meaning_of_weights(model),
     )
 
     run = new_run(folder)

@@ -52,6 +52,7 @@ class InitialWeights:
         vector: Returns the values of a fragment, fp32 [N].
         frozen_samples: A few values of the base model, by which peers check that they have it.
         others: Tensors that are not trained, and that peers get from the host.
+        meaning: The settings of the model in which peers have to agree.
     """
 
     shapes: Mapping[str, tuple[int, ...]]
@@ -59,6 +60,7 @@ class InitialWeights:
     vector: Callable[[Fragment], Tensor]
     frozen_samples: Mapping[str, str] = field(default_factory=dict)
     others: Mapping[str, Tensor] = field(default_factory=dict)
+    meaning: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def num_parameters(self) -> int:
@@ -111,7 +113,7 @@ def add_layout(
     if not draft.is_from_scratch and draft.model.config:
         raise ConfigError("init: model.config is for runs from scratch; this model has its shape")
     tensors = [(name, shape, weights.modules[name]) for name, shape in weights.shapes.items()]
-    layout_file = pack_layout(tensors, weights.frozen_samples)
+    layout_file = pack_layout(tensors, weights.frozen_samples, weights.meaning)
 
     raw = draft.model_dump()
     raw["model"]["layout"] = digest_of(layout_file)

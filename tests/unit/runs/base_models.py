@@ -10,7 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from decentra.deltas.fragments.layout import Layout
-from decentra.ipc.model_check import check_parameters
+from decentra.ipc.model_check import check_meaning, check_parameters
+from decentra.models.hf.meaning import meaning_of_weights
 from decentra.models.sharing.shared import frozen_samples, shared_tensors
 
 TOKENS_BT = torch.tensor([[1, 5, 9, 42, 7]])
@@ -30,3 +31,4 @@ def check_against_layout(model: nn.Module, layout: Layout) -> None:
     shared = shared_tensors(model)
     shapes = {name: tuple(entry.tensor.shape) for name, entry in shared.items()}
     check_parameters(shapes, frozen_samples(model, shared), layout)
+    check_meaning(meaning_of_weights(model), layout)
