@@ -177,6 +177,7 @@ class ManifestMismatch(DecentraError):
         theirs: The value on the other side.
         keys: The keys that differ, if they are known.
         what: The thing that differs.
+        remedy: A sentence that says what to do.
     """
 
     exit_code = ExitCode.VERSION
@@ -187,11 +188,12 @@ class ManifestMismatch(DecentraError):
         theirs: str,
         keys: tuple[str, ...] = (),
         what: str = "manifest",
+        remedy: str = "",
     ) -> None:
         message = f"{what} differs: ours is {ours}, theirs is {theirs}"
         if keys:
             message += f"; these keys differ: {', '.join(keys)}"
-        super().__init__(message)
+        super().__init__(f"{message}. {remedy}" if remedy else message)
 
 
 def describe_error(error: BaseException | str) -> str:

@@ -35,7 +35,9 @@ FragmentId = NewType("FragmentId", _Fragment)  # "<module>/<index>", for example
 DENSE = ModuleId("dense")
 ROUTER = ModuleId("router")
 EXPERTS = ModuleId("experts")  # marks a tensor that has one row for each expert
-STATISTICS = ModuleId("statistics")  # running means and variances, which are not trained
+STATISTICS = ModuleId("statistics")  # the running means and variances of norms
+BUFFERS = ModuleId("buffers")  # all other float buffers, most of which are constant
+BUFFER_MODULES = (STATISTICS, BUFFERS)  # no optimizer trains them
 
 MAX_EXPERTS = 4096
 # A libp2p peer id is the identity multihash of the protobuf PublicKey{type: Ed25519, data}.

@@ -71,7 +71,7 @@ class RunKind(StrEnum):
 class Manifest(FrozenConfig):
     """The frozen rules of a run. Their digest is the run's id."""
 
-    format: Literal[8] = 8  # that of 0.2.0, and the first that later versions must read
+    format: Literal[9] = 9
     nonce: int = Field(
         0,
         ge=0,

@@ -15,7 +15,7 @@ from decentra.deltas.compression.packet import max_packet_bytes
 from decentra.deltas.fragments.layout import LARGE_MODEL_ELEMENTS, Fragment, Layout
 from decentra.deltas.outer.encoding import DENSE_CODEC, FINE_CODEC, codec_of_deltas
 from decentra.deltas.outer.optimizers import BUILT_IN
-from decentra.ids import DENSE, ModuleId, expert_module, experts_of
+from decentra.ids import BUFFERS, DENSE, ModuleId, expert_module, experts_of
 from decentra.protocol.coordination.clock import DEFAULT_PEERS
 from decentra.protocol.coordination.turns import turn_size
 from decentra.runtime.units import DAY_S, format_bytes, format_gib
@@ -315,10 +315,11 @@ def with_log_sizes(manifest: Manifest, layout: Layout) -> Manifest:
     """Returns the manifest with the sizes that follow from its layout and codec."""
     experts = [fragment for fragment in layout.fragments if experts_of(fragment.module)]
     dense = [fragment for fragment in layout.fragments if not experts_of(fragment.module)]
+    changing = [fragment for fragment in dense if fragment.module != BUFFERS]
     sizes = {
         "trainable_dense": sum(fragment.num_elements for fragment in dense),
         "trainable_experts": sum(fragment.num_elements for fragment in experts),
-        "dense_delta_bytes": sum(_delta_bytes(manifest, fragment) for fragment in dense),
+        "dense_delta_bytes": sum(_delta_bytes(manifest, fragment) for fragment in changing),
         "expert_delta_bytes": sum(_delta_bytes(manifest, fragment) for fragment in experts),
     }
     size = manifest.model.size.model_copy(update=sizes)

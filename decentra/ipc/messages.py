@@ -10,7 +10,9 @@ vector for each fragment. The trainer reads its messages only between two optimi
     Start
                         <- FilesFetched      only a forked sidecar; the trainer builds its model
     TrainerHello     ->                      the sidecar checks the model against the run
-                        <- MemoryLayout
+                        <- RunLayout
+    FrozenCompared   ->
+                        <- FrozenFetched     only if the model lacks tensors that the run stores
                         <- ForeignTensors    again whenever the peer's experts change
                         <- TransferRequest   "load" the run's weights
     RequestServed    ->
@@ -58,8 +60,10 @@ from typing import Any, ClassVar, get_args
 from pydantic import TypeAdapter
 
 from decentra.deltas.fragments.layout import Fragment, Transfer
+from decentra.deltas.fragments.unshared import UnsharedTensors
 from decentra.errors import DecentraError, ExitCode
 from decentra.ids import Digest, FragmentId
+from decentra.ipc.model_check import ModelDescription
 from decentra.protocol.evaluation import TrainingStats
 from decentra.protocol.messages import NO_DIGEST, ClockView
 from decentra.protocol.serialization import classes_by_tag
@@ -107,19 +111,23 @@ class TrainerHello:
     """Describes the trainer's model.
 
     Attributes:
-        shapes: The shape of each shared tensor, by name.
-        frozen: Samples of some frozen matrices, from `models.sharing.shared.frozen_samples`.
+        model: Its tensors.
         report: What the trainer has trained beside earlier sidecars.
         packed_bits: The bits of each matrix that the sidecar is to pack while it is frozen.
-        meaning: Its settings, from `models.hf.meaning.meaning_of_weights`.
     """
 
     TAG: ClassVar[str] = "hello"
-    shapes: dict[str, tuple[int, ...]]
-    frozen: dict[str, str]
+    model: ModelDescription
     report: StepReport
     packed_bits: dict[str, int] = field(default_factory=dict)
-    meaning: dict[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class FrozenCompared:
+    """Answers `RunLayout`: whether the trainer needs the run's file of frozen tensors."""
+
+    TAG: ClassVar[str] = "compared"
+    needs_file: bool
 
 
 @dataclass(frozen=True)
@@ -141,14 +149,11 @@ class RequestServed:
     Attributes:
         number: The number of the request.
         report: The totals at the moment of the transfer.
-        is_replaced: The user overwrote the weights, for instance with a checkpoint. A snapshot
-            of them is not training progress.
     """
 
     TAG: ClassVar[str] = "served"
     number: int
     report: StepReport
-    is_replaced: bool = False
 
 
 @dataclass(frozen=True)
@@ -177,11 +182,20 @@ class FilesFetched:
 
 
 @dataclass(frozen=True)
-class MemoryLayout:
-    """The shared memory holds the vectors of these fragments, in this order."""
+class RunLayout:
+    """The run's tensors. The shared memory holds the vectors of its fragments, in their order."""
 
     TAG: ClassVar[str] = "layout"
     fragments: tuple[Fragment, ...]
+    unshared: UnsharedTensors = field(default_factory=UnsharedTensors)
+
+
+@dataclass(frozen=True)
+class FrozenFetched:
+    """The run's file of frozen tensors is at this path."""
+
+    TAG: ClassVar[str] = "frozen"
+    path: str
 
 
 @dataclass(frozen=True)
@@ -334,11 +348,18 @@ class StopCalled:
 
 
 TrainerMessage = (
-    TrainerHello | StepReport | SpareMemory | RequestServed | EvaluationWanted | TrainerFinished
+    TrainerHello
+    | FrozenCompared
+    | StepReport
+    | SpareMemory
+    | RequestServed
+    | EvaluationWanted
+    | TrainerFinished
 )
 SidecarMessage = (
     FilesFetched
-    | MemoryLayout
+    | RunLayout
+    | FrozenFetched
     | ForeignTensors
     | StartTraining
     | TransferRequest

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from decentra.deltas.fragments.layout import APPROXIMATE_MARK, LORA_SCALE, Layout
 from decentra.errors import ConfigError, ManifestMismatch
+from decentra.ids import BUFFER_MODULES
+from decentra.models.hf.meaning import meaning_of_weights
+from decentra.models.sharing.roles import Roles, has_plain_values
+from decentra.models.sharing.shared import frozen_samples
 
 MAX_NAMED_TENSORS = 5  # in an error message
 MAX_NAMED_SETTINGS = 5
 MAX_SETTING_CHARS = 200  # of a value in an error message
-# Not all values of one base model are equal: loading it as fp16 changes a few.
-MIN_EQUAL_FRACTION = 0.9
+# Samples are bf16. If an fp32 model is loaded as fp16, one value in 16 is rounded the other way.
+MIN_EQUAL_VALUES = 0.75  # of a sample
+MIN_EQUAL_MATRICES = 0.9
 # Squared error over squared values. It is 0.01 to 0.02 in 4 bits, and 2 for another model.
 MAX_QUANTIZATION_ERROR = 0.1
 FP16_UNDERFLOW_ERROR = 1e-12  # the squared error of a sample that is too small for fp16
@@ -24,25 +30,68 @@ OTHER_ADAPTER = (
 )
 
 
-def check_parameters(
-    shapes: Mapping[str, tuple[int, ...]], frozen: Mapping[str, str], layout: Layout
-) -> None:
-    """Checks that a trainer shares the run's tensors, on top of the same base model.
+Shape = tuple[int, ...]
 
-    Args:
-        shapes: The trainer's shared tensors.
-        frozen: Samples of its frozen matrices, from `models.sharing.shared.frozen_samples`.
-        layout: The run's layout.
+
+@dataclass(frozen=True)
+class ModelDescription:
+    """The tensors of a trainer's model, by the roles that the model itself proposes.
+
+    Attributes:
+        parameters: The shapes of the parameters that it offers to share.
+        buffers: Those of its float buffers. The run may share them.
+        frozen: Those of its frozen tensors; None for one that cannot be loaded, as if quantised.
+        personal: The names of the tensors that this peer keeps.
+        samples: From `models.sharing.shared.frozen_samples`.
+        meaning: From `models.hf.meaning.meaning_of_weights`.
+    """
+
+    parameters: dict[str, Shape]
+    buffers: dict[str, Shape] = field(default_factory=dict)
+    frozen: dict[str, Shape | None] = field(default_factory=dict)
+    personal: tuple[str, ...] = ()
+    samples: dict[str, str] = field(default_factory=dict)
+    meaning: dict[str, str] = field(default_factory=dict)
+
+
+def describe_tensors(model: nn.Module, roles: Roles) -> ModelDescription:
+    """Returns the description of a model. With FSDP2, all ranks must call it."""
+    frozen = {}
+    for name, entry in roles.frozen.items():
+        frozen[name] = entry.shape if has_plain_values(entry.tensor) else None
+    return ModelDescription(
+        parameters={name: entry.shape for name, entry in roles.parameters.items()},
+        buffers={name: entry.shape for name, entry in roles.buffers.items()},
+        frozen=frozen,
+        personal=tuple(roles.personal),
+        samples=frozen_samples(model, {**roles.shared, **roles.personal}),
+        meaning=meaning_of_weights(model, [entry.tensor for entry in roles.personal.values()]),
+    )
+
+
+def check_model(model: ModelDescription, layout: Layout) -> None:
+    """Checks that a trainer has the run's tensors, apart from personal ones, and its base model.
 
     Raises:
         ManifestMismatch: The models differ. The message names some of the tensors.
-        ConfigError: The trainer has its own LoRA adapter instead of the run's.
+        ConfigError: The trainer has its own LoRA adapter instead of the run's, keeps a parameter
+            that the run shares, or has a setting that gives the weights another meaning.
     """
-    _check_shapes(shapes, layout.shapes)
-    _check_base_model(frozen, dict(layout.frozen))
+    ours, theirs = _shapes_to_compare(model, layout)
+    kept_parameters = sorted(theirs.keys() & set(model.personal))
+    if kept_parameters:
+        raise ConfigError(
+            f"this run shares {', '.join(kept_parameters[:MAX_NAMED_TENSORS])}, which this peer "
+            "keeps. Only the organiser can make a trained parameter personal, with "
+            "Swarm.create(..., personal=...); leave it out of personal=, or add it to parameters="
+        )
+    _check_shapes(ours, theirs)
+    _check_meaning(model.meaning, layout)
+    base = {name: sample for name, sample in layout.frozen if name not in theirs}
+    _check_base_model(model.samples, base)
 
 
-def check_meaning(ours: Mapping[str, str], layout: Layout) -> None:
+def _check_meaning(ours: Mapping[str, str], layout: Layout) -> None:
     """Checks that the run's weights mean the same in a trainer's model as in the run's.
 
     A key that only one side has is not compared, since versions of a library add and remove keys.
@@ -85,9 +134,35 @@ def _differing_parts(ours: str, theirs: str) -> tuple[str, str]:
     return cut(ours), cut(theirs)
 
 
-def _check_shapes(
-    ours: Mapping[str, tuple[int, ...]], theirs: Mapping[str, tuple[int, ...]]
-) -> None:
+def _shapes_to_compare(
+    model: ModelDescription, layout: Layout
+) -> tuple[dict[str, Shape], dict[str, Shape]]:
+    """Returns the model's and the run's shapes of all that is shared, or loaded from the run."""
+    run_personal = layout.unshared.personal_among(model.parameters)
+    ours = {name: shape for name, shape in model.parameters.items() if name not in run_personal}
+    theirs = {}
+    kept = set(model.personal)
+    for fragment in layout.fragments:
+        is_of_buffers = fragment.module in BUFFER_MODULES
+        for slot in fragment.slots:
+            if not (is_of_buffers and slot.name in kept):
+                theirs[slot.name] = slot.whole_shape
+            if is_of_buffers and slot.name in model.buffers:
+                ours[slot.name] = model.buffers[slot.name]
+
+    loadable = {**model.frozen, **model.buffers}
+    for stored in layout.unshared.stored:
+        if stored.name in kept or stored.name in ours or stored.name in theirs:
+            continue
+        our_shape = loadable.get(stored.name)
+        if our_shape is not None:
+            ours[stored.name] = our_shape
+        if our_shape is not None or stored.name not in loadable:  # else its sample is compared
+            theirs[stored.name] = stored.shape
+    return ours, theirs
+
+
+def _check_shapes(ours: Mapping[str, Shape], theirs: Mapping[str, Shape]) -> None:
     names = sorted(ours.keys() | theirs.keys())
     differing = [name for name in names if ours.get(name) != theirs.get(name)]
     if not differing:
@@ -96,14 +171,16 @@ def _check_shapes(
         raise ConfigError(OTHER_ADAPTER)
     examples = []
     for name in differing[:MAX_NAMED_TENSORS]:
-        our_shape = list(ours.get(name, ())) or "-"
-        their_shape = list(theirs.get(name, ())) or "-"
+        our_shape = list(ours[name]) if name in ours else "-"
+        their_shape = list(theirs[name]) if name in theirs else "-"
         examples.append(f"{name} {our_shape} / {their_shape}")
     raise ManifestMismatch(
         f"{len(ours)} tensors",
         f"{len(theirs)} tensors, {len(differing)} of which differ",
         tuple(examples),
         what="the model",
+        remedy="Build the model as the organiser did, with the same layers frozen. Layers that "
+        "differ among peers have to be named in Swarm.create(..., personal=...)",
     )
 
 
@@ -122,12 +199,13 @@ def _check_base_model(ours: Mapping[str, str], theirs: Mapping[str, str]) -> Non
             differing.append(name)
             if _is_unrelated_matrix(our_sample, their_sample):
                 unrelated.append(name)
-    if len(differing) > (1 - MIN_EQUAL_FRACTION) * num_compared:
+    if len(differing) > (1 - MIN_EQUAL_MATRICES) * num_compared:
         raise ManifestMismatch(
             "another base model's",
             "the run's",
             tuple(differing[:MAX_NAMED_TENSORS]),
             what="the part of the model that is frozen",
+            remedy="Load the base model that the organiser loaded",
         )
     if unrelated:
         raise ConfigError(
@@ -154,7 +232,7 @@ def _is_same_matrix(our_sample: str, their_sample: str) -> bool:
     if APPROXIMATE_MARK in our_sample + their_sample:
         squared_error = (ours - theirs).square().sum()
         return bool(squared_error <= MAX_QUANTIZATION_ERROR * theirs.square().sum())
-    return bool((ours == theirs).float().mean() >= MIN_EQUAL_FRACTION)
+    return bool((ours == theirs).float().mean() >= MIN_EQUAL_VALUES)
 
 
 def _digits(sample: str) -> str:

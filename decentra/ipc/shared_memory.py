@@ -32,15 +32,12 @@ def create_memory() -> int:
 
 
 def allocate_memory(memory_fd: int, num_elements: int) -> Tensor:
-    """Gives the memory its size, closes the descriptor, and returns the memory as fp32 [M].
-
-    The trainer calls this before it sends its hello, so the sidecar finds the right size.
-    """
-    os.ftruncate(memory_fd, FLOAT_BYTES * num_elements)
+    """Gives the memory its size, closes the descriptor, and returns the memory as fp32 [M]."""
     return torch.frombuffer(_map_and_close(memory_fd, num_elements), dtype=torch.float32)
 
 
 def _map_and_close(memory_fd: int, num_elements: int) -> mmap.mmap:
+    os.ftruncate(memory_fd, FLOAT_BYTES * num_elements)
     mapping = mmap.mmap(memory_fd, FLOAT_BYTES * num_elements)
     os.close(memory_fd)
     return mapping

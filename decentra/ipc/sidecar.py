@@ -86,7 +86,7 @@ class SidecarProcess:
         process: The process that `close` waits for, if there is one.
 
     Attributes:
-        is_used: Whether a training loop has mapped the memory. A sidecar serves only one loop.
+        is_used: Whether a training loop has taken it. A sidecar serves only one loop.
     """
 
     def __init__(
@@ -96,6 +96,7 @@ class SidecarProcess:
         process: subprocess.Popen[str] | _ForkedProcess | None = None,
     ) -> None:
         self.is_used = False
+        self._is_mapped = False
         self._connection = connection
         self._memory_fd = memory_fd
         self._process = process
@@ -107,7 +108,7 @@ class SidecarProcess:
 
     def map_memory(self, num_elements: int) -> Tensor:
         """Returns the shared memory, fp32 [num_elements]."""
-        self.is_used = True
+        self._is_mapped = True
         return allocate_memory(self._memory_fd, num_elements)
 
     def send(self, message: TrainerMessage) -> None:
@@ -164,6 +165,8 @@ class SidecarProcess:
                 # Closing is not enough: forked data workers also hold the socket open.
                 self._connection.shutdown(socket.SHUT_RDWR)
             self._connection.close()
+            if not self._is_mapped:
+                os.close(self._memory_fd)
         if self._process is None or timeout_s == 0:
             return
         try:

@@ -28,34 +28,32 @@ class SidecarChannel:
     Attributes:
         launch: Starts a sidecar.
         ranks: The distributed job, from `open` until `close`.
-        memory_M: fp32 [M elements of the model], shared with the sidecar. Empty on other ranks.
         is_open: True from `open` until `close`.
     """
 
     def __init__(self, launch: Callable[[], SidecarProcess]) -> None:
         self.launch = launch
         self.ranks = Ranks()
-        self.memory_M = torch.empty(0)
         self.is_open = False
         self._sidecar: SidecarProcess | None = None
 
-    def open(self, num_elements: int) -> None:
-        """Starts a new sidecar, with memory for a model of this size."""
+    def open(self) -> None:
+        """Starts a new sidecar."""
         if self.ranks.num_ranks == 1:
             self.ranks = Ranks.connect()
         if self.ranks.is_first:
             self._sidecar = self.launch()
-            self.memory_M = self._sidecar.map_memory(num_elements)
+            self._sidecar.is_used = True
         self.is_open = True
 
-    def vectors_of(self, fragments: Sequence[Fragment]) -> Sequence[Tensor]:
-        """Returns each fragment's vector, fp32 [N].
+    def map_vectors(self, fragments: Sequence[Fragment]) -> Sequence[Tensor]:
+        """Maps the sidecar's memory, and returns each fragment's vector, fp32 [N].
 
         On other ranks than the first they overlap, and keep their values for one transfer only.
         """
         sizes = [fragment.num_elements for fragment in fragments]
-        if self.ranks.is_first:
-            return torch.split(self.memory_M, sizes)
+        if self._sidecar is not None:
+            return torch.split(self._sidecar.map_memory(sum(sizes)), sizes)
         largest_N = torch.empty(max(sizes), dtype=torch.float32, device="cpu")
         return [largest_N[:size] for size in sizes]
 
@@ -83,11 +81,10 @@ class SidecarChannel:
         return decode_trainer_event(line) if line else None
 
     def close(self, timeout_s: float | None) -> None:
-        """Ends the sidecar as `SidecarProcess.close` does, and releases memory and ranks."""
+        """Ends the sidecar as `SidecarProcess.close` does, and releases the ranks."""
         if self._sidecar is not None:
             self._sidecar.close(timeout_s)
         self._sidecar = None
         self.ranks.disconnect()
         self.ranks = Ranks()
-        self.memory_M = torch.empty(0)
         self.is_open = False

@@ -12,6 +12,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any, TypeVar
 
 from torch import Tensor
@@ -23,7 +24,7 @@ from decentra.ids import Digest, FragmentId, experts_of, module_of_fragment
 from decentra.ipc import messages
 from decentra.ipc.memory_policy import describe_holding, must_hold_steps
 from decentra.ipc.messages import Pace
-from decentra.ipc.model_check import check_meaning, check_parameters
+from decentra.ipc.model_check import check_model
 from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_channel import TrainerChannel
 from decentra.protocol.evaluation import TrainingStats
@@ -156,6 +157,7 @@ class TrainerProxy:
         self._spare_bytes = 0.0
         self._memory_reported = asyncio.Event()
         self._has_final_weights = False
+        self._needs_frozen: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._channel = TrainerChannel(reader, writer, self._dispatch, on_gone)
         self._memory_fd = memory_fd
         self._hello = hello
@@ -210,14 +212,22 @@ class TrainerProxy:
             ManifestMismatch: The trainer's model is not the run's.
             ConfigError: It has another adapter or configuration.
         """
-        check_parameters(self._hello.shapes, self._hello.frozen, layout)
-        check_meaning(self._hello.meaning, layout)
+        check_model(self._hello.model, layout)
         self._start_message = messages.StartTraining(seed, state_dir)
         self.layout = layout
         self.memory = SharedMemory(self._memory_fd, layout)
         self.holds_steps = layout.is_large
         self._choose_kept_vectors()
-        self._channel.send(messages.MemoryLayout(layout.fragments))
+        self._channel.send(messages.RunLayout(layout.fragments, layout.unshared))
+
+    async def provide_frozen(self, fetch: Callable[[], Awaitable[Path]]) -> None:
+        """Waits until the trainer has compared its frozen tensors with those that the run stores.
+
+        Args:
+            fetch: Downloads the run's file of them. It is called only if some differ.
+        """
+        if await self._needs_frozen:
+            self._channel.send(messages.FrozenFetched(str(await fetch())))
 
     async def start_training(self) -> None:
         """Lets the trainer start, once it has applied all that was put."""
@@ -282,6 +292,8 @@ class TrainerProxy:
                 self._record(message)
             case messages.RequestServed():
                 self._record(message.report)
+            case messages.FrozenCompared() if not self._needs_frozen.done():
+                self._needs_frozen.set_result(message.needs_file)
             case messages.SpareMemory():
                 self._adapt_to_memory(message.num_bytes)
             case messages.EvaluationWanted():
@@ -426,14 +438,12 @@ class TrainerProxy:
 
     # Weights.
 
-    async def read(
-        self, fragments: Collection[FragmentId], use: Callable[[bool], Awaitable[T]]
-    ) -> T:
+    async def read(self, fragments: Collection[FragmentId], use: Callable[[], Awaitable[T]]) -> T:
         """Takes a snapshot of the live weights between two steps.
 
         Args:
             fragments: The fragments to copy.
-            use: Runs while `memory.live` has the snapshot. It gets `RequestServed.is_replaced`.
+            use: Runs while `memory.live` has the snapshot.
 
         Returns:
             The result of `use`.
@@ -446,12 +456,10 @@ class TrainerProxy:
         reading.add_done_callback(_ignore_outcome)
         return await asyncio.shield(reading)
 
-    async def _read(
-        self, fragments: frozenset[FragmentId], use: Callable[[bool], Awaitable[T]]
-    ) -> T:
+    async def _read(self, fragments: frozenset[FragmentId], use: Callable[[], Awaitable[T]]) -> T:
         async with self._reserve_lock, self.exchanging(), self._reserved(fragments):
-            answer = await self._channel.request_transfers(dict.fromkeys(fragments, "snapshot"))
-            return await use(answer.is_replaced)
+            await self._channel.request_transfers(dict.fromkeys(fragments, "snapshot"))
+            return await use()
 
     async def serve_evaluation(
         self, fill: Callable[[Collection[FragmentId]], Awaitable[tuple[int, Digest]]]

@@ -40,6 +40,7 @@ from decentra.runs.coverage import report_coverage
 from decentra.runs.identity import name_on
 from decentra.runs.peer_state import BLOBS_DIR, FILES_DIR, claim_state_dir, save_share_size
 from decentra.runs.reading.admissions import register_state_dir
+from decentra.runs.reading.fetch import cache_frozen_tensors
 from decentra.runs.result import report_chosen_result
 from decentra.runtime import job
 from decentra.runtime.event_loop import StopRequest, locked_dir, run_optional_task, run_while
@@ -109,6 +110,9 @@ async def run_peer(
                 seed = peer_seed(access.manifest.seed, identity)
                 trainer.start(access.layout, seed, str(root.absolute()))
             trainer.on_memory_notice = lambda notice: events.emit("memory-state", reason=notice)
+            if access.layout.unshared.stored:
+                providing = trainer.provide_frozen(partial(cache_frozen_tensors, access, events))
+                await run_while(lambda: not stop.event.is_set(), providing)
         agent = await open_peer(stack, access, config, root, events, trainer)
 
         def leave(reason: str) -> None:

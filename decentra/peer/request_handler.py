@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 from decentra.deltas.compression.packet import max_packet_bytes
 from decentra.deltas.outer.encoding import EXACT_CODEC, FINE_CODEC
 from decentra.errors import Refused, RejectedPayload, Unreachable
-from decentra.ids import STATISTICS, FragmentId, PeerId, short
+from decentra.ids import BUFFER_MODULES, FragmentId, PeerId, short
 from decentra.peer.network.links import Traffic
 from decentra.peer.network.neighbours import Neighbours
 from decentra.peer.reducing.inboxes import Inboxes
@@ -169,8 +169,8 @@ class RequestHandler:
         if fragment not in self.view.state.fragment_states:
             raise RejectedPayload("malformed", f"this peer knows no fragment {fragment}")
         manifest = self.view.state.manifest
-        finest = EXACT_CODEC if fragment.startswith(STATISTICS) else FINE_CODEC
         layout = self.replica.weights.layout[fragment]
+        finest = EXACT_CODEC if layout.module in BUFFER_MODULES else FINE_CODEC
         codecs = {manifest.codec_of(layout.module), manifest.codec.updates or finest, finest}
         max_bytes = max(max_packet_bytes(layout, codec) for codec in codecs)
         if num_bytes > max_bytes:

@@ -20,8 +20,8 @@ from decentra.config.prompt_format import PromptFormat
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.errors import IntegrityError
 from decentra.ids import (
+    BUFFER_MODULES,
     DENSE,
-    STATISTICS,
     Digest,
     FragmentId,
     PeerId,
@@ -682,8 +682,8 @@ def _updated(
     before: FragmentState, number: int, update: Update, run_round: int | None
 ) -> FragmentState:
     """`run_round` is the run's round before the entry; None if a dense module counts the rounds."""
-    # Each peer updates the statistics at its own time, which would count one round for each peer.
-    if run_round is None or module_of_fragment(update.fragment) == STATISTICS:
+    # Each peer updates the buffers at its own time, which would count one round for each peer.
+    if run_round is None or module_of_fragment(update.fragment) in BUFFER_MODULES:
         own_round = 0
     else:
         own_round = max(run_round, before.round + 1)

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import chain, repeat
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -53,6 +54,8 @@ def simulate(
     The peers take turns on `model`, which ends with the weights of the last arm. For another kind
     of loop, give a `simulation.arms.Experiment` to `run_arms`.
 
+    Together, each peer has its own values of the run's personal tensors, and is scored with them.
+
     Args:
         run: A folder from `Swarm.create(folder, model, rounds=N)`. It stays as it is.
         model: The model that the run was created with.
@@ -61,7 +64,7 @@ def simulate(
         optimizer: Makes a peer's inner optimizer for the model's parameters.
         loss: Returns the model's loss on a batch.
         evaluate: Returns the model's metrics on test rows, such as `{"accuracy": 0.9}`.
-        parameters: As given to `Swarm.create`. All others must be frozen.
+        parameters: As given to `Swarm.create`.
         epochs: The passes of each peer over its rows; default: the run's.
         batch_size: The rows of a step.
         collate_fn: As for a `DataLoader`.
@@ -114,17 +117,24 @@ def simulate(
         return Learner(step, count_steps(manifest, len(peers), math.ceil(num_epochs * len(loader))))
 
     @torch.no_grad()
-    def evaluate_all() -> dict[str, Metrics]:
-        model.eval()
-        metrics: dict[str, Metrics] = {}
-        for name, rows in {**test, EVERYBODY: ConcatDataset(test.values())}.items():
-            values = evaluate(model, DataLoader(rows, batch_size, collate_fn=collate_fn))
-            metrics[name] = {key: float(value) for key, value in values.items()}
-        return metrics
+    def evaluate_on(rows: Dataset[Any]) -> Metrics:
+        values = evaluate(model.eval(), DataLoader(rows, batch_size, collate_fn=collate_fn))
+        return {key: float(value) for key, value in values.items()}
 
+    def evaluate_all() -> dict[str, Metrics]:
+        metrics: dict[str, Metrics] = {}
+        for name, rows in test.items():
+            if common.has_personal_tensors_of_peers:
+                common.switch_to(name)
+            metrics[name] = evaluate_on(rows)
+        if common.has_personal_tensors_of_peers:
+            return metrics | {EVERYBODY: _mean_by_rows(metrics, test)}
+        return metrics | {EVERYBODY: evaluate_on(ConcatDataset(test.values()))}
+
+    common = CommonModel(model, run_dir.layout(manifest), parameters)
     experiment = Experiment(
         manifest=manifest,
-        model=CommonModel(model, run_dir.layout(manifest), parameters),
+        model=common,
         initial_weights=read_initial_weights(run_dir, manifest),
         peers=list(train),
         make_learner=make_learner,
@@ -136,6 +146,12 @@ def simulate(
     folder = None if results is None else Path(results) / digest_of(inputs.encode())[:16]
     with activity.announce("simulating"):
         return run_arms(experiment, arms, num_seeds, folder)
+
+
+def _mean_by_rows(metrics: Mapping[str, Metrics], test: Mapping[str, Dataset[Any]]) -> Metrics:
+    num_rows = [length_of(test[name]) or 0 for name in metrics]
+    keys = next(iter(metrics.values()))
+    return {key: fmean([values[key] for values in metrics.values()], num_rows) for key in keys}
 
 
 def _check_data(train: Mapping[str, Dataset[Any]], test: Mapping[str, Dataset[Any]]) -> None:

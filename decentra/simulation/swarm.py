@@ -27,13 +27,15 @@ from decentra.deltas.outer.round import Round, RoundResult, SliceRound, reduce_r
 from decentra.errors import ConfigError
 from decentra.ids import FragmentId, PeerId, is_trained
 from decentra.ipc.trainer_proxy import TrainerProgress
-from decentra.models.sharing.shared import SharedModel, shared_tensors
+from decentra.models.sharing.roles import assign_roles, is_of_norm
+from decentra.models.sharing.shared import SharedModel
 from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.protocol import limits, log, placement, roster
 from decentra.protocol.messages import NO_DIGEST, DataSize, DeltaId
 from decentra.runs.exporting import weight_average
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.counting import TokenCounter
+from decentra.swarm.tensors import RunTensors
 
 Weights = Mapping[FragmentId, Tensor]  # fp32 [N] for each fragment
 
@@ -56,12 +58,15 @@ class Learner:
 
 
 class CommonModel:
-    """The one model that all peers use in turn.
+    """The one model that all peers use in turn. Each has its own values of the personal tensors.
 
     Args:
         module: The model.
         layout: The run's fragments.
         parameters: As for `decentra.Swarm`.
+
+    Attributes:
+        tensors: Its tensors by their roles.
 
     Raises:
         ConfigError: The model does not have the run's tensors.
@@ -72,26 +77,50 @@ class CommonModel:
     ) -> None:
         self.module = module
         self.layout = layout
-        tensors = shared_tensors(module, parameters)
-        shapes = {name: tensor.shape for name, tensor in tensors.items()}
+        self.tensors = RunTensors(module, assign_roles(module, parameters), layout)
+        roles = self.tensors.roles
+        shapes = {name: tensor.shape for name, tensor in roles.shared.items()}
         if differences := shapes.items() ^ layout.shapes.items():
             name, _ = min(differences)
             raise ConfigError(
                 f"{name}: the run has the shape {layout.shapes.get(name)}, and the model "
                 f"{shapes.get(name)}; give the model that the run was created with"
             )
-        self._shared = SharedModel(module, tensors, optimizer=None)
+        self._shared = SharedModel(module, roles.shared)
         self._vectors = {each.id: torch.empty(each.num_elements) for each in layout.fragments}
         self._shared.attach(layout.fragments, list(self._vectors.values()))
         self._ranks = Ranks.connect()
-        norms = [layer for layer in module.modules() if hasattr(layer, "running_mean")]
-        self._statistics = [(each, each.clone()) for layer in norms for each in layer.buffers()]
+        self.tensors.begin()
+        norms = [entry for entry in roles.frozen.values() if is_of_norm(entry)]
+        self._own_tensors = [*roles.personal.values(), *norms]
+        self._initial_own = self._copy_own()
+        self._own_by_peer: dict[str, list[Tensor]] = {}
+        self._peer = ""
+
+    @property
+    def has_personal_tensors_of_peers(self) -> bool:
+        """Whether the model depends on `switch_to`."""
+        return bool(self._peer and self.tensors.roles.personal)
 
     def restart(self, weights: Weights) -> None:
-        """Like `load`, and also forgets the running statistics that peers do not share."""
-        for buffer, initial in self._statistics:
-            buffer.copy_(initial)
+        """Like `load`, and also gives the tensors that peers do not share their first values."""
+        self._own_by_peer = {}
+        self._peer = ""
+        self._load_own(self._initial_own)
         self.load(weights)
+
+    def switch_to(self, peer: str) -> None:
+        """Gives the model a peer's personal tensors, and keeps those of the peer before."""
+        self._own_by_peer[self._peer] = self._copy_own()
+        self._peer = peer
+        self._load_own(self._own_by_peer.get(peer, self._initial_own))
+
+    def _copy_own(self) -> list[Tensor]:
+        return [entry.tensor.detach().clone() for entry in self._own_tensors]
+
+    def _load_own(self, values: Sequence[Tensor]) -> None:
+        for entry, own_values in zip(self._own_tensors, values, strict=True):
+            entry.tensor.data = own_values.clone()  # a personal buffer may change its shape
 
     def load(self, weights: Weights, trained: Collection[FragmentId] | None = None) -> None:
         """Gives the model these weights. Only `trained` fragments get gradients; default: all."""
@@ -239,7 +268,8 @@ class SimulatedSwarm:
             TrainingError: The training has diverged.
         """
         self.num_rounds += 1
-        self.costs.training_s += max(map(self._train, self._peers.values()))
+        self.costs.training_s += max(map(self._train, self._peers))
+        self._model.tensors.warn_of_unshared_changes()
         self._previous_weights = dict(self.weights)
         sent_bytes = dict.fromkeys(self._peers, 0)
         update_bytes = 0
@@ -255,8 +285,10 @@ class SimulatedSwarm:
         self.costs.num_bytes += sum(sent_bytes.values()) + update_bytes
         self.costs.awaited_bytes += max(sent_bytes.values()) + update_bytes
 
-    def _train(self, peer: _Peer) -> float:
+    def _train(self, name: PeerId) -> float:
         """Returns the seconds that the peer's steps took."""
+        peer = self._peers[name]
+        self._model.switch_to(name)
         size = DataSize(0, peer.learner.num_steps)
         peer.steps = size.steps_of(self.num_rounds, self._manifest.stop.num_slices)
         delay_steps = len(peer.steps) // 2 if self.has_late_updates else 0

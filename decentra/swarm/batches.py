@@ -6,9 +6,11 @@ seeded or restored for it: with differential privacy, noise that is used twice c
 
 from __future__ import annotations
 
+import threading
 import warnings
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import chain, islice
 from typing import Any, TypeVar
 
@@ -156,6 +158,33 @@ class BatchCursor:
         self._num_read = 0
 
 
+class OpenBatch:
+    """The batch that a loop over `Swarm.batches` is working on.
+
+    Attributes:
+        has_stepped: The loop has made its step for this batch.
+    """
+
+    def __init__(self) -> None:
+        self.has_stepped = False
+        self._thread: int | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether this thread has a batch. One that only fetches them for another has no steps."""
+        return self._thread == threading.get_ident()
+
+    @contextmanager
+    def opened(self) -> Iterator[None]:
+        """Surrounds the `yield` of a batch."""
+        self.has_stepped = False
+        self._thread = threading.get_ident()
+        try:
+            yield
+        finally:
+            self._thread = None
+
+
 class StepWatch:
     """Compares the batches that a loop takes for its steps with the number that it has declared."""
 
@@ -163,6 +192,11 @@ class StepWatch:
         self._declared = batches_per_step
         self._num_batches = 0  # since the last step
         self._recent_counts: deque[int] = deque(maxlen=NUM_COMPARED_STEPS)
+
+    @property
+    def is_step_due(self) -> bool:
+        """Whether the loop has taken the batches that it has declared for a step, without one."""
+        return self._num_batches >= self._declared
 
     def count_batch(self, *, has_stepped: bool) -> None:
         """Notes a batch, and whether the loop has made an optimizer step after it."""

@@ -20,7 +20,7 @@ class TokenCounter:
     An integer input counts by its tokens, without the padding that an `attention_mask` marks. A
     floating-point input counts by its rows. A forward pass without gradients counts nothing.
 
-    The hook refers to nothing else, because a copy or a pickle of the model includes it.
+    The hook refers to nothing else, because a copy of the model may include it.
     """
 
     def __init__(self) -> None:
@@ -71,11 +71,6 @@ class StepCounter:
         self.num_skipped_steps = 0
         self.hook = TokenCounter()
         self.expected_batch_size = expected_batch_size
-
-    @property
-    def has_uncounted_tokens(self) -> bool:
-        """Whether the model got training inputs after the last step."""
-        return self.hook.num_tokens > 0
 
     def count_step(self, num_ranks: int, num_tokens: int | None = None) -> None:
         """Adds a step. Without `num_tokens`, each rank is taken to have seen as many as this."""

@@ -6,24 +6,24 @@ never wait: they change the state, and `_wait` receives for as long as the state
 
 from __future__ import annotations
 
-import math
 import time
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 
+from decentra.deltas.fragments.layout import Layout
 from decentra.errors import DecentraError, ExitCode
 from decentra.ids import FragmentId
 from decentra.ipc import messages
 from decentra.ipc.messages import Pace
 from decentra.ipc.sidecar_channel import SidecarChannel
-from decentra.models.hf.meaning import meaning_of_weights
-from decentra.models.sharing.shared import SharedModel, frozen_samples
 from decentra.protocol.messages import NO_DIGEST
 from decentra.protocol.shards import ShardCursor, ShardGrant
 from decentra.runtime import activity
 from decentra.runtime.system import trim_memory
+from decentra.swarm.model import TrainerModel
 from decentra.swarm.spare_memory import spare_memory_bytes
 
 REPORT_INTERVAL_S = 0.02
@@ -31,7 +31,6 @@ MEMORY_INTERVAL_S = 5.0
 MIN_STEPS_FOR_PEAK = 2  # the second step is the first that has optimizer state from its start
 POLL_S = 1.0  # how often a waiting trainer checks whether `Swarm.stop` was called
 CONDITION_POLL_S = 0.05
-MAX_NAMED_PARAMETERS = 3  # in a warning
 
 
 @dataclass
@@ -65,7 +64,7 @@ class SidecarSession:
     """Serves a sidecar's requests on a model, and restarts the sidecar if it is killed.
 
     Args:
-        model: The tensors that peers share.
+        model: The trainer's model.
         channel: The way to the sidecar, not yet open.
         make_report: Returns the trainer's current totals.
 
@@ -85,7 +84,7 @@ class SidecarSession:
 
     def __init__(
         self,
-        model: SharedModel,
+        model: TrainerModel,
         channel: SidecarChannel,
         make_report: Callable[[], messages.StepReport],
     ) -> None:
@@ -190,7 +189,7 @@ class SidecarSession:
             with activity.step("evaluating the shared model"):
                 yield bool(request.fragments)
         finally:
-            self._swap(request)
+            self._model.end_evaluation(request.fragments, self.channel.ranks)
             self._answer(request.number)
 
     def serve_until(self, condition: Callable[[], bool]) -> bool:
@@ -213,8 +212,7 @@ class SidecarSession:
 
     def load_final_weights(self) -> None:
         """Loads the run's last weights again. The loop may have trained on since they arrived."""
-        for fragment in self.final_fragments:
-            self._model.transfer("load", fragment, self.channel.ranks)
+        self._model.exchange(dict.fromkeys(self.final_fragments, "load"), self.channel.ranks)
 
     def close(self, timeout_s: float | None) -> None:
         """Ends the session, and waits for the sidecar as `SidecarProcess.close` does."""
@@ -251,8 +249,10 @@ class SidecarSession:
     def _dispatch(self, event: messages.TrainerEvent) -> None:
         conversation = self._conversation
         match event:
-            case messages.MemoryLayout():
-                self._model.attach(event.fragments, self.channel.vectors_of(event.fragments))
+            case messages.RunLayout():
+                self._attach(event)
+            case messages.FrozenFetched():
+                self._model.load_stored(Path(event.path), self.channel.ranks)
             case messages.ForeignTensors():
                 self._model.leave_to_others(event.names, event.fragments)
             case messages.StartTraining():
@@ -265,7 +265,6 @@ class SidecarSession:
                 self._serve_evaluation(event)
             case messages.RunMetrics():
                 self.metrics = event.values
-                self._warn_of_unshared_parameters()
             case ShardGrant() if self.cursor is not None:
                 self.cursor.on_grant(event)
             case Pace():
@@ -294,19 +293,17 @@ class SidecarSession:
     # Handlers.
 
     def _start_sidecar(self) -> None:
-        model = self._model
-        shapes = {name: shared.shape for name, shared in model.shared.items()}
         self._conversation = _Conversation()
-        self.channel.open(sum(math.prod(shape) for shape in shapes.values()))
-        frozen = frozen_samples(model.model, model.shared)
-        hello = messages.TrainerHello(
-            shapes,
-            frozen,
-            self._make_report(),
-            model.packed_bits,
-            meaning=meaning_of_weights(model.model),
-        )
+        self.channel.open()
+        model = self._model
+        hello = messages.TrainerHello(model.describe(), self._make_report(), model.packed_bits)
         self.channel.send(hello)
+
+    def _attach(self, layout: messages.RunLayout) -> None:
+        vectors = self.channel.map_vectors(layout.fragments)
+        self._model.join(Layout(layout.fragments, unshared=layout.unshared), self.channel.ranks)
+        self._model.attach(layout.fragments, vectors)
+        self.channel.send(messages.FrozenCompared(self._model.needs_stored))
 
     def _restart_sidecar(self) -> None:
         if not self._model.is_attached:  # it never got far, so a restart would also fail
@@ -322,45 +319,22 @@ class SidecarSession:
 
     def _start_training(self) -> None:
         self._conversation.is_training = True
-        self._model.overwrites.remember()
+        self._model.begin(self.channel.ranks)
         if self._completion is not None:
             self.channel.send(self._completion)
         if self._wants_evaluation:
             self.channel.send(messages.EvaluationWanted())
 
     def _serve_transfers(self, request: messages.TransferRequest) -> None:
-        overwrites = self._model.overwrites
-        with overwrites.own_writes():
-            for fragment, transfer in request.transfers.items():
-                self._model.transfer(transfer, fragment, self.channel.ranks)
-        self._answer(request.number, is_replaced=overwrites.is_replaced)
-        for fragment, transfer in request.transfers.items():
-            if transfer == "load" and fragment not in self._model.foreign_fragments:
-                overwrites.is_replaced = False  # the model trains on the run's weights again
+        self._model.exchange(request.transfers, self.channel.ranks)
+        self._answer(request.number)
 
     def _serve_evaluation(self, request: messages.EvaluationRequest) -> None:
         if self._wants_evaluation:
-            self._swap(request)
+            self._model.exchange(dict.fromkeys(request.fragments, "swap"), self.channel.ranks)
             self._conversation.evaluation = request
         else:  # the trainer has stopped waiting for it
             self._answer(request.number)
-
-    def _swap(self, request: messages.EvaluationRequest) -> None:
-        for fragment in request.fragments:
-            self._model.transfer("swap", fragment, self.channel.ranks)
-
-    def _warn_of_unshared_parameters(self) -> None:
-        names = self._model.find_new_parameters()
-        if not names:
-            return
-        listed = ", ".join(names[:MAX_NAMED_PARAMETERS])
-        if len(names) > MAX_NAMED_PARAMETERS:
-            listed += " and others"
-        warnings.warn(
-            f"trained but not shared: {listed}. "
-            "Unfreeze or replace layers before you make the Swarm",
-            stacklevel=6,
-        )
 
     # Sending.
 
@@ -368,8 +342,8 @@ class SidecarSession:
         self._completion = completion
         self.channel.send(completion)
 
-    def _answer(self, number: int, *, is_replaced: bool = False) -> None:
-        self.channel.send(messages.RequestServed(number, self._make_report(), is_replaced))
+    def _answer(self, number: int) -> None:
+        self.channel.send(messages.RequestServed(number, self._make_report()))
 
     def _send_spare_memory(self) -> None:
         num_bytes = spare_memory_bytes() if self._model.is_on_cpu else None

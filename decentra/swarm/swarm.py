@@ -6,11 +6,11 @@ import math
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, SupportsFloat, TypeVar
 
-import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -18,19 +18,21 @@ from decentra.config import Settings, merge_settings
 from decentra.config.manifest import Mode
 from decentra.config.peer import SidecarOptions
 from decentra.errors import ConfigError
-from decentra.ids import STATISTICS
 from decentra.ipc.messages import StepReport, StopCalled
 from decentra.ipc.sidecar import DEFAULT_NAME, launch_sidecar
 from decentra.ipc.sidecar_channel import SidecarChannel
 from decentra.models.hf.quantization import keep_differentiable
 from decentra.models.optimizer import has_overflowed
+from decentra.models.sharing.roles import Personal, assign_roles
 from decentra.models.sharing.sharding import is_sharded
-from decentra.models.sharing.shared import SharedModel, shared_tensors
 from decentra.runtime import activity
-from decentra.swarm.batches import BatchCursor, StepWatch, shuffling_seed
+from decentra.swarm.batches import BatchCursor, OpenBatch, StepWatch, shuffling_seed
 from decentra.swarm.counting import StepCounter, length_of
 from decentra.swarm.evaluation import HeldOutLosses
 from decentra.swarm.figures import PeerFigures
+from decentra.swarm.hooks import hidden_hooks
+from decentra.swarm.model import TrainerModel
+from decentra.swarm.optimizers import OptimizerWatch
 from decentra.swarm.session import SidecarSession
 
 if TYPE_CHECKING:
@@ -39,6 +41,18 @@ if TYPE_CHECKING:
 Batch = TypeVar("Batch")
 
 DEFAULT_STOP_REASON = "it was asked to stop"
+UNCOUNTED_STEPS = (
+    "the loop has changed the weights, but Swarm has counted no step. Write "
+    "Swarm(invite, model, optimizer), or call swarm.step() once all weights of a step are updated"
+)
+NO_BATCHES_ADVICE = "If its loader is empty, give it rows, or a smaller batch, or drop_last=False"
+
+
+@dataclass
+class _OpenStep:
+    """A step that the loop has made, and that is not counted yet. See `Swarm.step`."""
+
+    num_tokens: int | None = None
 
 
 class Swarm:
@@ -51,25 +65,30 @@ class Swarm:
             optimizer.step()
     ```
 
-    On entry the model gets the run's weights. A sidecar process then exchanges deltas, and the
-    model takes in their updates between two optimizer steps. In an async run the loop goes on
-    meanwhile; in a sync run it waits for each round. At the end of the block all peers have the
-    same model. After an exception the peer leaves at once, and the weights stay as they are.
+    On entry the model gets the run's weights, also the frozen ones. A sidecar process then
+    exchanges deltas, and the model takes in their updates between two steps. In an async run the
+    loop goes on meanwhile; in a sync run it waits for each round. At the end of the block all peers
+    have the same model, apart from its personal tensors. After an exception the peer leaves at
+    once, and the weights stay as they are.
 
-    A checkpoint that you load inside the block is not shared: at the next exchange the model gets
-    the run's weights again. With DDP or FSDP2, make a `Swarm` on every rank and call its methods
-    on all of them; together they are one peer.
+    Whatever the loop writes into a shared tensor is its training. Only a checkpoint that it loads
+    with `load_state_dict` is taken back. With DDP or FSDP2, make a `Swarm` on every rank and call
+    its methods on all of them; together they are one peer.
 
     Args:
         invite: The invite that `decentra host` printed, or a file with it.
         model: The model that your loop calls.
-        optimizer: Its steps are counted through hooks. Without it, call `step` yourself.
-        parameters: The parameters to share. Default: all that have `requires_grad`.
+        optimizer: Its steps are counted, and those of a later one with the same parameters. A loop
+            over `batches` needs none; any other loop without it calls `step`.
+        parameters: The parameters to share. Default: all that have `requires_grad`. One that has it
+            and is left out is personal.
+        personal: Buffers or frozen tensors that this peer keeps, besides those that the run
+            declares personal. They are selected as in `create`.
         name: This peer's name. Two peers on one machine need different names.
         num_experts: How many experts of a mixture this peer trains. Default: the run's number.
-        total_steps: The optimizer steps that this loop will make. A sync run needs it: each
-            round takes a slice of them, and the loop waits for that round inside its optimizer's
-            step. `batches` sets it for you.
+        total_steps: The steps that this loop will make. A sync run needs it: each round takes a
+            slice of them, and the loop then waits for that round. A single call of `batches` sets
+            it for you. With a call for each epoch, it is `epochs * len(loader)`.
         sidecar: State directory, addresses and logging, as in `SidecarOptions(up="5mbit")`.
             Its `wait_s` limits the wait for a first contact with the host.
 
@@ -84,14 +103,18 @@ class Swarm:
         optimizer: Optimizer | None = None,
         *,
         parameters: Iterable[Tensor] | None = None,
+        personal: Personal = (),
         name: str = DEFAULT_NAME,
         num_experts: int | None = None,
         total_steps: int | None = None,
         sidecar: SidecarOptions | None = None,
     ) -> None:
         if total_steps is not None and not 1 <= total_steps < math.inf:
-            raise ConfigError(f"expected total_steps from 1 on, got {total_steps}")
+            raise ConfigError(
+                f"expected total_steps from 1 on, got {total_steps}. {NO_BATCHES_ADVICE}"
+            )
         self._total_steps = total_steps
+        self._is_total_given = total_steps is not None
         self._steps_per_epoch: float | None = None
         self._waits_for_others = True
         self._figures = PeerFigures()
@@ -100,13 +123,17 @@ class Swarm:
         optimizer = getattr(optimizer, "optimizer", optimizer)
         expected_batch_size = getattr(optimizer, "expected_batch_size", None)
         optimizer = getattr(optimizer, "original_optimizer", optimizer)
-        _check_optimizer(optimizer)
+        self._optimizers = OptimizerWatch(
+            model, optimizer, self._before_optimizer_step, self._after_optimizer_step
+        )
+        is_private = expected_batch_size is not None or any(map(_is_private, model.parameters()))
 
         keep_differentiable(model)
-        self._model = SharedModel(model, shared_tensors(model, parameters), optimizer)
-        if expected_batch_size is not None:
-            _refuse_running_statistics(self._model)
+        roles = assign_roles(model, parameters, personal)
+        self._model = TrainerModel(model, roles, self._optimizers, is_private=is_private)
         self._counter = StepCounter(expected_batch_size)
+        self._open_step: _OpenStep | None = None
+        self._batch = OpenBatch()
         if not isinstance(sidecar, SidecarOptions | None):
             raise ConfigError(f"sidecar: expected decentra.SidecarOptions(...), got {sidecar!r}")
         launch = partial(
@@ -128,6 +155,7 @@ class Swarm:
         rounds: int | None = None,
         inner_steps: int | None = None,
         parameters: Iterable[Tensor] | None = None,
+        personal: Personal = (),
         experts: str | None = None,
         settings: Settings | None = None,
         tokenizer: PreTrainedTokenizerBase | None = None,
@@ -144,7 +172,11 @@ class Swarm:
             rounds: The number of rounds. Default: 20 in a sync run, and no limit in an async one.
             inner_steps: In an async run, the steps between two rounds. Default: 50, or 5 for an
                 adapter on a frozen model.
-            parameters: The parameters to share. Default: all that have `requires_grad`.
+            parameters: The parameters to share. Default: all that have `requires_grad`. One that
+                has it and is left out is personal.
+            personal: What each peer has its own of: a module such as `model.head` (FedPer), a class
+                such as `nn.BatchNorm2d` (FedBN), a tensor, a pattern of names such as "head.*", or
+                a list of these. It never leaves its peer, and the pulled model lacks it.
             experts: The name of the modules that hold a mixture's experts, such as "experts". Each
                 peer then trains only some of them.
             settings: Further settings, in the tables of run.toml. For example,
@@ -169,6 +201,7 @@ class Swarm:
             Path(folder),
             model,
             parameters=parameters,
+            personal=personal,
             experts=experts,
             default_mode="async" if rounds is None else "sync",
             inner_steps=inner_steps,
@@ -202,8 +235,8 @@ class Swarm:
 
     @property
     def num_steps(self) -> int:
-        """The optimizer steps that this object has counted. Skipped steps are not among them."""
-        return self._counter.num_steps
+        """The steps that the loop has made with this object. Skipped steps are not among them."""
+        return self._counter.num_steps + (self._open_step is not None)
 
     @property
     def next_step(self) -> int:
@@ -212,7 +245,7 @@ class Swarm:
         In a sync run it follows from the round. So a restarted peer does not begin at 0,
         and after a rollback it goes back.
         """
-        return self._session.pace.step_offset + self._counter.num_steps
+        return self._session.pace.step_offset + self.num_steps
 
     @property
     def num_rounds(self) -> int:
@@ -326,15 +359,14 @@ class Swarm:
         session = self._session
         if not session.channel.is_open:
             return
-        has_missed_steps = (
-            self._counter.num_steps == 0
-            and self._counter.has_uncounted_tokens
-            and not self._model.overwrites.is_unchanged()
-        )
         try:
-            has_missed_steps = session.channel.ranks.is_true_on_any(has_missed_steps)
+            self._complete_step()
+            self._check_has_trained()
+            has_missed_steps = (
+                not self._counter.num_skipped_steps and self._has_uncounted_training()
+            )
             if has_missed_steps:
-                self._after_step()
+                self._note_step()
             if session.ending is None:
                 self._exchange_last_steps()
             session.load_final_weights()
@@ -342,11 +374,7 @@ class Swarm:
             self._close(timeout_s=None)
 
         if has_missed_steps:
-            warnings.warn(
-                "no optimizer step was seen, so there was only one exchange, now: "
-                "give Swarm the optimizer, or call swarm.step()",
-                stacklevel=2,
-            )
+            warnings.warn(f"there was only one exchange, now: {UNCOUNTED_STEPS}", stacklevel=2)
         if self._counter.num_skipped_steps and not self.num_steps:
             warnings.warn("this peer trained nothing: all its steps overflowed", stacklevel=2)
         leaves_early = session.stop is not None or not self._waits_for_others
@@ -378,25 +406,27 @@ class Swarm:
     ) -> Iterator[Batch]:
         """Yields the batches of `loader`, epoch after epoch.
 
+        Each batch after which any optimizer has stepped is one step, however many have. Weights are
+        exchanged only between two batches.
+
         In a synchronous run they are those of `next_step`, also after a restart, an excuse or a
         rollback. For that, a shuffling `DataLoader` takes its orders from `seed`, or from the seed
         of its own generator. Any other loader has to repeat its orders by itself.
 
         Args:
             loader: Any iterable. `set_epoch` of a `DistributedSampler` is called for you.
-            num_steps: End after this many optimizer steps, whatever the run does. Default: after
+            num_steps: End after this many steps, whatever the run does. Default: after
                 the epochs of a synchronous run, or after one if `Swarm` was given `total_steps`
                 or the run is asynchronous.
             batches_per_step: The batches whose gradients the loop accumulates for a step.
 
         Raises:
-            ConfigError: The batches that the run asks for cannot be found.
+            ConfigError: The loader is empty, an earlier call has used up the run's rounds, or the
+                batches that the run asks for cannot be found.
             TrainingError: The loop makes no steps, so it would never end.
         """
-        if batches_per_step < 1:
-            raise ConfigError(f"expected batches_per_step from 1 on, got {batches_per_step}")
-        if self.is_over and self.num_steps:
-            warnings.warn(f"no further batches are trained on: {self.reason}", stacklevel=2)
+        self._complete_step()
+        self._check_loader(loader, num_steps, batches_per_step)
         self._declare_loader(loader, num_steps, batches_per_step)
         self._wait_for_step()
 
@@ -409,19 +439,25 @@ class Swarm:
         watch = StepWatch(batches_per_step)
         for batch in self._follow_run(loader, batches_per_step, repeats=repeats):
             steps_before = self.num_steps
-            yield batch
+            with self._batch.opened():
+                yield batch
+            self._complete_step()
             if self.num_steps >= max_steps or self.next_step >= end_of_budget:
                 return
             watch.count_batch(has_stepped=self.num_steps > steps_before)
+            has_no_optimizer = not any(self._optimizers)
+            if watch.is_step_due and has_no_optimizer and self._has_uncounted_training():
+                raise ConfigError(UNCOUNTED_STEPS)
             if repeats:
                 watch.check_progress()
             if self._session.is_sync and not self.is_over:
                 watch.check_accumulation(has_skipped_batches=self.next_step != self.num_steps)
 
     def step(self, num_tokens: int | None = None) -> None:
-        """Counts an optimizer step and exchanges weights, if `Swarm` was given no optimizer.
+        """Counts a step and exchanges weights, if `Swarm` was given no optimizer.
 
-        Call it after each optimizer step, on every rank.
+        Call it on every rank, once all weights of a step are updated. Inside `batches`, only a loop
+        without an optimizer of torch needs it, and the exchange waits for the end of the batch.
 
         Args:
             num_tokens: The weight of this step beside those of other peers. Default: the tokens,
@@ -430,12 +466,13 @@ class Swarm:
         Raises:
             ConfigError: `Swarm` was given an optimizer, so the step would count twice.
         """
-        if self._model.optimizer is not None:
+        if self._optimizers.given is not None:
             raise ConfigError(
                 "Swarm already counts the steps of the optimizer that it was given: "
                 "leave out swarm.step(), or that optimizer"
             )
-        self._after_step(num_tokens)
+        self._model.checkpoints.undo_checkpoints()
+        self._note_step(num_tokens)
 
     def skip_step(self) -> None:
         """Notes a step that a `GradScaler` has skipped. It does not count as trained.
@@ -446,11 +483,11 @@ class Swarm:
         Raises:
             TrainingError: Too many steps in a row were skipped.
         """
-        if self._session.ending is not None:
+        if self._session.ending is not None or self._open_step is not None:
             return
         self._counter.skip_step()
-        self._wait_for_step()
-        self._model.overwrites.remember()
+        if not self._batch.is_open:
+            self._wait_for_step()
 
     def evaluate(self, evaluate: Callable[[], float]) -> None:
         """Evaluates the run's weights now and then, so `decentra status` shows their progress.
@@ -464,6 +501,7 @@ class Swarm:
             evaluate: Returns the model's loss on held-out data. While it runs, the model holds the
                 run's weights.
         """
+        self._complete_step()
         self._evaluations.evaluate(evaluate)
 
     # Internals.
@@ -486,6 +524,24 @@ class Swarm:
     @property
     def _lacks_total(self) -> bool:
         return self._session.is_sync and self._sliced_steps is None
+
+    def _check_loader(self, loader: object, num_steps: int | None, batches_per_step: int) -> None:
+        if batches_per_step < 1:
+            raise ConfigError(f"expected batches_per_step from 1 on, got {batches_per_step}")
+        if length_of(loader) == 0:
+            raise ConfigError(f"the loop has no batches. {NO_BATCHES_ADVICE}")
+        if num_steps is not None and num_steps < 1:
+            raise ConfigError(f"expected num_steps from 1 on, got {num_steps}")
+        if not self.is_over or not self.num_steps:
+            return
+        has_used_budget = self._sliced_steps is not None and self.next_step >= self._sliced_steps
+        if has_used_budget and not self._is_total_given:
+            raise ConfigError(
+                f"the run has spent all its rounds on the {self._sliced_steps} steps of the first "
+                "call of swarm.batches. For a loop over epochs, write "
+                "Swarm(..., total_steps=epochs * len(loader)), and create the run again"
+            )
+        warnings.warn(f"no further batches are trained on: {self.reason}", stacklevel=3)
 
     def _declare_loader(self, loader: object, num_steps: int | None, batches_per_step: int) -> None:
         self._total_steps = self._total_steps or num_steps or None
@@ -526,6 +582,8 @@ class Swarm:
                     break
             else:
                 is_empty = cursor.epoch == epoch
+                if is_empty and not cursor.num_earlier and not self.num_steps:
+                    raise ConfigError(f"the loop has no batches. {NO_BATCHES_ADVICE}")
                 if is_empty or not repeats:
                     return
 
@@ -542,46 +600,76 @@ class Swarm:
     def _register_hooks(self) -> None:
         model = self._model.model
         handle = model.register_forward_pre_hook(self._counter.hook, with_kwargs=True)
-        self._hooks.enter_context(handle)
-        optimizer = self._model.optimizer
-        if optimizer is None:
-            return
-        untraced: Any = torch.compiler.disable  # a compiled optimizer step would trace the hooks
-        before_step = untraced(lambda *_: self._model.overwrites.check())
-        after_step = untraced(lambda *_: self._after_step())
-        self._hooks.enter_context(optimizer.register_step_pre_hook(before_step))
-        self._hooks.enter_context(optimizer.register_step_post_hook(after_step))
+        self._hooks.enter_context(hidden_hooks(model, [handle]))
+        self._hooks.enter_context(self._optimizers.watching())
+        self._model.checkpoints.register(self._hooks)
 
-    def _after_step(self, num_tokens: int | None = None) -> None:
+    def _before_optimizer_step(self) -> None:
+        self._model.checkpoints.undo_checkpoints()
+
+    def _after_optimizer_step(self, optimizer: Optimizer) -> None:
+        if not self._batch.is_open and not self._optimizers.is_given_or_successor(optimizer):
+            self._model.checkpoints.remember_weights()
+        elif has_overflowed(optimizer):
+            self.skip_step()
+        else:
+            self.log({"learning_rate": optimizer.param_groups[0].get("lr") or 0.0})
+            self._note_step()
+
+    def _note_step(self, num_tokens: int | None = None) -> None:
+        """Inside a batch, the step is complete only when the loop asks for the next one.
+
+        Until then another optimizer may follow, whose backward pass needs the weights as they are.
+        """
+        self._model.checkpoints.remember_weights()
         if self._session.ending is not None:
+            return
+        if not (self._batch.is_open and self._batch.has_stepped):
+            self._complete_step()  # that of a batch which the loop has left with `break`
+            self._open_step = _OpenStep()
+            self._batch.has_stepped = True
+        if self._open_step is not None and num_tokens is not None:
+            self._open_step.num_tokens = num_tokens
+        if not self._batch.is_open:
+            self._complete_step()
+
+    def _complete_step(self) -> None:
+        """Counts the open step, if there is one, and serves the sidecar."""
+        step = self._open_step
+        self._open_step = None
+        if step is None or self._session.ending is not None:
             return
         if self._lacks_total:
             raise ConfigError(
                 "this run cuts each peer's steps into slices, so it needs their number: write "
                 "Swarm(..., total_steps=N), or loop over swarm.batches(loader, num_steps=N)"
             )
-        if self._model.optimizer is not None:
-            if has_overflowed(self._model.optimizer):
-                self.skip_step()
-                return
-            self.log({"learning_rate": self._model.optimizer.param_groups[0].get("lr") or 0.0})
-        self._counter.count_step(self._session.channel.ranks.num_ranks, num_tokens)
+        self._counter.count_step(self._session.channel.ranks.num_ranks, step.num_tokens)
         if self._steps_per_epoch is not None:
             self._figures.update(epochs=self._num_trained_steps / self._steps_per_epoch)
         if self._session.channel.is_open:
             with activity.step("waiting for the round"):
                 self._session.after_step(self._counter.num_steps)
-        self._model.overwrites.remember()
+
+    def _has_uncounted_training(self) -> bool:
+        """Returns whether the loop has changed the weights, although no step was ever counted."""
+        if self.num_steps or self.is_over:
+            return False
+        self._model.checkpoints.undo_checkpoints()
+        has_trained = self._optimizers.has_stepped or self._model.checkpoints.is_written()
+        return self._session.channel.ranks.is_true_on_any(has_trained)
+
+    def _check_has_trained(self) -> None:
+        """A sync run would spend all its rounds on the empty slices of a loop without steps."""
+        is_awaited = self._session.is_sync and self._waits_for_others and not self.is_over
+        if not is_awaited or self.num_steps or self._counter.num_skipped_steps:
+            return
+        if self._has_uncounted_training():
+            raise ConfigError(UNCOUNTED_STEPS)
+        if not self.next_step and self._sliced_steps is not None:
+            raise ConfigError(f"the loop has ended without a step. {NO_BATCHES_ADVICE}")
 
     def _exchange_last_steps(self) -> None:
-        overwrites = self._model.overwrites
-        overwrites.check()
-        if overwrites.is_replaced and self._counter.has_uncounted_tokens:
-            warnings.warn(
-                "the last steps are not shared: "
-                "another optimizer made them than the one that Swarm was given",
-                stacklevel=3,
-            )
         try:
             with activity.step("waiting for the last round"):
                 self._session.finish(self._waits_for_others and not self._lacks_total)
@@ -594,6 +682,7 @@ class Swarm:
 
     def _close(self, timeout_s: float | None) -> None:
         self._hooks.close()
+        self._open_step = None
         with activity.step("leaving the run"):
             self._session.close(timeout_s)
 
@@ -615,27 +704,6 @@ class Swarm:
         )
 
 
-def _refuse_running_statistics(model: SharedModel) -> None:
-    """Raises ConfigError if the model would share statistics of its data, which get no noise."""
-    for name, shared in model.shared.items():
-        if shared.module == STATISTICS:
-            raise ConfigError(
-                f"{name} would be shared without noise, so Opacus' guarantee would not hold: "
-                "use GroupNorm or LayerNorm instead of that layer"
-            )
-
-
-def _check_optimizer(optimizer: object) -> None:
-    """Raises ConfigError if the optimizer has no step hooks, or its own copy of the weights."""
-    kind = type(optimizer).__name__
-    if optimizer is not None and not isinstance(optimizer, Optimizer):
-        raise ConfigError(
-            f"{kind} is not a torch.optim.Optimizer: "
-            "leave it out, and call swarm.step() after each step"
-        )
-    is_schedule_free = hasattr(optimizer, "train") and hasattr(optimizer, "eval")
-    if is_schedule_free:
-        raise ConfigError(
-            f"{kind} trains a second copy of the weights, which an exchange would not move: "
-            "use AdamW"
-        )
+def _is_private(parameter: Tensor) -> bool:
+    """Returns whether Opacus computes this parameter's gradient for each example."""
+    return hasattr(parameter, "grad_sample")

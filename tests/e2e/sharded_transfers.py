@@ -45,7 +45,7 @@ def module_of(name: str) -> ModuleId:
 
 
 def attach(model: nn.Module) -> tuple[SharedModel, dict[Fragment, Tensor]]:
-    shared = SharedModel(model, shared_tensors(model), optimizer=None)
+    shared = SharedModel(model, shared_tensors(model))
     shapes = [(name, tensor.shape) for name, tensor in shared.shared.items()]
     fragments = build_layout(shapes, module_of=module_of).fragments
     vectors = [torch.empty(fragment.num_elements) for fragment in fragments]

@@ -89,7 +89,7 @@ def test_snapshots_and_changes_move_the_same_values(
     def exchange(on: torch.device) -> Tensor:
         module = mixture(on, storage)
         module.lm_head.to(dtype)
-        model = SharedModel(module, shared_tensors(module), None)
+        model = SharedModel(module, shared_tensors(module))
         layout = build_layout((name, shared.shape) for name, shared in model.shared.items())
         sizes = [fragment.num_elements for fragment in layout.fragments]
         vectors = torch.zeros(layout.num_elements).split(sizes)

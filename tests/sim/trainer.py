@@ -136,16 +136,14 @@ class SimTrainer:
             self.ledgers[fragment].was_given_up = True
         self.trained = trained
 
-    async def read(
-        self, fragments: Collection[FragmentId], use: Callable[[bool], Awaitable[T]]
-    ) -> T:
+    async def read(self, fragments: Collection[FragmentId], use: Callable[[], Awaitable[T]]) -> T:
         await self.settle()
         for fragment in fragments if self.keeps_ledgers else ():
             ledger = self.ledgers[fragment]
             ledger.totals_at_reads.append(ledger.total_N.clone())
         self._snapshot = {fragment: self.values[fragment].clone() for fragment in fragments}
         try:
-            return await use(False)
+            return await use()
         finally:
             self._snapshot = {}
 

@@ -20,10 +20,12 @@ import torch
 from torch import Tensor, nn
 
 from decentra.deltas.fragments.layout import Layout, Transfer
+from decentra.deltas.fragments.unshared import UnsharedTensors
 from decentra.ids import FragmentId
 from decentra.ipc.shared_memory import create_memory
 from decentra.ipc.sidecar import SidecarProcess
 from decentra.ipc.trainer_proxy import TrainerProgress, TrainerProxy
+from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.swarm import Swarm
 from decentra.swarm.trainer_swarm import TrainerSwarm
@@ -37,6 +39,8 @@ DENSE = FragmentId("dense/0")
 DEADLINE_S = 60.0
 EVALUATED_ROUND = 3
 TURNS_UNTIL_IDLE = 100  # of the event loop, for the proxy's tasks to wake each other
+
+_frozen_files: dict[UnsharedTensors, Path] = {}
 
 
 class InProcessSwarm(TrainerSwarm):
@@ -64,7 +68,6 @@ class Snapshot:
 
     live_N: Tensor
     taken: TrainerProgress
-    is_replaced: bool
 
     @property
     def num_tokens(self) -> int:
@@ -100,7 +103,12 @@ def layout_of(model: nn.Module, folder: Path, **options: Any) -> Layout:
     """Creates a run of this model, and returns its layout."""
     Swarm.create(folder, model, **options)
     run_dir = RunDir(folder)
-    return run_dir.layout(run_dir.manifest())
+    manifest = run_dir.manifest()
+    layout = run_dir.layout(manifest)
+    parts = map(run_dir.read_initial_blob, manifest.files.get(FROZEN_WEIGHTS_FILE, ()))
+    _frozen_files[layout.unshared] = folder / FROZEN_WEIGHTS_FILE
+    _frozen_files[layout.unshared].write_bytes(b"".join(parts))
+    return layout
 
 
 async def connect(loop: InProcessSwarm) -> TrainerProxy:
@@ -111,7 +119,12 @@ async def connect(loop: InProcessSwarm) -> TrainerProxy:
 
 async def start_training(proxy: TrainerProxy, layout: Layout) -> None:
     """Lets the loop train all fragments, from the weights that it has."""
+
+    async def fetch_frozen() -> Path:
+        return _frozen_files[layout.unshared]
+
     proxy.start(layout, seed=1)
+    await proxy.provide_frozen(fetch_frozen)
     await proxy.set_trained(frozenset(fragment.id for fragment in layout.fragments))
     await proxy.start_training()
     proxy.send_metrics({"peers": 1})
@@ -133,10 +146,8 @@ async def joined(loop: InProcessSwarm, layout: Layout) -> AsyncIterator[TrainerP
 
 
 async def snapshot_of(proxy: TrainerProxy, fragment: FragmentId) -> Snapshot:
-    async def copy(is_replaced: bool) -> Snapshot:
-        return Snapshot(
-            proxy.memory.live(fragment).clone(), proxy.progress_of(fragment), is_replaced
-        )
+    async def copy() -> Snapshot:
+        return Snapshot(proxy.memory.live(fragment).clone(), proxy.progress_of(fragment))
 
     return await proxy.read([fragment], copy)
 
@@ -207,10 +218,11 @@ async def paired(
     layout: Layout,
     optimizer: torch.optim.Optimizer | None = None,
     total_steps: int | None = None,
+    **options: Any,
 ) -> AsyncIterator[Pair]:
     """Joins with a model whose steps are `idle_step`. The default optimizer is SGD."""
     optimizer = optimizer or torch.optim.SGD(model.parameters(), lr=0.1)
-    loop = InProcessSwarm("", model, optimizer, total_steps=total_steps)
+    loop = InProcessSwarm("", model, optimizer, total_steps=total_steps, **options)
     async with joined(loop, layout) as proxy:
         yield Pair(loop, proxy, layout, step=functools.partial(idle_step, model, optimizer))
 

@@ -1,7 +1,6 @@
-"""A log, a manifest, packets and folders as 0.2.0 wrote them. All later versions must read them.
+"""A log, a manifest, packets and folders in the present format, which changes only on purpose.
 
-Tags and the names of fields are the format on disk and on the wire, so a rename changes it. A new
-format gets examples of its own beside these.
+Tags and the names of fields are the format on disk and on the wire, so a rename changes it.
 
 The folders `run` and `peer` are from three rounds of a real peer on a linear layer. Their private
 keys were made for this example, and protect nothing. Until a format is released,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -26,7 +27,10 @@ from decentra.errors import ConfigError
 
 if TYPE_CHECKING:
     from decentra.config import Manifest
+    from decentra.deltas.fragments.layout import Layout
     from decentra.protocol.auth.invite import Invite
+
+ROLES = ("shared", "frozen", "personal")
 
 RowsOpt = Annotated[
     list[str] | None,
@@ -69,10 +73,11 @@ def show(
         )
 
     invite, manifest, clock_offset_s = _read_run(invite_source)
+    tensors = _read_tensors(invite_source, invite, manifest) if _has_custom_loops(manifest) else {}
     if as_json:
-        print_json(_to_json(invite, manifest, clock_offset_s))
+        print_json(_to_json(invite, manifest, clock_offset_s) | {"tensors": tensors or None})
     else:
-        _print_description(invite, manifest)
+        _print_description(invite, manifest, tensors)
 
 
 def _read_run(source: str) -> tuple[Invite, Manifest, float]:
@@ -98,6 +103,50 @@ async def _fetch_manifest(invite: Invite) -> tuple[Manifest, float]:
     async with open_reader(invite, needs_weights=False) as reader:
         manifest, channel = await reader.client.describe()
         return manifest, channel.clock_offset_s
+
+
+def _read_tensors(source: str, invite: Invite, manifest: Manifest) -> dict[str, list[str]]:
+    """Returns the names of the model's tensors by their roles."""
+    from decentra.ids import BUFFERS
+    from decentra.runs.run_dir import RunDir
+    from decentra.runtime.event_loop import run_once
+
+    root = organiser_folder(source)
+    if root is None:
+        layout = run_once(lambda: _fetch_layout(invite))
+    else:
+        layout = RunDir(root).layout(manifest)
+    buffers = [part for part in layout.fragments if part.module == BUFFERS]
+    return {
+        "shared": sorted(layout.shapes),
+        "shared_buffers": sorted({slot.name for part in buffers for slot in part.slots}),
+        "frozen": sorted(layout.unshared.frozen),
+        "personal": sorted(layout.unshared.personal),
+    }
+
+
+async def _fetch_layout(invite: Invite) -> Layout:
+    from decentra.runs.reading.reader import open_reader
+
+    async with open_reader(invite) as reader:
+        return await reader.layout()
+
+
+def _describe_tensors(tensors: Mapping[str, list[str]]) -> dict[str, str]:
+    """Returns rows of the table. The buffers are all named, since one may hold a peer's data."""
+    from decentra.deltas.fragments.unshared import describe_names, to_patterns
+
+    all_names = [name for role in ROLES for name in tensors.get(role, ())]
+    rows = {}
+    for role in filter(tensors.get, ROLES):
+        names = tensors[role]
+        rows[f"{role} tensors"] = f"{len(names)}: {describe_names(names, all_names)}"
+    if tensors.get("shared_buffers"):
+        rows["shared buffers"] = (
+            f"{', '.join(to_patterns(tensors['shared_buffers'], all_names))}. They leave your "
+            "machine if training changes them, unless you name them in Swarm(..., personal=...)"
+        )
+    return rows
 
 
 def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[str, Any]:
@@ -138,7 +187,9 @@ def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[
     }
 
 
-def _print_description(invite: Invite, manifest: Manifest) -> None:
+def _print_description(
+    invite: Invite, manifest: Manifest, tensors: Mapping[str, list[str]]
+) -> None:
     from decentra.cli.needs import describe_model, describe_needs
 
     print_table(
@@ -148,6 +199,7 @@ def _print_description(invite: Invite, manifest: Manifest) -> None:
             "run by": _describe_organiser(invite, manifest),
             "licence": manifest.licence,
             "model": describe_model(manifest),
+            **_describe_tensors(tensors),
             "data": _describe_data(manifest),
             **describe_needs(manifest),
             "leaves your machine": privacy.LEAVES_YOUR_MACHINE,

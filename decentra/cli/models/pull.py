@@ -98,6 +98,11 @@ def pull(
         return
 
     print(describe_model(result))
+    if result["personal"]:
+        print(
+            f"each peer has to bring its own {', '.join(result['personal'])}; "
+            "load the pulled tensors beside them with load_state_dict(..., strict=False)"
+        )
     if without:
         print(Removal(**result["without"]).describe())
     if result.get("base") == "":

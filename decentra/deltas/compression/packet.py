@@ -26,8 +26,10 @@ from torch import Tensor
 
 from decentra.deltas.compression.codec import CODECS, SPARSE_CODECS, Codec, codec_by_code
 from decentra.deltas.compression.codec.block import QuantizedValues
+from decentra.deltas.compression.codec.nonzero import NonzeroBlocks
 from decentra.deltas.compression.codec.topk import SparseValues
 from decentra.deltas.compression.decoded import DecodedPacket, Segment, no_sparse_values
+from decentra.deltas.fragments.flatten import slot_views
 from decentra.deltas.fragments.layout import Fragment, Slot
 from decentra.deltas.fragments.vectors import (
     Spans,
@@ -38,7 +40,7 @@ from decentra.deltas.fragments.vectors import (
     total_length,
 )
 from decentra.errors import RejectedPayload, TrainingError
-from decentra.ids import Buffer
+from decentra.ids import BUFFER_MODULES, Buffer
 
 # A smaller matrix costs little in a dense codec. The matrices of adapters are usually larger.
 MIN_SPARSE_ELEMENTS = 1024
@@ -73,8 +75,11 @@ def encode_packet(fragment: Fragment, values_N: Tensor, codec_name: str) -> byte
     """
     assert_fits(values_N, fragment)
     if not is_finite(values_N):
+        name = next(
+            slot.name for slot, values in slot_views(values_N, fragment) if not is_finite(values)
+        )
         raise TrainingError(
-            f"weights of {fragment.id} are not finite, so training diverged. "
+            f"weights of {fragment.id} are not finite, first in {name}, so training diverged. "
             "Try a lower learning rate"
         )
     bodies = []
@@ -125,6 +130,8 @@ def _sections(fragment: Fragment, codec_name: str) -> tuple[_Section, _Section]:
     small_codec = CODECS["int8" if codec_name in SPARSE_CODECS else "fp32"]
     # A sparse codec cannot describe an empty section.
     large_codec = CODECS[codec_name] if large_spans else small_codec
+    if codec_name == "fp32" and fragment.module in BUFFER_MODULES:
+        large_codec = NonzeroBlocks()
     return _Section(large_codec, tuple(large_spans)), _Section(small_codec, tuple(small_spans))
 
 
@@ -181,7 +188,7 @@ def _parse_header(packet: memoryview, fragment: Fragment) -> tuple[str, list[int
 
 def _check_length(section: _Section, length: int, fragment: Fragment) -> None:
     max_bytes = section.max_bytes
-    min_bytes = 0 if section.codec.name in SPARSE_CODECS else max_bytes
+    min_bytes = 0 if section.codec.is_sparse else max_bytes
     if not min_bytes <= length <= max_bytes:
         num_values = total_length(section.spans)
         raise RejectedPayload(

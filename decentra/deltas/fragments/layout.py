@@ -12,12 +12,15 @@ import json
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from math import prod
 from typing import Literal
 
+from pydantic import TypeAdapter
+
 from decentra.config import Manifest
+from decentra.deltas.fragments.unshared import UnsharedTensors, check_printable
 from decentra.errors import ConfigError, IntegrityError
 from decentra.ids import DENSE, EXPERTS, ROUTER, FragmentId, ModuleId, expert_module, experts_of
 
@@ -145,11 +148,13 @@ class Layout:
             recognises the base model. See `models.sharing.shared.frozen_samples`.
         meaning: The settings that decide what the weights mean, each as its key and its value. See
             `models.hf.meaning.meaning_of_weights`.
+        unshared: In a run of own loops, the model's other tensors.
     """
 
     fragments: tuple[Fragment, ...]
     frozen: tuple[tuple[str, str], ...] = ()
     meaning: tuple[tuple[str, str], ...] = ()
+    unshared: UnsharedTensors = field(default_factory=UnsharedTensors)
 
     def __getitem__(self, fragment_id: FragmentId) -> Fragment:
         for fragment in self.fragments:
@@ -387,6 +392,7 @@ def pack_layout(
     shared: Iterable[tuple[str, tuple[int, ...], ModuleId]],
     frozen: Mapping[str, str],
     meaning: Mapping[str, str] | None = None,
+    unshared: UnsharedTensors | None = None,
 ) -> bytes:
     """Returns the blob whose digest is in the manifest. Equal models give equal bytes.
 
@@ -394,8 +400,11 @@ def pack_layout(
         shared: The name, shape and module of each shared tensor, in any order.
         frozen: The samples for `Layout.frozen`.
         meaning: The settings for `Layout.meaning`.
+        unshared: See `Layout`.
     """
-    contents = {"shared": sorted(shared), "frozen": frozen}
+    contents: dict[str, object] = {"shared": sorted(shared), "frozen": frozen}
+    if unshared is not None:
+        contents["unshared"] = asdict(unshared)
     if meaning:
         contents["meaning"] = meaning
     return json.dumps(contents, separators=(",", ":"), sort_keys=True).encode()
@@ -411,7 +420,7 @@ def unpack_layout(data: bytes, manifest: Manifest) -> Layout:
         return _parse_layout(data, manifest)
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError, ConfigError) as error:
         raise IntegrityError(
-            f"the layout that run '{manifest.name}' names cannot be read: {error}"
+            f"the layout that run '{manifest.name}' names cannot be read: {error!s:.300}"
         ) from None
 
 
@@ -420,14 +429,15 @@ def _parse_layout(data: bytes, manifest: Manifest) -> Layout:
     shapes = []
     modules = {}
     for name, shape, module in contents["shared"]:
-        shapes.append((str(name), tuple(int(size) for size in shape)))
+        shapes.append((check_printable(str(name)), tuple(int(size) for size in shape)))
         modules[str(name)] = ModuleId(str(module))
     _check_size(shapes, manifest)
     _check_experts(shapes, modules, manifest)
     layout = build_layout(shapes, module_of=modules.__getitem__, groups=manifest.expert_groups())
     frozen = tuple((str(name), str(sample)) for name, sample in contents["frozen"].items())
     meaning = tuple((str(key), str(value)) for key, value in contents.get("meaning", {}).items())
-    return replace(layout, frozen=frozen, meaning=meaning)
+    unshared = TypeAdapter(UnsharedTensors).validate_python(contents.get("unshared", {}))
+    return replace(layout, frozen=frozen, meaning=meaning, unshared=unshared)
 
 
 def _check_size(shapes: Sequence[tuple[str, tuple[int, ...]]], manifest: Manifest) -> None:

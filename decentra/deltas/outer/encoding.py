@@ -28,9 +28,9 @@ from decentra.deltas.outer.clipping import (
     magnitude_of_norms,
     tensor_norms,
 )
-from decentra.ids import STATISTICS, PeerId
+from decentra.ids import BUFFER_MODULES, PeerId
 
-# For running statistics: a variance that rounding makes negative would ruin the model.
+# For buffers: a variance that rounding makes negative would ruin the model.
 EXACT_CODEC = "fp32"
 # Replaces a coarse codec where little may be lost, as in the last packets of a run.
 DENSE_CODEC = "int4"
@@ -137,7 +137,7 @@ def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = F
         manifest: The run.
         is_last: No delta follows that could bring what a coarse codec loses.
     """
-    if fragment.module == STATISTICS:
+    if fragment.module in BUFFER_MODULES:
         return EXACT_CODEC
     codec = manifest.codec_of(fragment.module)
     if is_last and manifest.is_sync and codec != EXACT_CODEC:
@@ -163,7 +163,7 @@ def _has_blocks_across_tokens(fragment: Fragment) -> bool:
 
 def _codec_of_update(fragment: Fragment, manifest: Manifest, delta_codecs: Sequence[str]) -> str:
     """Returns the manifest's codec for updates, or else the smallest codec among the deltas."""
-    if fragment.module == STATISTICS:
+    if fragment.module in BUFFER_MODULES:
         return EXACT_CODEC
     usual = manifest.codec_of(fragment.module)
     smallest = min(delta_codecs, key=_relative_size)

@@ -27,7 +27,7 @@ from decentra.deltas.outer.clipping import (
 from decentra.deltas.outer.encoding import EncodedUpdate, encode_update
 from decentra.deltas.outer.optimizers import Mean, OuterOptimizer, PeerDelta
 from decentra.deltas.outer.slices import SliceDelta, kept_fractions
-from decentra.ids import STATISTICS, PeerId
+from decentra.ids import BUFFER_MODULES, PeerId
 
 
 @dataclass(frozen=True)
@@ -136,7 +136,8 @@ def _clip_slices(
 ) -> dict[PeerId, WeightedDelta]:
     fragment = current.fragment
     is_trusting = not current.manifest.outer.clipping
-    peak_lr = None if is_trusting or fragment.module == STATISTICS else current.manifest.inner_lr
+    is_buffer = fragment.module in BUFFER_MODULES
+    peak_lr = None if is_trusting or is_buffer else current.manifest.inner_lr
     parts = {peer: parts_of(delta.delta, fragment) for peer, delta in deltas.items()}
     kept_by_part = []
     for index, part in enumerate(fragment.parts):
@@ -161,8 +162,8 @@ def _clip_slices(
 def _take_step(current: Round, deltas: Mapping[PeerId, WeightedDelta], state_SN: Tensor) -> Tensor:
     """Returns the step, fp32 [N]. Each expert of the fragment has weights of its own."""
     fragment = current.fragment
-    # Running statistics are not learnt, and a longer step could make a variance negative.
-    optimizer = Mean() if fragment.module == STATISTICS else current.optimizer
+    # Buffers are not learnt, and a longer step could make a variance negative.
+    optimizer = Mean() if fragment.module in BUFFER_MODULES else current.optimizer
     if isinstance(current.bounds, SliceRound):
         usual_steps = median_low(current.bounds.steps[peer] for peer in deltas)
         optimizer = optimizer.for_slices(usual_steps, is_last=current.bounds.is_last)

@@ -12,7 +12,7 @@ import os
 import shutil
 import tempfile
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from copy import deepcopy
 from pathlib import Path
@@ -104,12 +104,14 @@ def saved_state(model: Any) -> dict[str, Any]:
 def list_saved_tensors(
     model: nn.Module,
     shared: Mapping[str, Tensor],
+    personal: Iterable[Tensor] = (),
 ) -> tuple[dict[str, ExportedTensor], dict[str, Tensor]]:
     """Returns the tensors that the model's `save_pretrained` would write.
 
     Args:
         model: Any model. It may be compiled, distributed, or adapted by PEFT.
         shared: The model's tensors that peers train, by their names in the run.
+        personal: Those that the result lacks.
 
     Returns:
         The contents of `EXPORTED_TENSORS_FILE`, and those of `FROZEN_WEIGHTS_FILE`. Both use the
@@ -128,7 +130,10 @@ def list_saved_tensors(
 
     exported = {}
     frozen = {}
+    personal_ids = set(map(id, personal))
     for saved_name, value in state.items():
+        if id(value) in personal_ids:
+            continue
         run_name = run_name_by_id.get(id(value))
         if _is_peft_model(model) and id(value) not in model_tensor_ids:  # a trained prompt
             run_name = _find_original(saved_name, value, shared)
@@ -137,7 +142,7 @@ def list_saved_tensors(
             dtype = _dtype_name(value.dtype)
             exported[saved_name] = ExportedTensor(run_name, dtype, tuple(value.shape))
         elif tied_to.get(saved_name) not in state and isinstance(value, Tensor):
-            frozen[saved_name] = value.detach()
+            frozen[saved_name] = value
     return exported, frozen
 
 

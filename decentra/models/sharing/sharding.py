@@ -93,6 +93,15 @@ def _shard_start(tensor: Any, dim: int) -> int:
     return 0
 
 
+def copy_whole(values: Tensor, tensor: Tensor) -> None:
+    """Copies the values of a whole tensor into this rank's part of it."""
+    if not is_sharded(tensor):
+        tensor.copy_(values)
+        return
+    overlap = find_overlap(tensor, ())
+    local_part(tensor)[overlap.in_shard].copy_(values[overlap.in_box])
+
+
 def is_first_replica(tensor: Any) -> bool:
     """Returns whether this rank is the first of those that have the same shard of a DTensor."""
     places = zip(tensor.placements, tensor.device_mesh.get_coordinate(), strict=True)

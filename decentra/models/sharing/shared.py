@@ -6,16 +6,14 @@ No I/O. Shapes: M elements of all shared tensors, N of a fragment, W words of a 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from math import ceil, prod
+from math import prod
 from types import EllipsisType
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
 
 from decentra.deltas.fragments.layout import (
     APPROXIMATE_MARK,
@@ -26,7 +24,7 @@ from decentra.deltas.fragments.layout import (
     unwrapped_name,
 )
 from decentra.errors import ConfigError
-from decentra.ids import DENSE, STATISTICS, FragmentId, ModuleId
+from decentra.ids import DENSE, FragmentId, ModuleId
 from decentra.models.moe.experts import Projection
 from decentra.models.moe.packing import is_worth_packing, packed_views, slot_sizes
 from decentra.models.sharing import sharding
@@ -37,11 +35,7 @@ from decentra.runtime.ranks import Ranks
 MAX_SAMPLED_MATRICES = 4096  # only mixtures have more
 NUM_SAMPLED_ROWS = 16  # sampled of each
 
-# Samples of trained tensors reveal a loaded checkpoint.
-NUM_WATCHED_TENSORS = 8
-NUM_WATCHED_VALUES = 64  # in each watched tensor
-
-_FLOAT_DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
+FLOAT_DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
 # The attribute that marks a parameter of each framework whose shards cannot be shared.
 _SHARDING_ATTRIBUTES = {"_fsdp_flattened": "FSDP1", "ds_id": "DeepSpeed ZeRO-3"}
 
@@ -49,8 +43,8 @@ Rows = slice | EllipsisType | sharding.Box  # some rows of a tensor, or `...` fo
 
 
 @dataclass
-class SharedTensor:
-    """A parameter or buffer that peers share.
+class ModelTensor:
+    """A parameter or buffer of a model.
 
     The tensor is looked up at each use, because `model.to` replaces buffers and
     `load_state_dict(assign=True)` replaces parameters.
@@ -58,16 +52,10 @@ class SharedTensor:
     Attributes:
         owner: The `nn.Module` that has the tensor.
         key: Its attribute name there.
-        module: `DENSE` for a parameter, `STATISTICS` for a running statistic.
-        carry: For a 16-bit tensor, the fp32 remainder that rounding has lost. Without it, the next
-            delta would undo the part of an update that the tensor is too coarse to hold. It is in
-            host memory, because it is twice as large as the tensor.
     """
 
     owner: nn.Module
     key: str
-    module: ModuleId
-    carry: Tensor | None = field(init=False, default=None)
 
     @property
     def tensor(self) -> Tensor:
@@ -77,6 +65,27 @@ class SharedTensor:
     @property
     def shape(self) -> tuple[int, ...]:
         return tuple(self.tensor.shape)
+
+    def writable(self) -> Tensor:
+        """Returns the tensor, with memory for each element if it was made by `expand`."""
+        if not self.tensor.is_contiguous() and 0 in self.tensor.stride():
+            self.tensor.data = self.tensor.contiguous()
+        return self.tensor
+
+
+@dataclass
+class SharedTensor(ModelTensor):
+    """A tensor that peers share.
+
+    Attributes:
+        module: `DENSE` for a parameter, and one of `BUFFER_MODULES` for a buffer.
+        carry: For a 16-bit tensor, the fp32 remainder that rounding has lost. Without it, the next
+            delta would undo the part of an update that the tensor is too coarse to hold. It is in
+            host memory, because it is twice as large as the tensor.
+    """
+
+    module: ModuleId
+    carry: Tensor | None = field(init=False, default=None)
 
     def prepare_training(self) -> None:
         """Called when this peer trains the tensor and is about to load its exact values."""
@@ -91,24 +100,21 @@ class SharedTensor:
             values.add_(to_device(self.carry[rows], values.device))
 
     def shift(self, values: Tensor, rows: Rows) -> None:
-        """Adds fp32 values to the rows. A variance does not go below zero."""
+        """Adds fp32 values to the rows."""
         tensor = self.tensor
-        is_variance = self.key == "running_var"
-        if self.carry is None and tensor.dtype == torch.float32 and not is_variance:
+        if self.carry is None and tensor.dtype == torch.float32:
             tensor[rows].add_(values.to(tensor.device))
             return
         exact = values.to(tensor.device) + tensor[rows]
         if self.carry is not None:
             exact += to_device(self.carry[rows], exact.device)
-        if is_variance:
-            exact.clamp_(min=0)
         self.load(exact, rows)
 
     def load(self, values: Tensor, rows: Rows) -> None:
         """Replaces the rows with fp32 values."""
         tensor = self.tensor
         exact = values.to(tensor.device)
-        tensor[rows] = exact
+        tensor[rows] = self._within_range(exact)
         if tensor.dtype not in (torch.bfloat16, torch.float16):
             return
         if self.carry is None:
@@ -121,6 +127,32 @@ class SharedTensor:
         self.copy_to(own_values, rows)
         self.load(values, rows)
         values.copy_(own_values)
+
+    def _within_range(self, values: Tensor) -> Tensor:
+        return values
+
+
+@dataclass
+class SharedBuffer(SharedTensor):
+    """A float buffer that peers share."""
+
+    def shift(self, values: Tensor, rows: Rows) -> None:
+        """A variance does not go below zero."""
+        self.writable()
+        super().shift(values, rows)
+        if self.key == "running_var":
+            self.tensor[rows].clamp_(min=0)
+
+    def load(self, values: Tensor, rows: Rows) -> None:
+        self.writable()
+        super().load(values, rows)
+
+    def _within_range(self, values: Tensor) -> Tensor:
+        """A mask of fp32's lowest number must not become infinite at a peer with 16 bits."""
+        dtype = self.tensor.dtype
+        if dtype.itemsize >= values.dtype.itemsize:
+            return values
+        return values.clamp(torch.finfo(dtype).min, torch.finfo(dtype).max)
 
 
 @dataclass
@@ -222,7 +254,7 @@ class ShardedTensor(SharedTensor):
 def shared_tensors(
     model: nn.Module, parameters: Iterable[Tensor] | None = None, *, may_be_empty: bool = False
 ) -> dict[str, SharedTensor]:
-    """Returns the trained parameters and the running statistics of their BatchNorm layers.
+    """Returns the parameters that peers train together. `roles` adds an own model's buffers.
 
     Args:
         model: The model. The names in the result do not depend on wrappers such as DDP.
@@ -234,24 +266,19 @@ def shared_tensors(
             in another way than by FSDP2.
     """
     sharding.reshard(model)
-    chosen_ids = _ids_of_chosen(model, parameters)
-    remaining_ids = set(chosen_ids)  # tied weights are shared once, under their first name
+    remaining_ids = ids_of_chosen(model, parameters)  # a tied weight has only its first name
     shared: dict[str, SharedTensor] = {}
     for path, owner in model.named_modules():
-        tensors = []
         for key, parameter in owner.named_parameters(recurse=False):
             if id(parameter) in remaining_ids:
                 remaining_ids.remove(id(parameter))
-                tensors.append(_shared_parameter(model, owner, key))
-        if _has_shared_statistics(owner, chosen_ids):
-            tensors.append(SharedTensor(owner, "running_mean", STATISTICS))
-            tensors.append(SharedTensor(owner, "running_var", STATISTICS))
-        for tensor in tensors:
-            name = _tensor_name(path, tensor.key)
-            _check_shareable(name, tensor.tensor, may_be_empty=may_be_empty)
-            shared[name] = tensor
-    if not any(tensor.module == DENSE for tensor in shared.values()):
-        raise ConfigError("nothing to share: no parameter of the model has requires_grad")
+                name = tensor_name(path, key)
+                _check_shareable(name, parameter, may_be_empty=may_be_empty)
+                shared[name] = _shared_parameter(model, owner, key)
+    if not shared:
+        raise ConfigError(
+            "nothing to share: no parameter of the model has requires_grad, or all are personal"
+        )
     return shared
 
 
@@ -271,7 +298,8 @@ def _shared_parameter(model: nn.Module, owner: nn.Module, key: str) -> SharedTen
     return ShardedTensor(owner, key, DENSE, model)
 
 
-def _ids_of_chosen(model: nn.Module, parameters: Iterable[object] | None) -> set[int]:
+def ids_of_chosen(model: nn.Module, parameters: Iterable[object] | None) -> set[int]:
+    """Returns the ids of `parameters`, or else of all that have `requires_grad`."""
     if parameters is None:
         return {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
     chosen = list(parameters)
@@ -284,13 +312,8 @@ def _ids_of_chosen(model: nn.Module, parameters: Iterable[object] | None) -> set
     return {id(parameter) for parameter in chosen}
 
 
-def _has_shared_statistics(layer: nn.Module, chosen_ids: Collection[int]) -> bool:
-    if not isinstance(layer, _NormBase) or layer.running_mean is None:
-        return False
-    return layer.weight is None or id(layer.weight) in chosen_ids
-
-
-def _tensor_name(module_path: str, key: str) -> str:
+def tensor_name(module_path: str, key: str) -> str:
+    """Returns the name in a run of a module's tensor. With an empty key it is a prefix."""
     return unwrapped_name(f"{module_path}.{key}".removeprefix("."))
 
 
@@ -313,9 +336,9 @@ def _check_shareable(name: str, tensor: Tensor, *, may_be_empty: bool) -> None:
 
 
 def frozen_matrices(
-    model: nn.Module, shared: Mapping[str, SharedTensor]
+    model: nn.Module, shared: Mapping[str, ModelTensor]
 ) -> dict[str, tuple[Any, Tensor]]:
-    """Lists the matrices that peers do not share, in the same shuffled order in every precision.
+    """Lists the matrices outside `shared`, in the same shuffled order in every precision.
 
     Returns:
         Each matrix's module and parameter, by the parameter's name.
@@ -327,13 +350,13 @@ def frozen_matrices(
             continue
         for key, parameter in owner.named_parameters(recurse=False):
             if id(parameter) not in shared_ids and parameter.ndim > 1 and parameter.numel():
-                matrices[_tensor_name(path, key)] = (owner, parameter)
+                matrices[tensor_name(path, key)] = (owner, parameter)
     shuffled_names = sorted(matrices, key=lambda name: zlib.crc32(name.encode()))
     return {name: matrices[name] for name in shuffled_names[:MAX_SAMPLED_MATRICES]}
 
 
 @torch.no_grad()
-def frozen_samples(model: nn.Module, shared: Mapping[str, SharedTensor]) -> dict[str, str]:
+def frozen_samples(model: nn.Module, shared: Mapping[str, ModelTensor]) -> dict[str, str]:
     """Returns a sample of each of the `frozen_matrices`, in the format of `sample_matrix`.
 
     A quantized layer is sampled through its outputs for unit vectors. Such a sample begins with
@@ -344,7 +367,7 @@ def frozen_samples(model: nn.Module, shared: Mapping[str, SharedTensor]) -> dict
         if parameter.is_meta:
             continue
         width = getattr(layer, "in_features", None)
-        if parameter.dtype in _FLOAT_DTYPES:
+        if parameter.dtype in FLOAT_DTYPES:
             samples[name] = sample_matrix(sharding.gather_corner(parameter, NUM_SAMPLED_ROWS))
         elif isinstance(width, int):
             unit_vectors = torch.eye(min(NUM_SAMPLED_ROWS, width), width, device=parameter.device)
@@ -371,61 +394,6 @@ def sample_matrix(matrix: Tensor) -> str:
     diagonal = matrix.detach().flatten(1)[:NUM_SAMPLED_ROWS, :NUM_SAMPLED_ROWS].diagonal()
     bits = diagonal.to("cpu", torch.bfloat16).contiguous().view(torch.int16)
     return bits.numpy().tobytes().hex()
-
-
-class OverwriteDetector:
-    """Notices weights that the user wrote between two steps, such as a loaded checkpoint.
-
-    A delta of such weights would undo the progress of the other peers. A loop that writes after
-    every step, for instance to clamp its weights, is left alone.
-
-    Attributes:
-        is_replaced: Set by `check`. The owner clears it once the run's weights are loaded again.
-    """
-
-    def __init__(self, trained: Sequence[SharedTensor]) -> None:
-        self.is_replaced = False
-        self._was_written_before = False
-        self.watch(trained)
-
-    def watch(self, trained: Sequence[SharedTensor]) -> None:
-        """Watches the parameters among these tensors. A forward pass changes the others."""
-        parameters = [shared for shared in trained if shared.module == DENSE]
-        self._first_parameter = parameters[0]
-        self._watched = parameters[:: ceil(len(parameters) / NUM_WATCHED_TENSORS)]
-        self.remember()
-
-    def remember(self) -> None:
-        """Records a few values. Call it after each step."""
-        self._version = self._first_parameter.tensor._version  # noqa: SLF001
-        self._remembered = [values.clone() for values in self._samples()]
-
-    def check(self) -> None:
-        """Compares the weights with those that were remembered. Call it before each step."""
-        is_written = self._first_parameter.tensor._version != self._version  # noqa: SLF001
-        # A loop that has evaluated other weights, such as an average, has its own values again.
-        if is_written and not self._was_written_before and not self.is_unchanged():
-            self.is_replaced = True
-        self._was_written_before = is_written
-
-    @contextmanager
-    def own_writes(self) -> Iterator[None]:
-        """Keeps what the block writes, such as an update, from counting as the user's."""
-        was_unchanged = self.is_unchanged()
-        yield
-        if was_unchanged:
-            self._remembered = [values.clone() for values in self._samples()]
-
-    def is_unchanged(self) -> bool:
-        """Returns whether the sampled values are those that were remembered."""
-        return all(map(torch.equal, self._samples(), self._remembered))
-
-    def _samples(self) -> Iterator[Tensor]:
-        """Samples several tensors, because a step changes hardly any row of an embedding."""
-        for shared in self._watched:
-            values = sharding.local_part(shared.tensor).detach().reshape(-1)
-            if len(values):
-                yield values[:: ceil(len(values) / NUM_WATCHED_VALUES)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -462,9 +430,8 @@ class SharedModel:
 
     Attributes:
         model: The trainer's model.
-        shared: Its shared tensors, from `shared_tensors`.
-        optimizer: Its optimizer, if known. State that would be stale is dropped from it.
-        overwrites: Tells whether the user has replaced the trained weights.
+        shared: Its shared tensors, by their names in the run.
+        optimizers: Its optimizers, as far as they are known. State that would be stale is dropped.
         foreign_fragments: From `leave_to_others`.
         packed_bits: The bits of each matrix that the sidecar packs while it is frozen, by name.
     """
@@ -473,12 +440,11 @@ class SharedModel:
         self,
         model: nn.Module,
         shared: dict[str, SharedTensor],
-        optimizer: torch.optim.Optimizer | None,
+        optimizers: Iterable[torch.optim.Optimizer] = (),
     ) -> None:
         self.model = model
         self.shared = shared
-        self.optimizer = optimizer
-        self.overwrites = OverwriteDetector(list(shared.values()))
+        self.optimizers = optimizers
         self.foreign_fragments: frozenset[FragmentId] = frozenset()
         self.packed_bits: dict[str, int] = {}
         for name, tensor in shared.items():
@@ -487,8 +453,6 @@ class SharedModel:
         self._fragments: dict[FragmentId, _AttachedFragment] = {}
         self._foreign_names: frozenset[str] = frozenset()  # only other peers train these
         self._frozen_names: set[str] = set()  # this class has cleared their `requires_grad`
-        self._unshared_names: set[str] = set()
-        self.find_new_parameters()  # the user has left these out on purpose
 
     @property
     def is_attached(self) -> bool:
@@ -498,7 +462,8 @@ class SharedModel:
     @property
     def is_on_cpu(self) -> bool:
         """Whether a step takes host memory, and not that of an accelerator."""
-        return any(shared.tensor.device.type == "cpu" for shared in self.shared.values())
+        parameters = [shared for shared in self.shared.values() if shared.module == DENSE]
+        return any(shared.tensor.device.type == "cpu" for shared in parameters)
 
     def attach(self, fragments: Sequence[Fragment], vectors: Sequence[Tensor]) -> None:
         """Gives each fragment its vector, fp32 [N]."""
@@ -537,11 +502,9 @@ class SharedModel:
             shared.end_training()
             shared.tensor.requires_grad_(False)
             shared.tensor.grad = None
-            if self.optimizer is not None:
-                self.optimizer.state.pop(shared.tensor, None)
+            for optimizer in self.optimizers:
+                optimizer.state.pop(shared.tensor, None)
         self._frozen_names |= self._foreign_names
-        trained_names = [name for name in self.shared if name not in self._foreign_names]
-        self.overwrites.watch([self.shared[name] for name in trained_names])
 
     @torch.no_grad()
     def transfer(self, transfer: Transfer, fragment: FragmentId, ranks: Ranks) -> None:
@@ -612,20 +575,6 @@ class SharedModel:
             else:
                 shared.load(words_W.view(slot.shape), slot.rows)
 
-    def find_new_parameters(self) -> list[str]:
-        """Returns the names of parameters that are trained but not shared, each only once.
-
-        They appear when the user unfreezes or replaces layers after the start.
-        """
-        shared_ids = {id(shared.tensor) for shared in self.shared.values()}
-        new_names = []
-        for name, parameter in self.model.named_parameters():
-            is_unshared = parameter.requires_grad and id(parameter) not in shared_ids
-            if is_unshared and name not in self._unshared_names:
-                new_names.append(name)
-        self._unshared_names.update(new_names)
-        return new_names
-
     def _resume_training(self, slots: Iterable[_AttachedSlot]) -> None:
         for slot in slots:
             if slot.name in self._foreign_names:
@@ -638,9 +587,13 @@ class SharedModel:
 
     def _drop_diverged_state(self, tensor: Tensor) -> None:
         """Drops optimizer state that is not finite, or the next step would diverge again."""
-        if self.optimizer is None:
-            return
-        state = self.optimizer.state.get(tensor, {})
-        moments = [value for value in state.values() if isinstance(value, Tensor)]
-        if not all(sharding.local_part(moment).isfinite().all() for moment in moments):
-            del self.optimizer.state[tensor]
+        for optimizer in self.optimizers:
+            state = optimizer.state.get(tensor, {})
+            moments = [value for value in state.values() if isinstance(value, Tensor)]
+            if not all(map(_is_finite, moments)):
+                del optimizer.state[tensor]
+
+
+def _is_finite(moment: Tensor) -> bool:
+    values = moment.coalesce().values() if moment.is_sparse else sharding.local_part(moment)
+    return bool(values.isfinite().all())

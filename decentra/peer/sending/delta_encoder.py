@@ -42,10 +42,8 @@ class DeltaEncoder:
         number = self.delta_id.sequence_number + 1
         self.delta_id = replace(self.delta_id, sequence_number=number)
 
-        async def use_snapshot(is_replaced: bool) -> bool:
+        async def use_snapshot() -> bool:
             try:
-                if is_replaced:
-                    raise TrainingError("the training loop loaded other weights")
                 await self._encode(fragments, is_last=is_last())
             except TrainingError as error:
                 trackers = self.trainer_sync.trackers

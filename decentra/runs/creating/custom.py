@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from functools import partial
-from math import ceil
+from math import ceil, prod
 from pathlib import Path
 
 from torch import Tensor, nn
@@ -14,17 +14,27 @@ from decentra.config import Manifest, ModelSize, RunKind, Settings, merge_settin
 from decentra.config.manifest import Mode
 from decentra.deltas.fragments.flatten import flatten
 from decentra.deltas.fragments.layout import module_of_custom_parameter
+from decentra.deltas.fragments.unshared import StoredTensor, UnsharedTensors, describe_names
 from decentra.errors import ConfigError
 from decentra.hub.sanitiser import EXPORTED_TENSORS_FILE
-from decentra.ids import DENSE, STATISTICS, ModuleId
+from decentra.ids import BUFFER_MODULES, DENSE, ModuleId
 from decentra.models.hf.export import check_base_is_loaded, list_saved_tensors
 from decentra.models.hf.meaning import meaning_of_weights
 from decentra.models.hf.pretrained import count_parameters
-from decentra.models.sharing.shared import frozen_matrices, frozen_samples, shared_tensors
+from decentra.models.sharing.roles import (
+    Personal,
+    Roles,
+    assign_roles,
+    has_plain_values,
+    is_of_norm,
+)
+from decentra.models.sharing.shared import frozen_matrices, frozen_samples
+from decentra.models.sharing.stored import digest_of_tensor
 from decentra.runs.creating import defaults
 from decentra.runs.creating.initial_checkpoint import InitialWeights, write_run
 from decentra.runs.creating.rules import parse_early_rules, read_rules, with_mode
 from decentra.runs.run_dir import new_run
+from decentra.runtime import activity
 
 
 def create_custom_run(
@@ -33,6 +43,7 @@ def create_custom_run(
     *,
     files: Mapping[str, bytes | Path],
     parameters: Iterable[Tensor] | None = None,
+    personal: Personal = (),
     experts: str | None = None,
     default_mode: Mode = "async",
     inner_steps: int | None = None,
@@ -45,6 +56,7 @@ def create_custom_run(
         model: The model.
         files: The files that peers get with the model, by name.
         parameters: The parameters that peers share; default: those that require a gradient.
+        personal: The tensors that each peer has its own of; see `assign_roles`.
         experts: The name of the modules that hold a mixture's experts.
         default_mode: The mode if the settings name none.
         inner_steps: The optimizer steps between two rounds.
@@ -53,35 +65,94 @@ def create_custom_run(
     Raises:
         ConfigError: The folder holds a run, or the arguments do not fit the model.
     """
-    shared = shared_tensors(model, parameters)
-    frozen = {name: matrix for name, (_, matrix) in frozen_matrices(model, shared).items()}
-    check_base_is_loaded(model, frozen)
-    tensors = {name: entry.tensor for name, entry in shared.items()}
-    modules = {name: entry.module for name, entry in shared.items()}
-    saved_names, others = list_saved_tensors(model, tensors)
+    roles = _choose_roles(model, parameters, personal)
+    not_frozen = {**roles.shared, **roles.personal}
+    matrices = {name: matrix for name, (_, matrix) in frozen_matrices(model, not_frozen).items()}
+    check_base_is_loaded(model, matrices)
+    tensors = {name: entry.tensor for name, entry in roles.shared.items()}
+    modules = {name: entry.module for name, entry in roles.shared.items()}
+    left_out = [entry.tensor for entry in roles.personal.values()]
+    saved_names, others = list_saved_tensors(model, tensors, left_out)
     weights = InitialWeights(
         shapes={name: tuple(tensor.shape) for name, tensor in tensors.items()},
         modules=modules if experts is None else _assign_experts(modules, experts),
         vector=partial(flatten, tensors),
-        frozen_samples=frozen_samples(model, shared),
+        frozen_samples=frozen_samples(model, not_frozen),
         others=others,
-        meaning=meaning_of_weights(model),
+        meaning=meaning_of_weights(model, left_out),
+        unshared=_list_unshared(roles, others),
     )
+    num_trained = sum(prod(entry.shape) for entry in roles.parameters.values())
+    num_personal = sum(tensor.numel() for tensor in left_out if isinstance(tensor, nn.Parameter))
 
     run = new_run(folder)
     options = {} if inner_steps is None else {"rounds": {"inner_steps": inner_steps}}
-    is_adapter = 2 * weights.num_parameters < count_parameters(model)
+    is_adapter = 2 * num_trained < count_parameters(model) - num_personal
     chosen = read_rules(run, None, options, settings or {})
     chosen = with_mode(chosen, default_mode, default_epochs=1)
     early = parse_early_rules(chosen)
     rules = merge_settings(
-        defaults.adapter(weights.num_parameters, early) if is_adapter else defaults.ALL_WEIGHTS,
+        defaults.adapter(num_trained, early) if is_adapter else defaults.ALL_WEIGHTS,
         {"kind": RunKind.CUSTOM, "placement": {"experts_per_peer": ceil(weights.num_experts / 2)}},
         {"codec": defaults.update_codec(early)},
         chosen,
     )
     files = {**files, EXPORTED_TENSORS_FILE: json.dumps(saved_names).encode()}
-    return write_run(run, parse_config(Manifest, rules, "init"), weights, ModelSize(), files)
+    manifest = write_run(run, parse_config(Manifest, rules, "init"), weights, ModelSize(), files)
+    activity.print_line(
+        f"decentra: of the model's tensors, {len(roles.shared)} are shared, {len(roles.frozen)} "
+        f"frozen and {len(roles.personal)} personal; 'decentra show {folder}' lists them"
+    )
+    return manifest
+
+
+def _choose_roles(
+    model: nn.Module, parameters: Iterable[Tensor] | None, personal: Personal
+) -> Roles:
+    """Returns the run's roles. A buffer is frozen if it has no average, or no place in the result.
+
+    Raises:
+        ConfigError: The result would lack a parameter that is trained, or cannot hold a tensor.
+    """
+    roles = assign_roles(model, parameters, personal)
+    for name, entry in roles.frozen.items():
+        if entry.tensor.is_sparse or entry.tensor.is_sparse_csr:
+            raise ConfigError(f"{name} is sparse, so no run can store it: write personal={name!r}")
+    tensors = {name: entry.tensor for name, entry in roles.shared.items()}
+    left_out = [entry.tensor for entry in roles.personal.values()]
+    exported, _ = list_saved_tensors(model, tensors, left_out)
+    saved = {entry.run_name for entry in exported.values()}
+
+    unsaved = [name for name in roles.parameters if name not in saved]
+    if unsaved:
+        raise ConfigError(
+            f"the model trains {describe_names(unsaved, roles.names)}, but does not save that, so "
+            "the pulled model would lack it. With PEFT, add its module to modules_to_save"
+        )
+    constant = []
+    for name, entry in roles.buffers.items():
+        has_average = entry.tensor.numel() > 0 and bool(entry.tensor.float().isfinite().all())
+        if name not in saved or not has_average:
+            constant.append(name)
+    return roles.with_frozen(constant)
+
+
+def _list_unshared(roles: Roles, saved_frozen: Mapping[str, Tensor]) -> UnsharedTensors:
+    """`saved_frozen` has the model's own tensors, by their names in the run's file."""
+    saved_names = {id(tensor): name for name, tensor in saved_frozen.items()}
+    stored = []
+    for name, entry in roles.frozen.items():
+        tensor = entry.tensor
+        is_norm_counter = is_of_norm(entry) and not tensor.is_floating_point()
+        if id(tensor) in saved_names and has_plain_values(tensor) and not is_norm_counter:
+            digest = digest_of_tensor(tensor)
+            stored.append(StoredTensor(name, saved_names[id(tensor)], entry.shape, digest))
+    return UnsharedTensors(
+        frozen=tuple(roles.frozen),
+        stored=tuple(stored),
+        personal=tuple(roles.personal),
+        personal_prefixes=roles.personal_prefixes,
+    )
 
 
 def _assign_experts(modules: Mapping[str, ModuleId], experts: str) -> dict[str, ModuleId]:
@@ -90,6 +161,6 @@ def _assign_experts(modules: Mapping[str, ModuleId], experts: str) -> dict[str, 
     for name, module in modules.items():
         if module == DENSE:
             assigned[name] = module_of_custom_parameter(name, experts)
-    if set(assigned.values()) <= {DENSE, STATISTICS}:
+    if set(assigned.values()) <= {DENSE, *BUFFER_MODULES}:
         raise ConfigError(f"experts={experts!r}: no trained parameter is in a module of that name")
     return assigned

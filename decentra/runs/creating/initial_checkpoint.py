@@ -18,6 +18,7 @@ from torch import Tensor
 from decentra.config import Manifest, ModelSize, OuterSpec, RunKind, parse_config
 from decentra.deltas.fragments.flatten import rows_of_slot, slot_views
 from decentra.deltas.fragments.layout import Fragment, Layout, pack_layout, unpack_layout
+from decentra.deltas.fragments.unshared import UnsharedTensors
 from decentra.deltas.fragments.vectors import as_bytes
 from decentra.deltas.outer.optimizers import outer_optimizer_of
 from decentra.devices.feasibility import find_problems
@@ -53,6 +54,7 @@ class InitialWeights:
         frozen_samples: A few values of the base model, by which peers check that they have it.
         others: Tensors that are not trained, and that peers get from the host.
         meaning: The settings of the model in which peers have to agree.
+        unshared: For own loops, the roles of the model's other tensors.
     """
 
     shapes: Mapping[str, tuple[int, ...]]
@@ -61,6 +63,7 @@ class InitialWeights:
     frozen_samples: Mapping[str, str] = field(default_factory=dict)
     others: Mapping[str, Tensor] = field(default_factory=dict)
     meaning: Mapping[str, str] = field(default_factory=dict)
+    unshared: UnsharedTensors | None = None
 
     @property
     def num_parameters(self) -> int:
@@ -113,7 +116,7 @@ def add_layout(
     if not draft.is_from_scratch and draft.model.config:
         raise ConfigError("init: model.config is for runs from scratch; this model has its shape")
     tensors = [(name, shape, weights.modules[name]) for name, shape in weights.shapes.items()]
-    layout_file = pack_layout(tensors, weights.frozen_samples, weights.meaning)
+    layout_file = pack_layout(tensors, weights.frozen_samples, weights.meaning, weights.unshared)
 
     raw = draft.model_dump()
     raw["model"]["layout"] = digest_of(layout_file)
@@ -160,7 +163,9 @@ class _CheckpointWriter:
         self.file_sizes[name] = path.stat().st_size
 
     def add_frozen_tensors(self, tensors: Mapping[str, Tensor]) -> None:
-        copies = {name: tensor.cpu().contiguous().clone() for name, tensor in tensors.items()}
+        copies = {
+            name: tensor.detach().cpu().contiguous().clone() for name, tensor in tensors.items()
+        }
         with tempfile.TemporaryDirectory(dir=self._run.root) as scratch:
             path = Path(scratch) / FROZEN_WEIGHTS_FILE
             safetensors.torch.save_file(copies, path)

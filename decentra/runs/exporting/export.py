@@ -177,6 +177,7 @@ async def _export(
         "num_bytes": FLOAT_BYTES * weights.layout.num_elements,
         "result": result,
         "loss_warning": loss_warning,
+        "personal": list(weights.layout.unshared.personal),
         **coverage,
         **details,
     }

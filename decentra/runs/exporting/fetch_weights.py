@@ -13,7 +13,7 @@ from functools import partial
 from torch import Tensor
 
 from decentra.deltas.compression.packet import decode_packet, max_packet_bytes
-from decentra.deltas.fragments.layout import Fragment, Layout, unpack_layout
+from decentra.deltas.fragments.layout import Fragment, Layout
 from decentra.devices.forecast import FLOAT_BYTES
 from decentra.errors import ConfigError, IntegrityError, Refused, Unreachable
 from decentra.ids import FragmentId, experts_of
@@ -51,8 +51,7 @@ async def fetch_weights(reader: RunReader, round_number: int | None = None) -> F
     Raises:
         ConfigError: The source has not kept that round.
     """
-    layout_file = await reader.blob(reader.manifest.layout_digest)
-    layout = unpack_layout(layout_file, reader.manifest)
+    layout = await reader.layout()
     if round_number is None:
         return await _fetch_newest(reader, layout)
 

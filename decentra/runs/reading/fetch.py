@@ -18,15 +18,16 @@ from filelock import FileLock, Timeout
 from decentra.config import PeerConfig
 from decentra.devices.forecast import FLOAT_BYTES
 from decentra.devices.memory import check_resources
-from decentra.errors import TrainingError
+from decentra.errors import IntegrityError, TrainingError
 from decentra.hub import sanitiser
 from decentra.hub.files import INDEX_FILE
 from decentra.ipc.messages import FilesFetched, send_to_trainer
+from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.protocol.auth.invite import Invite
-from decentra.runs.access import check_admission, retry
+from decentra.runs.access import RunAccess, check_admission, host_downloader, retry
 from decentra.runs.cache import MODEL_MANIFEST, cached_manifest, missing_files, model_folder
 from decentra.runs.peer_state import claim_state_dir
-from decentra.runs.reading.reader import RunReader, open_reader
+from decentra.runs.reading.reader import HostReader, RunReader, open_reader
 from decentra.runtime.event_loop import run_while
 from decentra.runtime.logs import LogEvents
 from decentra.runtime.system import create_private_dir
@@ -66,6 +67,29 @@ async def cache_model(reader: RunReader) -> Path:
         if cached_manifest(manifest.run_id()) is None or missing_files(manifest, folder):
             await _download(reader, folder, with_weights=True)
     return folder
+
+
+async def cache_frozen_tensors(access: RunAccess, events: LogEvents) -> Path:
+    """Returns the run's file of frozen tensors in the cache. It waits out outages of the host.
+
+    Raises:
+        ConfigError: The file does not fit the disk.
+        IntegrityError: The run lacks the file, or it contradicts the manifest.
+    """
+    manifest = access.manifest
+    if FROZEN_WEIGHTS_FILE not in manifest.files:
+        raise IntegrityError(f"run '{manifest.name}' lacks its frozen tensors; tell its organiser")
+    downloader = host_downloader(access.client)
+    reader = HostReader(manifest, events, access.trust, access.client, downloader, remember=None)
+    folder = model_folder(manifest.run_id())
+    path = folder / FROZEN_WEIGHTS_FILE
+    create_private_dir(folder)
+    async with _locked(folder.with_suffix(".lock")):
+        if not path.is_file():
+            check_resources(manifest, folder, manifest.file_sizes.get(FROZEN_WEIGHTS_FILE, 0), 0)
+            with explain_full_disk(folder, "the download of the frozen tensors has stopped"):
+                await reader.save_large_file(FROZEN_WEIGHTS_FILE, path)
+    return path
 
 
 async def fetch_for_trainer(

@@ -18,6 +18,7 @@ from typing import TypeVar
 
 from decentra.averaging.client import AveragingClient
 from decentra.config import Manifest
+from decentra.deltas.fragments.layout import Layout, unpack_layout
 from decentra.errors import DecentraError, IntegrityError, Refused
 from decentra.gossip.download import Downloader
 from decentra.gossip.service_pipe import ServicePipes
@@ -132,6 +133,10 @@ class RunReader(ABC):
     async def blob(self, digest: Digest, max_bytes: int = PART_BYTES) -> bytes:
         """Returns a blob that the manifest or a kept round names."""
         return await self.retry(lambda: self.fetch(GetBlob(digest), max_bytes))
+
+    async def layout(self) -> Layout:
+        """Returns the run's verified layout."""
+        return unpack_layout(await self.blob(self.manifest.layout_digest), self.manifest)
 
     async def old_update(self, digest: Digest, max_bytes: int) -> bytes:
         """Like `blob`, but raises at once if the source has deleted the update."""

@@ -153,46 +153,6 @@ async def test_a_peer_trains_only_its_own_experts(tmp_path: Path) -> None:
 
 
 @in_event_loop
-async def test_a_loaded_checkpoint_is_noticed_and_clamping_is_not(tmp_path: Path) -> None:
-    model = nn.Linear(4, 4)
-    checkpoint = copy.deepcopy(model.state_dict())
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-
-    async with paired(model, layout_of(model, tmp_path), optimizer) as pair:
-        plain_step = pair.step
-
-        def clamping_step() -> None:
-            plain_step()
-            with torch.no_grad():
-                model.weight.clamp_(-1, 1)
-
-        async def is_replaced() -> bool:
-            return (await pair.snapshot()).is_replaced
-
-        assert not await is_replaced()
-        model.load_state_dict(checkpoint)
-        assert await is_replaced()
-        assert await is_replaced(), "until the model has the run's weights again"
-        pair.put("load", torch.zeros(20))
-        assert not await is_replaced()
-
-        pair.step = clamping_step
-        pair.step()
-        pair.put("load", torch.zeros(20))
-        for _ in range(3):
-            assert not await is_replaced()
-        pair.step = plain_step
-        assert not await is_replaced()
-
-        # The user evaluates other weights, such as an average, and restores the model's own.
-        with torch.no_grad():
-            own_weight = model.weight.clone()
-            model.weight.zero_()
-            model.weight.copy_(own_weight)
-        assert not await is_replaced()
-
-
-@in_event_loop
 async def test_a_load_repairs_a_diverged_model_and_variances_stay_valid(tmp_path: Path) -> None:
     model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
     layout = layout_of(model, tmp_path)
@@ -207,18 +167,6 @@ async def test_a_load_repairs_a_diverged_model_and_variances_stay_valid(tmp_path
         assert all(parameter.isfinite().all() for parameter in model.parameters())
         assert model[1].running_mean.tolist() == [-2.0] * 4
         assert model[1].running_var.tolist() == [0.0] * 4
-
-
-@in_event_loop
-async def test_layers_that_are_unfrozen_or_replaced_later_cause_a_warning(tmp_path: Path) -> None:
-    model = nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, 4), nn.Linear(4, 4))
-    async with paired(model, layout_of(model, tmp_path)) as pair:
-        await pair.snapshot()
-        model[0].bias.requires_grad_(True)
-        model[2] = nn.Linear(4, 4)
-        pair.proxy.send_metrics({})
-        with pytest.warns(UserWarning, match=r"but not shared: 0\.bias, 2\.weight, 2\.bias\."):
-            await pair.snapshot()
 
 
 # Evaluation.
@@ -250,7 +198,6 @@ async def test_a_trainer_evaluates_the_runs_weights_and_goes_on_with_its_own(
 
         snapshot = await pair.snapshot()
         assert snapshot.live_N.item() == 1.25, "the update is applied afterwards"
-        assert not snapshot.is_replaced
         assert pair.proxy.totals.held_out_losses == (7.0, 7.0)
         assert (
             pair.loop.evaluations.curve == [(pair.proxy.totals.held_out_round, 7.0)] == [(3, 7.0)]
@@ -272,46 +219,6 @@ async def test_an_evaluation_overwrites_no_update_that_is_on_its_way(tmp_path: P
 
         assert pair.loop.evaluations.loss == 7.0
         assert model.weight.item() == 1.75
-
-
-@pytest.mark.parametrize("loads_checkpoint", [False, True])
-@in_event_loop
-async def test_an_update_just_before_an_evaluation_is_not_taken_for_a_checkpoint(
-    loads_checkpoint: bool, tmp_path: Path
-) -> None:
-    model = one_weight()
-    async with paired(model, layout_of(model, tmp_path)) as pair:
-        await pair.snapshot()
-        if loads_checkpoint:
-            model.load_state_dict({"weight": torch.tensor([[5.0]])})
-        pair.loop.make_evaluation_due()
-        measuring = in_thread(pair.loop.evaluate, model.weight.item)
-        await pair.proxy.evaluation_wanted.wait()
-        pair.put("shift", torch.tensor([0.25]))
-        await pair.proxy.wait_until_applied()
-        await pair.show(7.0)
-        await measuring
-
-        snapshot = await pair.snapshot()
-        assert snapshot.is_replaced == loads_checkpoint
-
-
-@in_event_loop
-async def test_evaluating_a_model_with_a_batch_norm_discards_no_training(tmp_path: Path) -> None:
-    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
-    async with paired(model, layout_of(model, tmp_path)) as pair:
-
-        async def fill(_fragments: object) -> tuple[int, str]:
-            return 1, ""
-
-        await pair.snapshot()
-        pair.loop.make_evaluation_due()
-        measuring = in_thread(pair.loop.evaluate, lambda: 1.0)
-        await pair.proxy.evaluation_wanted.wait()
-        await pair.proxy.serve_evaluation(fill)
-        await measuring
-        model(torch.randn(8, 4))  # moves the statistics before the next step
-        assert not (await pair.snapshot()).is_replaced
 
 
 @in_event_loop
@@ -387,7 +294,6 @@ async def test_steps_through_a_grad_scaler_are_counted(tmp_path: Path) -> None:
         snapshot = await pair.snapshot()
         assert snapshot.taken.num_steps > 0
         assert snapshot.num_tokens == 2 * snapshot.taken.num_steps
-        assert not snapshot.is_replaced
 
 
 @pytest.mark.parametrize("is_fused", [True, False])

@@ -14,6 +14,7 @@ from torch import nn
 from decentra.errors import ConfigError, ManifestMismatch
 from decentra.ipc import messages
 from decentra.ipc.messages import Pace
+from decentra.models.sharing.roles import assign_roles
 from decentra.models.sharing.shared import shared_tensors
 from decentra.runs.run_dir import RunDir
 from decentra.swarm.swarm import Swarm
@@ -52,21 +53,6 @@ async def test_a_model_of_another_shape_is_refused(tmp_path: Path) -> None:
             pytest.fail("it took part")
 
 
-@in_event_loop
-async def test_another_base_model_is_refused_but_another_precision_is_not(tmp_path: Path) -> None:
-    def with_frozen_base(seed: int) -> nn.Module:
-        torch.manual_seed(seed)
-        return nn.Sequential(nn.Linear(50, 50).requires_grad_(False), nn.Linear(50, 1))
-
-    layout = layout_of(with_frozen_base(seed=0), tmp_path)
-    for dtype in (torch.float32, torch.bfloat16, torch.float16):
-        async with paired(with_frozen_base(seed=0).to(dtype), layout):
-            pass
-    with pytest.raises(ManifestMismatch, match=r"frozen differs.*0\.weight"):
-        async with paired(with_frozen_base(seed=1), layout):
-            pytest.fail("it took part")
-
-
 def test_a_model_that_cannot_be_shared_is_refused() -> None:
     with pytest.raises(ConfigError, match="no parameter of the model has requires_grad"):
         Swarm("", nn.Linear(2, 2).requires_grad_(False))
@@ -83,7 +69,7 @@ def test_an_unsupported_optimizer_is_refused() -> None:
         def eval(self) -> None: ...
 
     model = one_weight()
-    with pytest.raises(ConfigError, match="leave it out"):
+    with pytest.raises(ConfigError, match="Leave it out"):
         Swarm("", model, object())
     with pytest.raises(ConfigError, match="a second copy of the weights"):
         Swarm("", model, ScheduleFree(model.parameters(), lr=0.1))
@@ -101,8 +87,8 @@ def test_names_of_tensors_do_not_depend_on_wrappers() -> None:
     model[0].bias.requires_grad_(False)
     like_ddp = nn.ModuleDict({"module": torch.compile(model)})
     names = {"0.weight", "1.weight", "1.bias", "1.running_mean", "1.running_var"}
-    assert shared_tensors(model).keys() == names
-    assert shared_tensors(like_ddp).keys() == names
+    assert assign_roles(model).shared.keys() == names
+    assert assign_roles(like_ddp).shared.keys() == names
     assert shared_tensors(model, parameters=[model[0].bias]).keys() == {"0.bias"}
 
 
@@ -230,7 +216,6 @@ async def test_training_without_counted_steps_is_exchanged_at_the_end(tmp_path: 
             finishing = in_thread(loop.finish)
             snapshot = await snapshot_of(proxy, DENSE)
             assert snapshot.num_tokens == 3
-            assert not snapshot.is_replaced
             assert snapshot.live_N.item() == trained_weight
             await proxy.stop({DENSE: torch.tensor([7.0])}, {"reason": "it was long enough"})
             await finishing

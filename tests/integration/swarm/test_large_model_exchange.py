@@ -56,7 +56,7 @@ async def test_steps_and_updates_during_the_encoding_count_once(tmp_path: Path) 
         has_snapshot = asyncio.Event()
         has_stepped = asyncio.Event()
 
-        async def encode(_is_replaced: bool) -> float:
+        async def encode() -> float:
             has_snapshot.set()
             pair.put("shift", torch.tensor([0.5]))
             await has_stepped.wait()

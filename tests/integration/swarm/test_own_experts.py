@@ -136,4 +136,3 @@ async def test_an_adopted_expert_starts_from_exact_weights_and_fresh_optimizer_s
         await peer.load([EXPERT_1])
         snapshot = await peer.pair.snapshot(EXPERT_1)
         assert torch.equal(snapshot.live_N, peer.run_weights[EXPERT_1])
-        assert not snapshot.is_replaced

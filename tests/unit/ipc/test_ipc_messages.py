@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import math
-import os
 import socket
 
 import pytest
 
 from decentra.deltas.fragments.layout import build_layout
+from decentra.deltas.fragments.unshared import StoredTensor, UnsharedTensors
 from decentra.errors import ExitCode
 from decentra.ids import FragmentId
 from decentra.ipc import messages
+from decentra.ipc.model_check import ModelDescription
 from decentra.ipc.shared_memory import create_memory
 from decentra.ipc.sidecar import SidecarProcess
 
@@ -23,14 +24,17 @@ REPORT = messages.StepReport(
     held_out_loss=None,
     initial_held_out_loss=2.0,
 )
+MODEL = ModelDescription({"weight": (2, 3)}, frozen={"base": None}, samples={"base": "~3f80"})
+UNSHARED = UnsharedTensors(("base",), (StoredTensor("base", "base", (2,), "0" * 64),), ("head",))
 LAYOUT = build_layout([("table", (300_000, 4)), ("scale", ())])
 
 
 @pytest.mark.parametrize(
     "message",
     [
-        messages.TrainerHello({"weight": (2, 3)}, {"base": "~3f80"}, REPORT),
-        messages.RequestServed(7, REPORT, is_replaced=True),
+        messages.TrainerHello(MODEL, REPORT),
+        messages.FrozenCompared(needs_file=True),
+        messages.RequestServed(7, REPORT),
         messages.TrainerFinished(waits_for_others=False),
     ],
 )
@@ -41,7 +45,8 @@ def test_a_trainers_message_survives_the_round_trip(message: messages.TrainerMes
 @pytest.mark.parametrize(
     "message",
     [
-        messages.MemoryLayout(LAYOUT.fragments),
+        messages.RunLayout(LAYOUT.fragments, UNSHARED),
+        messages.FrozenFetched("frozen.safetensors"),
         messages.TransferRequest(7, {FragmentId("dense/0"): "shift"}),
         messages.HoldSteps(),
         messages.SidecarEnded("two\nlines", ExitCode.REFUSED, {"state_dir": "/caf\udce9"}),
@@ -77,5 +82,4 @@ def test_the_trainer_reassembles_messages_from_any_pieces() -> None:
     assert sidecar.receive() == messages.SidecarGone()
 
     sidecar.close()
-    os.close(memory_fd)
     assert "began again" in str(sidecar.receive()), "a new Swarm has closed the old one's sidecar"

@@ -10,9 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from decentra.deltas.fragments.layout import Layout
-from decentra.ipc.model_check import check_meaning, check_parameters
-from decentra.models.hf.meaning import meaning_of_weights
-from decentra.models.sharing.shared import frozen_samples, shared_tensors
+from decentra.ipc.model_check import check_model, describe_tensors
+from decentra.models.sharing.roles import assign_roles
 
 TOKENS_BT = torch.tensor([[1, 5, 9, 42, 7]])
 
@@ -28,7 +27,4 @@ def change_config(folder: Path, **changes: Any) -> None:
 
 def check_against_layout(model: nn.Module, layout: Layout) -> None:
     """Compares a model with its run, as a peer does when it joins."""
-    shared = shared_tensors(model)
-    shapes = {name: tuple(entry.tensor.shape) for name, entry in shared.items()}
-    check_parameters(shapes, frozen_samples(model, shared), layout)
-    check_meaning(meaning_of_weights(model), layout)
+    check_model(describe_tensors(model, assign_roles(model)), layout)

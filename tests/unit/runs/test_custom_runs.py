@@ -16,13 +16,12 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 import decentra
 from decentra.deltas.fragments.layout import unwrapped_name
-from decentra.errors import ConfigError
-from decentra.ipc.model_check import check_parameters
+from decentra.errors import ConfigError, ManifestMismatch
 from decentra.models.hf.pretrained import load_model, precision_arguments
-from decentra.models.sharing.shared import frozen_samples, shared_tensors
 from decentra.runs.run_dir import RunDir
 from tests.support.pretrained import pretrained
 from tests.support.without_host import export, initial_state
+from tests.unit.runs.base_models import check_against_layout
 
 TOKENS_BT = torch.tensor([[1, 5, 9, 42, 7]])
 
@@ -105,9 +104,7 @@ def test_prefix_tuning_with_a_projection_is_refused(tmp_path: Path) -> None:
 
 
 def check_as_peer(model: nn.Module, run: RunDir) -> None:
-    shared = shared_tensors(model)
-    shapes = {name: entry.shape for name, entry in shared.items()}
-    check_parameters(shapes, frozen_samples(model, shared), run.layout(run.manifest()))
+    check_against_layout(model, run.layout(run.manifest()))
 
 
 def test_a_layer_that_the_checkpoint_lacks_has_to_be_trained(tmp_path: Path) -> None:
@@ -135,15 +132,22 @@ def test_a_converted_base_with_more_tokens_is_not_taken_for_random(
     check_as_peer(model, custom_run(tmp_path, model))
 
 
-def test_a_peer_with_any_one_other_frozen_layer_is_refused(tmp_path: Path) -> None:
-    torch.manual_seed(0)
-    frozen = [nn.Linear(16, 16).requires_grad_(False) for _ in range(40)]
-    head = nn.Linear(16, 2)
-    run = custom_run(tmp_path, nn.Sequential(*frozen, head))
-    for index in range(len(frozen)):
-        model = nn.Sequential(*frozen, head)
-        model[index] = nn.Linear(16, 16).requires_grad_(False)
-        with pytest.raises(ConfigError, match=rf": {index}\.weight"):
+def test_another_base_model_is_refused_but_another_precision_is_not(tmp_path: Path) -> None:
+    def adapted(seed: int) -> nn.Module:
+        torch.manual_seed(seed)
+        base = nn.Sequential(*(nn.Linear(20, 20) for _ in range(40)))
+        return peft.get_peft_model(base, peft.LoraConfig(target_modules=["0"]))
+
+    run = custom_run(tmp_path, adapted(seed=0))
+    for dtype in (torch.float32, torch.bfloat16, torch.float16):
+        check_as_peer(adapted(seed=0).to(dtype), run)
+    with pytest.raises(ManifestMismatch, match=r"frozen differs.*Load the base model"):
+        check_as_peer(adapted(seed=1), run)
+
+    for index in (1, 39):
+        model = adapted(seed=0)
+        model.get_base_model()[index].reset_parameters()
+        with pytest.raises(ConfigError, match=rf"not the run's: .*\.{index}\.weight\."):
             check_as_peer(model, run)
 
 

@@ -16,7 +16,6 @@ from torch import nn
 import decentra
 from decentra.deltas.fragments.layout import Layout
 from decentra.errors import ConfigError
-from decentra.ipc.model_check import check_meaning
 from decentra.models.hf.meaning import meaning_of_weights
 from decentra.runs.run_dir import RunDir
 from tests.support.pretrained import pretrained
@@ -85,7 +84,7 @@ def test_another_meaning_is_refused(
 ) -> None:
     layout = layout_of(build(), tmp_path)
     with pytest.raises(ConfigError, match=message):
-        check_meaning(meaning_of_weights(nn.DataParallel(build(**changes))), layout)
+        check_against_layout(nn.DataParallel(build(**changes)), layout)
 
 
 @pytest.mark.parametrize(
@@ -105,14 +104,14 @@ def test_another_meaning_is_refused(
 def test_another_way_to_train_is_accepted(
     build: Callable[..., nn.Module], changes: dict[str, Any], tmp_path: Path
 ) -> None:
-    check_meaning(meaning_of_weights(build(**changes)), layout_of(build(), tmp_path))
+    check_against_layout(build(**changes), layout_of(build(), tmp_path))
 
 
 def test_a_refusal_shows_where_long_tables_of_labels_differ(tmp_path: Path) -> None:
     labels = {number: f"class {number}" for number in range(500)}
     layout = layout_of(bert(id2label=labels), tmp_path)
     with pytest.raises(ConfigError, match=r"is \.\.\..{,200}zebra.{,400}class 321"):
-        check_meaning(meaning_of_weights(bert(id2label=labels | {321: "zebra"})), layout)
+        check_against_layout(bert(id2label=labels | {321: "zebra"}), layout)
 
 
 def test_a_personal_classifier_may_have_labels_of_its_own() -> None:

@@ -27,7 +27,7 @@ def test_a_packed_load_equals_an_exact_one(bits: int, shape: tuple[int, int]) ->
         frozen = FrozenExperts(shapes, FrozenStorage(bits), CPU, Prefetcher())
         matrices = [Projection(FrozenMatrix(frozen, name, 0), True, CPU) for name in shapes]
         module = nn.ModuleList([*matrices, frozen])
-        model = SharedModel(module, shared_tensors(module), None)
+        model = SharedModel(module, shared_tensors(module))
         assert model.packed_bits == {"0.weight": bits}
         layout = build_layout((name, shared.shape) for name, shared in model.shared.items())
         memory_M = torch.zeros(layout.num_elements)

@@ -1,0 +1,72 @@
+"""The form of fp32 for a model's buffers: it leaves out each block whose values are all zero.
+
+Nobody knows beforehand which buffers training changes. In this form, a constant one costs one bit
+for each 128 values. A section has a bit for each block, the first in the highest bit of a byte, and
+then the little-endian fp32 values of the blocks whose bit is set. The last block may be shorter.
+
+Shapes: N elements of a fragment, n of a section, M blocks, K values of the blocks that are sent.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from decentra.deltas.compression.codec.block import BLOCK_ELEMENTS
+from decentra.deltas.fragments.vectors import (
+    FLOAT_BYTES,
+    Spans,
+    concatenate_spans,
+    is_finite,
+    read_floats,
+    total_length,
+)
+from decentra.errors import RejectedPayload
+from decentra.ids import Buffer
+
+
+class NonzeroBlocks:
+    """A lossless codec. Packets name it as fp32, since their fragment tells the two apart."""
+
+    name = "fp32"
+    code = 1
+    is_sparse = True
+    is_coarse = False
+
+    def max_size(self, spans: Spans) -> int:
+        """Returns the bytes of a section without zeros."""
+        return _mask_bytes(total_length(spans)) + FLOAT_BYTES * total_length(spans)
+
+    def encode(self, values_N: Tensor, spans: Spans) -> Buffer:
+        """Returns the section for the values in these spans."""
+        values_n = concatenate_spans(values_N, spans).numpy()
+        starts_M = np.arange(0, len(values_n), BLOCK_ELEMENTS)
+        is_sent_M = np.logical_or.reduceat(values_n != 0, starts_M)
+        values_K = values_n[_for_each_value(is_sent_M, len(values_n))]
+        return np.packbits(is_sent_M).tobytes() + values_K.astype("<f4").tobytes()
+
+    def decode(self, data: Buffer, spans: Spans) -> Tensor:
+        """Returns the values, fp32 [n]."""
+        num_values = total_length(spans)
+        mask_bytes = _mask_bytes(num_values)
+        if len(data) < mask_bytes:
+            raise RejectedPayload("size", f"expected {mask_bytes} bytes or more, got {len(data)}")
+        is_sent_M = np.unpackbits(np.frombuffer(data, np.uint8, mask_bytes)).astype(bool)
+        is_sent_n = torch.from_numpy(_for_each_value(is_sent_M, num_values))
+        num_sent = int(is_sent_n.sum())
+        if len(data) != mask_bytes + FLOAT_BYTES * num_sent:
+            raise RejectedPayload("size", f"{num_sent} fp32 values do not fit {len(data)} bytes")
+        values_K = read_floats(data, mask_bytes, num_sent)
+        if not is_finite(values_K):
+            raise RejectedPayload("not-finite", "the packet holds infinite or NaN values")
+        return torch.zeros(num_values, dtype=torch.float32).masked_scatter_(is_sent_n, values_K)
+
+
+def _mask_bytes(num_values: int) -> int:
+    return -(-num_values // (8 * BLOCK_ELEMENTS))
+
+
+def _for_each_value(is_sent_M: npt.NDArray[np.bool_], num_values: int) -> npt.NDArray[np.bool_]:
+    return is_sent_M.repeat(BLOCK_ELEMENTS)[:num_values]

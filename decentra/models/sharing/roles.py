@@ -1,0 +1,240 @@
+"""Gives each tensor of a model's state dict one role: shared, frozen or personal. No I/O.
+
+`deltas.fragments.unshared` defines the roles. A model first proposes its own, in `assign_roles`.
+Those of the organiser's model become the run's, and a peer then follows them with `Roles.in_run`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, replace
+from difflib import get_close_matches
+from fnmatch import fnmatchcase
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
+
+from decentra.deltas.fragments.layout import Layout, unwrapped_name
+from decentra.errors import ConfigError
+from decentra.ids import BUFFERS, DENSE, STATISTICS
+from decentra.models.sharing import sharding
+from decentra.models.sharing.shared import (
+    FLOAT_DTYPES,
+    ModelTensor,
+    SharedBuffer,
+    SharedTensor,
+    ids_of_chosen,
+    shared_tensors,
+    tensor_name,
+)
+
+Selector = nn.Module | type[nn.Module] | Tensor | str
+"""Selects tensors: a module, all modules of a class, a tensor, or a pattern such as "head.*"."""
+
+Personal = Selector | Iterable[Selector]
+
+_INTEGER_DTYPES = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
+
+
+@dataclass(frozen=True)
+class Roles:
+    """The tensors of a model by their roles. A tied tensor has its first name only.
+
+    Attributes:
+        shared: The parameters and the float buffers that rounds average.
+        frozen: The tensors that nobody is expected to change.
+        personal: The tensors that never leave this peer.
+        personal_prefixes: See `UnsharedTensors`.
+    """
+
+    shared: dict[str, SharedTensor]
+    frozen: dict[str, ModelTensor]
+    personal: dict[str, ModelTensor]
+    personal_prefixes: tuple[str, ...] = ()
+
+    @property
+    def parameters(self) -> dict[str, SharedTensor]:
+        """The shared parameters."""
+        return {name: entry for name, entry in self.shared.items() if entry.module == DENSE}
+
+    @property
+    def buffers(self) -> dict[str, SharedTensor]:
+        """The shared buffers."""
+        return {name: entry for name, entry in self.shared.items() if entry.module != DENSE}
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all tensors."""
+        return [*self.shared, *self.frozen, *self.personal]
+
+    def with_frozen(self, names: Collection[str]) -> Roles:
+        """Returns the roles in which these shared tensors are frozen instead."""
+        shared = {name: entry for name, entry in self.shared.items() if name not in names}
+        frozen = {name: entry for name, entry in self.shared.items() if name in names}
+        return replace(self, shared=shared, frozen=self.frozen | frozen)
+
+    def in_run(self, layout: Layout) -> Roles:
+        """Returns the roles in a run whose `check_model` this model has passed."""
+        run_shapes = layout.shapes
+        # What a run shares stays shared, even if its layout also calls it personal.
+        personal_names = layout.unshared.personal_among(self.names) - run_shapes.keys()
+        roles = self.with_frozen(self.shared.keys() - run_shapes.keys())
+        frozen = {name: entry for name, entry in roles.frozen.items() if name not in personal_names}
+        personal = {name: entry for name, entry in roles.frozen.items() if name in personal_names}
+        prefixes = self.personal_prefixes + layout.unshared.personal_prefixes
+        return Roles(roles.shared, frozen, self.personal | personal, prefixes)
+
+    def with_stand_ins(self, layout: Layout) -> dict[str, SharedTensor]:
+        """Returns a tensor for each name of the run's fragments.
+
+        For a buffer that the run shares and this peer keeps, that is a tensor outside the model.
+        It follows the run, so its deltas are zero.
+        """
+        tensors = dict(self.shared)
+        for name, shape in layout.shapes.items():
+            if name not in tensors:
+                holder = nn.Module()
+                holder.register_buffer("values", torch.zeros(shape, dtype=torch.float32))
+                tensors[name] = SharedBuffer(holder, "values", BUFFERS)
+        return tensors
+
+
+def assign_roles(
+    model: nn.Module, parameters: Iterable[Tensor] | None = None, personal: Personal = ()
+) -> Roles:
+    """Returns the roles that follow from a model and from the user's arguments.
+
+    Args:
+        model: The model. The names in the result do not depend on wrappers such as DDP.
+        parameters: The parameters to share. Default: all that have `requires_grad`. Those that
+            have it and are left out are personal, and so is a module that has no others.
+        personal: Further personal tensors.
+
+    Raises:
+        ConfigError: A selector matches nothing, or `shared_tensors` refuses the model.
+    """
+    sharding.reshard(model)
+    chosen_ids = ids_of_chosen(model, parameters)
+    left_out_ids = ids_of_chosen(model, None) - chosen_ids
+    modules, personal_ids = _select(model, personal)
+    modules += _modules_of_only(model, left_out_ids)
+    personal_ids |= left_out_ids
+    for module in modules:
+        personal_ids.update(map(id, [*module.parameters(), *module.buffers()]))
+
+    shared_ids = chosen_ids - personal_ids
+    shared = shared_tensors(model, [each for each in model.parameters() if id(each) in shared_ids])
+    frozen = {}
+    personal_tensors = {}
+    for name, entry in state_tensors(model).items():
+        if id(entry.tensor) in personal_ids:
+            personal_tensors[name] = entry
+        elif _is_float_buffer(entry.tensor):
+            module_id = STATISTICS if is_of_norm(entry) else BUFFERS
+            shared[name] = SharedBuffer(entry.owner, entry.key, module_id)
+        elif name not in shared:
+            frozen[name] = entry
+    prefixes = [prefix for prefix, module in _modules(model) if module in modules]
+    return Roles(shared, frozen, personal_tensors, tuple(dict.fromkeys(prefixes)))
+
+
+def state_tensors(model: nn.Module) -> dict[str, ModelTensor]:
+    """Returns a model's parameters and persistent buffers. A tied one has its first name only."""
+    remaining_ids = set(map(id, model.parameters()))
+    remaining_ids.update(map(id, model.state_dict(keep_vars=True).values()))
+    tensors = {}
+    for path, owner in model.named_modules():
+        for key, tensor in _own_tensors(owner):
+            if id(tensor) in remaining_ids:
+                remaining_ids.remove(id(tensor))
+                tensors[tensor_name(path, key)] = ModelTensor(owner, key)
+    return tensors
+
+
+def is_of_norm(entry: ModelTensor) -> bool:
+    """Returns whether a tensor belongs to one of torch's BatchNorm or InstanceNorm layers."""
+    return isinstance(entry.owner, _NormBase)
+
+
+def has_plain_values(tensor: Tensor) -> bool:
+    """Returns whether a tensor's elements can be read and written as the model computes with them.
+
+    That excludes quantised weights, sparse tensors, and those that are offloaded.
+    """
+    if tensor.is_meta or tensor.layout != torch.strided:
+        return False
+    if isinstance(tensor, nn.Parameter):
+        is_ordinary = type(tensor) is nn.Parameter or sharding.is_sharded(tensor)
+        return is_ordinary and (tensor.dtype in FLOAT_DTYPES or tensor.is_complex())
+    return tensor.dtype in (*FLOAT_DTYPES, *_INTEGER_DTYPES) or tensor.is_complex()
+
+
+def _is_float_buffer(tensor: Tensor) -> bool:
+    if isinstance(tensor, nn.Parameter) or sharding.is_sharded(tensor):
+        return False
+    return has_plain_values(tensor) and tensor.is_floating_point()
+
+
+def _own_tensors(module: nn.Module) -> list[tuple[str, Tensor]]:
+    return [*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)]
+
+
+def _modules(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
+    """Yields each module with the prefix of its tensors' names, once for each place that it has."""
+    for path, module in model.named_modules(remove_duplicate=False):
+        yield tensor_name(path, ""), module
+
+
+def _modules_of_only(model: nn.Module, parameter_ids: set[int]) -> list[nn.Module]:
+    """Returns the modules that have some of these parameters, and no others."""
+    if not parameter_ids:
+        return []
+    modules = []
+    for module in model.modules():
+        own_ids = set(map(id, module.parameters()))
+        if own_ids and own_ids <= parameter_ids:
+            modules.append(module)
+    return modules
+
+
+def _select(model: nn.Module, personal: Personal) -> tuple[list[nn.Module], set[int]]:
+    """Returns the modules that `personal=` selects, and the ids of the single tensors."""
+    is_single = isinstance(personal, nn.Module | Tensor | str) or not isinstance(personal, Iterable)
+    selectors: list[object] = [personal] if is_single else list(personal)  # type: ignore[arg-type]
+    if not selectors:
+        return [], set()
+    parts: list[tuple[str, nn.Module | Tensor]] = []
+    for prefix, module in _modules(model):
+        parts.append((prefix.removesuffix("."), module))
+        parts += [(unwrapped_name(prefix + key), tensor) for key, tensor in _own_tensors(module)]
+
+    selected = []
+    for selector in selectors:
+        matches = [part for name, part in parts if _matches(selector, name, part)]
+        if not matches:
+            raise ConfigError(_describe_no_match(selector, [name for name, _ in parts]))
+        selected += matches
+    modules = [part for part in selected if isinstance(part, nn.Module)]
+    return modules, {id(part) for part in selected if isinstance(part, Tensor)}
+
+
+def _matches(selector: object, name: str, part: nn.Module | Tensor) -> bool:
+    if isinstance(selector, str):
+        return bool(name) and fnmatchcase(name, unwrapped_name(selector))
+    if isinstance(selector, type):
+        return isinstance(part, nn.Module) and isinstance(part, selector)
+    return part is selector
+
+
+def _describe_no_match(selector: object, names: list[str]) -> str:
+    if isinstance(selector, str):
+        similar = get_close_matches(selector, names, n=1)
+        hint = f"did you mean {similar[0]!r}?" if similar else "see model.state_dict().keys()"
+        return f"personal={selector!r}: no module or tensor of the model has such a name; {hint}"
+    if isinstance(selector, type):
+        return f"personal={selector.__name__}: the model has no module of this class"
+    return (
+        "personal= expects modules or tensors of this model, classes of modules, or patterns of "
+        f"names such as 'head.*'; got another {type(selector).__name__}"
+    )

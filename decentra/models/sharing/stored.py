@@ -1,0 +1,92 @@
+"""Gives a peer's model the frozen tensors that its run stores. All ranks make each call."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import safetensors
+import torch
+from torch import Tensor
+
+from decentra.deltas.fragments.unshared import StoredTensor
+from decentra.errors import IntegrityError
+from decentra.ids import Digest, digest_of
+from decentra.models.sharing import sharding
+from decentra.models.sharing.roles import has_plain_values
+from decentra.models.sharing.shared import ModelTensor
+from decentra.runtime.ranks import Ranks
+
+
+def digest_of_tensor(tensor: Tensor) -> Digest:
+    """Returns the digest of a tensor's bytes. A sharded one is gathered for it."""
+    sharded: Any = tensor.detach()
+    whole = sharded.full_tensor() if sharding.is_sharded(tensor) else tensor.detach()
+    return digest_of(_as_bytes(whole.cpu().contiguous()).numpy().data)
+
+
+def find_differing(
+    frozen: Mapping[str, ModelTensor], stored: Sequence[StoredTensor], ranks: Ranks
+) -> list[StoredTensor]:
+    """Returns the stored tensors that the model can load, and has other values of on any rank.
+
+    Args:
+        frozen: The model's frozen tensors.
+        stored: The run's.
+        ranks: The ranks of this peer.
+    """
+    loadable = []
+    differs = []
+    for entry in stored:
+        if entry.name in frozen and has_plain_values(frozen[entry.name].tensor):
+            loadable.append(entry)
+            differs.append(digest_of_tensor(frozen[entry.name].tensor) != entry.digest)
+    differs_anywhere = ranks.maximum(differs)
+    return [entry for entry, flag in zip(loadable, differs_anywhere, strict=True) if flag]
+
+
+@torch.no_grad()
+def load_stored(
+    frozen: Mapping[str, ModelTensor], stored: Sequence[StoredTensor], path: Path, ranks: Ranks
+) -> None:
+    """Copies stored tensors into the model, one at a time, in the model's own dtypes.
+
+    Args:
+        frozen: The model's frozen tensors.
+        stored: From `find_differing`.
+        path: The run's file of frozen tensors. Only rank 0 reads it.
+        ranks: The ranks of this peer.
+
+    Raises:
+        IntegrityError: The file does not have what the run's layout says.
+    """
+    try:
+        with ExitStack() as stack:
+            file = None
+            if ranks.is_first:
+                file = stack.enter_context(safetensors.safe_open(path, framework="pt"))
+            for entry in stored:
+                tensor = frozen[entry.name].writable()
+                values = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+                if file is not None:
+                    values.copy_(_read(file, entry))
+                ranks.broadcast(_as_bytes(values))
+                sharding.copy_whole(values, tensor)
+    except (safetensors.SafetensorError, OSError, ValueError) as error:
+        raise IntegrityError(
+            f"the run's frozen tensors cannot be read: {error!s:.200}. Delete {path} and join "
+            "again; if that does not help, tell the run's organiser"
+        ) from None
+
+
+def _read(file: Any, entry: StoredTensor) -> Tensor:
+    values: Tensor = file.get_tensor(entry.saved_name)
+    if values.shape != entry.shape or digest_of_tensor(values) != entry.digest:
+        raise ValueError(f"{entry.name} is not the tensor that the run announces")
+    return values
+
+
+def _as_bytes(tensor: Tensor) -> Tensor:
+    return tensor.reshape(-1).view(torch.uint8)

@@ -1,0 +1,138 @@
+"""Finds the optimizers that train a model, through torch's hooks on all optimizers.
+
+So a loop may have several, or make a new one in each epoch, without telling `Swarm`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from decentra.errors import ConfigError
+
+_watches: list[OptimizerWatch] = []
+
+
+class OptimizerWatch:
+    """Calls back around each step of an optimizer that has parameters of the model.
+
+    Args:
+        model: The model.
+        given: The optimizer that the user has named, if any.
+        before_step: Is called before such a step.
+        after_step: Gets the optimizer after it. A step within that of a wrapper is not reported.
+
+    Attributes:
+        has_stepped: There was such a step.
+
+    Raises:
+        ConfigError: The optimizer has no step hooks, or its own copy of the weights.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        given: Optimizer | None,
+        before_step: Callable[[], None],
+        after_step: Callable[[Optimizer], None],
+    ) -> None:
+        self.given = given
+        self.has_stepped = False
+        self._model = model
+        self._before_step = before_step
+        self._after_step = after_step
+        self._parameter_ids: WeakKeyDictionary[Optimizer, frozenset[int]] = WeakKeyDictionary()
+        self._stepping: Optimizer | None = None
+        if given is not None:
+            _check_optimizer(given)
+            self._parameter_ids[given] = self._ids_in_model(given)
+
+    def __iter__(self) -> Iterator[Optimizer]:
+        """Yields the given optimizer, and those of the model that have stepped and still exist."""
+        return iter([optimizer for optimizer, ids in self._parameter_ids.items() if ids])
+
+    def is_given_or_successor(self, optimizer: Optimizer) -> bool:
+        """Returns whether an optimizer that has stepped has the parameters of the given one."""
+        if self.given is None:
+            return False
+        return self._parameter_ids[optimizer] == self._parameter_ids[self.given]
+
+    def is_trained(self, tensor: Tensor) -> bool:
+        """Returns whether the loop trains a tensor. Without optimizers, `requires_grad` decides."""
+        known = [ids for ids in self._parameter_ids.values() if ids]
+        return tensor.requires_grad and (not known or any(id(tensor) in ids for ids in known))
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Makes the calls during a block."""
+        _register_global_hooks()
+        _watches.append(self)
+        try:
+            yield
+        finally:
+            _watches.remove(self)
+
+    def begin_step(self, optimizer: Optimizer) -> None:
+        """Is called before the step of any optimizer in this process."""
+        if optimizer not in self._parameter_ids:
+            self._parameter_ids[optimizer] = self._ids_in_model(optimizer)
+            if self._parameter_ids[optimizer]:
+                _check_optimizer(optimizer)
+        is_ours = bool(self._parameter_ids[optimizer]) or optimizer is self.given
+        if is_ours and self._stepping is None:
+            self._stepping = optimizer
+            self._before_step()
+
+    def end_step(self, optimizer: Optimizer) -> None:
+        """Is called after the step of any optimizer in this process."""
+        if optimizer is self._stepping:
+            self._stepping = None
+            self.has_stepped = True
+            self._after_step(optimizer)
+
+    def _ids_in_model(self, optimizer: Optimizer) -> frozenset[int]:
+        held = {id(tensor) for group in optimizer.param_groups for tensor in group["params"]}
+        return frozenset(held.intersection(map(id, self._model.parameters())))
+
+
+@cache
+def _register_global_hooks() -> None:
+    """They stay for good, because torch iterates over its hooks while a step waits for a round."""
+
+    def begin_step(optimizer: Optimizer, *_: object) -> None:
+        for watch in tuple(_watches):
+            watch.begin_step(optimizer)
+
+    def end_step(optimizer: Optimizer, *_: object) -> None:
+        for watch in tuple(_watches):
+            watch.end_step(optimizer)
+
+    untraced: Any = torch.compiler.disable  # a compiled optimizer step would trace the hooks
+    register_optimizer_step_pre_hook(untraced(begin_step))
+    register_optimizer_step_post_hook(untraced(end_step))
+
+
+def _check_optimizer(optimizer: object) -> None:
+    kind = type(optimizer).__name__
+    if not isinstance(optimizer, Optimizer):
+        raise ConfigError(
+            f"{kind} is not a torch.optim.Optimizer. Leave it out: swarm.batches(loader) finds "
+            "any number of optimizers, and swarm.step() counts a step of any other kind"
+        )
+    is_schedule_free = hasattr(optimizer, "train") and hasattr(optimizer, "eval")
+    if is_schedule_free:
+        raise ConfigError(
+            f"{kind} trains a second copy of the weights, which an exchange would not move: "
+            "use AdamW"
+        )

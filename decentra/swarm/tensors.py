@@ -1,0 +1,186 @@
+"""Applies the roles of a run's tensors to a trainer's model, and tells its user what they mean.
+
+The promise is that the pulled model computes what this model computes, apart from its personal
+tensors. Where a tensor prevents that, the user hears of it in the first round, with a remedy.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Collection, Mapping
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from decentra.deltas.fragments.layout import Layout
+from decentra.deltas.fragments.unshared import StoredTensor, describe_names, to_patterns
+from decentra.errors import ConfigError
+from decentra.ids import BUFFERS
+from decentra.models.sharing import sharding
+from decentra.models.sharing.changes import ChangeWatch
+from decentra.models.sharing.roles import Roles, has_plain_values, state_tensors
+from decentra.models.sharing.shared import ModelTensor
+from decentra.models.sharing.stored import find_differing, load_stored
+from decentra.runtime import activity
+from decentra.runtime.ranks import Ranks
+
+NUM_SAMPLED_VALUES = 1024  # of each frozen tensor
+
+
+class RunTensors:
+    """The tensors of a model that has joined a run.
+
+    Args:
+        model: The model, before it gets any of the run's values.
+        roles: The roles that the model itself proposes.
+        layout: The run's layout.
+        is_private: The loop adds noise to its gradients, which no buffer gets.
+
+    Attributes:
+        roles: The roles in this run.
+        shared: The tensors that the run's fragments are copied from and into.
+        wanted: The stored tensors that the model lacks, from `compare_stored` until `load_stored`.
+    """
+
+    def __init__(
+        self, model: nn.Module, roles: Roles, layout: Layout, *, is_private: bool = False
+    ) -> None:
+        self.roles = roles.in_run(layout)
+        self.shared = self.roles.with_stand_ins(layout)
+        self.wanted: list[StoredTensor] = []
+        self._model = model
+        self._stored = layout.unshared.stored
+        self._buffer_shapes = {name: entry.shape for name, entry in self.roles.buffers.items()}
+        self._known_ids = {id(tensor) for tensor in (*model.parameters(), *model.buffers())}
+        self._reported: set[str] = set()
+        self._travelling = {
+            name: entry for name, entry in self.roles.buffers.items() if entry.module == BUFFERS
+        }
+
+        watched = {name: entry for name, entry in self.roles.frozen.items() if _is_watched(entry)}
+        self._frozen = ChangeWatch(watched, NUM_SAMPLED_VALUES)
+        self._own_buffers = ChangeWatch(self._travelling, NUM_SAMPLED_VALUES)
+        self._private_buffers = ChangeWatch(self.roles.buffers if is_private else {}, None)
+        self._is_private = is_private
+        self._has_begun = False
+
+    # On entry.
+
+    def announce_buffers(self) -> None:
+        """Names the buffers that may leave this peer. It comes before any wait, and any step."""
+        if self._travelling and not self._is_private:
+            activity.print_line(
+                f"decentra: these buffers go to the other peers if training changes them: "
+                f"{self._describe(self._travelling)}. If one holds your data, as a queue of "
+                f"examples does, stop and write Swarm(..., {self._as_personal(self._travelling)})"
+            )
+
+    def compare_stored(self, ranks: Ranks) -> None:
+        """Sets `wanted`."""
+        self.wanted = find_differing(self.roles.frozen, self._stored, ranks)
+
+    def load_stored(self, path: Path, ranks: Ranks) -> None:
+        """Loads the `wanted` tensors from the run's file."""
+        load_stored(self.roles.frozen, self.wanted, path, ranks)
+        self.wanted = []
+
+    def begin(self, *, is_told: bool = False) -> None:
+        """Notes that the model has the run's values, and may say what they have replaced."""
+        if self._has_begun:  # a sidecar was restarted
+            return
+        self._has_begun = True
+        replaced = [*self._own_buffers.find_changed(), *self._frozen.find_changed()]
+        self._frozen.remember()
+        if replaced and is_told:
+            activity.print_line(
+                f"decentra: the model now has the run's values of {self._describe(replaced)}. To "
+                "keep your own, as for class weights, name them in Swarm(..., personal=[...])"
+            )
+
+    # Around each exchange.
+
+    def check_buffers(self) -> None:
+        """Raises ConfigError if a shared buffer must not or cannot be exchanged as it is now."""
+        for name, shape in self._buffer_shapes.items():
+            tensor = self.shared[name].tensor
+            if tensor is None or tensor.shape != shape:
+                raise ConfigError(
+                    f"training has changed the shape of the buffer {name}, so it cannot be "
+                    f"averaged: write Swarm(..., {self._as_personal([name])})"
+                )
+        if changed := self._private_buffers.find_changed():
+            raise ConfigError(
+                f"training has changed {self._describe(changed)}, which would be shared without "
+                "noise, so Opacus' guarantee would not hold. Nothing was sent. Use GroupNorm or "
+                f"LayerNorm instead of a norm, or write Swarm(..., {self._as_personal(changed)})"
+            )
+
+    def remember_buffers(self) -> None:
+        """Notes what an exchange has written, which `check_buffers` then accepts."""
+        self._private_buffers.remember()
+
+    def warn_of_unshared_changes(self) -> None:
+        """Warns once of each tensor that training changes, and that the result will lack."""
+        if not self._has_begun:
+            return
+        sharding.reshard(self._model)
+        changed = {name: self.roles.frozen[name] for name in self._frozen.find_changed()}
+        names_by_remedy: dict[str, list[str]] = {}
+        for name, entry in changed.items():
+            names_by_remedy.setdefault(self._remedy(entry), []).append(name)
+        names_by_remedy["To share it, add it before the run is created"] = self._find_new()
+
+        for remedy, all_names in names_by_remedy.items():
+            names = [name for name in all_names if name not in self._reported]
+            self._reported.update(names)
+            if names:
+                warnings.warn(
+                    f"training changes {self._describe(names)}, which the run does not share, so "
+                    f"the pulled model will differ from this one. {remedy}. If each peer is to "
+                    f"keep its own, write Swarm(..., {self._as_personal(names)})",
+                    stacklevel=2,
+                )
+
+    def _find_new(self) -> list[str]:
+        """Returns the tensors that the loop has added or replaced, as pruning by masks does."""
+        present_ids = set(map(id, [*self._model.parameters(), *self._model.buffers()]))
+        if present_ids <= self._known_ids:
+            return []
+        self._known_ids = present_ids
+        known: Mapping[str, ModelTensor] = {**self.roles.shared, **self.roles.frozen}
+        prefixes = self.roles.personal_prefixes
+        new_names = []
+        for name, entry in state_tensors(self._model).items():
+            is_personal = name in self.roles.personal or name.startswith(prefixes)
+            is_known = name in known and known[name].owner is entry.owner
+            if not is_personal and not is_known and _is_watched(entry):
+                new_names.append(name)
+        return new_names
+
+    def _remedy(self, entry: ModelTensor) -> str:
+        tensor = getattr(entry.owner, entry.key, None)
+        is_adapted = any(hasattr(module, "peft_config") for module in self._model.modules())
+        if tensor is None or not tensor.is_floating_point():
+            return "An average of integers means nothing, so it stays with this peer"
+        if is_adapted:
+            return (
+                "To share it, add its module to the adapter's modules_to_save; to keep a norm as "
+                "it is, call its eval()"
+            )
+        if isinstance(tensor, nn.Parameter):
+            return "To share it, give parameters=model.parameters() to Swarm.create and to Swarm"
+        return "To share a buffer, give it its shape and finite values before the run is created"
+
+    def _describe(self, names: Collection[str]) -> str:
+        return describe_names(names, self.roles.names)
+
+    def _as_personal(self, names: Collection[str]) -> str:
+        return f"personal={to_patterns(names, self.roles.names)}"
+
+
+def _is_watched(entry: ModelTensor) -> bool:
+    """A counter needs no notice: each peer counts its own steps."""
+    tensor = entry.tensor
+    is_counter = tensor.numel() == 1 and tensor.dtype in (torch.int32, torch.int64)
+    return has_plain_values(tensor) and not is_counter
