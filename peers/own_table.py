@@ -39,9 +39,7 @@ class HeightMap(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        # Buffers are not shared, so all peers draw the same frequencies.
-        generator = torch.Generator().manual_seed(0)
-        self.register_buffer("frequencies", 4 * torch.randn(2, 64, generator=generator))
+        self.register_buffer("frequencies", 4 * torch.randn(2, 64))  # peers get the run's
         self.layers = nn.Sequential(nn.Linear(128, 128), nn.ReLU(), nn.Linear(128, 1))
 
     def forward(self, places: Tensor) -> Tensor:

@@ -157,6 +157,12 @@ def test_the_example_runs(capsys: pytest.CaptureFixture[str]) -> None:
     assert "3 seeds" in capsys.readouterr().out
 
 
+@pytest.mark.trial
+def test_the_example_of_personal_heads_runs(capsys: pytest.CaptureFixture[str]) -> None:
+    runpy.run_path(str(REPOSITORY / "peers" / "personal_heads.py"), run_name="__main__")
+    assert "personal heads" in capsys.readouterr().out
+
+
 def test_no_arm_gets_the_statistics_or_the_stored_result_of_another() -> None:
     frozen = torch.nn.BatchNorm1d(64).requires_grad_(False)
     model = torch.nn.Sequential(frozen, torch.nn.Linear(64, 10))

@@ -10,6 +10,8 @@ A packet is little-endian:
     section     the large tensors, in that codec
     section     the small tensors, in a more precise codec
 
+A fragment of buffers has fp32 in the form of `codec.nonzero`.
+
 The layout and the codec determine which tensor is in which section, so a packet has no header for
 each tensor. Even a thousand matrices need only one run of the entropy coder.
 
