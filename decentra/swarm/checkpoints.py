@@ -8,7 +8,7 @@ lost, and these go unnoticed:
 | the loop | because |
 |---|---|
 | loads an average, evaluates, and returns to its own weights | nothing differs in the end |
-| loads its network into a target network | no optimizer trains that one |
+| loads its network into a target network | that one gets no gradients |
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ class _Load:
 
     Attributes:
         values: This rank's part of each shared tensor of the module, in host memory.
-        was_written: The loop had written to the weights since its last step.
+        left_states: Samples of the loop's own weights that it had overwritten by hand before.
     """
 
     values: dict[str, Tensor]
-    was_written: bool
+    left_states: list[ChangeWatch]
 
 
 class CheckpointGuard:
@@ -72,8 +72,11 @@ class CheckpointGuard:
         self._is_trained = is_trained
         self._loads: dict[nn.Module, _Load] = {}
         names = [name for name, entry in shared.items() if entry.module == DENSE]
+        names = [name for name in names if shared[name].tensor.requires_grad] or names
         sampled = names[:: -ceil(len(names) / NUM_SAMPLED_PARAMETERS)]
-        self._last_step = ChangeWatch({name: shared[name] for name in sampled}, NUM_SAMPLED_VALUES)
+        self._sampled = {name: shared[name] for name in sampled}
+        self._last_step = self._sample()
+        self._last_state: ChangeWatch | None = None  # at the first `state_dict` since that step
 
     def register(self, hooks: ExitStack) -> None:
         """Hooks into the model until `hooks` is closed."""
@@ -85,15 +88,21 @@ class CheckpointGuard:
                 hooks.callback(_guards.pop, module, None)
                 handles.append(module.register_load_state_dict_pre_hook(_before_load))
                 handles.append(module.register_load_state_dict_post_hook(_after_load))
+                handles.append(module.register_state_dict_pre_hook(_before_state_dict))
         hooks.enter_context(hidden_hooks(self._model, handles))
 
     def remember_weights(self) -> None:
         """Samples the weights. Call it after each step and each exchange."""
         self._last_step.remember()
+        self._last_state = None
 
     def is_written(self) -> bool:
         """Returns whether the sampled weights have changed since `remember_weights`."""
         return bool(self._last_step.find_changed())
+
+    def is_written_by_hand(self) -> bool:
+        """Returns whether all the sampled weights have changed, and not by a load."""
+        return not self._loads and len(self._last_step.find_changed()) == len(self._last_step)
 
     def undo_checkpoints(self) -> None:
         """Takes back each load that has overwritten trained parameters, and warns of it."""
@@ -118,6 +127,11 @@ class CheckpointGuard:
         """Lets the remaining loads count as training. An exchange makes their copies stale."""
         self._loads.clear()
 
+    def before_state_dict(self) -> None:
+        """The first state dict after a step may be the backup for a swap, with later writes."""
+        if self._last_state is None and not self._loads:
+            self._last_state = self._sample()
+
     def before_load(self, module: nn.Module, prefix: str) -> None:
         """Copies a module's shared tensors, unless this is part of a load into a larger module."""
         is_outermost = not prefix or module is self._model
@@ -128,16 +142,21 @@ class CheckpointGuard:
         for name, entry in self._shared.items():
             if entry.owner in owners:
                 values[name] = sharding.local_part(entry.tensor).detach().to("cpu", copy=True)
-        self._loads[module] = _Load(values, self.is_written())
+        own_states = filter(None, (self._last_step, self._last_state))
+        left_states = [state for state in own_states if state.find_changed()]
+        self._loads[module] = _Load(values, left_states)
 
     def after_load(self, module: nn.Module) -> None:
-        """Closes a load that leaves the module as it was before, or as the last step left it."""
+        """Closes a load that leaves the module as it was before, or with the loop's own weights."""
         load = self._loads.get(module)
         if load is None:
             return
-        is_back_at_step = load.was_written and not self.is_written()
-        if is_back_at_step or not self._find_differing(load.values):
+        is_back = any(not state.find_changed() for state in load.left_states)
+        if is_back or not self._find_differing(load.values):
             del self._loads[module]
+
+    def _sample(self) -> ChangeWatch:
+        return ChangeWatch(self._sampled, lambda _tensor: NUM_SAMPLED_VALUES)
 
     def _find_differing(self, values: Mapping[str, Tensor]) -> list[str]:
         differing = []
@@ -146,6 +165,11 @@ class CheckpointGuard:
             if not has_equal_values(earlier.to(present), present):
                 differing.append(name)
         return differing
+
+
+def _before_state_dict(module: nn.Module, *_: Any) -> None:
+    if module in _guards:
+        _guards[module].before_state_dict()
 
 
 def _before_load(module: nn.Module, _state: object, prefix: str, *_: Any) -> None:

@@ -66,6 +66,7 @@ class TrainerModel(SharedModel):
         self.checkpoints = CheckpointGuard(self.model, self._tensors.roles.shared, self._is_trained)
         if ranks.is_first:
             self._tensors.announce_buffers()
+            self._tensors.warn_of_unsaved_buffers()
         self._tensors.compare_stored(ranks)
 
     def load_stored(self, path: Path, ranks: Ranks) -> None:
@@ -80,12 +81,12 @@ class TrainerModel(SharedModel):
         """Makes transfers, without what the loop must not share.
 
         Raises:
-            ConfigError: See `RunTensors.check_buffers`. No transfer is made then.
+            ConfigError: See `RunTensors.check_shared`. No transfer is made then.
         """
         if not transfers:
             return
         self.checkpoints.undo_checkpoints()
-        self.tensors.check_buffers()
+        self.tensors.check_shared()
         if "snapshot" in transfers.values():
             self.tensors.warn_of_unshared_changes()
         self._transfer_all(transfers, ranks)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import cache
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -22,6 +23,21 @@ from torch.optim.optimizer import (
 from decentra.errors import ConfigError
 
 _watches: list[OptimizerWatch] = []
+
+
+@dataclass
+class _Held:
+    """The parameters of the model that an optimizer has.
+
+    Attributes:
+        ids: Their ids.
+        num_groups: The optimizer's groups when they were listed.
+        idle: Those that had no gradient at any of its steps so far.
+    """
+
+    ids: frozenset[int]
+    num_groups: int
+    idle: list[nn.Parameter]
 
 
 class OptimizerWatch:
@@ -52,26 +68,29 @@ class OptimizerWatch:
         self._model = model
         self._before_step = before_step
         self._after_step = after_step
-        self._parameter_ids: WeakKeyDictionary[Optimizer, frozenset[int]] = WeakKeyDictionary()
+        self._held: WeakKeyDictionary[Optimizer, _Held] = WeakKeyDictionary()
+        self._trained_ids: set[int] = set()  # these had a gradient at a step
         self._stepping: Optimizer | None = None
         if given is not None:
             _check_optimizer(given)
-            self._parameter_ids[given] = self._ids_in_model(given)
+            self._held_by(given)
 
     def __iter__(self) -> Iterator[Optimizer]:
         """Yields the given optimizer, and those of the model that have stepped and still exist."""
-        return iter([optimizer for optimizer, ids in self._parameter_ids.items() if ids])
+        return iter([optimizer for optimizer, held in self._held.items() if held.ids])
 
     def is_given_or_successor(self, optimizer: Optimizer) -> bool:
-        """Returns whether an optimizer that has stepped has the parameters of the given one."""
-        if self.given is None:
-            return False
-        return self._parameter_ids[optimizer] == self._parameter_ids[self.given]
+        """Returns whether an optimizer is the given one, or has some of its parameters."""
+        if self.given is None or optimizer is self.given:
+            return optimizer is self.given
+        return not self._held_by(optimizer).ids.isdisjoint(self._held_by(self.given).ids)
 
     def is_trained(self, tensor: Tensor) -> bool:
-        """Returns whether the loop trains a tensor. Without optimizers, `requires_grad` decides."""
-        known = [ids for ids in self._parameter_ids.values() if ids]
-        return tensor.requires_grad and (not known or any(id(tensor) in ids for ids in known))
+        """Returns whether a tensor had a gradient at a step; before any, whether it may get one."""
+        if self._trained_ids:
+            return id(tensor) in self._trained_ids
+        is_held = self.given is None or id(tensor) in self._held_by(self.given).ids
+        return tensor.requires_grad and is_held
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -85,12 +104,13 @@ class OptimizerWatch:
 
     def begin_step(self, optimizer: Optimizer) -> None:
         """Is called before the step of any optimizer in this process."""
-        if optimizer not in self._parameter_ids:
-            self._parameter_ids[optimizer] = self._ids_in_model(optimizer)
-            if self._parameter_ids[optimizer]:
-                _check_optimizer(optimizer)
-        is_ours = bool(self._parameter_ids[optimizer]) or optimizer is self.given
-        if is_ours and self._stepping is None:
+        held = self._held_by(optimizer)
+        if not held.ids and optimizer is not self.given:
+            return
+        if held.idle:
+            self._trained_ids.update(id(tensor) for tensor in held.idle if tensor.grad is not None)
+            held.idle = [tensor for tensor in held.idle if tensor.grad is None]
+        if self._stepping is None:
             self._stepping = optimizer
             self._before_step()
 
@@ -101,9 +121,16 @@ class OptimizerWatch:
             self.has_stepped = True
             self._after_step(optimizer)
 
-    def _ids_in_model(self, optimizer: Optimizer) -> frozenset[int]:
-        held = {id(tensor) for group in optimizer.param_groups for tensor in group["params"]}
-        return frozenset(held.intersection(map(id, self._model.parameters())))
+    def _held_by(self, optimizer: Optimizer) -> _Held:
+        held = self._held.get(optimizer)
+        if held is None or held.num_groups != len(optimizer.param_groups):
+            ids = {id(tensor) for group in optimizer.param_groups for tensor in group["params"]}
+            parameters = [tensor for tensor in self._model.parameters() if id(tensor) in ids]
+            if parameters:
+                _check_optimizer(optimizer)
+            held = _Held(frozenset(map(id, parameters)), len(optimizer.param_groups), parameters)
+            self._held[optimizer] = held
+        return held
 
 
 @cache

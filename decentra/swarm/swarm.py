@@ -78,8 +78,8 @@ class Swarm:
     Args:
         invite: The invite that `decentra host` printed, or a file with it.
         model: The model that your loop calls.
-        optimizer: Its steps are counted, and those of a later one with the same parameters. A loop
-            over `batches` needs none; any other loop without it calls `step`.
+        optimizer: Its steps are counted, and those of a later one that has some of its parameters.
+            A loop over `batches` needs none; any other loop without it calls `step`.
         parameters: The parameters to share. Default: all that have `requires_grad`. One that has it
             and is left out is personal.
         personal: Buffers or frozen tensors that this peer keeps, besides those that the run
@@ -126,7 +126,12 @@ class Swarm:
         self._optimizers = OptimizerWatch(
             model, optimizer, self._before_optimizer_step, self._after_optimizer_step
         )
-        is_private = expected_batch_size is not None or any(map(_is_private, model.parameters()))
+        is_private = expected_batch_size is not None
+        if optimizer is None and any(hasattr(each, "grad_sample") for each in model.parameters()):
+            raise ConfigError(
+                "this model is Opacus', so the sizes of its batches are private: give Swarm the "
+                "optimizer that make_private returned, also if the loop has others"
+            )
 
         keep_differentiable(model)
         roles = assign_roles(model, parameters, personal)
@@ -407,7 +412,8 @@ class Swarm:
         """Yields the batches of `loader`, epoch after epoch.
 
         Each batch after which any optimizer has stepped is one step, however many have. Weights are
-        exchanged only between two batches.
+        exchanged between two batches, or in `evaluate`. Batches without a step, as in a warm-up,
+        are made up for in a further pass.
 
         In a synchronous run they are those of `next_step`, also after a restart, an excuse or a
         rollback. For that, a shuffling `DataLoader` takes its orders from `seed`, or from the seed
@@ -445,9 +451,8 @@ class Swarm:
             if self.num_steps >= max_steps or self.next_step >= end_of_budget:
                 return
             watch.count_batch(has_stepped=self.num_steps > steps_before)
-            has_no_optimizer = not any(self._optimizers)
-            if watch.is_step_due and has_no_optimizer and self._has_uncounted_training():
-                raise ConfigError(UNCOUNTED_STEPS)
+            if watch.is_step_due:
+                self._check_no_updates_by_hand()
             if repeats:
                 watch.check_progress()
             if self._session.is_sync and not self.is_over:
@@ -659,6 +664,13 @@ class Swarm:
         has_trained = self._optimizers.has_stepped or self._model.checkpoints.is_written()
         return self._session.channel.ranks.is_true_on_any(has_trained)
 
+    def _check_no_updates_by_hand(self) -> None:
+        """Raises ConfigError after the first batch of a loop that lacks its `swarm.step()`."""
+        if self.num_steps or any(self._optimizers):
+            return
+        if self._session.channel.ranks.is_true_on_any(self._model.checkpoints.is_written_by_hand()):
+            raise ConfigError(UNCOUNTED_STEPS)
+
     def _check_has_trained(self) -> None:
         """A sync run would spend all its rounds on the empty slices of a loop without steps."""
         is_awaited = self._session.is_sync and self._waits_for_others and not self.is_over
@@ -702,8 +714,3 @@ class Swarm:
             stats=self._figures.stats,
             shards=None if cursor is None else cursor.report(),
         )
-
-
-def _is_private(parameter: Tensor) -> bool:
-    """Returns whether Opacus computes this parameter's gradient for each example."""
-    return hasattr(parameter, "grad_sample")

@@ -1,7 +1,7 @@
 """Applies the roles of a run's tensors to a trainer's model, and tells its user what they mean.
 
 The promise is that the pulled model computes what this model computes, apart from its personal
-tensors. Where a tensor prevents that, the user hears of it in the first round, with a remedy.
+tensors. Where a tensor prevents that, the user hears of it in that round, with a remedy.
 """
 
 from __future__ import annotations
@@ -11,21 +11,24 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from decentra.deltas.fragments.layout import Layout
 from decentra.deltas.fragments.unshared import StoredTensor, describe_names, to_patterns
 from decentra.errors import ConfigError
 from decentra.ids import BUFFERS
 from decentra.models.sharing import sharding
-from decentra.models.sharing.changes import ChangeWatch
-from decentra.models.sharing.roles import Roles, has_plain_values, state_tensors
+from decentra.models.sharing.changes import (
+    ChangeWatch,
+    is_rounding_of,
+    portable_sample,
+    some_of_each_row,
+)
+from decentra.models.sharing.roles import Roles, has_plain_values, state_tensors, unsaved_buffers
 from decentra.models.sharing.shared import ModelTensor
 from decentra.models.sharing.stored import find_differing, load_stored
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
-
-NUM_SAMPLED_VALUES = 1024  # of each frozen tensor
 
 
 class RunTensors:
@@ -50,7 +53,7 @@ class RunTensors:
         self.shared = self.roles.with_stand_ins(layout)
         self.wanted: list[StoredTensor] = []
         self._model = model
-        self._stored = layout.unshared.stored
+        self._unshared = layout.unshared
         self._buffer_shapes = {name: entry.shape for name, entry in self.roles.buffers.items()}
         self._known_ids = {id(tensor) for tensor in (*model.parameters(), *model.buffers())}
         self._reported: set[str] = set()
@@ -59,9 +62,9 @@ class RunTensors:
         }
 
         watched = {name: entry for name, entry in self.roles.frozen.items() if _is_watched(entry)}
-        self._frozen = ChangeWatch(watched, NUM_SAMPLED_VALUES)
-        self._own_buffers = ChangeWatch(self._travelling, NUM_SAMPLED_VALUES)
-        self._private_buffers = ChangeWatch(self.roles.buffers if is_private else {}, None)
+        self._frozen = ChangeWatch(watched, some_of_each_row)
+        self._own_buffers = ChangeWatch(self._travelling, some_of_each_row)
+        self._private_buffers = ChangeWatch(self.roles.buffers if is_private else {}, Tensor.numel)
         self._is_private = is_private
         self._has_begun = False
 
@@ -76,9 +79,28 @@ class RunTensors:
                 f"examples does, stop and write Swarm(..., {self._as_personal(self._travelling)})"
             )
 
+    def warn_of_unsaved_buffers(self) -> None:
+        """Warns of buffers that differ from the organiser's, and that no run can hand over."""
+        ours = unsaved_buffers(self._model, self.roles)
+        differing = []
+        for theirs in self._unshared.unsaved:
+            buffer = ours.get(theirs.name)
+            is_comparable = buffer is not None and buffer.shape == theirs.shape  # a cache may grow
+            if is_comparable and not is_rounding_of(
+                portable_sample(ours[theirs.name]), theirs.sample
+            ):
+                differing.append(theirs.name)
+        if differing:
+            warnings.warn(
+                f"this model's {self._describe(differing)} differs from the organiser's. It has "
+                "persistent=False, so no run can share it. If it is random, register it without "
+                "that argument, and create the run again",
+                stacklevel=2,
+            )
+
     def compare_stored(self, ranks: Ranks) -> None:
         """Sets `wanted`."""
-        self.wanted = find_differing(self.roles.frozen, self._stored, ranks)
+        self.wanted = find_differing(self.roles.frozen, self._unshared.stored, ranks)
 
     def load_stored(self, path: Path, ranks: Ranks) -> None:
         """Loads the `wanted` tensors from the run's file."""
@@ -100,8 +122,14 @@ class RunTensors:
 
     # Around each exchange.
 
-    def check_buffers(self) -> None:
-        """Raises ConfigError if a shared buffer must not or cannot be exchanged as it is now."""
+    def check_shared(self) -> None:
+        """Raises ConfigError if a shared tensor must not or cannot be exchanged as it is now."""
+        for name, entry in self.roles.parameters.items():
+            if not isinstance(getattr(entry.owner, entry.key, None), nn.Parameter):
+                raise ConfigError(
+                    f"{name} is no longer a parameter, so it cannot take the run's updates. Prune "
+                    "or parametrise the model before the run is created, or mask weights in place"
+                )
         for name, shape in self._buffer_shapes.items():
             tensor = self.shared[name].tensor
             if tensor is None or tensor.shape != shape:
@@ -109,6 +137,12 @@ class RunTensors:
                     f"training has changed the shape of the buffer {name}, so it cannot be "
                     f"averaged: write Swarm(..., {self._as_personal([name])})"
                 )
+        infinite = [name for name, entry in self._travelling.items() if not _is_finite(entry)]
+        if infinite and all(map(_is_finite, self.roles.parameters.values())):  # else it diverged
+            raise ConfigError(
+                f"training has made {self._describe(infinite)} infinite or NaN, so it cannot be "
+                f"averaged: keep it finite, or write Swarm(..., {self._as_personal(infinite)})"
+            )
         if changed := self._private_buffers.find_changed():
             raise ConfigError(
                 f"training has changed {self._describe(changed)}, which would be shared without "
@@ -117,7 +151,7 @@ class RunTensors:
             )
 
     def remember_buffers(self) -> None:
-        """Notes what an exchange has written, which `check_buffers` then accepts."""
+        """Notes what an exchange has written, which `check_shared` then accepts."""
         self._private_buffers.remember()
 
     def warn_of_unshared_changes(self) -> None:
@@ -125,25 +159,26 @@ class RunTensors:
         if not self._has_begun:
             return
         sharding.reshard(self._model)
-        changed = {name: self.roles.frozen[name] for name in self._frozen.find_changed()}
         names_by_remedy: dict[str, list[str]] = {}
-        for name, entry in changed.items():
-            names_by_remedy.setdefault(self._remedy(entry), []).append(name)
-        names_by_remedy["To share it, add it before the run is created"] = self._find_new()
+        for name in self._frozen.find_changed():
+            if name not in self._reported:
+                names_by_remedy.setdefault(self._remedy(self.roles.frozen[name]), []).append(name)
+        for remedy, names in names_by_remedy.items():
+            line = f"Swarm(..., {self._as_personal(names)})"
+            self._warn(names, f"{remedy}. If each peer is to keep its own, write {line}")
+        if names := [name for name in self._find_new() if name not in self._reported]:
+            self._warn(names, "Add or replace layers and buffers before the run is created")
 
-        for remedy, all_names in names_by_remedy.items():
-            names = [name for name in all_names if name not in self._reported]
-            self._reported.update(names)
-            if names:
-                warnings.warn(
-                    f"training changes {self._describe(names)}, which the run does not share, so "
-                    f"the pulled model will differ from this one. {remedy}. If each peer is to "
-                    f"keep its own, write Swarm(..., {self._as_personal(names)})",
-                    stacklevel=2,
-                )
+    def _warn(self, names: Collection[str], advice: str) -> None:
+        self._reported.update(names)
+        warnings.warn(
+            f"training changes {self._describe(names)}, which the run does not share, so the "
+            f"pulled model will differ from this one. {advice}",
+            stacklevel=3,
+        )
 
     def _find_new(self) -> list[str]:
-        """Returns the tensors that the loop has added or replaced, as pruning by masks does."""
+        """Returns the tensors that the loop has added or replaced."""
         present_ids = set(map(id, [*self._model.parameters(), *self._model.buffers()]))
         if present_ids <= self._known_ids:
             return []
@@ -179,8 +214,12 @@ class RunTensors:
         return f"personal={to_patterns(names, self.roles.names)}"
 
 
+def _is_finite(entry: ModelTensor) -> bool:
+    return bool(sharding.local_part(entry.tensor).isfinite().all())
+
+
 def _is_watched(entry: ModelTensor) -> bool:
-    """A counter needs no notice: each peer counts its own steps."""
+    """A counter needs no notice. It is a single int64; the zero point of a quantiser is int32."""
     tensor = entry.tensor
-    is_counter = tensor.numel() == 1 and tensor.dtype in (torch.int32, torch.int64)
+    is_counter = tensor.numel() == 1 and tensor.dtype == torch.int64
     return has_plain_values(tensor) and not is_counter

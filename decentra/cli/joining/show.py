@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from decentra.protocol.auth.invite import Invite
 
 ROLES = ("shared", "frozen", "personal")
+NORM_STATISTICS = (".running_mean", ".running_var")
 
 RowsOpt = Annotated[
     list[str] | None,
@@ -107,7 +108,7 @@ async def _fetch_manifest(invite: Invite) -> tuple[Manifest, float]:
 
 def _read_tensors(source: str, invite: Invite, manifest: Manifest) -> dict[str, list[str]]:
     """Returns the names of the model's tensors by their roles."""
-    from decentra.ids import BUFFERS
+    from decentra.ids import BUFFER_MODULES
     from decentra.runs.run_dir import RunDir
     from decentra.runtime.event_loop import run_once
 
@@ -116,10 +117,11 @@ def _read_tensors(source: str, invite: Invite, manifest: Manifest) -> dict[str, 
         layout = run_once(lambda: _fetch_layout(invite))
     else:
         layout = RunDir(root).layout(manifest)
-    buffers = [part for part in layout.fragments if part.module == BUFFERS]
+    parts = [part for part in layout.fragments if part.module in BUFFER_MODULES]
+    buffers = {slot.name for part in parts for slot in part.slots}
     return {
         "shared": sorted(layout.shapes),
-        "shared_buffers": sorted({slot.name for part in buffers for slot in part.slots}),
+        "shared_buffers": sorted(name for name in buffers if not name.endswith(NORM_STATISTICS)),
         "frozen": sorted(layout.unshared.frozen),
         "personal": sorted(layout.unshared.personal),
     }

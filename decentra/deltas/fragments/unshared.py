@@ -49,6 +49,21 @@ class StoredTensor:
 
 
 @dataclass(frozen=True)
+class UnsavedBuffer:
+    """A buffer with `persistent=False`. Each process has to compute the same values for it.
+
+    Attributes:
+        name: Its name in the run.
+        shape: Its shape.
+        sample: From `models.sharing.changes.portable_sample`.
+    """
+
+    name: TensorName
+    shape: tuple[int, ...]
+    sample: tuple[float, ...]
+
+
+@dataclass(frozen=True)
 class UnsharedTensors:
     """The frozen and the personal tensors of the model with which a run was created.
 
@@ -58,12 +73,14 @@ class UnsharedTensors:
         personal: The names of the personal tensors.
         personal_prefixes: The modules that are personal as a whole, such as "head.". A peer may
             have other tensors in them.
+        unsaved: The buffers outside the state dict, which have no role.
     """
 
     frozen: tuple[TensorName, ...] = ()
     stored: tuple[StoredTensor, ...] = ()
     personal: tuple[TensorName, ...] = ()
     personal_prefixes: tuple[TensorName, ...] = ()
+    unsaved: tuple[UnsavedBuffer, ...] = ()
 
     def personal_among(self, names: Collection[str]) -> set[str]:
         """Returns those of a peer's tensors that the run declares personal."""

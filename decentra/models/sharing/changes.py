@@ -7,7 +7,8 @@ Shapes: K sampled values.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 
 import torch
@@ -16,8 +17,15 @@ from torch import Tensor
 from decentra.models.sharing import sharding
 from decentra.models.sharing.shared import ModelTensor
 
-# Multiples of a large prime spread over all rows and columns, which a fixed stride would not.
+# Multiples of a large prime spread over all columns, which a fixed stride would not.
 _PRIME = 2_654_435_761
+
+MIN_SAMPLED_VALUES = 1024
+MAX_SAMPLED_VALUES = 1 << 18
+NUM_COMPARED_VALUES = 16
+# 16 bits round a value by at most 0.4 %, and fp16 ends at 65,504.
+MAX_ROUNDING = 0.01
+MAX_COMPARED_VALUE = 6e4
 
 
 class ChangeWatch:
@@ -25,13 +33,18 @@ class ChangeWatch:
 
     Args:
         tensors: By name. Each `has_plain_values`.
-        max_values: The size of a tensor's sample. With None it is compared as a whole.
+        count_values: Returns the size of a tensor's sample, such as `Tensor.numel`.
     """
 
-    def __init__(self, tensors: Mapping[str, ModelTensor], max_values: int | None) -> None:
+    def __init__(
+        self, tensors: Mapping[str, ModelTensor], count_values: Callable[[Tensor], int]
+    ) -> None:
         self._tensors = tensors
-        self._max_values = max_values
+        self._count_values = count_values
         self.remember()
+
+    def __len__(self) -> int:
+        return len(self._tensors)
 
     def remember(self) -> None:
         """Takes new samples. They stay on their device, so this does not wait for a GPU."""
@@ -51,9 +64,26 @@ class ChangeWatch:
         if tensor is None:  # the loop has removed it
             return torch.empty(0)
         values = sharding.local_part(entry.tensor).detach()
-        if self._max_values is None or values.numel() <= self._max_values:
-            return values.clone()
-        return values.take(_positions(values.numel(), self._max_values, values.device))
+        return _take_sample(values, self._count_values(values))
+
+
+def some_of_each_row(tensor: Tensor) -> int:
+    """Returns a size of sample that shows a change to one row, such as a new token's."""
+    num_rows = max(1, len(tensor)) if tensor.ndim > 1 else 1
+    return min(MAX_SAMPLED_VALUES, num_rows * math.ceil(MIN_SAMPLED_VALUES / num_rows))
+
+
+def portable_sample(tensor: Tensor) -> tuple[float, ...]:
+    """Returns a few finite values of a tensor, for `is_rounding_of` on another machine."""
+    sample_K = _take_sample(tensor.detach(), NUM_COMPARED_VALUES).flatten().cpu().double()
+    return tuple(sample_K.nan_to_num().clamp(-MAX_COMPARED_VALUE, MAX_COMPARED_VALUE).tolist())
+
+
+def is_rounding_of(first: Sequence[float], second: Sequence[float]) -> bool:
+    """Returns whether two results of `portable_sample` differ no more than dtypes explain."""
+    if len(first) != len(second):
+        return False
+    return math.dist(first, second) <= MAX_ROUNDING * math.hypot(*first)
 
 
 def has_equal_values(first: Tensor, second: Tensor) -> bool:
@@ -63,6 +93,15 @@ def has_equal_values(first: Tensor, second: Tensor) -> bool:
     return bool(((first == second) | (first.isnan() & second.isnan())).all())
 
 
+def _take_sample(values: Tensor, size: int) -> Tensor:
+    if values.numel() <= size:
+        return values.clone()
+    return values.take(_positions(values.numel(), size, values.device))
+
+
 @lru_cache(maxsize=1024)
-def _positions(num_elements: int, num_positions: int, device: torch.device) -> Tensor:
-    return (torch.arange(num_positions, device="cpu") * _PRIME % num_elements).to(device)
+def _positions(num_elements: int, size: int, device: torch.device) -> Tensor:
+    """Returns one position in each of `size` equal stretches."""
+    index_K = torch.arange(size, device="cpu")
+    offsets_K = index_K * _PRIME % (num_elements // size)
+    return (index_K * num_elements // size + offsets_K).to(device)

@@ -152,6 +152,19 @@ def state_tensors(model: nn.Module) -> dict[str, ModelTensor]:
     return tensors
 
 
+def unsaved_buffers(model: nn.Module, roles: Roles) -> dict[str, Tensor]:
+    """Returns the buffers of real numbers that are outside the state dict and personal modules."""
+    entries = [*roles.shared.values(), *roles.frozen.values(), *roles.personal.values()]
+    saved_ids = {id(entry.tensor) for entry in entries}
+    unsaved = {}
+    for wrapped_name, buffer in model.named_buffers():
+        name = unwrapped_name(wrapped_name)
+        has_role = id(buffer) in saved_ids or name.startswith(roles.personal_prefixes)
+        if not has_role and has_plain_values(buffer) and not buffer.is_complex():
+            unsaved[name] = buffer
+    return unsaved
+
+
 def is_of_norm(entry: ModelTensor) -> bool:
     """Returns whether a tensor belongs to one of torch's BatchNorm or InstanceNorm layers."""
     return isinstance(entry.owner, _NormBase)
@@ -221,7 +234,8 @@ def _select(model: nn.Module, personal: Personal) -> tuple[list[nn.Module], set[
 
 def _matches(selector: object, name: str, part: nn.Module | Tensor) -> bool:
     if isinstance(selector, str):
-        return bool(name) and fnmatchcase(name, unwrapped_name(selector))
+        forms = [name, f"{name}."] if isinstance(part, nn.Module) else [name]  # as for "head.*"
+        return bool(name) and any(fnmatchcase(form, unwrapped_name(selector)) for form in forms)
     if isinstance(selector, type):
         return isinstance(part, nn.Module) and isinstance(part, selector)
     return part is selector

@@ -67,9 +67,17 @@ class ModelTensor:
         return tuple(self.tensor.shape)
 
     def writable(self) -> Tensor:
-        """Returns the tensor, with memory for each element if it was made by `expand`."""
-        if not self.tensor.is_contiguous() and 0 in self.tensor.stride():
-            self.tensor.data = self.tensor.contiguous()
+        """Returns the tensor. A buffer first gets memory of its own, if it needs that.
+
+        A buffer may be expanded, a view of the loop's data, or a result of `inference_mode`.
+        """
+        tensor = self.tensor
+        if isinstance(tensor, nn.Parameter) or sharding.is_sharded(tensor):
+            return tensor
+        if tensor.is_inference():
+            setattr(self.owner, self.key, tensor.clone())
+        elif tensor.untyped_storage().nbytes() != tensor.nbytes:
+            tensor.data = tensor.clone(memory_format=torch.contiguous_format)
         return self.tensor
 
 

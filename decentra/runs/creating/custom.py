@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import warnings
 from collections.abc import Iterable, Mapping
 from functools import partial
 from math import ceil, prod
@@ -14,19 +15,26 @@ from decentra.config import Manifest, ModelSize, RunKind, Settings, merge_settin
 from decentra.config.manifest import Mode
 from decentra.deltas.fragments.flatten import flatten
 from decentra.deltas.fragments.layout import module_of_custom_parameter
-from decentra.deltas.fragments.unshared import StoredTensor, UnsharedTensors, describe_names
+from decentra.deltas.fragments.unshared import (
+    StoredTensor,
+    UnsavedBuffer,
+    UnsharedTensors,
+    describe_names,
+)
 from decentra.errors import ConfigError
 from decentra.hub.sanitiser import EXPORTED_TENSORS_FILE
 from decentra.ids import BUFFER_MODULES, DENSE, ModuleId
-from decentra.models.hf.export import check_base_is_loaded, list_saved_tensors
+from decentra.models.hf.export import check_base_is_loaded, list_saved_tensors, saved_state
 from decentra.models.hf.meaning import meaning_of_weights
 from decentra.models.hf.pretrained import count_parameters
+from decentra.models.sharing.changes import portable_sample
 from decentra.models.sharing.roles import (
     Personal,
     Roles,
     assign_roles,
     has_plain_values,
     is_of_norm,
+    unsaved_buffers,
 )
 from decentra.models.sharing.shared import frozen_matrices, frozen_samples
 from decentra.models.sharing.stored import digest_of_tensor
@@ -80,7 +88,7 @@ def create_custom_run(
         frozen_samples=frozen_samples(model, not_frozen),
         others=others,
         meaning=meaning_of_weights(model, left_out),
-        unshared=_list_unshared(roles, others),
+        unshared=_list_unshared(model, roles, others),
     )
     num_trained = sum(prod(entry.shape) for entry in roles.parameters.values())
     num_personal = sum(tensor.numel() for tensor in left_out if isinstance(tensor, nn.Parameter))
@@ -129,6 +137,13 @@ def _choose_roles(
             f"the model trains {describe_names(unsaved, roles.names)}, but does not save that, so "
             "the pulled model would lack it. With PEFT, add its module to modules_to_save"
         )
+    for name, value in saved_state(model).items():
+        if not isinstance(value, Tensor):
+            warnings.warn(
+                f"{name} is no tensor, so peers do not share it and the pulled model lacks it: "
+                "load that with strict=False, or keep the value in a buffer",
+                stacklevel=4,
+            )
     constant = []
     for name, entry in roles.buffers.items():
         has_average = entry.tensor.numel() > 0 and bool(entry.tensor.float().isfinite().all())
@@ -137,7 +152,9 @@ def _choose_roles(
     return roles.with_frozen(constant)
 
 
-def _list_unshared(roles: Roles, saved_frozen: Mapping[str, Tensor]) -> UnsharedTensors:
+def _list_unshared(
+    model: nn.Module, roles: Roles, saved_frozen: Mapping[str, Tensor]
+) -> UnsharedTensors:
     """`saved_frozen` has the model's own tensors, by their names in the run's file."""
     saved_names = {id(tensor): name for name, tensor in saved_frozen.items()}
     stored = []
@@ -147,11 +164,16 @@ def _list_unshared(roles: Roles, saved_frozen: Mapping[str, Tensor]) -> Unshared
         if id(tensor) in saved_names and has_plain_values(tensor) and not is_norm_counter:
             digest = digest_of_tensor(tensor)
             stored.append(StoredTensor(name, saved_names[id(tensor)], entry.shape, digest))
+    unsaved = [
+        UnsavedBuffer(name, tuple(buffer.shape), portable_sample(buffer))
+        for name, buffer in unsaved_buffers(model, roles).items()
+    ]
     return UnsharedTensors(
         frozen=tuple(roles.frozen),
         stored=tuple(stored),
         personal=tuple(roles.personal),
         personal_prefixes=roles.personal_prefixes,
+        unsaved=tuple(unsaved),
     )
 
 

@@ -5,12 +5,16 @@ from __future__ import annotations
 import copy
 import dataclasses
 import warnings
+from collections.abc import Callable
 from pathlib import Path
 
+import opacus
 import peft
 import pytest
 import torch
+from opacus.optimizers import DPOptimizer
 from torch import Tensor, nn
+from torch.nn.utils import prune
 
 from decentra import Swarm
 from decentra.deltas.compression.packet import encode_packet
@@ -38,7 +42,7 @@ class Net(nn.Module):
         self.register_buffer("mask", torch.tensor([torch.randn(()), -torch.inf]))
         self.register_buffer("order", torch.randperm(50))
         self.register_buffer("count", torch.tensor(0))
-        self.register_buffer("cache", torch.randn(3), persistent=False)
+        self.register_buffer("cache", torch.arange(3.0), persistent=False)
 
 
 def assert_equal(first: dict[str, Tensor], second: dict[str, Tensor]) -> None:
@@ -72,6 +76,7 @@ def test_personal_tensors_are_selected_in_any_way() -> None:
     head = set(model.head.state_dict(prefix="head."))
     for selector in (model.head, "head", "head.*", ["head.0", model.head[1]], "module.head"):
         assert assign_roles(model, personal=selector).personal.keys() == head
+    assert "head." in assign_roles(model, personal="head.*").personal_prefixes
     assert assign_roles(model, parameters=model.body.parameters()).personal.keys() == head
     norms = {name for name in model.state_dict() if name.startswith(("stem.1.", "head.0."))}
     assert assign_roles(model, personal=nn.BatchNorm1d).personal.keys() == norms
@@ -223,19 +228,81 @@ async def test_a_norm_in_the_base_of_an_adapter_is_named_when_it_changes(tmp_pat
 
 
 @in_event_loop
-async def test_a_buffer_that_changes_its_shape_is_named(tmp_path: Path) -> None:
+async def test_one_row_of_a_large_table_and_a_zero_point_are_noticed(tmp_path: Path) -> None:
+    model = Net()
+    model.table = nn.Embedding(5000, 64).requires_grad_(False)
+    model.register_buffer("zero_point", torch.zeros(1, dtype=torch.int32))
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        model.table.weight[-1] = 0
+        with pytest.warns(match=r"changes table\.weight, "):
+            await pair.snapshot()
+        model.zero_point += 20
+        with pytest.warns(match="changes zero_point, "):
+            await pair.snapshot()
+
+
+@in_event_loop
+async def test_a_random_buffer_outside_the_state_dict_is_named(tmp_path: Path) -> None:
+    layout = layout_of(Net(), tmp_path)
+    with warnings.catch_warnings(action="error"):
+        async with paired(Net().bfloat16(), layout):
+            pass
+    model = Net()
+    model.cache = torch.randn(3)
+    with pytest.warns(match="cache differs from the organiser's.*persistent=False"):
+        async with paired(model, layout):
+            pass
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (lambda net: setattr(net, "queue", torch.zeros(3)), r"shape .*personal=\['queue'\]"),
+        (lambda net: net.queue.fill_(torch.inf), r"infinite .*personal=\['queue'\]"),
+        (lambda net: prune.identity(net.body, "weight"), r"body\.weight is no longer a parameter"),
+    ],
+)
+@in_event_loop
+async def test_a_shared_tensor_without_an_average_is_named(
+    change: Callable[[Net], object], message: str, tmp_path: Path
+) -> None:
     model = Net()
     async with paired(model, layout_of(model, tmp_path)) as pair:
-        model.queue = torch.zeros(3, 4)
-        with pytest.raises(ConfigError, match=r"shape of the buffer queue.*personal=\['queue'\]"):
+        change(model)
+        with pytest.raises(ConfigError, match=message):
             await pair.snapshot(BUFFERS)
+
+
+@pytest.mark.parametrize("is_inference", [False, True])
+@in_event_loop
+async def test_an_update_reaches_a_buffer_that_the_loop_has_assigned(
+    is_inference: bool, tmp_path: Path
+) -> None:
+    model = Net()
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        with torch.inference_mode(is_inference):
+            rows = torch.zeros(10, 4)
+            model.queue = rows[:2]
+        pair.put("shift", torch.ones(8), BUFFERS)
+        await pair.settle()
+    assert model.queue.sum() == 8
+    assert rows.sum() == 0
 
 
 @in_event_loop
 async def test_with_opacus_a_changed_buffer_is_an_error_before_it_is_sent(tmp_path: Path) -> None:
     model = Net()
-    model.body.weight.grad_sample = None  # as `GradSampleModule` marks its parameters
-    async with paired(model, layout_of(model, tmp_path)) as pair:
+    private_model = opacus.GradSampleModule(model.body)
+    with pytest.raises(ConfigError, match="optimizer that make_private returned"):
+        Swarm("", private_model)
+    optimizer = DPOptimizer(
+        torch.optim.SGD(model.body.parameters(), lr=0.1),
+        noise_multiplier=1.0,
+        max_grad_norm=1.0,
+        expected_batch_size=2,
+    )
+    async with paired(model, layout_of(model, tmp_path), optimizer) as pair:
+        pair.step = optimizer.original_optimizer.step
         pair.put("shift", torch.ones(8), BUFFERS)
         await pair.settle()
         sent_N = (await pair.snapshot(BUFFERS)).live_N

@@ -6,6 +6,7 @@ import copy
 import io
 import warnings
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from torch.nn.utils import parameters_to_vector
 
 from tests.support.in_process_swarm import (
     InProcessSwarm,
+    idle_step,
     in_event_loop,
     in_thread,
     joined,
@@ -83,6 +85,7 @@ async def test_an_average_can_be_swapped_in_for_an_evaluation(
     model = make_agent()
     async with paired(model, layout_of(model, tmp_path)) as pair:
         await pair.snapshot()
+        copy_other(model.target)  # as an average inside the model is updated after the step
         own = copy.deepcopy(model.state_dict())
         before = weights_of(model)
         swap_in(model)
@@ -99,12 +102,25 @@ async def test_an_average_can_be_swapped_in_for_an_evaluation(
 @in_event_loop
 async def test_a_load_into_a_target_network_is_training(tmp_path: Path) -> None:
     model = make_agent()
-    optimizer = torch.optim.SGD(model.online.parameters(), lr=0.1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     async with paired(model, layout_of(model, tmp_path), optimizer) as pair:
+        pair.step = partial(idle_step, model.online, optimizer)
         model.target[0].load_state_dict(model.online[0].state_dict())
         with warnings.catch_warnings(action="error"):
             await pair.snapshot()
         assert weights_of(model.target) == weights_of(model.online[0])
+
+
+@in_event_loop
+async def test_a_later_optimizer_with_more_parameters_takes_over(tmp_path: Path) -> None:
+    model = make_agent()
+    first = torch.optim.SGD(model.online.parameters(), lr=0.1)
+    async with paired(model, layout_of(model, tmp_path), first) as pair:
+        idle_step(model, first)
+        idle_step(model, torch.optim.SGD(model.target.parameters(), lr=0.1))
+        assert pair.loop.num_steps == 1, "the second optimizer of a GAN makes no step of its own"
+        idle_step(model, torch.optim.SGD(model.parameters(), lr=0.1))
+        assert pair.loop.num_steps == 2
 
 
 @in_event_loop
