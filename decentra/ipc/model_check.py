@@ -59,12 +59,15 @@ def describe_tensors(model: nn.Module, roles: Roles) -> ModelDescription:
     frozen = {}
     for name, entry in roles.frozen.items():
         frozen[name] = entry.shape if has_plain_values(entry.tensor) else None
+    samples = frozen_samples(model, {**roles.shared, **roles.personal})
+    # A tied matrix has its role under its first name, so only that can be loaded from the run.
+    sampled_names = {*frozen, LORA_SCALE}
     return ModelDescription(
         parameters={name: entry.shape for name, entry in roles.parameters.items()},
         buffers={name: entry.shape for name, entry in roles.buffers.items()},
         frozen=frozen,
         personal=tuple(roles.personal),
-        samples=frozen_samples(model, {**roles.shared, **roles.personal}),
+        samples={name: sample for name, sample in samples.items() if name in sampled_names},
         meaning=meaning_of_weights(model, [entry.tensor for entry in roles.personal.values()]),
     )
 
