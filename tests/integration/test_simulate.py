@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 import torch
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, TensorDataset
 
 from decentra import Swarm, simulate
 from decentra.deltas.outer.optimizers import AdaptiveSum, Mean
@@ -149,6 +151,34 @@ def test_every_peer_of_an_own_model_gains_over_training_alone() -> None:
     assert still.mean("anna", "together", EVERYBODY)["accuracy"] < 0.3
     with pytest.raises(ConfigError, match="shape"):
         simulate_digits(torch.nn.Linear(64, 11))
+
+
+def test_each_peer_has_its_own_personal_tensors() -> None:
+    """The peers have opposite labels for the same rows, which no common head can fit."""
+    torch.manual_seed(0)
+    rows = torch.randn(64, 4)
+    labels = (rows[:, 0] > 0).long()
+    data = {"anna": TensorDataset(rows, labels), "ben": TensorDataset(rows, 1 - labels)}
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 2))
+    Swarm.create("run", model, rounds=10, personal=model[1])
+
+    def evaluate(model: torch.nn.Module, loader: DataLoader[Any]) -> dict[str, float]:
+        hits = torch.cat([model(inputs).argmax(dim=1) == targets for inputs, targets in loader])
+        return {"accuracy": hits.float().mean().item()}
+
+    report = simulate(
+        "run",
+        model,
+        data,
+        data,
+        optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.2),
+        loss=lambda model, batch: cross_entropy(model(batch[0]), batch[1]),
+        evaluate=evaluate,
+        epochs=30,
+        arms=["together"],
+    )
+    for peer in data:
+        assert report.mean(peer, "together", peer)["accuracy"] > 0.9
 
 
 @pytest.mark.trial

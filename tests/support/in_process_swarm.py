@@ -10,7 +10,7 @@ import functools
 import os
 import queue
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -117,8 +117,10 @@ async def connect(loop: InProcessSwarm) -> TrainerProxy:
     return await TrainerProxy.connect(descriptors, on_gone=lambda _reason: None)
 
 
-async def start_training(proxy: TrainerProxy, layout: Layout) -> None:
-    """Lets the loop train all fragments, from the weights that it has."""
+async def start_training(
+    proxy: TrainerProxy, layout: Layout, weights: Mapping[FragmentId, Tensor] | None = None
+) -> None:
+    """Lets the loop train all fragments, from these weights or else from those that it has."""
 
     async def fetch_frozen() -> Path:
         return _frozen_files[layout.unshared]
@@ -126,6 +128,8 @@ async def start_training(proxy: TrainerProxy, layout: Layout) -> None:
     proxy.start(layout, seed=1)
     await proxy.provide_frozen(fetch_frozen)
     await proxy.set_trained(frozenset(fragment.id for fragment in layout.fragments))
+    for fragment, values_N in (weights or {}).items():
+        proxy.memory.put("load", fragment, values_N)
     await proxy.start_training()
     proxy.send_metrics({"peers": 1})
 

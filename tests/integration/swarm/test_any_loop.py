@@ -1,0 +1,295 @@
+"""For any model and loop, all steps count, and the pulled model computes what the peers' do.
+
+The trainers are real. The test plays their sidecars and the host of a sync run with a plain mean.
+`tests/e2e/test_any_loop_with_processes.py` has the same checks with real processes.
+
+Shapes: N elements of a fragment.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+import threading
+import warnings
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+from hypothesis import Phase, example, given, settings
+from hypothesis import strategies as st
+from safetensors.torch import load_file
+from torch import Tensor
+
+from decentra import Swarm
+from decentra.deltas.fragments.layout import Layout
+from decentra.errors import ConfigError
+from decentra.ids import FragmentId
+from decentra.ipc.messages import Pace
+from decentra.ipc.trainer_proxy import TrainerProxy
+from decentra.runs.exporting.weight_average import to_state_dict
+from decentra.runs.run_dir import RunDir
+from decentra.storage.fragment_store import decode_weights
+from tests.support.digests import fake_digest
+from tests.support.drawn_loops import SOURCES, UPDATES, DrawnLoop, LoopPlan, assert_all_steps_count
+from tests.support.drawn_models import (
+    LAYERS,
+    NUM_PEERS,
+    SELECTORS,
+    USES,
+    DrawnModel,
+    ModelPlan,
+    Outcome,
+    assert_computes_the_same,
+)
+from tests.support.in_process_swarm import (
+    DEADLINE_S,
+    InProcessSwarm,
+    connect,
+    idle_step,
+    in_event_loop,
+    in_thread,
+    layout_of,
+    one_weight,
+    snapshot_of,
+    start_training,
+    wait_until,
+)
+from tests.support.without_host import export
+
+MODELS = st.builds(
+    ModelPlan,
+    blocks=st.lists(
+        st.tuples(st.sampled_from(list(LAYERS)), st.sampled_from(USES)), min_size=1, max_size=5
+    ),
+    has_personal_head=st.booleans(),
+    selector=st.sampled_from(SELECTORS),
+    shares_frozen=st.booleans(),
+    is_sparse=st.booleans(),
+)
+LOOPS = st.builds(
+    LoopPlan,
+    update=st.sampled_from(UPDATES),
+    source=st.sampled_from(SOURCES),
+    batches_per_step=st.sampled_from([1, 2]),
+    names_optimizer=st.booleans(),
+    evaluates=st.booleans(),
+    prunes=st.booleans(),
+)
+
+
+@dataclass
+class PlayedRun:
+    """The state of a run whose rounds the test plays."""
+
+    layout: Layout
+    weights: dict[FragmentId, Tensor]
+    num_rounds: int = 0
+
+    @classmethod
+    def create(cls, folder: Path, model: torch.nn.Module, **options: object) -> PlayedRun:
+        layout = layout_of(model, folder, mode="sync", **options)
+        run_dir = RunDir(folder)
+        digests = run_dir.manifest().initial_checkpoint
+        weights = {
+            fragment.id: decode_weights(fragment, run_dir.read_initial_blob(digests[fragment.id]))
+            for fragment in layout.fragments
+        }
+        return cls(layout, weights)
+
+    @asynccontextmanager
+    async def peer(self, swarm: Swarm, script: Callable[[], None]) -> AsyncIterator[TrainerProxy]:
+        """Runs a script up to its first step, and raises its error at the end of the block."""
+        assert isinstance(swarm, InProcessSwarm)
+        training = in_thread(script)
+        proxy = await connect(swarm)
+        evaluating = asyncio.create_task(self._serve_evaluations(proxy))
+        try:
+            async with asyncio.timeout(DEADLINE_S):
+                self.open_slice(proxy, 0, 0)
+                await start_training(proxy, self.layout, self.weights)
+                yield proxy
+        finally:
+            evaluating.cancel()
+            await proxy.stop(None, {"reason": "the test is over"})
+            await asyncio.gather(training, evaluating, return_exceptions=True)
+            await proxy.close()
+            training.result()
+
+    def open_slice(self, proxy: TrainerProxy, start: int, end: int) -> None:
+        pace = Pace(
+            budget_epochs=1.0,
+            slice_start=start,
+            num_rounds=self.num_rounds,
+            weights_to_validate=fake_digest(str(self.num_rounds)),
+        )
+        proxy.set_pace(pace)
+        proxy.set_step_limit(end)
+
+    async def play_round(self, proxies: list[TrainerProxy], start: int, end: int) -> None:
+        """Lets all peers make the steps from `start` to `end`, and moves them to their mean."""
+        for proxy in proxies:
+            self.open_slice(proxy, start, end)
+        for proxy in proxies:
+            await wait_until(partial(has_stopped_at, proxy, end))
+        for fragment in self.weights:
+            snapshots = [await snapshot_of(proxy, fragment) for proxy in proxies]
+            assert [snapshot.taken.num_steps for snapshot in snapshots] == [end] * len(proxies)
+            mean_N = torch.stack([snapshot.live_N for snapshot in snapshots]).mean(dim=0)
+            self.weights[fragment] = mean_N
+            for proxy, snapshot in zip(proxies, snapshots, strict=True):
+                proxy.memory.put("shift", fragment, mean_N - snapshot.live_N)
+                await proxy.wait_until_applied()
+        self.num_rounds += 1
+
+    async def _serve_evaluations(self, proxy: TrainerProxy) -> None:
+        async def fill(fragments: Collection[FragmentId]) -> tuple[int, str]:
+            for fragment in fragments:
+                proxy.memory.fill(fragment, self.weights[fragment])
+            return self.num_rounds, fake_digest(str(self.num_rounds))
+
+        while await proxy.evaluation_wanted.wait():
+            proxy.evaluation_wanted.clear()
+            await proxy.serve_evaluation(fill)
+
+
+def has_stopped_at(proxy: TrainerProxy, num_steps: int) -> bool:
+    return proxy.totals.num_steps >= num_steps or proxy.is_finished or proxy.has_crashed
+
+
+async def train_together(run: PlayedRun, loops: list[DrawnLoop], num_rounds: int) -> list[Outcome]:
+    messages_by_thread: dict[int, list[str]] = defaultdict(list)
+    outcomes = {}
+
+    def note_warning(message: Warning | str, *_: object, **__: object) -> None:
+        messages_by_thread[threading.get_ident()].append(str(message))
+
+    def script(loop: DrawnLoop) -> None:
+        loop.run()
+        messages = messages_by_thread[threading.get_ident()]
+        outcomes[loop] = Outcome(loop.model.state_dict(), messages)
+
+    total_steps = loops[0].plan.total_steps
+    with warnings.catch_warnings(action="always", category=UserWarning):
+        warnings.showwarning = note_warning
+        async with AsyncExitStack() as stack:
+            peers = [run.peer(loop.swarm, partial(script, loop)) for loop in loops]
+            proxies = [await stack.enter_async_context(peer) for peer in peers]
+            for number in range(num_rounds):
+                start, end = (total_steps * each // num_rounds for each in (number, number + 1))
+                await run.play_round(proxies, start, end)
+            for proxy in proxies:
+                assert proxy.totals.total_steps == total_steps
+                await proxy.stop(run.weights, {"reason": "the run is over"})
+    return [outcomes[loop] for loop in loops]
+
+
+# A plan is short enough to read as it is drawn, and shrinking it would outlast the timeout.
+@settings(max_examples=50, phases=[Phase.explicit, Phase.reuse, Phase.generate])
+@given(model_plan=MODELS, loop_plan=LOOPS, num_rounds=st.integers(1, 4))
+@example(ModelPlan([(kind, "trained") for kind in LAYERS]), LoopPlan(), 2)
+@example(ModelPlan([(kind, "frozen") for kind in LAYERS]), LoopPlan(), 2)
+@example(ModelPlan([(kind, "personal") for kind in LAYERS]), LoopPlan(), 2)
+def test_all_steps_count_and_the_pulled_model_computes_what_the_peers_do(
+    model_plan: ModelPlan, loop_plan: LoopPlan, num_rounds: int
+) -> None:
+    with tempfile.TemporaryDirectory() as root:
+        folder = Path(root) / "run"
+        first = DrawnModel(model_plan)
+        run = PlayedRun.create(folder, first, **first.create_options())
+        loops = [
+            DrawnLoop(loop_plan, DrawnModel(model_plan, peer), peer, swarm_class=InProcessSwarm)
+            for peer in range(NUM_PEERS)
+        ]
+        outcomes = asyncio.run(train_together(run, loops, num_rounds))
+        exported = export(RunDir(folder), to_state_dict(run.layout, run.weights))
+        pulled = load_file(exported / "model.safetensors")
+
+    assert_all_steps_count(loop_plan, pulled["tally.weight"])
+    for peer, outcome in enumerate(outcomes):
+        assert_computes_the_same(model_plan, pulled, peer, outcome)
+    for loop in loops:
+        assert ("swarm/held_out_loss" in loop.swarm.metrics()) == loop_plan.evaluates
+
+
+# Loops that cannot train on all their batches get an error.
+
+
+async def run_alone(
+    folder: Path,
+    model: torch.nn.Module,
+    swarm: Swarm,
+    train: Callable[[], object],
+    num_steps: int = 0,
+) -> None:
+    """Runs a loop in a sync run whose only round takes `num_steps`. With 0 it has no round."""
+
+    def script() -> None:
+        with swarm:
+            train()
+
+    run = PlayedRun.create(folder, model)
+    async with run.peer(swarm, script) as proxy:
+        if num_steps:
+            await run.play_round([proxy], 0, num_steps)
+            await proxy.stop(run.weights, {"reason": "the run is over"})
+        else:
+            run.open_slice(proxy, 0, 1)
+            await wait_until(partial(has_stopped_at, proxy, 1))
+
+
+@pytest.mark.parametrize("wrap", [list, iter])
+@pytest.mark.parametrize("total_steps", [None, 4])
+@in_event_loop
+async def test_a_loop_without_batches_gets_an_error(
+    tmp_path: Path, wrap: Callable[..., Iterable[int]], total_steps: int | None
+) -> None:
+    model = one_weight()
+    swarm = InProcessSwarm("", model, total_steps=total_steps)
+    with pytest.raises(ConfigError, match=r"the loop has no batches.*drop_last=False"):
+        await run_alone(tmp_path, model, swarm, lambda: list(swarm.batches(wrap([]))))
+
+
+@in_event_loop
+async def test_a_second_epoch_after_the_last_round_gets_the_line_to_write(tmp_path: Path) -> None:
+    model = one_weight()
+    optimizer = torch.optim.SGD(model.parameters())
+    swarm = InProcessSwarm("", model, optimizer)
+
+    def train() -> None:
+        for _epoch in range(2):
+            for _ in swarm.batches(range(3)):
+                idle_step(model, optimizer)
+
+    with pytest.raises(ConfigError, match=r"the 3 steps .*total_steps=epochs \* len\(loader\)"):
+        await run_alone(tmp_path, model, swarm, train, num_steps=3)
+
+
+@pytest.mark.parametrize("uses_batches", [True, False])
+@in_event_loop
+async def test_a_loop_whose_steps_nobody_counts_gets_the_line_to_write(
+    tmp_path: Path, uses_batches: bool
+) -> None:
+    model = one_weight()
+    swarm = InProcessSwarm("", model, total_steps=3)
+
+    def train() -> None:
+        for _ in swarm.batches(range(3)) if uses_batches else range(3):
+            model.weight.data += 1
+
+    with pytest.raises(ConfigError, match=r"counted no step.*swarm\.step\(\)"):
+        await run_alone(tmp_path, model, swarm, train)
+    assert model.weight.item() == (2 if uses_batches else 4), "`batches` says so after the first"
+
+
+@in_event_loop
+async def test_a_sync_loop_that_ends_without_a_step_gets_an_error(tmp_path: Path) -> None:
+    model = one_weight()
+    swarm = InProcessSwarm("", model, total_steps=3)
+    with pytest.raises(ConfigError, match="ended without a step"):
+        await run_alone(tmp_path, model, swarm, lambda: None)
