@@ -192,13 +192,13 @@ def count_bytes(buffer: str, invite: str, index: int) -> Result:
     batches = draw_batches(index, NUM_STEPS)
     readings_bytes = []
     middle = STEPS_PER_ROUND // 2
+    readings = (middle, NUM_STEPS - middle)
     with make_swarm(invite, index, model, optimizer) as swarm:
         for number, batch in enumerate(swarm.batches(batches)):
-            is_reading = number in (middle, NUM_STEPS - middle)
-            if is_reading:
+            if number + 1 in readings:  # metrics arrive between two batches
                 time.sleep(METRICS_DELAY_S)
             train_step(model, optimizer, batch)
-            if is_reading:
+            if number in readings:
                 metrics = swarm.metrics()
                 readings_bytes.append(metrics["swarm/sent_bytes"] + metrics["swarm/received_bytes"])
     first_bytes, last_bytes = readings_bytes
