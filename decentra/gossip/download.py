@@ -1,22 +1,27 @@
 """Downloads a blob from the first source that gives it. Peers and readers both use this.
 
 A download goes on where the previous source stopped, and is hashed before it is returned. A peer
-that is too slow or sends other bytes is avoided from then on, so it costs time once.
+that is too slow or sends other bytes is avoided from then on, so it costs time once. Progress is
+counted over all attempts, so a source that begins a blob again and again does not seem to work.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 from decentra.errors import DecentraError, Refused, RejectedPayload, Unreachable
-from decentra.ids import Digest, PeerId, digest_of, short
+from decentra.ids import Digest, FragmentId, PeerId, digest_of, short
 from decentra.protocol import timing
 from decentra.protocol.requests import GetBlob, TakeChunk
 from decentra.protocol.sources import Backoff
 
 MAX_PARTIAL_BLOBS = 8  # interrupted downloads that are kept
+# Of one blob from one source. False bytes of another source can make an honest one begin anew.
+MAX_COUNTED_COPIES = 2
 
 # Makes one request, over gRPC or libp2p.
 Get = Callable[[PeerId, GetBlob, TakeChunk], Awaitable[None]]
@@ -28,6 +33,14 @@ class _PartialBlob:
     sources: set[PeerId] = field(default_factory=set)
 
 
+@dataclass
+class _Progress:
+    """The bytes of a blob that have counted, by source. It outlasts the partial data."""
+
+    digest: Digest
+    num_bytes: Counter[PeerId] = field(default_factory=Counter)
+
+
 class Downloader:
     """Downloads blobs.
 
@@ -37,19 +50,20 @@ class Downloader:
 
     Attributes:
         total_bytes: All that it has received.
+        progress_bytes: The same, without what a source has sent beyond `MAX_COUNTED_COPIES`.
     """
 
     def __init__(self, get: Get, backoff: Backoff | None = None) -> None:
         self.total_bytes = 0
+        self.progress_bytes = 0
         self._get = get
         self._backoff = backoff or Backoff()
         self._partial: dict[Digest, _PartialBlob] = {}  # interrupted, oldest first
-        self._active: dict[Digest, _PartialBlob] = {}
+        self._progress: dict[FragmentId, _Progress] = {}  # of each fragment's unfinished blob
 
-    def num_received_bytes(self, digest: Digest) -> int:
-        """Returns how much of an unfinished blob is here."""
-        blob = self._active.get(digest) or self._partial.get(digest)
-        return 0 if blob is None else len(blob.data)
+    def progress_bytes_of(self, fragment: FragmentId, digest: Digest) -> int:
+        """Returns the part of `progress_bytes` that belongs to an unfinished blob."""
+        return self._progress_of(fragment, digest).num_bytes.total()
 
     async def download(
         self, request: GetBlob, max_bytes: int, sources: Sequence[PeerId], num_waited_for: int = 0
@@ -67,19 +81,13 @@ class Downloader:
             Unreachable: No source has given it. The message has the reason of each.
         """
         blob = self._partial.pop(request.digest, None) or _PartialBlob()
-        self._active[request.digest] = blob
         errors = {}
-        try:
-            for index, source in enumerate(sources):
-                entry = request.entry if index < num_waited_for else 0
-                try:
-                    return await self._complete(
-                        blob, source, replace(request, entry=entry), max_bytes
-                    )
-                except DecentraError as error:
-                    errors[source] = error
-        finally:
-            self._active.pop(request.digest, None)
+        for index, source in enumerate(sources):
+            entry = request.entry if index < num_waited_for else 0
+            try:
+                return await self._complete(blob, source, replace(request, entry=entry), max_bytes)
+            except DecentraError as error:
+                errors[source] = error
         self._keep(request.digest, blob)
 
         reasons = "; ".join(f"{short(source)}: {error}" for source, error in errors.items())
@@ -93,21 +101,23 @@ class Downloader:
     ) -> bytes:
         """Gets the rest of a blob from one source, and verifies the whole."""
         loop = asyncio.get_running_loop()
-        transfer_s = timing.transfer_s(max_bytes)
         offset = len(blob.data)
         began = loop.time()
+        first_chunk_at = math.inf  # until then, the request may wait in the source's queue
 
         def take(chunk: bytes) -> None:
-            if len(blob.data) == offset:
-                deadline.reschedule(loop.time() + transfer_s)  # the wait in its queue is over
+            nonlocal first_chunk_at
+            first_chunk_at = min(first_chunk_at, loop.time())
             blob.sources.add(source)
             blob.data += chunk
-            self.total_bytes += len(chunk)
+            self._count(request, source, len(chunk), max_bytes)
+            if not deadline.expired():
+                deadline.reschedule(first_chunk_at + timing.transfer_s(len(blob.data) - offset))
             if len(blob.data) > max_bytes:
                 raise RejectedPayload("size", f"expected {max_bytes} bytes at most", peer=source)
 
         try:
-            async with asyncio.timeout(transfer_s) as deadline:
+            async with asyncio.timeout(timing.transfer_s(max_bytes)) as deadline:
                 await self._get(source, replace(request, offset=offset), take)
             if digest_of(blob.data) != request.digest:
                 raise RejectedPayload("digest", "got other bytes than expected", peer=source)
@@ -122,13 +132,28 @@ class Downloader:
             # The false bytes may be those of an earlier source, so this one starts anew.
             return await self._complete(blob, source, request, max_bytes)
         except Refused:
-            if loop.time() - began > timing.CALL_S:  # it has held the request for nothing
+            has_broken_off = len(blob.data) > offset
+            if has_broken_off or loop.time() - began > timing.CALL_S:  # or has held the request
                 self._backoff.add(source, loop.time())
             raise
         except (Unreachable, TimeoutError) as error:
             self._backoff.add(source, loop.time())
-            raise Unreachable(str(error) or f"not within {transfer_s:.0f} s") from None
+            too_slow = f"only {len(blob.data) - offset} bytes in {loop.time() - began:.0f} s"
+            raise Unreachable(str(error) or too_slow) from None
+        self._progress.pop(request.fragment, None)
         return bytes(blob.data)
+
+    def _count(self, request: GetBlob, source: PeerId, num_bytes: int, max_bytes: int) -> None:
+        progress = self._progress_of(request.fragment, request.digest)
+        counted = min(num_bytes, MAX_COUNTED_COPIES * max_bytes - progress.num_bytes[source])
+        progress.num_bytes[source] += counted
+        self._progress[request.fragment] = progress
+        self.progress_bytes += counted
+        self.total_bytes += num_bytes
+
+    def _progress_of(self, fragment: FragmentId, digest: Digest) -> _Progress:
+        progress = self._progress.get(fragment)
+        return progress if progress and progress.digest == digest else _Progress(digest)
 
     def _keep(self, digest: Digest, blob: _PartialBlob) -> None:
         if blob.data:

@@ -303,6 +303,8 @@ class Heartbeat:
             They do not reduce.
         stuck_weights: The fragments whose newest weights no source has given it, each with the
             digest of those that it has instead. Only the host's matter.
+        progress_bytes: The bytes that its downloads have brought so far, without those that a
+            source sent again and again. Only the host's matter.
         data_size: With it, a trainer enrols in a sync run.
         delivered: The trainers whose slices of the open round it stores. Only the host's matter.
     """
@@ -314,6 +316,7 @@ class Heartbeat:
     is_done: bool = False
     failed_peers: Many[PeerId] = ()
     stuck_weights: PerFragment[tuple[FragmentId, Digest]] = ()
+    progress_bytes: Total = 0
     data_size: DataSize | None = None
     delivered: Many[PeerId] = ()
 

@@ -38,5 +38,5 @@ MIN_BYTES_PER_S = 25e3
 
 
 def transfer_s(num_bytes: int) -> float:
-    """Returns how long a source may take to begin a blob of this size, and again to finish it."""
+    """Returns how long a source may take to send these bytes, or to begin a blob of this size."""
     return IDLE_S + num_bytes / MIN_BYTES_PER_S

@@ -63,6 +63,7 @@ class HeartbeatSender:
             is_done=self._sender is not None and self._sender.has_sent_all,
             failed_peers=tuple(sorted(filter(view.state.is_trusted, failed_peers))),
             stuck_weights=self._replica.stuck_weights() if view.is_host else (),
+            progress_bytes=self._replica.fetcher.progress_bytes if view.is_host else 0,
             data_size=None if self._sender is None else self._sender.data_size,
             delivered=self._inboxes.delivered(),
         )

@@ -11,7 +11,7 @@ from decentra.deltas.fragments.vectors import FLOAT_BYTES
 from decentra.errors import Refused, describe_error
 from decentra.ids import Digest, FragmentId
 from decentra.peer.network.links import Links
-from decentra.peer.tasks import TRANSIENT_ERRORS, Signal
+from decentra.peer.tasks import TRANSIENT_ERRORS, Signal, loop_time
 from decentra.peer.view import RunView
 from decentra.peer.weights.backlog import Backlog
 from decentra.peer.weights.weight_table import WeightTable
@@ -52,8 +52,7 @@ class Fetcher:
         self._fetching: dict[FragmentId, PendingChange] = {}
         self._fetched: dict[FragmentId, ReadyChange] = {}
         self._num_failures = Counter[FragmentId]()  # such fragments let the others go first
-        # The weights that no source has given, with the bytes of them that had come by then.
-        self._failed: dict[FragmentId, tuple[Digest, int]] = {}
+        self._failed: dict[FragmentId, Digest] = {}  # the weights that no source has given
 
     def collect(self, tasks: asyncio.TaskGroup) -> list[ReadyChange]:
         """Returns the next changes whose payloads are here, and starts to fetch the others."""
@@ -84,13 +83,17 @@ class Fetcher:
         return fragment in self._fetching or fragment in self._fetched
 
     def stuck_fragments(self) -> list[FragmentId]:
-        """Returns those whose newest weights no source gave, and of which nothing came since."""
+        """Returns those whose newest weights all sources have failed to give so far."""
         stuck = []
-        for fragment, (digest, num_bytes) in sorted(self._failed.items()):
-            is_wanted = any(change.digest == digest for change in self._backlog.of(fragment))
-            if is_wanted and self._links.downloader.num_received_bytes(digest) == num_bytes:
+        for fragment, digest in sorted(self._failed.items()):
+            if any(change.digest == digest for change in self._backlog.of(fragment)):
                 stuck.append(fragment)
         return stuck
+
+    @property
+    def progress_bytes(self) -> int:
+        """See `Downloader`."""
+        return self._links.downloader.progress_bytes
 
     def discard(self, fragment: FragmentId) -> None:
         """Drops a fragment's payload, after it was applied or turned out to be unreadable."""
@@ -125,12 +128,17 @@ class Fetcher:
 
     async def _fetch(self, change: PendingChange) -> None:
         fragment = change.fragment
+        downloader = self._links.downloader
+        earlier_bytes = downloader.progress_bytes_of(fragment, change.digest)
+        began = loop_time()
         try:
             self._fetched[fragment] = ReadyChange(change, await self._get(change))
             self._failed.pop(fragment, None)
         except TRANSIENT_ERRORS as error:
             self._num_failures[fragment] += 1
-            await self._handle_failure(change, error)
+            num_bytes = downloader.progress_bytes_of(fragment, change.digest) - earlier_bytes
+            bytes_per_s = num_bytes / (loop_time() - began + timing.RETRY_S)
+            await self._handle_failure(change, error, is_slow=bytes_per_s < timing.MIN_BYTES_PER_S)
             await asyncio.sleep(timing.RETRY_S)
         finally:
             del self._fetching[fragment]
@@ -147,17 +155,18 @@ class Fetcher:
         origin = NO_PEER if change.update is None else state.reducer
         return await self._links.download(request, self._size_of(change), origin)
 
-    async def _handle_failure(self, change: PendingChange, error: BaseException) -> None:
+    async def _handle_failure(
+        self, change: PendingChange, error: BaseException, *, is_slow: bool
+    ) -> None:
         # A missing update is no failure yet, since the complete weights replace it.
         event = "operation-failed" if change.update is None else "updates-late"
         self._events.emit(event, what=f"fetching {change.fragment}", reason=describe_error(error))
-        num_bytes = self._links.downloader.num_received_bytes(change.digest)
         if change.update is None:
-            self._failed[change.fragment] = (change.digest, num_bytes)
+            self._failed[change.fragment] = change.digest
         view = self._view
-        if isinstance(error, Refused) or (view.is_host and not num_bytes):
+        if isinstance(error, Refused) or (view.is_host and is_slow):
             self._backlog.skip_to_newest(change.fragment)
-        elif not view.is_current and not num_bytes:
+        elif not view.is_current and is_slow:
             await self._try_newest_weights(change)
 
     async def _try_newest_weights(self, failed: PendingChange) -> None:

@@ -29,6 +29,7 @@ class PeerRecord(PeerView):
         last_seen_at: When its newest message arrived.
         failed_peers: See `Heartbeat`.
         stuck_weights: See `Heartbeat`.
+        progress_bytes: See `Heartbeat`.
         delivered: See `Heartbeat`.
         may_enrol: It has not declared its rows to an open round since it connected.
     """
@@ -39,6 +40,7 @@ class PeerRecord(PeerView):
     last_seen_at: float = -math.inf
     failed_peers: frozenset[PeerId] = frozenset()
     stuck_weights: tuple[tuple[FragmentId, Digest], ...] = ()
+    progress_bytes: int = 0
     delivered: tuple[PeerId, ...] = ()
     may_enrol: bool = False
 
@@ -143,6 +145,7 @@ class Membership:
             is_done=heartbeat.is_done,
             failed_peers=frozenset(filter(self.state.is_trusted, heartbeat.failed_peers)),
             stuck_weights=heartbeat.stuck_weights if peer == self.state.host else (),
+            progress_bytes=heartbeat.progress_bytes,
             delivered=heartbeat.delivered if peer == self.state.host else (),
             may_enrol=before.may_enrol and not (heartbeat.data_size and self.state.open_round),
         )

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from decentra.protocol import log
+from dataclasses import replace
+from itertools import accumulate, product
+
+from decentra.protocol import log, timing
 from decentra.protocol.coordination.effects import Write
 from decentra.protocol.messages import Counters, Goodbye, Heartbeat
 from tests.support.coordinating import (
@@ -31,6 +34,25 @@ def test_lost_weights_are_given_up_for_those_of_the_host() -> None:
     assert isinstance(write.entry, log.Rollback)
     assert write.entry.weights == STUCK.stuck_weights
     assert write.entry.keeps_progress
+
+
+def test_weights_are_given_up_just_when_the_host_is_a_timeout_behind_the_least_speed() -> None:
+    """Searches all histories of four heartbeats, with these multiples of the least speed."""
+    interval_s = 20
+    timeout_s = 50
+    for speeds in product([0, 0.001, 0.4, 1, 100], repeat=4):
+        coordinator, _ = started(manifest(rollback_timeout_s=timeout_s, lease_s=1000), ANNA)
+        merge(coordinator, 1, ANNA)
+        coordinator.handle(HOST, STUCK, 0.0)
+        coordinator.tick(0.0)
+        lags_s = [interval_s * (1 - speed) for speed in speeds]
+        for end, total in enumerate(accumulate(speeds), start=1):
+            num_bytes = round(total * interval_s * timing.MIN_BYTES_PER_S)
+            coordinator.handle(HOST, replace(STUCK, progress_bytes=num_bytes), end * interval_s)
+            is_behind = any(sum(lags_s[start:end]) >= timeout_s for start in range(end))
+            assert bool(coordinator.tick(end * interval_s)) == is_behind, speeds
+            if is_behind:
+                break
 
 
 def test_no_other_peer_can_cause_a_rollback() -> None:
