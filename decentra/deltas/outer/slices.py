@@ -7,7 +7,8 @@ A delta is shortened until three bounds hold. What they cut off is lost, and the
 3. If it opposes peers that together have at least its steps, it is no longer than the median, and
    undoes at most a quarter of their common progress.
 
-A median needs three deltas. With fewer, only the limit holds.
+Deltas with steps vote on the median, and it takes three to bound one of them. With fewer, only the
+limit holds for them. A delta without steps has no vote, so any number of voters bounds it.
 
 Shapes: n elements of a part of a fragment, T tensors of that part.
 """
@@ -15,7 +16,7 @@ Shapes: n elements of a part of a fragment, T tensors of that part.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median_high
 
@@ -81,7 +82,10 @@ def kept_fractions(
         kept[peer] = 1 / max(1.0, excess)
     moved = {peer: each for peer, each in deltas.items() if norms[peer].norm() > TINY}
     voters = [peer for peer in moved if deltas[peer].num_steps]
+    bounded = [peer for peer in moved if not deltas[peer].is_unbounded]
     if len(voters) < MIN_VOTERS:
+        bounded = [peer for peer in bounded if peer not in voters]
+    if not voters or not bounded:
         return kept
 
     # An even number of votes loses its shortest, which gives the higher median.
@@ -90,12 +94,11 @@ def kept_fractions(
     # Peers that know their few rows by heart hardly move, and are no measure of one that learns.
     min_rms = USUAL_STEP * (peak_lr or 0.0) * (1 - progress) * usual_steps**STEPS_EXPONENT
     usual = UsualLength.of(part, votes, min_rms)
-    for peer, each in moved.items():
-        if not each.is_unbounded:
-            max_length = MAX_INFLUENCE * max(1, each.num_steps / usual_steps) ** STEPS_EXPONENT
-            kept[peer] = min(kept[peer], max_length / usual.ratio(norms[peer]))
+    for peer in bounded:
+        max_length = MAX_INFLUENCE * max(1, deltas[peer].num_steps / usual_steps) ** STEPS_EXPONENT
+        kept[peer] = min(kept[peer], max_length / usual.ratio(norms[peer]))
 
-    opponents = _find_opponents(part, moved, norms)
+    opponents = _find_opponents(part, moved, norms, bounded)
     if not opponents:
         return kept
     others_n = torch.zeros(part.num_elements)
@@ -140,9 +143,12 @@ def _limit(peak_lr: float | None, num_steps: float) -> Magnitude | None:
 
 
 def _find_opponents(
-    part: Fragment, deltas: Mapping[PeerId, SliceDelta], norms: Mapping[PeerId, Tensor]
+    part: Fragment,
+    deltas: Mapping[PeerId, SliceDelta],
+    norms: Mapping[PeerId, Tensor],
+    bounded: Collection[PeerId],
 ) -> list[PeerId]:
-    """Returns the peers that oppose the others most clearly: always fewer than half of all."""
+    """Returns those of `bounded` that oppose the others most clearly: fewer than half of all."""
     lengths = {peer: float(norms[peer].norm()) for peer in deltas}
     directions_n = torch.zeros(part.num_elements)
     for peer, each in deltas.items():
@@ -157,7 +163,7 @@ def _find_opponents(
     opponents = []
     for peer, (advantage, _) in compare_directions(cosine_sums).items():
         is_majority = 2 * deltas[peer].num_steps > total_steps
-        if advantage < -noise and not is_majority and not deltas[peer].is_unbounded:
+        if advantage < -noise and not is_majority and peer in bounded:
             opponents.append(peer)
     opponents.sort(key=cosine_sums.__getitem__)
     return opponents[: (len(deltas) - 1) // 2]

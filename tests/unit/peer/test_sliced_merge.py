@@ -104,6 +104,27 @@ def test_an_opponent_leaves_most_of_three_peers(tmp_path: Path, common: int, sca
     assert update_N @ wanted_N >= 2 / 3 * (wanted_N @ wanted_N)
 
 
+@pytest.mark.parametrize("num_honest", [1, 2, 3])
+def test_a_delta_without_steps_is_bounded_by_the_others(tmp_path: Path, num_honest: int) -> None:
+    honest = [delta_of(row, 1) for row in range(num_honest)]
+    _, (*others, kept) = merge(tmp_path, [*honest, 1000 * delta_of(9, 1)], [1] * num_honest + [0])
+    assert others == [1] * num_honest
+    assert 1000 * kept <= 2.01
+
+
+def test_a_delta_without_steps_has_to_pass_the_test_of_direction(tmp_path: Path) -> None:
+    honest = [delta_of(0), delta_of(1)]
+    wanted_N, _ = merge(tmp_path, honest, [5, 5])
+    update_N, _ = merge(tmp_path, [*honest, -sum(honest)], [5, 5, 0])
+    assert update_N @ wanted_N >= 2 / 3 * (wanted_N @ wanted_N)
+
+
+@pytest.mark.parametrize("scale", [0, 1e-6, -1e-6])
+def test_a_delta_without_steps_bounds_no_other(tmp_path: Path, scale: float) -> None:
+    deltas = [10 * delta_of(0, 1), delta_of(1, 1), scale * delta_of(0)]
+    assert merge(tmp_path, deltas, [5, 5, 0])[1][:2] == [1, 1]
+
+
 def test_a_damaged_delta_counts_as_nothing_and_holds_up_no_round(tmp_path: Path) -> None:
     update_N, kept = merge(tmp_path, [delta_of(0), 1e30 * delta_of(1)], [5, 5])
     assert kept == [1, 0]
