@@ -68,6 +68,11 @@ class OrderHandler:
         reason = without_invites(argument)
         was_stopping = self.state.is_stopping
         await self.submit(log.Stopping(reason))
+        if was_stopping and self.state.is_over:
+            return (
+                "the run is over, and no longer waits for its peers or its host. If 'decentra "
+                "pull' finds no weights, 'decentra resume' lets the host look for them again"
+            )
         if was_stopping:
             return "the run was ending already, and no longer waits for its peers"
         return f"the run ends: {reason}"

@@ -491,7 +491,7 @@ def _describe_state(status: RunReport) -> str:
     if status["is_host_away"]:
         return f"The host is away; this is the view of {status['view_of']}. {rounds_done}."
     if status["is_stopping"]:
-        return f"The run is ending: its peers send their last deltas. {rounds_done}."
+        return f"The run is ending. {rounds_done}."
 
     trainers = [peer for peer in status["peers"] if peer["role"] == "trainer" and peer["is_live"]]
     states = [peer["state"] for peer in trainers if peer["position"] > 0]

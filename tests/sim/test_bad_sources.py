@@ -12,7 +12,7 @@ from decentra.errors import Refused, Unreachable
 from decentra.gossip.download import MAX_PARTIAL_BLOBS
 from decentra.protocol import timing
 from decentra.protocol.requests import GetBlob, SendChunk
-from tests.sim.clock import run
+from tests.sim.clock import now, run
 from tests.sim.small_run import ANNA, HOST, expert_shapes
 from tests.sim.world import World, start_run
 
@@ -129,5 +129,22 @@ def test_a_source_at_the_least_speed_prevents_it_also_after_it_has_failed(
         serve_blobs(world, send_at_the_least_speed)
         await world.until(lambda: world.agent(HOST).replica.is_up_to_date, 300)
         assert not world.rollbacks()
+
+    run(scenario())
+
+
+def test_a_second_stop_ends_the_run_with_the_weights_that_the_host_has() -> None:
+    async def scenario() -> None:
+        world = await restore_host_behind_anna(refuse, rounds={"rollback_timeout_s": 1e6})
+        await world.until(lambda: world.coordinator.recovery.lost_since, 100)
+        await world.order("stop", "enough")
+        await asyncio.sleep(timing.CALL_S)
+        assert "without them: decentra stop" in world.coordinator.waits_for(now())
+
+        assert "the run is over" in await world.order("stop", "enough")
+        machines = [world.machines[HOST], world.machines[ANNA]]
+        await world.until(lambda: all(machine.last_weights for machine in machines), 60)
+        logged = {fragment: each.weights for fragment, each in world.state.fragment_states.items()}
+        assert [machine.last_weights for machine in machines] == [logged, logged]
 
     run(scenario())

@@ -23,6 +23,7 @@ def stop(
     """End the run. In a sync run it ends at its last closed round; else peers send last deltas.
 
     The end waits for those deltas, or for the peers' last scores. A second 'stop' ends that wait.
+    If the run waits for its host to get the last weights, 'stop' ends it without them.
     """
     from decentra.host.orders import Organiser
     from decentra.runs.run_dir import RunDir

@@ -207,7 +207,7 @@ class Coordinator:
             case log.Stopping() if not state.is_stopping:
                 return self._write(order, now)
             case log.Stopping():
-                self.ending.stop_waiting()
+                return self._stop_waiting(order, now)
             case log.Revocation() if order.subject not in state.revoked:
                 return self._revoke(order, now)
             case log.InviteClosed() if order.invite not in state.closed_invites:
@@ -286,6 +286,14 @@ class Coordinator:
 
     def _rebalance_experts(self, now: float, abandoned: Collection[int] = ()) -> list[Effect]:
         return self._write_all(self.placer.rebalance(now, abandoned), now)
+
+    def _stop_waiting(self, order: log.Stopping, now: float) -> list[Effect]:
+        """Ends the wait that `waits_for` names: for the trainers, or else for the host."""
+        if self.ending.awaited(now) and not self.recovery.lost_since:
+            self.ending.stop_waiting()
+            return []
+        effects = self._write(self.recovery.give_up(), now)
+        return effects + self.command(log.Ended(order.reason), now)
 
     def _roll_back(self, order: log.Rollback, now: float) -> list[Effect]:
         """Also ends all excuses, or else the same peers would miss the same rounds again."""

@@ -15,6 +15,10 @@ from decentra.protocol.messages import ClockView
 from decentra.protocol.names import MAX_LISTED_PEERS, list_peers
 
 NUM_RECENT_DELTAS = 32  # `ClippingHistory` keeps this number for each trainer
+LOST_WEIGHTS = (
+    "the host lacks the newest weights, and waits until a peer has given them; "
+    "'decentra host --take-over' goes on from any peer's folder"
+)
 
 
 @dataclass
@@ -52,19 +56,16 @@ def describe_wait(recovery: Recovery, clock: ClockView, round_age_s: float) -> s
 
     if state.is_over:
         return "the run is over"
+    if state.is_stopping:
+        return _describe_ending(recovery, clock)
     if not membership.present():
         return "no peer is here"
     if recovery.lost_since:
-        return (
-            "the host lacks the newest weights, and waits for a peer that has them; "
-            "'decentra host --take-over' goes on from any peer's folder"
-        )
-    if state.is_stopping:
-        advice = "; to end it without them: decentra stop RUN_DIR" if clock.is_notable else ""
-        return clock.waits_for + advice
-    host = membership.peers.get(state.host)
-    if host is not None and state.host in host.failed_peers:
+        return LOST_WEIGHTS
+    if _is_disk_full(membership):
         return "the host's disk is full; rounds go on when it has room"
+    if state.progress == 1:
+        return "the run has used its budget; waits for the host to get the last weights"
     if clock.waits_for:
         return clock.waits_for + (_advise_to_excuse(membership, clock) if clock.is_notable else "")
     if state.open_round is not None and roster.expected(state):
@@ -83,6 +84,20 @@ def describe_wait(recovery: Recovery, clock: ClockView, round_age_s: float) -> s
     if state.num_commits:
         return f"peers train; the newest round was {round_age_s:.0f} s ago"
     return "peers train"
+
+
+def _describe_ending(recovery: Recovery, clock: ClockView) -> str:
+    """Returns what a run that is stopping waits for, and the order that ends the wait."""
+    if recovery.lost_since:
+        return f"{LOST_WEIGHTS}; to end the run without them: decentra stop RUN_DIR"
+    cause = "the host's disk is full; " if _is_disk_full(recovery.membership) else ""
+    advice = "; to end it without them: decentra stop RUN_DIR" if clock.is_notable else ""
+    return cause + clock.waits_for + advice
+
+
+def _is_disk_full(membership: Membership) -> bool:
+    host = membership.peers.get(membership.state.host)
+    return host is not None and host.peer in host.failed_peers
 
 
 def _advise_to_excuse(membership: Membership, clock: ClockView) -> str:

@@ -6,7 +6,8 @@ them in again.
 
 Between the two, work has no deadline. A sync run waits for the scores of all that are connected.
 An async run waits for the faster half of its trainers, and then passes the slow ones. In both, a
-further `stop` of the organiser ends the wait.
+further `stop` of the organiser ends the wait. The run also waits until its host has the last
+weights, and a `stop` during that wait ends the run at once.
 """
 
 from __future__ import annotations
@@ -136,7 +137,7 @@ class Ending:
         return replace(
             clock,
             waits_for=f"the run is ending; waits for {subject}",
-            is_notable=bool(awaited) and now >= self._wait.began_at + NOTABLE_WAIT_S,
+            is_notable=now >= self._wait.began_at + NOTABLE_WAIT_S,
         )
 
     def _owing_scores(self) -> list[PeerRecord]:

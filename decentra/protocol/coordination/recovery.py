@@ -74,6 +74,11 @@ class Recovery:
                 self.lost_since[fragment] = now  # the host needs a moment to see the entry
         return self._roll_back_to(fallbacks)
 
+    def give_up(self) -> log.Rollback | None:
+        """Returns the rollback that the wait would end with; None if the host has no weights."""
+        held = self._held_weights()
+        return self._roll_back_to({fragment: held[fragment] for fragment in held if held[fragment]})
+
     def _held_weights(self) -> dict[FragmentId, Digest]:
         """Returns the host's own weights of the lost fragments; `NO_DIGEST` where it has none."""
         host = self.membership.peers.get(self.membership.state.host)

@@ -5,9 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import accumulate, product
 
+import pytest
+
 from decentra.protocol import log, timing
 from decentra.protocol.coordination.effects import Write
-from decentra.protocol.messages import Counters, Goodbye, Heartbeat
+from decentra.protocol.messages import NO_DIGEST, Counters, Goodbye, Heartbeat
 from tests.support.coordinating import (
     ANNA,
     BEN,
@@ -53,6 +55,41 @@ def test_weights_are_given_up_just_when_the_host_is_a_timeout_behind_the_least_s
             assert bool(coordinator.tick(end * interval_s)) == is_behind, speeds
             if is_behind:
                 break
+
+
+HOST_STATES = {
+    "is behind": Heartbeat(1, Counters()),
+    "has a full disk": Heartbeat(1, Counters(), failed_peers=(HOST,)),
+    "has older weights": STUCK,
+    "has no weights": replace(STUCK, stuck_weights=((DENSE, NO_DIGEST),)),
+    "is absent": Goodbye("it has failed"),
+}
+
+
+@pytest.mark.parametrize("host_states", list(product(HOST_STATES, repeat=2)), ids=", then ".join)
+@pytest.mark.parametrize("is_anna_done", [False, True])
+def test_each_stop_ends_the_wait_that_status_names(
+    host_states: tuple[str, str], is_anna_done: bool
+) -> None:
+    coordinator, _ = started(manifest(rollback_timeout_s=1e6, lease_s=1e6), ANNA)
+    merge(coordinator, 1, ANNA)
+    coordinator.handle(ANNA, Heartbeat(1, Counters(), is_done=is_anna_done), 0.0)
+    coordinator.command(log.Stopping("enough"), 0.0)
+    for now, host_state in zip((100.0, 200.0), host_states, strict=True):
+        coordinator.handle(HOST, HOST_STATES[host_state], now)
+        coordinator.tick(now)
+        coordinator.commit(now)
+        awaited = coordinator.waits_for(now)
+        assert awaited.endswith("without them: decentra stop RUN_DIR")
+
+        coordinator.command(log.Stopping("now"), now)
+        assert coordinator.state.is_over == ("anna" not in awaited)
+        if coordinator.state.is_over:
+            break
+
+    assert coordinator.state.is_over
+    is_rolled_back = coordinator.state.fragment_states[DENSE].weights == INITIAL_WEIGHTS
+    assert is_rolled_back == (host_state == "has older weights" and coordinator.peers[HOST].is_live)
 
 
 def test_no_other_peer_can_cause_a_rollback() -> None:
