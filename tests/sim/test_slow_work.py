@@ -151,3 +151,21 @@ async def test_a_finished_trainer_gives_up_on_a_silent_host() -> None:
     world.crash(HOST)
     await world.until(lambda: anna.leave_reason, EXPIRY_S + 30)
     assert "the host is away" in anna.leave_reason
+
+
+def test_status_names_an_idle_trainer_that_finished_ones_wait_for_and_stop_passes_it() -> None:
+    async def scenario() -> None:
+        world = await start_run(rounds=RARE_HEARTBEATS)
+        anna = world.start(ANNA, max_steps=8)
+        world.start(BEN, step_s=100 * HOUR_S)
+        await asyncio.sleep(EXPIRY_S)
+        assert anna.agent is not None
+        assert "'decentra stop'" in world.events_of(ANNA, "still-serving")[-1]["reason"]
+        awaited = world.coordinator.waits_for(now())
+        assert awaited.endswith("wait for ben; to end the run earlier: decentra stop RUN_DIR")
+
+        await world.order("stop", "enough")
+        await world.until(lambda: anna.agent is None, EXPIRY_S)
+        assert world.state.is_over
+
+    run(scenario())

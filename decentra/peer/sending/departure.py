@@ -1,7 +1,8 @@
 """Decides when a peer leaves after its trainer has made all its steps.
 
 It leaves once the log has all its progress. If the trainer asks for it, the peer also waits until
-the others are done, so that all end with the same weights.
+the others are done, so that all end with the same weights. That wait has no deadline, since an idle
+trainer looks like a slow one. The organiser's `stop` ends it, see `coordination.ending`.
 """
 
 from __future__ import annotations
@@ -98,7 +99,8 @@ class Departure:
 
     def _announce(self, awaited: str) -> None:
         reason = (
-            f"done; waits for {awaited}, so that all end with the same model; Ctrl-C stops waiting"
+            f"done; waits for {awaited}, so that all end with the same model; Ctrl-C stops "
+            "waiting, and the organiser can end the run with 'decentra stop'"
         )
         self.events.emit("still-serving", reason=reason)
 

@@ -81,9 +81,13 @@ def describe_wait(recovery: Recovery, clock: ClockView, round_age_s: float) -> s
         return f"waits for {list_peers(trainer.peer for trainer in trainers)} to get the weights"
     if not unfinished:
         return "all peers have done their steps"
-    if state.num_commits:
-        return f"peers train; the newest round was {round_age_s:.0f} s ago"
-    return "peers train"
+    age = f"; the newest round was {round_age_s:.0f} s ago" if state.num_commits else ""
+    if len(unfinished) < len(trainers):  # a peer that is done stays only to wait for the others
+        return (
+            f"peers train{age}; those that are done wait for {list_peers(unfinished)}; "
+            "to end the run earlier: decentra stop RUN_DIR"
+        )
+    return f"peers train{age}"
 
 
 def _describe_ending(recovery: Recovery, clock: ClockView) -> str:
