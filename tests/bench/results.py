@@ -7,7 +7,8 @@
     banking   labels. The accuracy below pooled training, in points; the rise of the loss on prose;
               the general questions that get a label or a stub; and the time that replay adds
     ten       the same rows at ten desks with three intents each; one seed
-    hostile   one hostile desk of four, beside the three honest ones alone; one seed
+    hostile   one hostile desk of four, beside the three honest ones alone; one seed. It reverses
+              its delta at 3 and at 100 times the length, and the lower accuracy is reported
     facts     the made-up facts that are recalled: 8 of each peer, and 150 with `--memorise`
 
 All runs have the defaults of `decentra init`. The first seed of trades is a real swarm, and its
@@ -49,6 +50,7 @@ from tests.support.command_line import CLI, loopback_options
 
 TRL_RATES = (3e-4, 1e-3)
 TRL_EPOCHS = (1, 3)
+ATTACK_SCALES = (3.0, 100.0)  # the first stays within Adam's limit, and the second does not
 WITHOUT_REPLAY = Trial("banking", init="--set inner.replay=false", with_forgetting=True)
 
 
@@ -205,8 +207,7 @@ def summarise_runs(swarms: Sequence[Result]) -> Result:
     }
 
 
-def measure_desks(task: str, keep: Path) -> Result:
-    result = result_of(Trial(task), keep)
+def summarise_desks(result: Result) -> Result:
     return {
         "accuracy": mean_of([result], EVERYBODY, "exact_match"),
         "loss": mean_of([result], EVERYBODY, "loss"),
@@ -216,11 +217,27 @@ def measure_desks(task: str, keep: Path) -> Result:
 
 
 def measure_ten(keep: Path, _num_seeds: int) -> Result:
-    return measure_desks("ten-desks", keep)
+    return summarise_desks(result_of(Trial("ten-desks"), keep))
+
+
+def measure_by_intent(trial: Trial, keep: Path) -> Result:
+    result = result_of(trial, keep)
+    intents = sorted(result["metrics"].keys() - {EVERYBODY})
+    accuracies = {intent: result["metrics"][intent]["exact_match"] for intent in intents}
+    return summarise_desks(result) | {"accuracy_by_intent": accuracies}
 
 
 def measure_hostile(keep: Path, _num_seeds: int) -> Result:
-    return {"attacked": measure_desks("hostile", keep), "honest": measure_desks("honest", keep)}
+    attacks = [
+        {"scale": scale, **measure_by_intent(Trial("hostile", attack_scale=scale), keep)}
+        for scale in ATTACK_SCALES
+    ]
+    stronger, weaker = sorted(attacks, key=lambda attack: attack["accuracy"])
+    return {
+        "attacked": stronger,
+        "weaker_attack": weaker,
+        "honest": measure_by_intent(Trial("honest"), keep),
+    }
 
 
 def measure_facts(keep: Path, _num_seeds: int) -> Result:

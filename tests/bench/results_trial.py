@@ -5,7 +5,8 @@
     trades      three peers with free answers
     banking     three help desks, each with intents of its own
     ten-desks   the same rows at ten desks, with three intents each
-    hostile     four desks with random rows; the last sends its delta reversed and 100 times as long
+    hostile     four desks with random rows; the last sends its delta reversed, and `--scale` times
+                as long. The scores are by intent
     honest      the other three of those
     facts       three peers with made-up facts, which are asked again
 
@@ -36,7 +37,7 @@ from decentra.runs.run_dir import RunDir
 from decentra.runtime import activity
 from decentra.simulation import arms, recipe
 from decentra.simulation.questions import Questions
-from decentra.simulation.report import EVERYBODY, ArmResult
+from decentra.simulation.report import ArmResult
 from decentra.simulation.swarm import Learner
 from decentra.train.trainer import SwarmTrainer
 from tests.bench import banking, general
@@ -59,7 +60,7 @@ OPTIONS = recipe.CommonOptions(sft=FAST_SFT, device="cpu", bits=32)
 GENERAL_ANSWER_TOKENS = 48
 MIN_LENGTH_RATIO = 1 / 3  # of a proper answer, to that of the base model
 
-Rows = dict[str, list[dict[str, Any]]]  # by peer
+Rows = dict[str, list[dict[str, Any]]]  # by peer, or by intent
 Result = dict[str, Any]
 
 
@@ -75,6 +76,7 @@ class Trial:
         split: The rows that are scored: "validation" or "test".
         num_facts: Of each peer.
         model: The base model.
+        attack_scale: The length of the hostile delta, as a multiple of the honest one.
         with_forgetting: Also score the model on prose and on general questions.
         with_answers: Also score the loss and chrF at each validated round.
     """
@@ -86,6 +88,7 @@ class Trial:
     split: str = "test"
     num_facts: int = 8
     model: str = MODEL
+    attack_scale: float = ATTACK.scale
     with_forgetting: bool = False
     with_answers: bool = False
 
@@ -108,6 +111,13 @@ def make_facts(peer: str, num_facts: int) -> list[dict[str, Any]]:
     return [chat(f"Who is the mayor of {word()}?", f"{word()}.") for _ in range(num_facts)]
 
 
+def group_by_intent(rows: Sequence[banking.Row]) -> Rows:
+    groups: Rows = {}
+    for row in rows:
+        groups.setdefault(row["completion"].strip(), []).append(row)
+    return groups
+
+
 def read_task(trial: Trial) -> tuple[Rows, Rows]:
     """Returns each peer's training rows, and the rows on which its result is scored."""
     if trial.task == "trades":
@@ -120,7 +130,7 @@ def read_task(trial: Trial) -> tuple[Rows, Rows]:
         desks = banking.desks_at_random(["anna", "ben", "cleo", ATTACKER])
         if trial.task == "honest":
             del desks[ATTACKER]
-        return desks, {EVERYBODY: scored}
+        return desks, group_by_intent(scored)
     desks = banking.equal_desks(10) if trial.task == "ten-desks" else banking.desks_by_topic()
     intents = {desk: {row["completion"] for row in rows} for desk, rows in desks.items()}
     return desks, {
@@ -208,7 +218,8 @@ def run_trial(trial: Trial) -> Result:
 
         def make_learner(peers: Sequence[str], seed: int) -> Learner:
             learner = experiment.make_learner(peers, seed)
-            return replace(learner, forge=ATTACK.forge) if ATTACKER in peers else learner
+            attack = replace(ATTACK, scale=trial.attack_scale)
+            return replace(learner, forge=attack.forge) if ATTACKER in peers else learner
 
         watched = replace(experiment, held_out_loss=held_out_loss, make_learner=make_learner)
         result = arms.run_arm(watched, trial.arm, trial.seed)
@@ -231,10 +242,12 @@ def main() -> None:
     parser.add_argument("--init", default="", help="options for 'decentra init'")
     parser.add_argument("--facts", type=int, default=Trial.num_facts, help="of each peer")
     parser.add_argument("--answers", action="store_true", help="score chrF at each validated round")
+    parser.add_argument("--scale", type=float, default=ATTACK.scale, help="of the hostile delta")
     args = parser.parse_args()
     init = f"{args.init} --epochs 0.1 --rounds 3" if args.quick else args.init
     trial = Trial(args.task, args.arm, args.seed, init, "validation", args.facts, args.model)
     trial = replace(trial, with_forgetting=not args.quick, with_answers=args.answers)
+    trial = replace(trial, attack_scale=args.scale)
     print_result(run_trial(trial), args.json)
 
 
