@@ -40,7 +40,7 @@ from decentra.hub.sentence_files import is_sentence_file, parse_sentence_file
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 GENERATION_CONFIG = "generation_config.json"
-BASE_CONFIG = f"{BASE_FOLDER}/{CONFIG_FILE}"  # of a base model that is exported with its adapter
+BASE_CONFIG = f"{BASE_FOLDER}/{CONFIG_FILE}"  # an adapter's base model is exported beside it
 BASE_GENERATION_CONFIG = f"{BASE_FOLDER}/{GENERATION_CONFIG}"
 TOKENIZER_FILE = "tokenizer.json"
 TOKENIZER_CONFIG = "tokenizer_config.json"

@@ -60,7 +60,7 @@ def _is_word(value: Any) -> bool:
 
 
 def _is_plain(value: Any) -> bool:
-    """Returns whether a value is a number, a word, or a list of these."""
+    """Returns whether a value is a number, a short name, or a list of these."""
     items = value if isinstance(value, list) else [value]
     return all(_is_number(item) or _is_word(item) for item in items)
 

@@ -17,9 +17,9 @@ from decentra.models.sharing.shared import frozen_samples
 
 MAX_NAMED_TENSORS = 5  # in an error message
 MAX_NAMED_SETTINGS = 5
-MAX_SETTING_CHARS = 200  # of a value in an error message
+MAX_SETTING_CHARS = 200  # an error message cuts longer values
 # Samples are bf16. If an fp32 model is loaded as fp16, one value in 16 is rounded the other way.
-MIN_EQUAL_VALUES = 0.75  # of a sample
+MIN_EQUAL_VALUES = 0.75  # the fraction of a sample that has to agree
 MIN_EQUAL_MATRICES = 0.9
 # Squared error over squared values. It is 0.01 to 0.02 in 4 bits, and 2 for another model.
 MAX_QUANTIZATION_ERROR = 0.1

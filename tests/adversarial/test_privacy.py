@@ -14,7 +14,6 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 from decentra.errors import ConfigError
-from decentra.swarm.swarm import Swarm
 from peers.differential_privacy import make_model, private_step, randomize_generator
 from tests.support.in_process_swarm import (
     DENSE,
@@ -67,11 +66,21 @@ def test_token_counts_do_not_reveal_how_many_rows_were_sampled(
     asyncio.run(scenario())
 
 
-def test_running_statistics_are_refused_since_they_get_no_noise() -> None:
+def test_running_statistics_are_not_sent_since_they_get_no_noise(tmp_path: Path) -> None:
     """Opacus accepts this layer, because it has no parameters."""
-    model, optimizer = with_opacus(nn.Sequential(nn.BatchNorm1d(64, affine=False), make_model()))
-    with pytest.raises(ConfigError, match=r"0\.running_mean"):
-        Swarm("", model, optimizer)
+    plain = nn.Sequential(nn.BatchNorm1d(64, affine=False), make_model())
+    layout = layout_of(plain, tmp_path)
+    model, optimizer = with_opacus(plain)
+
+    def step() -> None:
+        train_on(torch.randn(4, 64), model, optimizer)
+
+    async def scenario() -> None:
+        async with joined(InProcessSwarm("", model, optimizer), layout) as trainer:
+            with pytest.raises(ConfigError, match=r"0\.running_mean.* without noise"):
+                await step_until(step, snapshot_of(trainer, DENSE))
+
+    asyncio.run(scenario())
 
 
 def test_weights_that_overflow_on_one_row_do_not_reveal_that_row() -> None:

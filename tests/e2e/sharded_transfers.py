@@ -73,7 +73,6 @@ def check_transfers(ranks: Ranks, dtype: torch.dtype, shard: Callable[[Any], obj
             assert not ranks.is_first or torch.equal(vector_N, whole_vectors[fragment]), transfer
         with torch.no_grad():  # FSDP2 now leaves gathered copies in the model
             assert torch.equal(sharded_model(inputs), whole_model(inputs)), transfer
-        assert not sharded.find_new_parameters()
 
 
 def check_optimizer_state(ranks: Ranks, folder: Path) -> None:

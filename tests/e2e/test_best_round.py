@@ -90,11 +90,12 @@ def test_an_own_loop_validates_the_runs_rounds(tmp_path: Path, skips_last_score:
         sidecar = SidecarOptions(dir=tmp_path / "peer", through_host=True)
         with Swarm(invite, model, optimizer, sidecar=sidecar) as swarm:
             swarm.evaluate(lambda: losses[swarm.num_rounds])
-            for x_BD in swarm.batches(list(torch.randn(NUM_ROUNDS, 4, 8))):
+            batches = swarm.batches(list(torch.randn(NUM_ROUNDS, 4, 8)))
+            for number, x_BD in enumerate(batches, start=1):
                 model(x_BD).square().mean().backward()
                 optimizer.step()
                 optimizer.zero_grad()
-                if not (skips_last_score and swarm.is_over):
+                if not (skips_last_score and number == NUM_ROUNDS):
                     swarm.evaluate(lambda: losses[swarm.num_rounds])
     assert swarm.metrics()["swarm/evaluations"] == (3 if skips_last_score else 4)
     assert swarm.metrics()["swarm/held_out_loss"] == losses[4 if skips_last_score else 6]

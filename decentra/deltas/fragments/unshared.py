@@ -1,9 +1,9 @@
-"""What a run of own loops records about the tensors that its rounds do not carry. No torch.
+"""The records of the tensors that the rounds of own loops do not carry. No torch.
 
 Each tensor of a model's state dict has one role:
 
     shared      a round averages it. It has a slot in the layout's fragments
-    frozen      nobody changes it, and the result has its first values
+    frozen      training leaves it as it is, and the result has its first values
     personal    each peer has its own, and the result lacks it
 """
 

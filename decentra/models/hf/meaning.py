@@ -28,7 +28,7 @@ _FREE_KEYS = (
     r"_.*|architectures|transformers_version|tokenizer_class|(.*_)?dtype",
     r"use_cache|.*_kernels|.*flash_att.*|.*_compile|.*checkpoint(ing)?|pretraining_tp",
     r"chunk_size_(feed_forward|lm_head)|unpad_inputs",
-    # What a call returns beside its result.
+    # These choose the further outputs of a call.
     r"return_dict|output_(attentions|hidden_states|router_logits|past)",
     # How the first weights were drawn.
     r"(.*_)?init(ializer)?(_.*)?",

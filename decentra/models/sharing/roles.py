@@ -43,7 +43,7 @@ class Roles:
 
     Attributes:
         shared: The parameters and the float buffers that rounds average.
-        frozen: The tensors that nobody is expected to change.
+        frozen: The tensors that training is not expected to change.
         personal: The tensors that never leave this peer.
         personal_prefixes: See `UnsharedTensors`.
     """
@@ -77,7 +77,7 @@ class Roles:
     def in_run(self, layout: Layout) -> Roles:
         """Returns the roles in a run whose `check_model` this model has passed."""
         run_shapes = layout.shapes
-        # What a run shares stays shared, even if its layout also calls it personal.
+        # A tensor that a run shares stays shared, even if its layout also calls it personal.
         personal_names = layout.unshared.personal_among(self.names) - run_shapes.keys()
         roles = self.with_frozen(self.shared.keys() - run_shapes.keys())
         frozen = {name: entry for name, entry in roles.frozen.items() if name not in personal_names}

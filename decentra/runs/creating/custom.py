@@ -108,8 +108,8 @@ def create_custom_run(
     files = {**files, EXPORTED_TENSORS_FILE: json.dumps(saved_names).encode()}
     manifest = write_run(run, parse_config(Manifest, rules, "init"), weights, ModelSize(), files)
     activity.print_line(
-        f"decentra: of the model's tensors, {len(roles.shared)} are shared, {len(roles.frozen)} "
-        f"frozen and {len(roles.personal)} personal; 'decentra show {folder}' lists them"
+        f"decentra: the model's tensors: {len(roles.shared)} shared, {len(roles.frozen)} frozen, "
+        f"{len(roles.personal)} personal; 'decentra show {folder}' lists them"
     )
     return manifest
 

@@ -1,6 +1,6 @@
 """The form of fp32 for a model's buffers: it leaves out each block whose values are all zero.
 
-Nobody knows beforehand which buffers training changes. In this form, a constant one costs one bit
+It is not known in advance which buffers training changes. Here a constant one costs one bit
 for each 128 values. A section has a bit for each block, the first in the highest bit of a byte, and
 then the little-endian fp32 values of the blocks whose bit is set. The last block may be shorter.
 

@@ -58,7 +58,7 @@ def test_each_tensor_has_one_role_and_show_lists_them(
 ) -> None:
     model = Net()
     Swarm.create(tmp_path, model, personal=model.head)
-    assert "5 are shared, 8 frozen and 7 personal" in capsys.readouterr().err
+    assert "5 shared, 8 frozen, 7 personal" in capsys.readouterr().err
 
     tensors = decentra("show", tmp_path, "--json").json["tensors"]
     statistics = ["stem.1.running_mean", "stem.1.running_var"]
