@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Collection
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Annotated, NewType
 
@@ -45,6 +46,32 @@ PEER_ID_PREFIX = bytes([0x00, 0x24, 0x08, 0x01, 0x12, 0x20])
 _PEER_ID_BYTES = len(PEER_ID_PREFIX) + 32
 _PEER_ID_TEXT_PREFIX = "12D3Koo"
 _EXPERT_PREFIX = "expert."
+
+
+@dataclass(frozen=True, slots=True)
+class Party:
+    """An admitted caller, as budgets and revocations see it.
+
+    Attributes:
+        peer: Its id. Empty for a reader that has shown only an invite.
+        invite: The id of its invite, which has the budget. Empty if it came without one.
+        is_observer: It only reads.
+        lender: The peer whose credentials it has borrowed, if any.
+    """
+
+    peer: PeerId
+    invite: str = ""
+    is_observer: bool = False
+    lender: str = ""
+
+    @property
+    def holder(self) -> str:
+        """The name of its share of the invite's budget. All observers have one share."""
+        return "observers" if self.is_observer else self.peer
+
+    def is_revoked(self, revoked: Collection[str]) -> bool:
+        """Returns whether these ids of peers and invites end its admission."""
+        return any(name in revoked for name in (self.peer, self.invite, self.lender) if name)
 
 
 def digest_of(data: Buffer) -> Digest:

@@ -1,17 +1,28 @@
-"""Decides which callers may read a run, and which connections leave the budget for strangers."""
+"""Decides which callers may read a run, and whose budgets their calls count for."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
+from functools import lru_cache, partial
 from typing import Any
 
 from decentra.averaging import rpc
+from decentra.averaging.calls import Call, CallBudgets
+from decentra.config import Manifest
 from decentra.errors import Refused, Unreachable, VersionMismatch
-from decentra.protocol.auth.credentials import Admission, Ownership, TrustChain
-from decentra.protocol.messages import Role
+from decentra.ids import Party, PeerId
+from decentra.protocol.auth.credentials import (
+    NUM_CACHED_ADMISSIONS,
+    Admission,
+    Ownership,
+    TrustChain,
+)
+from decentra.protocol.messages import NO_PEER, Role
 from decentra.protocol.version import PROTOCOL_VERSION
-from decentra.runtime.transport.listener import Connection, Listener
+from decentra.runtime.transport.listener import Listener
 
 MAX_UNADMITTED_CALLS = 16  # on one connection, finished or not
 
@@ -25,7 +36,8 @@ class AccessControl:
         trust: Verifies credentials and tokens.
         wall: Returns the Unix time.
         listener: The service's public port.
-        is_open: Whether the run has open admission, so that reading needs no invite.
+        host: The storage peer beside the service. Like the organiser, it has no budget.
+        manifest: The run's rules.
     """
 
     def __init__(
@@ -33,57 +45,76 @@ class AccessControl:
         trust: TrustChain,
         wall: Callable[[], float],
         listener: Listener,
-        *,
-        is_open: bool,
+        host: PeerId,
+        manifest: Manifest,
     ) -> None:
-        self.is_open = is_open
+        self.is_open = manifest.admission.mode == "open"
         self._trust = trust
         self._wall = wall
         self._listener = listener
+        self._host = host
+        self._budgets = CallBudgets(manifest.model.size.max_download_bytes)
+        self._check_ownership = lru_cache(NUM_CACHED_ADMISSIONS)(partial(trust.verify, Ownership))
 
-    def begin_call(self, context: Any) -> CallMetadata:
+    def begin_call(self, context: Any) -> Call:
         """Admits the call's connection if the metadata allows that, or else counts the call.
-
-        Returns:
-            The call's metadata.
 
         Raises:
             Unreachable: The connection has ended, or has made too many calls without credentials.
             VersionMismatch: The caller speaks another protocol.
         """
-        connection = self._connection_of(context)
-        if connection is None:
+        port = context.peer().rpartition(":")[2]
+        connection = self._listener.connection_from(int(port)) if port.isdecimal() else None
+        if connection is None or connection.is_aborted:
             raise Unreachable("this connection has ended; connect to the service's port again")
-        if connection.is_admitted:
-            return _metadata_of(context)
-
-        connection.num_calls += 1
-        if connection.num_calls > MAX_UNADMITTED_CALLS:
+        if not connection.is_admitted:
+            connection.num_calls += 1
+        if not connection.is_admitted and connection.num_calls > MAX_UNADMITTED_CALLS:
             connection.abort()
             raise Unreachable("too many calls without credentials; connect again")
-        metadata = _metadata_of(context)
-        owner = self._owner_in(metadata)
-        if owner is None and self.is_open:
-            owner = f"readers at {connection.address}"
-        if owner is not None:
-            self.admit(context, owner)
-        return metadata
 
-    def admit(self, context: Any, owner: str) -> None:
-        """Moves the call's connection from the budget for strangers to that of `owner`."""
-        connection = self._connection_of(context)
-        if connection is not None:
-            self._listener.admit(connection, owner)
+        began_s = time.thread_time()
+        metadata = dict(context.invocation_metadata() or ())
+        call = Call(context, metadata, connection, None, self._budgets)
+        party = self._party_in(metadata) or self._budgets.party_of(connection)
+        if party is None and self.is_open:
+            party = Party(NO_PEER, is_observer=True)
+        if party is not None:
+            self.admit(call, party)
+            call.charge(time.thread_time() - began_s)
+        _check_version(metadata)
+        return call
 
-    def admit_peer(self, context: Any, admission: Admission) -> None:
-        """Moves the call's connection to the budget of a peer whose signature it has carried."""
-        self.admit(context, _owner_of(admission, "peer"))
+    def admit(self, call: Call, party: Party) -> None:
+        """Moves a call and its connection to the budgets of a party."""
+        if party.peer == self._host:
+            self.exempt(call, "the host")
+            return
+        if not party.invite:  # in an open run, each address has the budget of an invite
+            party = replace(party, invite=f"at {call.connection.address}")
+        call.party = party
+        self._listener.admit(call.connection, party.holder, party.invite)
+        self._budgets.admit(call.connection, party)
+
+    def exempt(self, call: Call, owner: str) -> None:
+        """Frees a call and its connection from all budgets, so that they wait for no party."""
+        call.party = None
+        self._listener.admit(call.connection, owner, group=owner)
+        self._budgets.release(call.connection)
+
+    def end_revoked(self) -> None:
+        """Ends the connections, calls and queued work of all parties that are revoked."""
+        self._budgets.end_revoked(self._trust.revoked)
+
+    def note_counted_delta(self, peer: PeerId) -> None:
+        """See `LoopTime`."""
+        self._budgets.time.note_counted_delta(peer)
 
     def check_peer(self, metadata: CallMetadata) -> Admission:
         """Returns the admission of a caller that has proved to own it, or raises `Refused`."""
         admission = self._trust.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""))
         # A revoked peer has seen the credentials of all others.
-        self._trust.verify(Ownership, metadata.get(rpc.OWNERSHIP_KEY, b""), admission.peer)
+        self._check_ownership(metadata.get(rpc.OWNERSHIP_KEY, b""), admission.peer)
         return admission
 
     def check_reader(self, metadata: CallMetadata) -> Role | None:
@@ -113,38 +144,18 @@ class AccessControl:
         self._trust.check_token(token, self._wall())
         return None
 
-    def _owner_in(self, metadata: CallMetadata) -> str | None:
-        """Returns whose valid credentials or token a call shows, if any.
-
-        Peers see each other's credentials. So a connection only counts for the peer itself once it
-        has carried a signature of that peer.
-        """
+    def _party_in(self, metadata: CallMetadata) -> Party | None:
+        """Returns the party whose own credentials or valid token a call shows, if any."""
         with suppress(Refused):
-            admission = self._trust.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""))
-            return _owner_of(admission, "credentials of")
+            return self.check_peer(metadata).party
         if rpc.TOKEN_KEY in metadata:
             with suppress(Refused):
                 token = self._trust.check_token(metadata[rpc.TOKEN_KEY], self._wall())
-                return f"invite {token.id}"
+                return Party(NO_PEER, token.id, is_observer=True)
         return None
 
-    def _connection_of(self, context: Any) -> Connection | None:
-        port = context.peer().rpartition(":")[2]
-        if not port.isdecimal():
-            return None
-        return self._listener.connection_from(int(port))
 
-
-def _owner_of(admission: Admission, prefix: str) -> str:
-    """Returns the name of the budget that an admission's connections count against."""
-    if admission.role is Role.OBSERVER:  # an invite admits any number of them, so they share one
-        return f"observers of invite {admission.rights.invite}"
-    return f"{prefix} {admission.peer}"
-
-
-def _metadata_of(context: Any) -> CallMetadata:
-    """Returns the call's metadata, after checking the protocol version in it."""
-    metadata = dict(context.invocation_metadata() or ())
+def _check_version(metadata: CallMetadata) -> None:
     ours = str(PROTOCOL_VERSION)
     # A client's first call names no version. It learns the service's from the reply.
     theirs = metadata.get(rpc.PROTOCOL_KEY, ours)
@@ -152,4 +163,3 @@ def _metadata_of(context: Any) -> CallMetadata:
         raise VersionMismatch(
             f"the service speaks protocol {ours}, the caller {theirs[:20]}; update the older one"
         )
-    return metadata

@@ -68,8 +68,10 @@ def parse_peer_frame(data: bytes, peer: PeerId) -> list[Any]:
         RejectedPayload: The frame is too large, empty or malformed.
     """
     frame = parse(pb.Frame, data, max_bytes=limits.MAX_FRAME_BYTES)
-    if not frame.messages:
-        raise RejectedPayload("malformed", "expected a message, got an empty frame", peer=peer)
+    if not 0 < len(frame.messages) <= limits.MAX_MESSAGES_PER_FRAME:
+        expected = f"1 to {limits.MAX_MESSAGES_PER_FRAME} messages in a frame"
+        detail = f"expected {expected}, got {len(frame.messages)}"
+        raise RejectedPayload("malformed", detail, peer=peer)
     return [serialization.unpack(packed, PEER_MESSAGES_BY_TAG) for packed in frame.messages]
 
 

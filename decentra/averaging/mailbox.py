@@ -13,6 +13,7 @@ from decentra.protocol.shards import ShardGrant
 
 MAX_WAITING_BYTES = 2 * log.MAX_ENTRY_BYTES  # of entries, beside those that the peer had missed
 MAX_WAITING_VIEWS = 64  # more are merged into one
+MAX_QUEUED_FRAMES = 4  # the peer's places in the service's queue
 
 StateMessage = Rejected | SwarmView | Plan | ShardGrant
 ServiceMessage = log.SignedEntries | StateMessage
@@ -28,6 +29,7 @@ class Mailbox:
         process: The process of the peer that opened the stream.
         is_closed: The stream ends once the waiting messages are sent.
         reason: Why the service ended the stream; empty if the peer may simply connect again.
+        places: One is taken for each frame of the peer that waits for the service.
     """
 
     def __init__(self, peer: PeerId, process: str, missed: Sequence[bytes] = ()) -> None:
@@ -35,6 +37,7 @@ class Mailbox:
         self.process = process
         self.is_closed = False
         self.reason = ""
+        self.places = asyncio.Semaphore(MAX_QUEUED_FRAMES)
         self._entries = list(missed)
         self._num_waiting_bytes = 0
         self._plan: Plan | None = None

@@ -37,6 +37,9 @@ OPEN_KEY = "decentra-open"
 KEEPALIVE_MS = 30_000
 KEEPALIVE_TIMEOUT_MS = 20_000  # a saturated home uplink can hold a ping back for seconds
 MAX_STREAMS_PER_CONNECTION = 64
+# A caller may send this far ahead of the handler: 40 Mbit/s at a round trip of 100 ms. gRPC would
+# otherwise widen the window with the bandwidth, and buffer as much for each call that waits.
+WINDOW_BYTES = 512 << 10
 MAX_STRANGERS = 128  # connections that have not shown credentials yet
 # gRPC cancels new calls, also those of peers, once this many wait for a handler. There is room for
 # all calls of the strangers, and of as many strangers that have left.
@@ -59,6 +62,8 @@ _COMMON_OPTIONS = [
 SERVER_OPTIONS = [
     *_COMMON_OPTIONS,
     ("grpc.max_receive_message_length", limits.MAX_MESSAGE_BYTES),
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", WINDOW_BYTES),
     # Otherwise another process could share the port.
     ("grpc.so_reuseport", 0),
     ("grpc.max_concurrent_streams", MAX_STREAMS_PER_CONNECTION),

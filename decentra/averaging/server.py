@@ -5,18 +5,19 @@ from __future__ import annotations
 import asyncio
 import socket
 import traceback
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol
-from weakref import WeakSet, WeakValueDictionary
+from weakref import WeakSet
 
 import grpc
 from google.protobuf.message import Message
 
 from decentra.averaging import rpc
-from decentra.averaging.access_control import AccessControl, CallMetadata
+from decentra.averaging.access_control import AccessControl
+from decentra.averaging.calls import Call
 from decentra.averaging.error_mapping import server_errors
 from decentra.averaging.frames import UPLOADS_BY_TAG, pack_frames, parse_peer_frame
 from decentra.averaging.mailbox import Mailbox
@@ -31,7 +32,7 @@ from decentra.errors import (
     Revoked,
     Unreachable,
 )
-from decentra.ids import Buffer, PeerId
+from decentra.ids import Buffer, Party, PeerId
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import log, serialization, timing
 from decentra.protocol.auth.credentials import (
@@ -46,24 +47,22 @@ from decentra.protocol.auth.signed_log import MAX_BATCH_BYTES
 from decentra.protocol.coordination.admission import Applicant
 from decentra.protocol.coordination.views import split_view
 from decentra.protocol.evaluation import PeerEvaluation
-from decentra.protocol.messages import Hello, Rejected, Role
+from decentra.protocol.messages import Hello, Rejected
 from decentra.protocol.requests import GetBlob, PutLog, ReadPacket
 from decentra.protocol.version import PROTOCOL_VERSION
 from decentra.runtime.transport import limits
+from decentra.runtime.transport.fair_queue import FairQueue
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address, split_address
 from decentra.runtime.transport.listener import Listener, bind
 from decentra.runtime.transport.protobuf import dump, parse
 
-# The server pauses after each frame of a peer, and once more for each `USUAL_FRAME_BYTES` in it.
-# gRPC's flow control then slows down a peer that floods.
-FRAME_PAUSE_S = 0.002
-USUAL_FRAME_BYTES = 2048
 MAX_LOGGED_ANSWER_CHARS = 1000
 MAX_MALFORMED_FRAMES = 20  # in one stream, before it is ended
 ENTRIES_PER_PAGE = 256
 
-UnaryHandler = Callable[[bytes, CallMetadata, Any], Awaitable[Message]]
-StreamingHandler = Callable[[CallMetadata, Any], Awaitable[bytes | None]]
+UnaryHandler = Callable[[bytes, Call], Awaitable[Message]]
+ReadingHandler = Callable[[bytes], AsyncIterator[list[Any]]]
+StreamingHandler = Callable[[Call], Coroutine[Any, Any, bytes | None]]
 
 
 @dataclass(frozen=True)
@@ -128,8 +127,8 @@ class AveragingServer:
         self._evaluations = evaluations
         self._trust = service.trust
         self._frame_cache = _FrameCache()
-        # A log is large, so each peer has one at a time in memory.
-        self._log_uploads = WeakValueDictionary[PeerId, asyncio.Lock]()
+        self._log_turns = FairQueue(timing.transfer_s, min_invite_turns=1)
+        self._reader_turns = FairQueue(timing.transfer_s)
         self._handler_tasks: WeakSet[Any] = WeakSet()
 
     async def start(self, listen: str) -> int:
@@ -156,10 +155,15 @@ class AveragingServer:
         await self._grpc_server.start()
 
         self._listener = Listener([listening], server_port, max_strangers=rpc.MAX_STRANGERS)
-        is_open = self.service.manifest.admission.mode == "open"
         self._access = AccessControl(
-            self._trust, self.service.wall_clock, self._listener, is_open=is_open
+            self._trust,
+            self.service.wall_clock,
+            self._listener,
+            self.service.host,
+            self.service.manifest,
         )
+        self.service.on_revoked = self._access.end_revoked
+        self.service.on_counted_delta = self._access.note_counted_delta
         self.service.events.emit(
             "service-listening", address=listen, port=port, run=self._trust.run_id
         )
@@ -188,34 +192,45 @@ class AveragingServer:
             "Connect": self._streaming(self._connect),
             "GetBlob": self._streaming(self._get_blob),
             "Upload": self._streaming(self._upload),
-            "ReadLog": self._streaming(self._read_log),
-            "ReadStatus": self._streaming(self._read_status),
-            "ReadProgress": self._streaming(self._read_progress),
+            "ReadLog": self._reading(self._read_log),
+            "ReadStatus": self._reading(self._read_status),
+            "ReadProgress": self._reading(self._read_progress),
         }
         return rpc.Handlers(by_method, unknown=self._streaming(self._unknown_method))
 
     def _unary(self, handler: UnaryHandler) -> Any:
-        async def serve(_requests: Any, context: Any) -> bytes:
-            self._handler_tasks.add(asyncio.current_task())
-            async with server_errors(context, self._report_bug):
-                metadata = self._access.begin_call(context)
-                request = await _read_request(context)
-                return dump(await handler(request, metadata, context))
-            return b""  # the caller is gone
+        async def answer(call: Call) -> bytes:
+            return dump(await handler(await _read_request(call), call))
 
-        return serve
+        return self._streaming(answer, if_gone=b"")
 
-    def _streaming(self, handler: StreamingHandler) -> Any:
+    def _reading(self, handler: ReadingHandler) -> Any:
+        """An answer about the run is in memory only during a turn of its reader."""
+
+        async def answer(call: Call) -> None:
+            self._access.check_reader(call.metadata)
+            request = await _read_request(call)
+            reader = call.party or Party(self.service.host)
+            async with self._reader_turns.take(reader, limits.MAX_MESSAGE_BYTES) as turn:
+                async for messages in handler(request):
+                    for frame in pack_frames(messages):
+                        turn.num_moved_bytes += len(frame)
+                        await call.write(frame)
+
+        return self._streaming(answer)
+
+    def _streaming(self, handler: StreamingHandler, if_gone: bytes | None = None) -> Any:
         async def serve(_requests: Any, context: Any) -> bytes | None:
             self._handler_tasks.add(asyncio.current_task())
             async with server_errors(context, self._report_bug):
-                metadata = self._access.begin_call(context)
-                return await handler(metadata, context)
-            return None
+                call = self._access.begin_call(context)
+                with call.budgets.counting(call):
+                    return await call.timed(handler(call))
+            return if_gone
 
         return serve
 
-    async def _unknown_method(self, _metadata: CallMetadata, _context: Any) -> None:
+    async def _unknown_method(self, _call: Call) -> None:
         raise Refused("the averaging service has no such method")
 
     def _report_bug(self, error: Exception) -> None:
@@ -224,33 +239,33 @@ class AveragingServer:
             "service-fault", error=repr(error)[:500], trace=trace[-4000:], run=self._trust.run_id
         )
 
-    async def _send(self, context: Any, messages: list[Any]) -> None:
+    async def _send(self, call: Call, messages: list[Any]) -> None:
         for frame in self._frame_cache.frames_of(messages):
-            await context.write(frame)
+            await call.write(frame)
 
     # ---------------------------------------------------------------- calls with one reply
 
-    async def _describe(self, _request: bytes, metadata: CallMetadata, _context: Any) -> Message:
+    async def _describe(self, _request: bytes, call: Call) -> Message:
         reply = pb.DescribeReply(
             protocol_version=PROTOCOL_VERSION,
             run=self._trust.run_id,
             certificate=rpc.with_signer(self.identity.signed_certificate, b""),
             server_time_s=self.service.wall_clock(),
         )
-        claims_access = rpc.CREDENTIALS_KEY in metadata or rpc.TOKEN_KEY in metadata
+        claims_access = rpc.CREDENTIALS_KEY in call.metadata or rpc.TOKEN_KEY in call.metadata
         if self._access.is_open or claims_access:
-            self._access.check_reader(metadata)
+            self._access.check_reader(call.metadata)
             reply.manifest = self.identity.signed_manifest
         return reply
 
-    async def _join(self, request: bytes, metadata: CallMetadata, context: Any) -> Message:
+    async def _join(self, request: bytes, call: Call) -> Message:
         join, peer = self._trust.verify(Join, request, signer=None, now_s=self.service.wall_clock())
-        applicant = self._applicant(peer, join, metadata.get(rpc.CREDENTIALS_KEY, b""))
+        applicant = self._applicant(peer, join, call.metadata.get(rpc.CREDENTIALS_KEY, b""))
         if join.is_dry_run:
             self.service.check_join(applicant)
             return pb.JoinReply()
         admission = Admission(peer, join.role, await self.service.join(applicant))
-        self._access.admit_peer(context, admission)
+        self._access.admit(call, admission.party)
         signed = sign_statement(self.identity.service_key, self._trust.run_id, admission)
         return pb.JoinReply(admission=signed)
 
@@ -289,11 +304,11 @@ class AveragingServer:
             is_named=bool(token.name),
         )
 
-    async def _command(self, request: bytes, _metadata: CallMetadata, context: Any) -> Message:
+    async def _command(self, request: bytes, call: Call) -> Message:
         command, _ = self._trust.verify(
             Command, request, self._trust.run_public, self.service.wall_clock()
         )
-        self._access.admit(context, "organiser")
+        self._access.exempt(call, "the organiser")
         answer = await self.service.command(command.kind, command.argument)
         # The argument is not logged, because it may contain an invite.
         self.service.events.emit(
@@ -303,47 +318,43 @@ class AveragingServer:
 
     # ---------------------------------------------------------------- large transfers
 
-    async def _get_blob(self, metadata: CallMetadata, context: Any) -> None:
-        await self._transfer(metadata, context, {GetBlob.TAG: GetBlob})
+    async def _get_blob(self, call: Call) -> None:
+        await self._transfer(call, {GetBlob.TAG: GetBlob})
 
-    async def _upload(self, metadata: CallMetadata, context: Any) -> bytes:
+    async def _upload(self, call: Call) -> bytes:
         try:
-            await self._transfer(metadata, context, UPLOADS_BY_TAG)
+            await self._transfer(call, UPLOADS_BY_TAG)
         except (Refused, RejectedPayload):
-            await _discard_input(context)
+            await _discard_input(call)
             raise
         return dump(pb.Empty())
 
-    async def _transfer(
-        self, metadata: CallMetadata, context: Any, requests: dict[str, type[Any]]
-    ) -> None:
-        admission = self._access.check_peer(metadata)
-        self._access.admit_peer(context, admission)
-        frame = parse(pb.Frame, await _read_request(context))
-        request = serialization.unpack(b"".join(frame.messages), requests)
-        read = partial(_read_packet, context)
+    async def _transfer(self, call: Call, requests: dict[str, type[Any]]) -> None:
+        admission = self._access.check_peer(call.metadata)
+        request = await _read_transfer_request(call, admission, requests)
+        read = partial(_read_packet, call)
+        party = call.party or admission.party
         if isinstance(request, PutLog):
-            await self._take_log(admission, request, read)
+            await self._take_log(party, request, read)
             return
         await asyncio.wait([self.service.host_peer], timeout=timing.CALL_S)
         if not self.service.host_peer.done():
             raise HostBusy("the host has just started, and still loads its weights")
         host_peer = self.service.host_peer.result()
-        await host_peer.answer(admission.peer, request, read, partial(_send_chunk, context))
+        await host_peer.answer(party, request, read, partial(_send_chunk, call))
 
-    async def _take_log(self, admission: Admission, request: PutLog, read: ReadPacket) -> None:
-        if admission.role is Role.OBSERVER:
+    async def _take_log(self, party: Party, request: PutLog, read: ReadPacket) -> None:
+        if party.is_observer:
             raise Refused("only trainers and storage peers have a copy of the log")
         if sum(request.sizes) > MAX_BATCH_BYTES:
             raise RejectedPayload("size", f"expected a log of at most {MAX_BATCH_BYTES} bytes")
-        async with self._log_uploads.setdefault(admission.peer, asyncio.Lock()):
-            await self.service.take_log([await read(size) for size in request.sizes])
+        async with self._log_turns.take(party, sum(request.sizes)) as turn:
+            await self.service.take_log([await turn.receive(read, size) for size in request.sizes])
 
     # ---------------------------------------------------------------- calls that read the run
 
-    async def _read_log(self, metadata: CallMetadata, context: Any) -> None:
-        self._access.check_reader(metadata)
-        request = parse(pb.LogRequest, await _read_request(context))
+    async def _read_log(self, data: bytes) -> AsyncIterator[list[Any]]:
+        request = parse(pb.LogRequest, data)
         if request.after < 0 or not 0 < request.limit <= limits.MAX_ENTRIES_PER_CALL:
             raise RejectedPayload(
                 "malformed",
@@ -356,35 +367,32 @@ class AveragingServer:
             page = await self.service.read_entries(position, limit)
             if not page:
                 break
-            await self._send(context, [log.SignedEntries(tuple(page))])
+            yield [log.SignedEntries(tuple(page))]
             position, _ = log.link_of(log.without_signature(page[-1]))
 
-    async def _read_status(self, metadata: CallMetadata, context: Any) -> None:
-        self._access.check_reader(metadata)
-        request = parse(pb.StatusRequest, await _read_request(context))
+    async def _read_status(self, data: bytes) -> AsyncIterator[list[Any]]:
+        request = parse(pb.StatusRequest, data)
         swarm, diagnostics = self.service.status(with_counters=not request.without_figures)
         if not request.without_figures:
             diagnostics = replace(diagnostics, evaluations=self._evaluations.newest())
         tail = log.SignedEntries(self.service.signed_log.tail)
         if not tail.entries:
             raise HostBusy("the host has just started; try again")
-        await self._send(context, [tail, *split_view(swarm), diagnostics])
+        yield [tail, *split_view(swarm), diagnostics]
 
-    async def _read_progress(self, metadata: CallMetadata, context: Any) -> None:
-        self._access.check_reader(metadata)
-        await _read_request(context)
-        await self._send(context, list(self._evaluations.read()))
+    async def _read_progress(self, _request: bytes) -> AsyncIterator[list[Any]]:
+        yield list(self._evaluations.read())
 
     # ---------------------------------------------------------------- a peer's streams
 
-    async def _connect(self, metadata: CallMetadata, context: Any) -> None:
-        hello = await self._receive_hello(metadata, context)
-        mailbox = await self.service.connect(hello)
+    async def _connect(self, call: Call) -> None:
+        hello = await self._receive_hello(call)
+        mailbox = await self.service.connect(hello, call.charge)
         try:
             async with asyncio.TaskGroup() as group:
-                receiving = group.create_task(self._receive_frames(mailbox, context))
+                receiving = group.create_task(call.timed(self._receive_frames(mailbox, call)))
                 while messages := await mailbox.get():
-                    await self._send(context, messages)
+                    await self._send(call, messages)
                 receiving.cancel()
         except BaseExceptionGroup as errors:
             raise errors.exceptions[0] from None
@@ -393,10 +401,10 @@ class AveragingServer:
         if mailbox.reason:
             raise Revoked(mailbox.reason)
 
-    async def _receive_hello(self, metadata: CallMetadata, context: Any) -> Hello:
-        admission = self._trust.check_credentials(metadata.get(rpc.CREDENTIALS_KEY, b""))
-        await context.send_initial_metadata(((rpc.OPEN_KEY, "1"),))
-        signed_hello = await _read_first_statement(context)
+    async def _receive_hello(self, call: Call) -> Hello:
+        admission = self._trust.check_credentials(call.metadata.get(rpc.CREDENTIALS_KEY, b""))
+        await call.context.send_initial_metadata(((rpc.OPEN_KEY, "1"),))
+        signed_hello = parse(pb.Frame, await _read_request(call)).hello
         hello, _ = self._trust.verify(
             Hello, signed_hello, admission.peer, self.service.wall_clock()
         )
@@ -405,15 +413,15 @@ class AveragingServer:
                 f"{admission.peer} was admitted as {admission.role.noun}, "
                 f"but its hello names {hello.peer[:64]} as {hello.role.noun}"
             )
-        self._access.admit_peer(context, admission)
+        self._access.admit(call, admission.party)
         return hello
 
-    async def _receive_frames(self, mailbox: Mailbox, context: Any) -> None:
+    async def _receive_frames(self, mailbox: Mailbox, call: Call) -> None:
+        """While the service has not taken a peer's frames, gRPC's flow control holds it back."""
         num_malformed = 0
-        while (frame := await context.read()) is not grpc.aio.EOF:
+        while (frame := await call.read()) is not None:
             try:
-                for message in parse_peer_frame(frame, mailbox.peer):
-                    self.service.deliver(mailbox.peer, message)
+                messages = parse_peer_frame(frame, mailbox.peer)
             except RejectedPayload as error:
                 num_malformed += 1
                 mailbox.put(Rejected(error.reason, error.detail))
@@ -422,7 +430,8 @@ class AveragingServer:
                         f"{num_malformed} messages of this stream were refused, "
                         f"the last one: {error}"
                     ) from None
-            await asyncio.sleep(FRAME_PAUSE_S * (1 + len(frame) // USUAL_FRAME_BYTES))
+            else:
+                await self.service.deliver(mailbox, messages, call.charge)
         mailbox.close("")
 
 
@@ -443,45 +452,50 @@ class _FrameCache:
         return self._frames
 
 
-async def _read_request(context: Any, timeout_s: float = timing.CALL_S) -> bytes:
-    """Returns the first message of a call.
+async def _read_request(call: Call, timeout_s: float = timing.CALL_S) -> bytes:
+    """Returns the next message of a call.
 
     Raises:
         Unreachable: It did not arrive in time, or the call ended without one.
     """
     try:
-        async with asyncio.timeout(timeout_s):
-            data = await context.read()
+        data = await call.read(timeout_s)
     except TimeoutError:
         raise Unreachable(f"expected a request within {timeout_s:.0f} s, none came") from None
-    if data is grpc.aio.EOF:
+    if data is None:
         raise Unreachable("expected a request, but the call ended without one")
-    return bytes(data)
+    return data
 
 
-async def _read_first_statement(context: Any) -> bytes:
-    """Returns the signed statement in the first frame of a stream."""
-    return parse(pb.Frame, await _read_request(context)).hello
+async def _read_transfer_request(
+    call: Call, admission: Admission, requests: dict[str, type[Any]]
+) -> Any:
+    """Only a reducer's request is large, since it lists the deltas of each update."""
+    max_bytes = limits.MAX_MESSAGE_BYTES if admission.rights.is_trusted else limits.MAX_FRAME_BYTES
+    frame = parse(pb.Frame, await _read_request(call), max_bytes=max_bytes)
+    return serialization.unpack(b"".join(frame.messages), requests)
 
 
-async def _read_packet(context: Any, num_bytes: int) -> bytes:
+async def _read_packet(call: Call, num_bytes: int) -> bytes:
     """Returns the next packet of an upload. No frame has parts of two."""
     packet = bytearray()
     while len(packet) < num_bytes:
-        chunk = parse(pb.Frame, await _read_request(context, timing.IDLE_S)).data
+        chunk = parse(pb.Frame, await _read_request(call, timing.IDLE_S)).data
         if not 0 < len(chunk) <= num_bytes - len(packet):
             raise RejectedPayload("size", f"expected a packet of {num_bytes} bytes")
+        call.credit(len(chunk))
         packet += chunk
     return bytes(packet)
 
 
-async def _discard_input(context: Any) -> None:
+async def _discard_input(call: Call) -> None:
     """Lets a caller finish its upload. gRPC hides the reason for a refusal from one that writes."""
     with suppress(TimeoutError):
         async with asyncio.timeout(timing.CALL_S):
-            while await context.read() is not grpc.aio.EOF:
+            while await call.read() is not None:
                 pass
 
 
-async def _send_chunk(context: Any, chunk: Buffer) -> None:
-    await context.write(dump(pb.Frame(data=bytes(chunk))))
+async def _send_chunk(call: Call, chunk: Buffer) -> None:
+    await call.write(dump(pb.Frame(data=bytes(chunk))))
+    call.credit(len(chunk))

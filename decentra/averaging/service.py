@@ -2,14 +2,17 @@
 
 Every change goes through one queue. `Service.run` takes a batch of jobs from it, runs them on the
 coordinator, writes the new entries to disk in one transaction, and only then sends them to peers
-and answers the callers.
+and answers the callers. A peer has a few places in the queue, so a batch is all that waits, and an
+order of the organiser is in the next one.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import os
-from collections.abc import Awaitable, Callable, Sequence
+import time
+from collections.abc import Awaitable, Callable, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -22,8 +25,8 @@ from decentra.averaging.rollbacks import HostPeer, Rollbacks
 from decentra.averaging.term_barrier import TermBarrier
 from decentra.config import Manifest
 from decentra.errors import HostBusy, LogBehind, Refused, StillStarting, Superseded, Unreachable
-from decentra.ids import PeerId, short
-from decentra.protocol import log, timing
+from decentra.ids import Party, PeerId, short
+from decentra.protocol import log, serialization, timing
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.auth.signed_log import (
@@ -38,7 +41,6 @@ from decentra.protocol.coordination.effects import Effect, Send, Write
 from decentra.protocol.messages import (
     Counters,
     Diagnostics,
-    Heartbeat,
     Hello,
     PeerMessage,
     Plan,
@@ -50,14 +52,23 @@ from decentra.protocol.messages import (
 )
 from decentra.protocol.shards import ShardReport
 from decentra.runtime.system import EventSink, backoff
+from decentra.runtime.transport.allowance import Allowance
 from decentra.storage.files import BlobStore
 from decentra.storage.kept_rounds import KeptRounds
 from decentra.storage.log_store import LogStore, entries_before
 from decentra.storage.round_history import read_history
 
-MAX_BATCH_JOBS = 256
-# The queue grows while the disk is full. Beyond this, messages that peers repeat are dropped.
-MAX_QUEUED_JOBS = 1 << 14
+# An invite's share of the log. With snapshots and on disk, that is about 16 MB a day.
+# A peer that joins adds about 1 kB, and a counted delta clears its peer's debt.
+LOG_BYTES_PER_S = 80.0
+FREE_LOG_BYTES = 2048.0
+ENTRY_OVERHEAD_BYTES = 200  # its signature, and its link to the entry before
+MAX_LOG_DEBT_BYTES = 32 * FREE_LOG_BYTES  # beyond this, an invite admits no further peer
+# Entries that deal shards have a share of their own. A reader may need hundreds for one delta.
+DEAL_BYTES_PER_S = 20.0
+FREE_DEAL_BYTES = 256e3
+INVITE_FREE_DEAL_BYTES = 32 * FREE_DEAL_BYTES
+NUM_VERIFIED_AT_ONCE = 64  # entries of a peer's log, before other tasks get their turn
 # The pause after a broadcast, for each receiver, so that many arrivals share the next one.
 PAUSE_PER_PEER_S = 1e-4
 
@@ -70,6 +81,20 @@ REPLACED = (
 )
 OUTDATED = "a peer had a later log than this host, which has stored it; start the host again"
 
+Charge = Callable[[float], None]  # gets the seconds of CPU time that a caller's job has taken
+
+
+def _no_charge(_spent_s: float) -> None:
+    """The organiser and the service itself have no budget."""
+
+
+def _new_log_allowance() -> Allowance:
+    return Allowance(LOG_BYTES_PER_S, LOG_BYTES_PER_S, FREE_LOG_BYTES)
+
+
+def _new_deal_allowance() -> Allowance:
+    return Allowance(DEAL_BYTES_PER_S, DEAL_BYTES_PER_S, FREE_DEAL_BYTES, INVITE_FREE_DEAL_BYTES)
+
 
 @dataclass
 class _Job:
@@ -78,14 +103,20 @@ class _Job:
     Attributes:
         call: Takes the time, and returns the effects.
         answer: Runs once the effects are carried out, before any later job.
+        party: Pays for the entries of `call`.
+        charge: Pays for its time.
+        spent_s: The CPU time of `call`.
         result: Gets the return value of `answer`, or the refusal. None if no caller waits.
         refusal: The exception that `call` raised.
     """
 
     call: Callable[[float], list[Effect]]
     answer: Callable[[], Any] = lambda: None
+    party: Party | None = None
+    charge: Charge = _no_charge
+    spent_s: float = 0.0
     result: asyncio.Future[Any] | None = None
-    refusal: Refused | None = None
+    refusal: Refused | HostBusy | None = None
 
     @property
     def is_cancelled(self) -> bool:
@@ -120,6 +151,8 @@ class Service:
         kept: Pins those files that lead from the initial weights to a sync run's rounds.
         coordinator: The state machine. Others may read it; only the service changes it.
         blocked_reason: Why no entry can be written now, for people; empty if one can.
+        on_revoked: Is called when `trust` has new revocations.
+        on_counted_delta: Is called with the sender of each delta that is committed.
     """
 
     manifest: Manifest
@@ -137,6 +170,12 @@ class Service:
     kept: KeptRounds = field(init=False)
     coordinator: Coordinator = field(init=False)
     blocked_reason: str = field(init=False, default=STARTING)
+    on_revoked: Callable[[], None] = field(init=False, default_factory=lambda: lambda: None)
+    on_counted_delta: Callable[[PeerId], None] = field(
+        init=False, default_factory=lambda: lambda _peer: None
+    )
+    _log_allowance: Allowance = field(init=False, default_factory=_new_log_allowance)
+    _deal_allowance: Allowance = field(init=False, default_factory=_new_deal_allowance)
     _barrier: TermBarrier = field(init=False)
     _has_begun: asyncio.Event = field(init=False, default_factory=asyncio.Event)
     _reporter: EntryReporter = field(init=False)
@@ -174,7 +213,7 @@ class Service:
     def _start_from_log(self) -> None:
         self._check_not_replaced()
         self.coordinator.load(self.signed_log.state)
-        self.trust.revoked |= self.signed_log.state.revoked
+        self._revoke(self.signed_log.state.revoked)
         self._barrier.expect(self.signed_log.state)
 
     def _check_not_replaced(self) -> None:
@@ -196,15 +235,17 @@ class Service:
             self._end_if_superseded()
             jobs = [job for job in jobs if not job.is_cancelled]
 
+            began_s = time.thread_time()
             effects = self._decide(jobs)
+            spent_s = time.thread_time() - began_s
             signed_entries = await self._write(effects)
+            began_s = time.thread_time()
             self._dispatch(effects)
             num_receivers = self._broadcast(signed_entries)
             for job in jobs:
                 job.finish()
-
-            has_backlog = self._queue.qsize() >= MAX_BATCH_JOBS
-            await asyncio.sleep(0 if has_backlog else PAUSE_PER_PEER_S * num_receivers)
+            _share_cost(jobs, spent_s + time.thread_time() - began_s)
+            await asyncio.sleep(PAUSE_PER_PEER_S * num_receivers)
 
     async def _begin_term(self) -> None:
         self._end_if_superseded()
@@ -232,19 +273,17 @@ class Service:
         self._check_not_replaced()
         raise Superseded(OUTDATED)
 
-    async def _submit(
-        self, call: Callable[[float], list[Effect]], answer: Callable[[], Any] = lambda: None
-    ) -> Any:
-        """Queues a `_Job` and waits for its result. A job that is cancelled in time is dropped."""
-        result = asyncio.get_running_loop().create_future()
-        self._queue.put_nowait(_Job(call, answer, result))
-        return await result
+    async def _submit(self, job: _Job) -> Any:
+        """Queues a job and waits for its result. A job that is cancelled in time is dropped."""
+        job.result = asyncio.get_running_loop().create_future()
+        self._queue.put_nowait(job)
+        return await job.result
 
-    async def _submit_for_caller(self, call: Callable[[float], list[Effect]]) -> None:
+    async def _submit_for_caller(self, job: _Job) -> None:
         """Like `_submit`, but tells a remote caller why the log cannot be written now."""
         try:
             async with asyncio.timeout(timing.WRITE_S):
-                await self._submit(call)
+                await self._submit(job)
         except TimeoutError:
             raise HostBusy(f"{self.blocked_reason or 'the host is busy'}; try again") from None
 
@@ -254,7 +293,7 @@ class Service:
         with suppress(TimeoutError):
             async with asyncio.timeout(timing.RETRY_S):
                 jobs.append(await self._queue.get())
-        while not self._queue.empty() and len(jobs) < MAX_BATCH_JOBS:
+        while not self._queue.empty():
             jobs.append(self._queue.get_nowait())
         now = _now()
         if not jobs or now >= self._ticked_at + timing.TICK_S:
@@ -266,11 +305,36 @@ class Service:
         now = _now()
         effects = self.coordinator.take_snapshot(now) if self.signed_log.is_snapshot_due else []
         for job in jobs:
+            began_s = time.thread_time()
             try:
-                effects += job.call(now)
-            except Refused as error:
+                job_effects = job.call(now)
+            except (Refused, HostBusy) as error:
                 job.refusal = error
+            else:
+                effects += job_effects
+                if job.party is not None:
+                    self._charge_entries(job.party, job_effects, now)
+            job.spent_s = time.thread_time() - began_s
         return effects + self.coordinator.commit(now)
+
+    def _charge_entries(self, party: Party, effects: Sequence[Effect], now: float) -> None:
+        """A snapshot is free, since it takes the place of the next one that would be due."""
+        for effect in effects:
+            if isinstance(effect, Write) and not isinstance(effect.entry, log.Snapshot):
+                num_bytes = len(serialization.to_bytes(effect.entry)) + ENTRY_OVERHEAD_BYTES
+                is_deal = isinstance(effect.entry, log.Dealt)
+                allowance = self._deal_allowance if is_deal else self._log_allowance
+                allowance.charge(party, num_bytes, now)
+
+    def _party_of(self, peer: PeerId) -> Party:
+        member = self.coordinator.state.members.get(peer)
+        return Party(peer, "" if member is None else member.rights.invite)
+
+    def _revoke(self, subjects: Set[str]) -> None:
+        """Makes revocations hold for all further requests, and ends those that are open."""
+        if not subjects <= self.trust.revoked:
+            self.trust.revoked |= subjects
+            self.on_revoked()
 
     async def _write(self, effects: Sequence[Effect]) -> list[bytes]:
         """Stores the new entries, and returns them signed. It retries while the disk is full."""
@@ -292,7 +356,7 @@ class Service:
         self.blocked_reason = ""
         for verified in self.signed_log.extend(signed_entries).entries:
             self.kept.follow(verified.position.number, verified.entry)
-        self.trust.revoked |= self.signed_log.state.revoked
+        self._revoke(self.signed_log.state.revoked)
         return signed_entries
 
     def _dispatch(self, effects: Sequence[Effect]) -> None:
@@ -305,6 +369,11 @@ class Service:
             self._reporter.report(entry, self.signed_log.state.num_rounds)
             if isinstance(entry, log.Revocation):
                 self._close_mailbox(PeerId(entry.subject), REVOKED)
+            elif isinstance(entry, log.Commit):
+                for sender in entry.senders:
+                    self._log_allowance.clear(sender.peer)
+                    self._deal_allowance.clear(sender.peer)
+                    self.on_counted_delta(sender.peer)
 
     def _send(self, effect: Send) -> None:
         message = effect.message
@@ -344,6 +413,7 @@ class Service:
 
         Raises:
             Refused: The peer may not join.
+            HostBusy: Its invite has used up its share of the log for now.
         """
         members = self.coordinator.state.members
         is_newcomer = applicant.role is not Role.OBSERVER and applicant.peer not in members
@@ -351,11 +421,17 @@ class Service:
         if is_newcomer or admit(self.coordinator.membership, applicant, _now()) is not None:
             if 2 * self.signed_log.snapshot_bytes > log.MAX_ENTRY_BYTES:
                 raise Refused(f"the run is full: its log has no room beyond {len(members)} members")
-            await self._submit_for_caller(partial(self.coordinator.admit, applicant))
+            party = Party(applicant.peer, applicant.rights.invite)
+            await self._submit_for_caller(_Job(partial(self._admit, applicant), party=party))
         member = self.coordinator.state.members.get(applicant.peer)
         return applicant.rights if member is None else member.rights
 
-    async def connect(self, hello: Hello) -> Mailbox:
+    def _admit(self, applicant: Applicant, now: float) -> list[Effect]:
+        if self._log_allowance.debt_of(applicant.rights.invite, now) > MAX_LOG_DEBT_BYTES:
+            raise HostBusy("very many peers have just come with this invite; try again")
+        return self.coordinator.admit(applicant, now)
+
+    async def connect(self, hello: Hello, charge: Charge = _no_charge) -> Mailbox:
         """Accepts a peer's stream.
 
         Returns:
@@ -365,6 +441,7 @@ class Service:
             Refused: The peer may not connect.
             LogBehind: The peer should call `take_log`, and then try again at once.
             StillStarting: The host waits for other peers. The peer should try again at once too.
+            HostBusy: The peer has used up its share of the log for now.
         """
         if hello.position > self.signed_log.position or not self.trust.revoked.issuperset(
             hello.revoked
@@ -380,18 +457,45 @@ class Service:
         except TimeoutError:
             raise StillStarting(self.blocked_reason or STARTING) from None
         admission.check_hello(self.coordinator.membership, hello, _now())
+        self._check_log_share(hello.peer, _now())
         self._close_mailbox(hello.peer, "")  # the new stream takes over
-        mailbox: Mailbox = await self._submit(
-            partial(self.coordinator.handle, hello.peer, hello), partial(self._welcome, hello)
-        )
+        job = _Job(partial(self._greet, hello), partial(self._welcome, hello))
+        job.party = self._party_of(hello.peer)
+        job.charge = charge
+        mailbox: Mailbox = await self._submit(job)
         return mailbox
 
-    def deliver(self, peer: PeerId, message: PeerMessage) -> None:
-        """Queues a message from a peer's stream."""
-        will_be_repeated = isinstance(message, Heartbeat | ShardReport)
-        if will_be_repeated and self._queue.qsize() >= MAX_QUEUED_JOBS:
-            return
-        self._queue.put_nowait(_Job(partial(self.coordinator.handle, peer, message)))
+    def _greet(self, hello: Hello, now: float) -> list[Effect]:
+        self._check_log_share(hello.peer, now)  # other hellos of the peer may have been queued
+        return self.coordinator.handle(hello.peer, hello, now)
+
+    def _check_log_share(self, peer: PeerId, now: float) -> None:
+        """Each new stream lets a peer declare its rows and its experts anew."""
+        if wait_s := self._log_allowance.wait_s(self._party_of(peer), now):
+            raise HostBusy(
+                "this peer has changed its rows or its experts too often; "
+                f"it may connect again in {math.ceil(wait_s)} s"
+            )
+
+    async def deliver(
+        self, mailbox: Mailbox, messages: Sequence[PeerMessage], charge: Charge = _no_charge
+    ) -> None:
+        """Queues the messages of one frame, once the peer's stream has a place in the queue."""
+        await mailbox.places.acquire()
+        party = self._party_of(mailbox.peer)
+
+        def handle(now: float) -> list[Effect]:
+            may_get_shards = not self._deal_allowance.wait_s(party, now)
+            effects = []
+            for message in messages:
+                if may_get_shards or not isinstance(message, ShardReport):  # readers repeat these
+                    effects += self.coordinator.handle(mailbox.peer, message, now)
+            return effects
+
+        job = _Job(handle, party=party, charge=charge)
+        job.result = asyncio.get_running_loop().create_future()
+        job.result.add_done_callback(lambda _result: mailbox.places.release())
+        self._queue.put_nowait(job)
 
     def detach(self, mailbox: Mailbox) -> None:
         """Handles the end of a peer's stream, unless a newer stream has taken over."""
@@ -411,7 +515,9 @@ class Service:
             Unreachable: The disk is full.
         """
         shown = SignedLog(self.manifest, self.trust)
-        shown.extend(signed_entries)
+        for first in range(0, len(signed_entries), NUM_VERIFIED_AT_ONCE):
+            shown.extend(signed_entries[first : first + NUM_VERIFIED_AT_ONCE])
+            await asyncio.sleep(0)
         is_starting = self.blocked_reason == STARTING
         is_replaced = shown.state.term.host > self.trust.check_certificate(self.certificate).host
         if is_replaced or (not is_starting and shown.state.term > self.coordinator.state.term):
@@ -420,7 +526,7 @@ class Service:
         elif is_starting:
             self._start_from_peer(signed_entries)
             self.coordinator.state.revoked |= shown.state.revoked
-            self.trust.revoked |= shown.state.revoked
+            self._revoke(shown.state.revoked)
         else:
             for subject in sorted(shown.state.revoked - self.trust.revoked):
                 await self.order(log.Revocation(subject, "it was revoked in an earlier term"))
@@ -517,7 +623,7 @@ class Service:
         """
 
         async def submit(order: Order) -> None:
-            await self._submit_for_caller(partial(self.coordinator.command, order))
+            await self._submit_for_caller(_Job(partial(self.coordinator.command, order)))
 
         state = self.coordinator.state
         rollbacks = Rollbacks(state, self.kept, self.host_peer)
@@ -526,7 +632,14 @@ class Service:
 
     async def order(self, order: Order) -> None:
         """Gives an order to the coordinator, and returns once its entries are on disk."""
-        await self._submit(partial(self.coordinator.command, order))
+        await self._submit(_Job(partial(self.coordinator.command, order)))
+
+
+def _share_cost(jobs: Sequence[_Job], spent_s: float) -> None:
+    """Charges each job for its own call, and for an equal part of the rest of its batch."""
+    common_s = spent_s - sum(job.spent_s for job in jobs)
+    for job in jobs:
+        job.charge(job.spent_s + common_s / len(jobs))
 
 
 def _now() -> float:

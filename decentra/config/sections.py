@@ -78,6 +78,11 @@ class ModelSize(FrozenConfig):
     expert_delta_bytes: Count = Field(0, ge=0, description="an encoded delta of all experts")
 
     @property
+    def max_download_bytes(self) -> int:
+        """The size of the base model and of the trained weights, in fp32."""
+        return 4 * (self.dense_parameters + self.expert_parameters) + self.trainable_bytes
+
+    @property
     def trainable_bytes(self) -> int:
         """The size of one copy of the weights in the log, which are fp32."""
         return 4 * (self.trainable_dense + self.trainable_experts)

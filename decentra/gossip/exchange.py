@@ -7,24 +7,29 @@ and the first frame has the caller's credentials. `protocol.requests` defines th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
 
 from decentra.errors import DecentraError, Refused, RejectedPayload, Unreachable
 from decentra.gossip.framing import receive_bytes, receive_message, send_bytes, send_message
 from decentra.gossip.messages import ANSWERS, INTRODUCTIONS, REQUESTS, Chunk, Introduction, Reply
 from decentra.gossip.ports import Network, PeerStream
-from decentra.ids import Buffer, PeerId, short
+from decentra.ids import Buffer, Party, PeerId, short
 from decentra.protocol import log, timing
 from decentra.protocol.auth.signed_log import MAX_BATCH_BYTES
 from decentra.protocol.requests import GetLog, GetSwarm, LocalPeer, PeerRequest, TakeChunk
+from decentra.runtime.transport.allowance import BYTE_S, LoopTime
+from decentra.runtime.transport.budget import Budget
 
 MAX_INTRODUCTION_BYTES = 8 << 10  # all that is parsed from a caller without credentials
 MAX_CHUNK_BYTES = log.MAX_ENTRY_BYTES + log.MAX_HEADER_BYTES
+# Inbound streams. A peer has one for each of its eight downloads, and a few for other requests.
+MAX_HOLDER_STREAMS = 24
+MAX_INVITE_STREAMS = 256
+MAX_STREAMS = 4 * MAX_INVITE_STREAMS
 
-CheckCaller = Callable[[PeerId, bytes], None]  # raises unless these credentials are valid
+CheckCaller = Callable[[PeerId, bytes], Party]  # raises unless these credentials are valid
 _BROKEN = (TimeoutError, OSError, asyncio.IncompleteReadError)
 
 
@@ -106,39 +111,95 @@ class Exchange:
         return chunks
 
 
-async def serve(local: LocalPeer, check: CheckCaller, caller: PeerId, stream: PeerStream) -> None:
-    """Answers the requests on a stream until the caller closes it or violates the protocol.
+@dataclass(eq=False)
+class _ServedStream:
+    """An inbound stream whose caller has shown credentials."""
+
+    party: Party
+    deadline: asyncio.Timeout
+
+    def end(self) -> None:
+        """Cancels its request, also one that waits for a turn."""
+        if not self.deadline.expired():
+            self.deadline.reschedule(0)
+
+
+class StreamServer:
+    """Answers other peers within the budgets of their invites, until they are revoked.
 
     Args:
-        local: Answers. It raises `Refused` only after it has read all packets of a request.
-        check: Runs with every request, so a revocation also ends open streams.
-        caller: The peer that opened the stream, as the transport has authenticated it.
-        stream: Is closed at the end.
+        local: Answers the requests.
+        time: Charges each caller for its time in the event loop.
     """
 
-    async def send(chunk: Buffer) -> None:
-        await send_message(stream, Chunk(len(chunk)), chunk)
+    def __init__(self, local: LocalPeer, time: LoopTime) -> None:
+        self._local = local
+        self._time = time
+        self._streams = Budget[_ServedStream](
+            _ServedStream.end,
+            max_items=MAX_STREAMS,
+            max_per_group=MAX_INVITE_STREAMS,
+            max_per_holder=MAX_HOLDER_STREAMS,
+        )
 
-    try:
-        first = await receive_message(stream, INTRODUCTIONS, max_bytes=MAX_INTRODUCTION_BYTES)
-        check(caller, first.credentials)
+    def end_revoked(self, revoked: Collection[str]) -> None:
+        """Ends the streams and the queued requests of all parties that are revoked."""
+        self._streams.evict_all(lambda served: served.party.is_revoked(revoked))
+
+    async def serve(self, check: CheckCaller, caller: PeerId, stream: PeerStream) -> None:
+        """Answers the requests on a stream until the caller closes it or violates the protocol.
+
+        Args:
+            check: Verifies the credentials in the stream's first frame.
+            caller: The peer that opened the stream, as the transport has authenticated it.
+            stream: Is closed at the end.
+        """
+        try:
+            first = await receive_message(stream, INTRODUCTIONS, max_bytes=MAX_INTRODUCTION_BYTES)
+            party = check(caller, first.credentials)
+            async with asyncio.timeout(None) as deadline:
+                served = _ServedStream(party, deadline)
+                self._streams.add(served, party.holder, group=party.invite)
+                try:
+                    await self._time.run(party, self._answer_all(served, stream))
+                finally:
+                    self._streams.discard(served)
+        except DecentraError as error:
+            with suppress(*_BROKEN):  # the stream ends anyway, and the reason is a courtesy
+                await send_message(stream, Reply(str(error), is_last=True))
+                await _discard_input(stream)
+        except _BROKEN:
+            pass  # the caller has left, or has lost its place
+        finally:
+            stream.abort()
+
+    async def _answer_all(self, served: _ServedStream, stream: PeerStream) -> None:
+        """A request that is refused has been read whole, unless its caller may not upload."""
+        party = served.party
+
+        def note_chunk(num_bytes: int) -> None:
+            self._time.charge(party, BYTE_S * num_bytes)
+            self._time.credit(party, num_bytes)
+
+        async def read(num_bytes: int) -> bytes:
+            packet = await receive_bytes(stream, num_bytes)
+            note_chunk(num_bytes)
+            return packet
+
+        async def send(chunk: Buffer) -> None:
+            await send_message(stream, Chunk(len(chunk)), chunk)
+            note_chunk(len(chunk))
+
         while True:
+            await self._time.wait(party)
             request = await receive_message(stream, REQUESTS, timeout_s=None)
-            check(caller, first.credentials)
+            self._streams.renew(served)  # idle streams are evicted first
             reply = Reply()
             try:
-                await local.answer(caller, request, partial(receive_bytes, stream), send)
+                await self._local.answer(party, request, read, send)
             except Refused as refusal:
                 reply = Reply(str(refusal))
             await send_message(stream, reply)
-    except DecentraError as error:
-        with suppress(*_BROKEN):  # the stream ends anyway, and the reason is a courtesy
-            await send_message(stream, Reply(str(error), is_last=True))
-            await _discard_input(stream)
-    except _BROKEN:
-        pass  # the caller has left
-    finally:
-        stream.abort()
 
 
 async def _discard_input(stream: PeerStream) -> None:

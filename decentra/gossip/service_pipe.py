@@ -42,7 +42,7 @@ async def serve_pipes(node: GossipNode, accept: Callable[[socket.socket, str], N
 
     async def handle(peer: PeerId, stream: Stream) -> None:
         # The service's listener has its own budget, and admits the callers that show credentials.
-        node.daemon.exempt(stream)
+        node.exempt(stream)
         ours, theirs = socket.socketpair()
         accept(theirs, peer)
         service = await asyncio.open_connection(sock=ours)

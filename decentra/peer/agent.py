@@ -17,9 +17,9 @@ from typing import Any
 from decentra.config import Manifest
 from decentra.deltas.fragments.layout import Layout
 from decentra.errors import DecentraError, IntegrityError, Unreachable
-from decentra.gossip.exchange import CheckCaller, Exchange, serve
+from decentra.gossip.exchange import CheckCaller, Exchange, StreamServer
 from decentra.gossip.ports import PeerStream
-from decentra.ids import PeerId
+from decentra.ids import Party, PeerId
 from decentra.ipc.trainer_proxy import TrainerProxy
 from decentra.peer.disk_watch import DiskWatch
 from decentra.peer.network.heartbeat import HeartbeatSender
@@ -53,6 +53,7 @@ from decentra.protocol.auth.signed_log import Continuation, SignedLog
 from decentra.protocol.messages import ClockView, Goodbye, Hello, Rejected, SwarmView
 from decentra.protocol.shards import ShardGrant
 from decentra.runs.coverage import bound_notices
+from decentra.runtime.transport.allowance import LoopTime
 
 SWEEP_EVERY_S = timing.EXPIRY_S / 2
 
@@ -113,6 +114,7 @@ class Agent:
         self._trust = trust
         self._announced_wait: tuple[int, tuple[str, ...], bool] | None = None
         self._announced_bounds: set[str] = set()
+        self._ended_subjects: set[str] = set()
         self._disk_watch = DiskWatch(ports)
         self._share_notices = ShareNotices(manifest, hello)
 
@@ -163,6 +165,8 @@ class Agent:
             traffic=self.links.traffic,
             describe_self=partial(self.heartbeats.describe, hello),
         )
+        self._callers_time = LoopTime(self.manifest.model.size.max_download_bytes, ports.cpu_s)
+        self._stream_server = StreamServer(self.handler, self._callers_time)
 
     def _build_inboxes(self) -> Inboxes:
         if self.manifest.is_sync:
@@ -194,15 +198,16 @@ class Agent:
         return self.view.peer(self.hello.peer).name or self.hello.name
 
     async def serve(self, check: CheckCaller, caller: PeerId, stream: PeerStream) -> None:
-        """Answers the requests on a stream that another peer has opened. See `exchange.serve`."""
+        """Answers the requests on a stream that another peer has opened. See `StreamServer`."""
 
-        def check_once_informed(peer: PeerId, credentials: bytes) -> None:
-            check(peer, credentials)
+        def check_once_informed(peer: PeerId, credentials: bytes) -> Party:
+            party = check(peer, credentials)
             has_tried = self.session.has_failed or self.view.is_host
             if not self.view.peers and not (has_tried and self.view.state.number):
                 raise Unreachable("this peer has just started and does not know yet who is revoked")
+            return party
 
-        await serve(self.handler, check_once_informed, caller, stream)
+        await self._stream_server.serve(check_once_informed, caller, stream)
 
     # ------------------------------------------------------------ from start to stop
 
@@ -384,9 +389,12 @@ class Agent:
         term = state.term
         num_commits = state.num_commits
         self.replica.follow(continuation)
-        self._trust.revoked |= state.revoked
+        self._end_revoked(state.revoked)
         entries = [verified.entry for verified in continuation.entries]
         self.inboxes.follow(loop_time())
+        for entry in entries:
+            for sender in entry.senders if isinstance(entry, log.Commit) else ():
+                self._callers_time.note_counted_delta(sender.peer)
 
         first = entries[0] if continuation.is_jump else None
         if (
@@ -408,6 +416,16 @@ class Agent:
             isinstance(entry, log.Participant | log.Allowed | log.Snapshot) for entry in entries
         ):
             self._announce_bounds()
+
+    def _end_revoked(self, revoked: set[str]) -> None:
+        """Ends what newly revoked parties have open at this peer, and frees their deltas."""
+        subjects = revoked - self._ended_subjects
+        self._ended_subjects |= subjects
+        self._trust.revoked |= subjects
+        if subjects:
+            self._stream_server.end_revoked(subjects)
+        for subject in subjects:
+            self.inboxes.forget_peer(PeerId(subject))
 
     def _announce_bounds(self) -> None:
         notices = bound_notices(self.view.state)

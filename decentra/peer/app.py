@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from decentra.config import PeerConfig, bytes_per_s
 from decentra.devices.memory import available_bytes
 from decentra.errors import ConfigError, ExitCode, TrainingError, Unreachable
-from decentra.ids import PeerId, peer_seed
+from decentra.ids import Party, PeerId, peer_seed
 from decentra.ipc.trainer_proxy import TrainerProxy
 from decentra.peer import state_dir
 from decentra.peer.agent import Agent
@@ -52,6 +52,7 @@ from decentra.storage.slices import SLICES_DIR
 
 if TYPE_CHECKING:
     from decentra.gossip.network import GossipNetwork
+    from decentra.gossip.p2p.daemon import Stream
 
 # When a job restarts, the sidecar of its dead rank may still be leaving.
 PREDECESSOR_EXIT_S = 3 * timing.CALL_S
@@ -187,7 +188,7 @@ async def open_peer(
         residency = Residency(access.manifest, agent.replica.weights, events, available_bytes)
         run_optional_task(stack, residency.follow_free_memory(trainer), events)
     if gossip is not None:
-        await gossip.serve(partial(agent.serve, partial(_admit_caller, access, gossip)))
+        await gossip.serve(partial(_serve_stream, agent, access, gossip))
         stack.callback(gossip.close)
         _use_directory(stack, agent, gossip, access.invite)
     if not is_host:
@@ -202,11 +203,15 @@ async def open_peer(
     return agent
 
 
-def _admit_caller(
-    access: RunAccess, gossip: GossipNetwork, peer: PeerId, credentials: bytes
+async def _serve_stream(
+    agent: Agent, access: RunAccess, gossip: GossipNetwork, caller: PeerId, stream: Stream
 ) -> None:
-    access.trust.check_caller(credentials, peer)
-    gossip.node.admit(peer)
+    def admit(peer: PeerId, credentials: bytes) -> Party:
+        party = access.trust.check_caller(credentials, peer)
+        gossip.node.exempt(stream)
+        return party
+
+    await agent.serve(admit, caller, stream)
 
 
 async def _connections(gossip: GossipNetwork | None) -> dict[PeerId, Route]:

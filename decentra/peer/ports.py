@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
@@ -69,6 +70,7 @@ class Ports:
         disk: Holds the small files of the peer's state.
         compute: The worker thread.
         events: Receives what the user should know.
+        cpu_s: Returns the CPU time of the event loop's thread, by which callers are paced.
     """
 
     service: AveragingService
@@ -78,3 +80,4 @@ class Ports:
     disk: Folder
     compute: Compute
     events: EventSink
+    cpu_s: Callable[[], float] = time.thread_time

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from weakref import WeakValueDictionary
 
 from decentra.deltas.compression.packet import max_packet_bytes
+from decentra.deltas.fragments.vectors import FLOAT_BYTES
 from decentra.deltas.outer.encoding import EXACT_CODEC, FINE_CODEC
-from decentra.errors import Refused, RejectedPayload, Unreachable
-from decentra.ids import BUFFER_MODULES, FragmentId, PeerId, short
+from decentra.errors import Refused, RejectedPayload
+from decentra.hub.auxiliary_files import PART_BYTES
+from decentra.ids import BUFFER_MODULES, FragmentId, Party, PeerId, short
 from decentra.peer.network.links import Traffic
 from decentra.peer.network.neighbours import Neighbours
 from decentra.peer.reducing.inboxes import Inboxes
@@ -20,8 +21,10 @@ from decentra.peer.tasks import loop_time
 from decentra.peer.view import RunView
 from decentra.peer.weights.replica import Replica
 from decentra.protocol import serialization, timing, validation
-from decentra.protocol.messages import NO_PEER, PeerView, RestorePoint, RoundCheckpoint
+from decentra.protocol.messages import PeerView, RestorePoint, RoundCheckpoint, UpdateReport
 from decentra.protocol.requests import (
+    CHUNK_BYTES,
+    DeltaHeader,
     GetBlob,
     GetLog,
     GetSwarm,
@@ -32,15 +35,16 @@ from decentra.protocol.requests import (
     SendChunk,
     SwarmReport,
 )
+from decentra.runtime.transport.fair_queue import FairQueue
 from decentra.storage.fragment_files import RoundIndex
 
-MAX_TRANSFERS = 8  # blobs that are in memory and being sent; further requests queue
+MAX_DOWNLOADS = 8  # blobs that are in memory and being sent; further requests queue
 MAX_GOSSIPED_BYTES = 4 << 20  # of entries, so that a visit is short; the host sends any number
 
 
 @dataclass
 class RequestHandler:
-    """Implements `LocalPeer`. Each member has one download at a time, and all observers have one.
+    """Implements `LocalPeer`. Whatever is large is in memory only during a turn of its caller.
 
     Attributes:
         view: Has the log, and says who may send what.
@@ -59,33 +63,28 @@ class RequestHandler:
     neighbours: Neighbours
     traffic: Traffic
     describe_self: Callable[[], PeerView]
-    _transfers: asyncio.Semaphore = field(default_factory=partial(asyncio.Semaphore, MAX_TRANSFERS))
-    _turns: WeakValueDictionary[tuple[PeerId, str], asyncio.Lock] = field(
-        default_factory=WeakValueDictionary
+    _downloads: FairQueue = field(
+        default_factory=partial(FairQueue, timing.transfer_s, max_turns=MAX_DOWNLOADS)
     )
+    _uploads: FairQueue = field(default_factory=partial(FairQueue, timing.transfer_s))
+    _reports: FairQueue = field(default_factory=partial(FairQueue, timing.transfer_s))
 
     async def answer(
-        self, caller: PeerId, request: PeerRequest, read: ReadPacket, send: SendChunk
+        self, caller: Party, request: PeerRequest, read: ReadPacket, send: SendChunk
     ) -> None:
         """Answers a request of an admitted party, or raises a `DecentraError`."""
-        owner = caller
-        if isinstance(request, GetBlob):
-            await self._wait_for_blob(request)
-            if caller not in self.view.state.members:  # one party can make any number of observers
-                owner = NO_PEER
-        async with self._turns.setdefault((owner, request.TAG), asyncio.Lock()):
-            match request:
-                case GetBlob():
-                    await self._send_blob(request, send)
-                case GetLog():
-                    await self._send_log(caller, request, send)
-                case GetSwarm():
-                    swarm = replace(self.view.swarm, peers=tuple(self.view.peers.values()))
-                    await send(serialization.to_bytes(SwarmReport(self.describe_self(), swarm)))
-                case PutDeltas():
-                    await self._take_deltas(caller, request, read)
-                case PutUpdates():
-                    await self._take_updates(caller, request, read)
+        match request:
+            case GetBlob():
+                await self._wait_for_blob(request)
+                await self._send_blob(caller, request, send)
+            case GetLog():
+                await self._send_log(caller, request, send)
+            case GetSwarm():
+                await self._send_swarm(caller, send)
+            case PutDeltas():
+                await self._take_deltas(caller, request, read)
+            case PutUpdates():
+                await self._take_updates(caller, request, read)
 
     def stored_rounds(self) -> dict[RestorePoint, RoundIndex] | None:
         """See `HostPeer`."""
@@ -110,71 +109,111 @@ class RequestHandler:
         except TimeoutError:
             raise Refused(f"{short(self.view.me)} does not have it yet") from None
 
-    async def _send_blob(self, request: GetBlob, send: SendChunk) -> None:
-        async with self._transfers:
+    async def _send_blob(self, caller: Party, request: GetBlob, send: SendChunk) -> None:
+        max_bytes = PART_BYTES
+        if request.fragment in self.view.state.fragment_states:
+            max_bytes = FLOAT_BYTES * self.replica.weights.layout[request.fragment].num_elements
+        async with self._downloads.take(caller, max_bytes) as turn:
             blob = await self.replica.read(request)
             if blob is None:
                 raise Refused(f"{short(self.view.me)} does not have it")
-            try:
-                async with asyncio.timeout(timing.transfer_s(len(blob))):
-                    async for chunk in self.traffic.chunks([memoryview(blob)[request.offset :]]):
-                        await send(chunk)
-            except TimeoutError:
-                raise Unreachable("others wait for their turn; ask again for the rest") from None
+            self._downloads.shrink(turn, len(blob))
+            async for chunk in self.traffic.chunks([memoryview(blob)[request.offset :]]):
+                await send(chunk)
+                turn.num_moved_bytes += len(chunk)
 
-    async def _send_log(self, caller: PeerId, request: GetLog, send: SendChunk) -> None:
+    async def _send_log(self, caller: Party, request: GetLog, send: SendChunk) -> None:
         signed_log = self.view.signed_log
-        if request.position > signed_log.position:
-            self.neighbours.add_lead(caller, request.position)
-            raise Refused(f"{short(self.view.me)} has an earlier log")
-        missed = signed_log.entries_after(request.position)
-        is_short = sum(map(len, missed)) <= MAX_GOSSIPED_BYTES
-        for signed in missed if is_short else signed_log.tail:
-            await send(signed)
+        max_entry_bytes = signed_log.snapshot_bytes
+        async with self._reports.take(caller, max_entry_bytes) as turn:
+            if request.position > signed_log.position:
+                self.neighbours.add_lead(caller.peer, request.position)
+                raise Refused(f"{short(self.view.me)} has an earlier log")
+            missed = signed_log.entries_after(request.position)
+            is_short = sum(map(len, missed)) <= MAX_GOSSIPED_BYTES
+            for signed in missed if is_short else signed_log.tail:
+                turn.num_moved_bytes += len(signed)
+                await send(signed)
+
+    async def _send_swarm(self, caller: Party, send: SendChunk) -> None:
+        async with self._reports.take(caller, MAX_GOSSIPED_BYTES):
+            swarm = replace(self.view.swarm, peers=tuple(self.view.peers.values()))
+            await send(serialization.to_bytes(SwarmReport(self.describe_self(), swarm)))
 
     # ------------------------------------------------------------ uploads
 
-    async def _take_deltas(self, sender: PeerId, request: PutDeltas, read: ReadPacket) -> None:
-        """Uses each delta as soon as it has arrived, and refuses only after it has read all."""
-        state = self.view.state
+    async def _take_deltas(self, sender: Party, request: PutDeltas, read: ReadPacket) -> None:
+        """Uses each delta as soon as it has arrived. One that cannot count is never in memory."""
+        if sender.is_observer:
+            raise Refused("only trainers that are present in the run send deltas")
+        self._check_packets(request.deltas)
         refusal = ""
         for header in request.deltas:
-            packet = await self._read_packet(header.fragment, header.num_bytes, read)
-            if not state.is_trusted(self.view.me):
-                refusal = "this peer is no reducer"
-            elif not self.view.peer(sender).is_live:
-                refusal = "only trainers that are present in the run send deltas"
-            elif not validation.may_train(state, sender, header.fragment):
-                refusal = f"only the trainers of {header.fragment} send deltas of it"
-            elif not self.inboxes.receive(sender, header, packet, loop_time()):
-                refusal = f"by this peer's log, the delta of {header.fragment} does not count"
+            reason = self._why_no_delta(sender.peer, header.fragment)
+            if reason:
+                for first in range(0, header.num_bytes, CHUNK_BYTES):
+                    await self._read_packet(
+                        sender, min(CHUNK_BYTES, header.num_bytes - first), read
+                    )
+            else:
+                packet = await self._read_packet(sender, header.num_bytes, read)
+                reason = self._receive(sender.peer, header, packet)
+            refusal = reason or refusal
         if refusal:
             raise Refused(refusal)
 
-    async def _take_updates(self, sender: PeerId, request: PutUpdates, read: ReadPacket) -> None:
-        if not self.view.is_host or not self.view.state.is_trusted(sender):
+    def _receive(self, sender: PeerId, header: DeltaHeader, packet: bytes) -> str:
+        """Returns why a delta was not taken, or "". The run may have changed while it arrived."""
+        reason = self._why_no_delta(sender, header.fragment)
+        if reason or self.inboxes.receive(sender, header, packet, loop_time()):
+            return reason
+        return f"by this peer's log, the delta of {header.fragment} does not count"
+
+    def _why_no_delta(self, sender: PeerId, fragment: FragmentId) -> str:
+        state = self.view.state
+        if not state.is_trusted(self.view.me):
+            return "this peer is no reducer"
+        if not self.view.peer(sender).is_live:
+            return "only trainers that are present in the run send deltas"
+        if not validation.may_train(state, sender, fragment):
+            return f"only the trainers of {fragment} send deltas of it"
+        return ""
+
+    async def _take_updates(self, sender: Party, request: PutUpdates, read: ReadPacket) -> None:
+        if not self.view.is_host or not self.view.state.is_trusted(sender.peer):
             raise Refused("only trusted peers send updates, and only to the host")
-        if len({report.fragment for report in request.updates}) < len(request.updates):
-            raise RejectedPayload("malformed", "expected each fragment once", peer=sender)
+        self._check_packets(request.updates)
         updates = []
         for report in request.updates:
-            packet = await self._read_packet(report.fragment, report.num_bytes, read)
-            updates.append((replace(report, reducer=sender), packet))
+            packet = await self._read_packet(sender, report.num_bytes, read)
+            updates.append((replace(report, reducer=sender.peer), packet))
         try:
             await self.checker.accept(updates)
         except OSError as error:
             raise Refused(f"the host cannot store the updates ({error})") from None
 
-    async def _read_packet(self, fragment: FragmentId, num_bytes: int, read: ReadPacket) -> bytes:
-        if fragment not in self.view.state.fragment_states:
-            raise RejectedPayload("malformed", f"this peer knows no fragment {fragment}")
+    def _check_packets(self, headers: Sequence[DeltaHeader | UpdateReport]) -> None:
+        """Raises RejectedPayload unless all packets that a request announces may be read."""
+        if len({header.fragment for header in headers}) < len(headers):
+            raise RejectedPayload("malformed", "expected each fragment once")
         manifest = self.view.state.manifest
-        layout = self.replica.weights.layout[fragment]
-        finest = EXACT_CODEC if layout.module in BUFFER_MODULES else FINE_CODEC
-        codecs = {manifest.codec_of(layout.module), manifest.codec.updates or finest, finest}
-        max_bytes = max(max_packet_bytes(layout, codec) for codec in codecs)
-        if num_bytes > max_bytes:
-            raise RejectedPayload("size", f"expected at most {max_bytes} bytes, got {num_bytes}")
-        packet = await read(num_bytes)
+        for header in headers:
+            if header.fragment not in self.view.state.fragment_states:
+                raise RejectedPayload("malformed", f"this peer knows no fragment {header.fragment}")
+            layout = self.replica.weights.layout[header.fragment]
+            finest = EXACT_CODEC if layout.module in BUFFER_MODULES else FINE_CODEC
+            codecs = {manifest.codec_of(layout.module), manifest.codec.updates or finest, finest}
+            max_bytes = max(max_packet_bytes(layout, codec) for codec in codecs)
+            if header.num_bytes > max_bytes:
+                detail = f"expected at most {max_bytes} bytes, got {header.num_bytes}"
+                raise RejectedPayload("size", detail)
+
+    async def _read_packet(self, sender: Party, num_bytes: int, read: ReadPacket) -> bytes:
+        # The host has room for the deltas of all that train, and their links work side by side.
+        member = self.view.state.members.get(sender.peer)
+        if member is not None and member.contributed:
+            sender = replace(sender, invite=sender.peer)
+        async with self._uploads.take(sender, num_bytes) as turn:
+            packet = await turn.receive(read, num_bytes)
         self.traffic.received_bytes += num_bytes
         return packet

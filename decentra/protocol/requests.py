@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
-from decentra.ids import Buffer, Digest, FragmentId, PeerId
+from decentra.ids import Buffer, Digest, FragmentId, Party
 from decentra.protocol.bounds import Count, Fraction, Many, PerExpert, PerFragment
 from decentra.protocol.messages import DeltaId, LogPosition, PeerView, SwarmView, UpdateReport
 
@@ -120,7 +120,7 @@ class LocalPeer(Protocol):
     """The part of a peer that answers requests."""
 
     async def answer(
-        self, caller: PeerId, request: PeerRequest, read: ReadPacket, send: SendChunk
+        self, caller: Party, request: PeerRequest, read: ReadPacket, send: SendChunk
     ) -> None:
         """Answers a request of an admitted party, or raises a `DecentraError`."""
         ...

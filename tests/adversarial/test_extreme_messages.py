@@ -205,7 +205,7 @@ async def commit_extreme_update(host: Hosted, sender: Guest, drawn: UpdateReport
     """Reports, as the host's peer does, the largest figures that the log accepts."""
     state = host.state
     service = host.running.service
-    await service.connect(Hello(state.host, "p", Role.STORAGE, "host"))
+    mailbox = await service.connect(Hello(state.host, "p", Role.STORAGE, "host"))
     delta_id = DeltaId("p", MAX_COUNT, term_id=state.term.id, round=MAX_COUNT)
     report = replace(
         drawn,
@@ -217,7 +217,7 @@ async def commit_extreme_update(host: Hosted, sender: Guest, drawn: UpdateReport
         tokens=(MAX_DELTA_TOKENS,),
         magnitude=Magnitude(rms=5e-324, peak=0.0),
     )
-    service.deliver(state.host, report)
+    await service.deliver(mailbox, [report])
     await host.until(lambda: state.num_commits)
 
 

@@ -111,9 +111,7 @@ def test_a_revocation_holds_for_trainers_and_observers_across_restarts(
     run_scenario(scenario())
 
 
-def test_peers_refuse_a_revoked_observer_even_on_an_open_stream(
-    tmp_path: Path,
-) -> None:
+def test_peers_end_the_stream_of_a_revoked_observer_and_refuse_new_ones(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with hosted(new_run(tmp_path), with_storage_peer=True) as host:
             peer = await host.open_peer(host.invite(), tmp_path / "second")
@@ -134,9 +132,9 @@ def test_peers_refuse_a_revoked_observer_even_on_an_open_stream(
 
             await host.revoke(invite)
             await until(lambda: peer.view.state.revoked)
-            for _ in ("the open stream", "a new one"):
-                with pytest.raises(Refused, match="revoked"):
-                    await download()
+            await until(lambda: not network._idle[peer.hello.peer][0].stream.is_open)
+            with pytest.raises(Refused, match="revoked"):
+                await download()
             with pytest.raises(Revoked):
                 await observer.download(weights)
 
@@ -149,14 +147,13 @@ def test_the_observers_of_one_invite_do_not_evict_the_connections_of_peers(tmp_p
             admitted = host.running.server._listener._admitted
             admitted._max_items = 8
             admitted._grace_s = 0.0
-            anna = await host.enter(host.invite(), "anna")
-            owner = f"peer {anna.key.peer_id}"
-            connections = admitted.held_by(owner)
-            assert connections
+            await host.enter(host.invite(), "anna")
+            connections = list(admitted._slots)
 
             invite = host.invite(role=Role.OBSERVER)
             for _ in range(12):
                 await host.admit(invite, "observer", Role.OBSERVER)
-            assert admitted.held_by(owner) == connections
+            assert connections
+            assert all(connection in admitted for connection in connections)
 
     run_scenario(scenario())

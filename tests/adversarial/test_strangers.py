@@ -223,9 +223,9 @@ def test_the_page_loads_during_a_flood() -> None:
 async def serve_echo(target: GossipNode) -> None:
     """Serves `PROTOCOL`, and admits a peer whose first line is "credentials"."""
 
-    async def echo(peer: PeerId, stream: Stream) -> None:
+    async def echo(_peer: PeerId, stream: Stream) -> None:
         if await stream.reader.readline() == b"credentials\n":
-            target.admit(peer)
+            target.exempt(stream)
         while data := await stream.reader.read(1 << 16):
             stream.writer.write(data)
             await stream.writer.drain()

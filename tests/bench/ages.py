@@ -235,7 +235,7 @@ async def measure_churn(run: RunDir, num_peers: int) -> dict[str, Any]:
             heartbeat = Heartbeat(
                 service.coordinator.state.number, Counters(first_index, first_index)
             )
-            service.deliver(mailbox.peer, heartbeat)
+            await service.deliver(mailbox, [heartbeat])
         await service.order(log.Advertised(()))  # changes nothing, and waits for all of the above
 
         wave_bytes = await drain(present)

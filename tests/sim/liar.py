@@ -7,7 +7,7 @@ import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
-from decentra.ids import Buffer, PeerId
+from decentra.ids import Buffer, Party
 from decentra.peer.agent import Agent
 from decentra.protocol import log
 from decentra.protocol.auth.keys import Keypair
@@ -33,7 +33,7 @@ class Liar:
         answer_honestly = self.agent.handler.answer
 
         async def answer(
-            caller: PeerId, request: PeerRequest, read: ReadPacket, send: SendChunk
+            caller: Party, request: PeerRequest, read: ReadPacket, send: SendChunk
         ) -> None:
             if not isinstance(request, GetBlob | GetLog):
                 return await answer_honestly(caller, request, read, send)

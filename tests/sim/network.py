@@ -20,7 +20,7 @@ from decentra.errors import (
     Revoked,
     Unreachable,
 )
-from decentra.ids import Buffer, PeerId
+from decentra.ids import Buffer, Party, PeerId
 from decentra.peer.agent import Agent
 from decentra.protocol import serialization
 from decentra.protocol.coordination.admission import Applicant
@@ -134,9 +134,11 @@ class SimNetwork:
         self._idle[peer].append(stream)
 
 
-def _check_caller(callee: Agent, caller: PeerId, _credentials: bytes) -> None:
+def _check_caller(callee: Agent, caller: PeerId, _credentials: bytes) -> Party:
     if caller in callee.view.state.revoked:
         raise Revoked(f"the organiser revoked {caller}")
+    member = callee.view.state.members.get(caller)
+    return Party(caller, "" if member is None else member.rights.invite)
 
 
 class _ServiceStream:
@@ -152,9 +154,11 @@ class _ServiceStream:
         is_intact = await self._travel()
         if not is_intact:
             raise Unreachable("the stream broke")
-        for message in messages:
-            received = serialization.from_bytes(type(message), serialization.to_bytes(message))
-            self._service.deliver(self._machine.peer, received)
+        received = [
+            serialization.from_bytes(type(message), serialization.to_bytes(message))
+            for message in messages
+        ]
+        await call(self._world, self._service, self._service.deliver(self._mailbox, received))
 
     async def messages(self) -> AsyncIterator[Any]:
         while batch := await self._mailbox.get():
@@ -265,11 +269,11 @@ class SimServiceClient:
         ):
             raise Unreachable("the host's peer does not answer")
         server = machine.server
-        _check_caller(server, caller, b"")
+        party = _check_caller(server, caller, b"")
 
         async def answer() -> None:
             try:
-                await server.handler.answer(caller, request, read, send)
+                await server.handler.answer(party, request, read, send)
             except Crash:
                 self._world.crash(host.peer)
                 raise Unreachable("the host broke off") from None

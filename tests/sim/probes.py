@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from decentra.averaging.mailbox import Mailbox
 from decentra.averaging.service import Service
 from decentra.ids import PeerId
 
@@ -11,6 +12,11 @@ def close_streams(service: Service, only: PeerId | None = None) -> None:
     for peer, mailbox in service._mailboxes.items():
         if only in (None, peer):
             mailbox.close("")
+
+
+def mailbox_of(service: Service, peer: PeerId) -> Mailbox:
+    """Returns the mailbox of a peer's open stream."""
+    return service._mailboxes[peer]
 
 
 def num_queued(service: Service) -> int:

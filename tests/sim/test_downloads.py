@@ -7,8 +7,9 @@ import asyncio
 import pytest
 
 from decentra.deltas.fragments.vectors import FLOAT_BYTES
+from decentra.ids import Party
 from decentra.protocol.messages import Role
-from decentra.protocol.requests import CHUNK_BYTES, GetBlob
+from decentra.protocol.requests import CHUNK_BYTES, GetBlob, PeerRequest, ReadPacket, SendChunk
 from decentra.protocol.timing import FIRST_BACKOFF_S
 from tests.sim.clock import run
 from tests.sim.invariants import check_all
@@ -22,10 +23,13 @@ NEW_ADAPTER = {"has_new_adapter": True}
 def test_a_bad_source_is_not_asked_again(is_slow: bool) -> None:
     requests = []
 
-    async def read_badly(request: GetBlob) -> bytes:
-        requests.append(request)
-        await asyncio.sleep(1000 * is_slow)
-        return bytes(80)
+    async def answer_badly(
+        _caller: Party, request: PeerRequest, _read: ReadPacket, send: SendChunk
+    ) -> None:
+        if isinstance(request, GetBlob):
+            requests.append(request)
+            await asyncio.sleep(1000 * is_slow)
+            await send(bytes(80))
 
     async def scenario() -> None:
         world = World()
@@ -33,7 +37,7 @@ def test_a_bad_source_is_not_asked_again(is_slow: bool) -> None:
         anna = world.start(ANNA, has_open_port=False).agent
         ben = world.start(BEN, Role.STORAGE, is_trusted=False).agent
         await world.until_all_move(2, 60)
-        ben.replica.read = read_badly
+        ben.handler.answer = answer_badly
         await world.until(lambda: BEN in anna.view.avoided_peers(), 60)
         await world.until_rounds(1, 5)
 

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import pytest
 
-from decentra.averaging import service
 from decentra.errors import VersionMismatch
 from decentra.ids import PeerId
 from decentra.protocol import log
@@ -345,11 +344,7 @@ def test_peers_train_on_while_the_host_speaks_another_protocol(
     run(scenario())
 
 
-def test_messages_do_not_pile_up_at_a_host_with_a_full_disk(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(service, "MAX_QUEUED_JOBS", 20)
-
+def test_messages_do_not_pile_up_at_a_host_with_a_full_disk() -> None:
     async def scenario() -> None:
         world = await start_run(ANNA, BEN)
         world.log_store.is_full = True

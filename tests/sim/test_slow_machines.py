@@ -9,6 +9,7 @@ import pytest
 from decentra.averaging import service
 from decentra.peer.reducing import reducer
 from decentra.protocol.messages import Counters, Heartbeat
+from tests.sim import probes
 from tests.sim.clock import run
 from tests.sim.invariants import check_equal_weights
 from tests.sim.small_run import ANNA, BEN, CLEO, DENSE, expert_shapes, model_shapes
@@ -138,16 +139,16 @@ def test_a_reducer_that_hangs_is_replaced_long_before_the_next_deltas_are_due() 
     run(scenario())
 
 
-def test_a_service_with_a_backlog_does_not_wait_for_more_events(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """With thousands of peers, its pauses would leave less time than their heartbeats need."""
-
+def test_an_order_does_not_wait_for_the_backlog_of_a_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         world = await start_run(ANNA)
         monkeypatch.setattr(service, "PAUSE_PER_PEER_S", 1.0)
-        for number in range(20 * service.MAX_BATCH_JOBS):
-            world.service.deliver(ANNA, Heartbeat(1, Counters(), is_done=number % 3 == 0))
+        mailbox = probes.mailbox_of(world.service, ANNA)
+        heartbeats = [Heartbeat(1, Counters(), is_done=number % 3 == 0) for number in range(5000)]
+        flood = asyncio.gather(*(world.service.deliver(mailbox, [each]) for each in heartbeats))
         await asyncio.wait_for(world.order("stop", "enough"), 5)
+        assert not flood.done()
+        flood.cancel()
+        await asyncio.wait([flood])
 
     run(scenario())

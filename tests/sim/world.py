@@ -480,6 +480,7 @@ class World:
             disk=machine.disk,
             compute=machine.worker,
             events=self.recorder(machine.peer),
+            cpu_s=lambda: 0.0,  # real time would make a seed's history vary
         )
         agent = Agent(
             self.manifest,

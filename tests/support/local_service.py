@@ -18,7 +18,7 @@ from decentra.averaging.service import Service
 from decentra.averaging.tls import create_tls
 from decentra.config import AdmissionSpec, Manifest, ModelSpec
 from decentra.errors import Refused
-from decentra.ids import Digest, FragmentId, PeerId
+from decentra.ids import Digest, FragmentId, Party, PeerId
 from decentra.protocol.auth.credentials import (
     Admission,
     Certificate,
@@ -84,9 +84,9 @@ class FakePeer:
         self.packets: list[bytes] = []
 
     async def answer(
-        self, caller: PeerId, request: PeerRequest, read: ReadPacket, send: SendChunk
+        self, caller: Party, request: PeerRequest, read: ReadPacket, send: SendChunk
     ) -> None:
-        self.callers.append(caller)
+        self.callers.append(caller.peer)
         match request:
             case GetBlob():
                 for start in range(request.offset, len(BLOB), CHUNK_BYTES):

@@ -287,7 +287,7 @@ class Daemon:
         """Passes each inbound stream of `protocol` to `handler`, until the daemon ends.
 
         libp2p authenticates the peer id that `handler` gets. The stream counts as a stranger's
-        until `admit` is called for that peer.
+        until `exempt` is called for it.
         """
 
         async def handle(
@@ -303,14 +303,6 @@ class Daemon:
 
         async with _p2pd_call(f"p2pd did not register the handler {protocol}", CONTROL_S):
             await self.p2p.add_binary_stream_handler(protocol, handle)
-
-    def admit(self, peer: PeerId) -> None:
-        """Exempts the inbound streams of `peer` from strangers' limits.
-
-        Call it whenever the peer has shown valid credentials.
-        """
-        for stream in self._unadmitted_streams.held_by(peer):
-            self._unadmitted_streams.discard(stream)
 
     def exempt(self, stream: Stream) -> None:
         """Frees one inbound stream from strangers' limits, because its handler has its own."""

@@ -248,10 +248,10 @@ class GossipNode:
         if self._daemon is not None:
             await self._daemon.serve(protocol, supervised_handler)
 
-    def admit(self, peer: PeerId) -> None:
-        """Exempts the streams of a peer that has shown valid credentials from strangers' limits."""
+    def exempt(self, stream: Stream) -> None:
+        """Frees one inbound stream from strangers' limits, because its handler has its own."""
         if self._daemon is not None:
-            self._daemon.admit(peer)
+            self._daemon.exempt(stream)
 
     # ---------------------------------------------------------------- starting and stopping p2pd
 

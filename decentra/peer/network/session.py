@@ -31,8 +31,7 @@ from decentra.protocol import timing
 from decentra.protocol.messages import Hello, PeerMessage, Plan, SwarmView
 from decentra.protocol.requests import PutLog
 from decentra.runtime.system import EventSink, backoff
-
-MAX_MESSAGES_PER_FRAME = 64  # the size of a frame is limited
+from decentra.runtime.transport.limits import MAX_MESSAGES_PER_FRAME
 
 Dispatch = Callable[[Any], None]
 

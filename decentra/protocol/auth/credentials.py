@@ -21,7 +21,7 @@ from pydantic import Field
 
 from decentra.config import Manifest, manifest_from_bytes
 from decentra.errors import ConfigError, Expired, Refused, RejectedPayload, Revoked
-from decentra.ids import PeerId, RunId, digest_of, short
+from decentra.ids import Party, PeerId, RunId, digest_of, short
 from decentra.pb import averaging_pb2 as pb
 from decentra.protocol import serialization
 from decentra.protocol.auth.invite import Invite
@@ -84,6 +84,11 @@ class Admission:
     peer: PeerId
     role: Role
     rights: Rights = NO_RIGHTS
+
+    @property
+    def party(self) -> Party:
+        """The admitted peer as a caller."""
+        return Party(self.peer, self.rights.invite, is_observer=self.role is Role.OBSERVER)
 
 
 @dataclass(frozen=True, slots=True)
@@ -364,20 +369,21 @@ class TrustChain:
             raise Refused(f"these credentials belong to {admission.peer}, but {peer} showed them")
         return admission
 
-    def check_caller(self, credentials: bytes, caller: PeerId) -> Admission:
+    def check_caller(self, credentials: bytes, caller: PeerId) -> Party:
         """Like `check_credentials`, but also accepts those that their owner has lent to `caller`.
 
-        A borrower is no trainer of the run, so it can only read.
+        A borrower is an observer of the lender's invite.
         """
         if not credentials.startswith(LOAN_PREFIX):
-            return self.check_credentials(credentials, caller)
+            return self.check_credentials(credentials, caller).party
         loan = verify_bytes(credentials.removeprefix(LOAN_PREFIX), LOAN_KIND, self.run_id, None)
         borrower, _, lent = loan.body.partition(b" ")
         if borrower != caller.encode():
             raise Refused(f"these credentials were not lent to {caller}")
         if caller in self.revoked:
             raise Revoked(f"the organiser revoked {caller}")
-        return self.check_credentials(lent, peer_id_of(loan.signer))
+        lender = self.check_credentials(lent, peer_id_of(loan.signer))
+        return Party(caller, lender.rights.invite, is_observer=True, lender=lender.peer)
 
     def earlier_admission(
         self, credentials: bytes, peer: PeerId, service_public: bytes | None = None

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import math
+from collections import Counter
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from typing import Generic, TypeVar
@@ -12,24 +14,29 @@ Item = TypeVar("Item", bound=Hashable)
 
 IPV6_PREFIX_BITS = 64  # one subscriber gets a whole network of this size
 
+_Key = tuple[str, str]  # a group, and a holder in it
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(slots=True)
 class _Slot:
-    holder: str
+    key: _Key
+    size: int
     added_at_s: float
     timer: asyncio.TimerHandle | None
 
 
 class Budget(Generic[Item]):
-    """Limits the number of items, in total and per holder, and gives each a deadline.
+    """Limits items in total, per group of holders and per holder, and gives each a deadline.
 
     A full budget makes room by evicting the oldest item of the largest holder. So a holder
     that fills it loses its own items first, and cannot keep a newcomer out by holding on to them.
+    An item counts as one, or as its size.
 
     Args:
         evict: Ends an item that has lost its place.
         max_items: The limit for all holders together.
-        max_per_holder: The limit for one holder, such as an address.
+        max_per_holder: The limit for one holder, such as an address or a peer.
+        max_per_group: The limit for the holders of one group, such as an invite.
         deadline_s: An item is evicted after this time. None: never.
         grace_s: A younger item only makes room for a holder that has fewer. This gives an honest
             caller time to show credentials, and bounds how fast a stranger can replace items.
@@ -41,16 +48,21 @@ class Budget(Generic[Item]):
         *,
         max_items: int,
         max_per_holder: int,
+        max_per_group: float = math.inf,
         deadline_s: float | None = None,
         grace_s: float = 0.0,
     ) -> None:
         self._on_evict = evict
         self._max_items = max_items
         self._max_per_holder = max_per_holder
+        self._max_per_group = max_per_group
         self._deadline_s = deadline_s
         self._grace_s = grace_s
         self._slots: dict[Item, _Slot] = {}
-        self._held: dict[str, dict[Item, None]] = {}  # by holder, oldest first
+        self._held: dict[_Key, dict[Item, None]] = {}  # oldest first
+        self._holder_sizes = Counter[_Key]()
+        self._group_sizes = Counter[str]()
+        self._total_size = 0
 
     def __len__(self) -> int:
         return len(self._slots)
@@ -58,28 +70,29 @@ class Budget(Generic[Item]):
     def __contains__(self, item: Item) -> bool:
         return item in self._slots
 
-    def held_by(self, holder: str) -> list[Item]:
-        """Returns the items of `holder`, oldest first."""
-        return list(self._held.get(holder, ()))
-
-    def add(self, item: Item, holder: str) -> bool:
-        """Gives `item` a place, or moves it to another holder.
+    def add(self, item: Item, holder: str, *, group: str = "", size: int = 1) -> bool:
+        """Gives `item` a place as the newest of its holder, or moves it to another holder.
 
         Returns:
             False if there is no room, because the items that would have to go are too young.
         """
         loop = asyncio.get_running_loop()
-        slot = self._slots.get(item)
-        if slot is None or slot.holder != holder:
-            has_room = self._make_room(item, holder, loop.time())
-            if not has_room:
+        key = (group, holder)
+        while (crowded := self._find_crowded(key, size, self._slots.get(item))) is not None:
+            oldest = next(iter(self._held[crowded]))
+            is_young = loop.time() < self._slots[oldest].added_at_s + self._grace_s
+            if is_young and self._holder_sizes[crowded] <= self._holder_sizes[key] + size:
+                return False
+            self._evict(oldest)
+            if oldest == item:
                 return False
         self.discard(item)
         timer = None
         if self._deadline_s is not None:
             timer = loop.call_later(self._deadline_s, self._evict, item)
-        self._slots[item] = _Slot(holder, loop.time(), timer)
-        self._held.setdefault(holder, {})[item] = None
+        self._slots[item] = _Slot(key, size, loop.time(), timer)
+        self._held.setdefault(key, {})[item] = None
+        self._count(key, size)
         return True
 
     def renew(self, item: Item) -> bool:
@@ -87,7 +100,18 @@ class Budget(Generic[Item]):
         slot = self._slots.get(item)
         if slot is None:
             return False
-        return self.add(item, slot.holder)
+        group, holder = slot.key
+        return self.add(item, holder, group=group, size=slot.size)
+
+    def resize(self, item: Item, size: int) -> None:
+        """Changes the size of `item`, if it has a place. That may evict any item, also this one."""
+        slot = self._slots.get(item)
+        if slot is None:
+            return
+        self._count(slot.key, size - slot.size)
+        slot.size = size
+        while (crowded := self._find_crowded(slot.key, 0, None)) is not None:
+            self._evict(next(iter(self._held[crowded])))
 
     def discard(self, item: Item) -> None:
         """Frees the place of `item`, if it has one, without ending the item."""
@@ -96,30 +120,40 @@ class Budget(Generic[Item]):
             return
         if slot.timer is not None:
             slot.timer.cancel()
-        del self._held[slot.holder][item]
-        if not self._held[slot.holder]:
-            del self._held[slot.holder]
+        self._count(slot.key, -slot.size)
+        del self._held[slot.key][item]
+        if not self._held[slot.key]:
+            del self._held[slot.key]
 
-    def evict_all(self) -> None:
-        """Ends every item."""
-        for item in list(self._slots):
+    def evict_all(self, where: Callable[[Item], bool] = lambda _item: True) -> None:
+        """Ends every item, or those for which `where` holds."""
+        for item in list(filter(where, self._slots)):
             self._evict(item)
 
-    def _make_room(self, item: Item, holder: str, now_s: float) -> bool:
-        """Evicts an item if a limit requires it, and returns whether `holder` now has room."""
-        own = self._held.get(holder, {})
-        if len(own) >= self._max_per_holder:
-            largest = own
-        elif len(self._slots) >= self._max_items and item not in self._slots:
-            largest = max(self._held.values(), key=len)
-        else:
-            return True
-        oldest = next(iter(largest))
-        is_young = now_s < self._slots[oldest].added_at_s + self._grace_s
-        if is_young and len(largest) <= len(own) + 1:
-            return False
-        self._evict(oldest)
-        return True
+    def _count(self, key: _Key, size: int) -> None:
+        group, _ = key
+        self._total_size += size
+        self._holder_sizes[key] += size
+        self._group_sizes[group] += size
+        if not self._holder_sizes[key]:
+            del self._holder_sizes[key]
+        if not self._group_sizes[group]:
+            del self._group_sizes[group]
+
+    def _find_crowded(self, key: _Key, size: int, former: _Slot | None) -> _Key | None:
+        """Returns the holder that has to make room for an item, which leaves its `former` slot."""
+        group, _ = key
+        freed = 0 if former is None else former.size
+        freed_in_group = freed if former is not None and former.key[0] == group else 0
+        freed_of_holder = freed if former is not None and former.key == key else 0
+        if self._holder_sizes[key] + size - freed_of_holder > self._max_per_holder:
+            return key if key in self._held else None
+        if self._group_sizes[group] + size - freed_in_group <= self._max_per_group:
+            if self._total_size + size - freed <= self._max_items:
+                return None
+            group = max(self._group_sizes, key=self._group_sizes.__getitem__, default=group)
+        holders = (other for other in self._held if other[0] == group)
+        return max(holders, key=self._holder_sizes.__getitem__, default=None)
 
     def _evict(self, item: Item) -> None:
         self.discard(item)

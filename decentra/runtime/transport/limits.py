@@ -7,6 +7,7 @@ MAX_SERVICE_MESSAGE_BYTES = 16 << 20  # from the service; it may hold a snapshot
 MAX_METADATA_BYTES = 8 << 10
 # A peer's frame after its hello. The largest is the report of an update with many deltas.
 MAX_FRAME_BYTES = 256 << 10
+MAX_MESSAGES_PER_FRAME = 64  # in a frame that a peer sends
 MAX_ARGUMENT_CHARS = 16 << 10  # of an organiser's command
 MAX_ENTRIES_PER_CALL = 100_000
 

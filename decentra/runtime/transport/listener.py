@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -59,13 +59,18 @@ class Connection:
     Attributes:
         address: The caller's address, as budgets count it.
         num_calls: The calls made before admission. The server counts them.
+        on_received: Gets the size of each piece that an admitted caller sends.
+        on_closed: Is called when the connection has ended.
     """
 
     def __init__(self, caller: socket.socket, address: str) -> None:
         self.address = address
         self.num_calls = 0
+        self.on_received: Callable[[int], None] = lambda _num_bytes: None
+        self.on_closed: Callable[[], None] = lambda: None
         self._socket = caller
         self._caller = _Side(allowance_bytes=MAX_UNADMITTED_BYTES)
+        self._caller.on_forwarded = lambda num_bytes: self.on_received(num_bytes)
         self._server = _Side(allowance_bytes=None)
         self._caller.other = self._server
         self._server.other = self._caller
@@ -74,6 +79,16 @@ class Connection:
     @property
     def is_admitted(self) -> bool:
         return self._caller.allowance_bytes is None
+
+    @property
+    def is_aborted(self) -> bool:
+        return self._is_aborted
+
+    def pause(self, duration_s: float) -> None:
+        """Reads nothing from the caller for a while, unless it is paused already."""
+        if duration_s and not self._caller.is_paused:
+            self._caller.set_paused(True)
+            asyncio.get_running_loop().call_later(duration_s, self._caller.set_paused, False)
 
     def abort(self) -> None:
         """Ends the connection at once."""
@@ -124,6 +139,8 @@ class _Side(asyncio.Protocol):
         self.allowance_bytes = allowance_bytes  # None: no limit
         self.transport: Any = None
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.on_forwarded: Callable[[int], None] = lambda _num_bytes: None
+        self.is_paused = False
         self._held_back = b""
         self._is_started = False
         self._is_full = False  # whether its write buffer is full
@@ -136,6 +153,10 @@ class _Side(asyncio.Protocol):
     def lift_limit(self) -> None:
         self.allowance_bytes = None
         self._flush()
+
+    def set_paused(self, is_paused: bool) -> None:
+        self.is_paused = is_paused
+        self._pause_or_resume()
 
     def close(self) -> None:
         self.transport.close()
@@ -154,6 +175,7 @@ class _Side(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self.allowance_bytes is None and self._is_started:
             self.other._write(data)
+            self.on_forwarded(len(data))
             return
         self._held_back += data
         self._flush()
@@ -182,7 +204,7 @@ class _Side(asyncio.Protocol):
     def _pause_or_resume(self) -> None:
         if self.transport.is_closing():
             return
-        if self._held_back or self.other._is_full:
+        if self._held_back or self.other._is_full or self.is_paused:
             self.transport.pause_reading()
         else:
             self.transport.resume_reading()
@@ -223,6 +245,7 @@ class Listener:
         self._admitted = Budget[Connection](
             Connection.abort,
             max_items=max_files // 6,
+            max_per_group=max_files // 8,
             max_per_holder=MAX_PER_OWNER,
             grace_s=GRACE_S,
         )
@@ -246,16 +269,17 @@ class Listener:
         """Returns the connection that the server sees coming from this port of loopback."""
         return self._by_port.get(port)
 
-    def admit(self, connection: Connection, owner: str) -> None:
+    def admit(self, connection: Connection, owner: str, group: str = "") -> None:
         """Exempts a connection from the limits for strangers.
 
         Args:
             connection: Its caller has shown credentials to the server.
             owner: Whose credentials they are.
+            group: The invite of that owner, if it has one.
         """
-        if connection._is_aborted:
+        if connection.is_aborted:
             return
-        has_room = self._admitted.add(connection, owner)
+        has_room = self._admitted.add(connection, owner, group=group)
         if not has_room:
             return
         self._strangers.discard(connection)
@@ -299,6 +323,7 @@ class Listener:
             await connection._forward(self._server_port, self._by_port)
         finally:
             self._admitted.discard(connection)
+            connection.on_closed()
             # A stranger that has made calls keeps its place until it is evicted. That bounds how
             # many calls one address can begin in a second, however quickly it leaves.
             if not connection.num_calls:

@@ -417,7 +417,7 @@ def test_malformed_frames_are_rejected_and_finally_end_the_stream() -> None:
     run(scenario())
 
 
-def test_an_oversized_request_fails_cleanly_and_a_flood_is_slowed_down() -> None:
+def test_an_oversized_request_fails_cleanly_and_a_burst_of_messages_arrives_whole() -> None:
     async def scenario() -> None:
         async with local_service() as host:
             client = await host.trainer()
@@ -426,11 +426,9 @@ def test_an_oversized_request_fails_cleanly_and_a_flood_is_slowed_down() -> None
                     await pinned.call("Join", bytes(limits.MAX_MESSAGE_BYTES + 100))
 
             session = await client.connect(hello())
-            started_at_s = time.monotonic()
             for step in range(400):
                 await session.send(Heartbeat(step, Counters(num_steps=step)))
             await until(lambda: host.record_of(ALICE).counters.num_steps == 399)
-            assert time.monotonic() > started_at_s + 0.5
             await session.close()
 
     run(scenario())

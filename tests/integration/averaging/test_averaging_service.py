@@ -166,8 +166,12 @@ def report(service: Service, sequence_number: int) -> UpdateReport:
     )
 
 
+async def deliver(service: Service, peer: PeerId, update: UpdateReport) -> None:
+    await service.deliver(Mailbox(peer, "p", ()), [update])
+
+
 async def num_commits_after(service: Service, update: UpdateReport) -> int:
-    service.deliver(HOST, update)
+    await deliver(service, HOST, update)
     await asyncio.sleep(timing.TICK_S)
     return service.signed_log.state.num_commits
 
@@ -227,7 +231,7 @@ def test_with_a_full_disk_readers_get_the_stored_state_and_cancelled_orders_are_
             set_disk_full(service, True)
             joining = asyncio.gather(*(join(service, peer) for peer in CROWD))
             # The update gets into the same batch as the admissions, which does not fit.
-            asyncio.get_running_loop().call_soon(service.deliver, HOST, report(service, 1))
+            await asyncio.create_task(deliver(service, HOST, report(service, 1)))
             await asyncio.sleep(1)
             _, diagnostics = service.status()
             assert service.signed_log.tail == before
@@ -268,7 +272,7 @@ def test_only_the_host_reports_updates(tmp_path: Path) -> None:
         async with serving(tmp_path) as service:
             await join(service, ANNA)
             await connect_both(service)
-            service.deliver(ANNA, report(service, sequence_number=1))
+            await deliver(service, ANNA, report(service, sequence_number=1))
             assert await num_commits_after(service, replace(report(service, 1), reducer=ANNA)) == 0
             await commit(service, [1])
 

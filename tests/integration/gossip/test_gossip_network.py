@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -11,9 +12,9 @@ import pytest
 
 from decentra.errors import Refused, Unreachable
 from decentra.gossip.download import Downloader
-from decentra.gossip.exchange import Exchange, serve
+from decentra.gossip.exchange import Exchange, StreamServer
 from decentra.gossip.network import GossipNetwork
-from decentra.ids import PeerId, digest_of
+from decentra.ids import Party, PeerId, digest_of
 from decentra.protocol.auth.credentials import (
     Admission,
     Certificate,
@@ -24,6 +25,7 @@ from decentra.protocol.auth.credentials import (
 from decentra.protocol.auth.keys import Keypair
 from decentra.protocol.messages import DeltaId, Role
 from decentra.protocol.requests import DeltaHeader, GetBlob, GetSwarm, PutDeltas
+from decentra.runtime.transport.allowance import LoopTime
 from tests.support.local_nodes import RUN, LocalNodes, local_nodes
 from tests.support.local_service import (
     BLOB,
@@ -52,6 +54,9 @@ class Peer:
     local: FakePeer = field(default_factory=FakePeer)
     trust: TrustChain = field(default_factory=lambda: TrustChain(RUN, RUN_KEY.public))
 
+    def __post_init__(self) -> None:
+        self.server = StreamServer(self.local, LoopTime(len(BLOB)))
+
     @property
     def id(self) -> PeerId:
         return self.network.node.peer_id
@@ -60,8 +65,8 @@ class Peer:
         shown = credentials_of(self.id) if credentials is None else credentials
         return Exchange(self.network, lambda: shown, self.addresses.__getitem__)
 
-    def check(self, caller: PeerId, credentials: bytes) -> None:
-        self.trust.check_caller(credentials, caller)
+    def check(self, caller: PeerId, credentials: bytes) -> Party:
+        return self.trust.check_caller(credentials, caller)
 
 
 async def start_peers(nodes: LocalNodes, *names: str) -> list[Peer]:
@@ -71,7 +76,7 @@ async def start_peers(nodes: LocalNodes, *names: str) -> list[Peer]:
         node = await nodes.start(name)
         addresses[node.peer_id] = node.addresses
         peer = Peer(GossipNetwork(node, RUN), addresses)
-        await peer.network.serve(partial(serve, peer.local, peer.check))
+        await peer.network.serve(partial(peer.server.serve, peer.check))
         peers.append(peer)
     return peers
 
@@ -122,10 +127,13 @@ def test_a_caller_that_is_revoked_or_not_admitted_gets_no_blob(tmp_path: Path) -
             assert not ben.local.callers
 
             assert await download(mallory.exchange(), ben) == BLOB
+            (idle,) = mallory.network._idle[ben.id]
             ben.trust.revoked.add(mallory.id)
-            for _ in ("the open stream", "a new one"):
-                with pytest.raises(Refused, match="revoked"):
-                    await download(mallory.exchange(), ben)
+            ben.server.end_revoked(ben.trust.revoked)
+            with suppress(ConnectionError):
+                assert await idle.stream.reader.read() == b""
+            with pytest.raises(Refused, match="revoked"):
+                await download(mallory.exchange(), ben)
             assert len(ben.local.callers) == 1
 
     asyncio.run(scenario())

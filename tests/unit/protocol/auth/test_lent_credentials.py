@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from decentra.errors import Refused, Revoked
-from decentra.ids import RunId
+from decentra.ids import Party, RunId
 from decentra.protocol.auth.credentials import (
     Admission,
     Certificate,
@@ -30,7 +30,8 @@ LENT = lend_credentials(ANNA, RUN, CREDENTIALS, READER.peer_id)
 
 def test_only_the_borrower_can_show_lent_credentials_and_only_to_peers() -> None:
     trust = TrustChain(RUN, RUN_KEY.public)
-    assert trust.check_caller(LENT, READER.peer_id) == ADMISSION
+    observer = Party(READER.peer_id, "invite", is_observer=True, lender=ANNA.peer_id)
+    assert trust.check_caller(LENT, READER.peer_id) == observer
     with pytest.raises(Refused, match="not lent to"):
         trust.check_caller(LENT, THIEF.peer_id)
     with pytest.raises(Refused):
