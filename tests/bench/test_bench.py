@@ -19,6 +19,7 @@ QUICK_BENCHMARKS = (
     "ages",
     "experts",
     "federated",
+    "floods",
     "flower",
     "leakage",
     "own_loops",
