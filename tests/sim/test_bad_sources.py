@@ -10,6 +10,7 @@ import pytest
 
 from decentra.errors import Refused, Unreachable
 from decentra.gossip.download import MAX_PARTIAL_BLOBS
+from decentra.ids import Party
 from decentra.protocol import timing
 from decentra.protocol.requests import GetBlob, SendChunk
 from tests.sim.clock import now, run
@@ -72,7 +73,7 @@ def serve_blobs(world: World, source: Source) -> None:
     """Makes Anna answer each request for a blob that she has in this way."""
     agent = world.agent(ANNA)
 
-    async def send_blob(request: GetBlob, send: SendChunk) -> None:
+    async def send_blob(_caller: Party, request: GetBlob, send: SendChunk) -> None:
         blob = await agent.replica.read(request)
         if blob is None:
             raise Refused("not here")
