@@ -20,7 +20,7 @@ from decentra.protocol.requests import GetBlob, TakeChunk
 from decentra.protocol.sources import Backoff
 
 MAX_PARTIAL_BLOBS = 8  # interrupted downloads that are kept
-# Of one blob from one source. False bytes of another source can make an honest one begin anew.
+# For one blob and one source. False bytes of another source can make an honest one begin anew.
 MAX_COUNTED_COPIES = 2
 
 # Makes one request, over gRPC or libp2p.
@@ -59,7 +59,7 @@ class Downloader:
         self._get = get
         self._backoff = backoff or Backoff()
         self._partial: dict[Digest, _PartialBlob] = {}  # interrupted, oldest first
-        self._progress: dict[FragmentId, _Progress] = {}  # of each fragment's unfinished blob
+        self._progress: dict[FragmentId, _Progress] = {}  # for each fragment's unfinished blob
 
     def progress_bytes_of(self, fragment: FragmentId, digest: Digest) -> int:
         """Returns the part of `progress_bytes` that belongs to an unfinished blob."""
