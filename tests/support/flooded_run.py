@@ -150,9 +150,12 @@ class FloodedRun:
             if stops:
                 order_s = await _timed(Organiser(self.run).stop("the measurement is over"))
             else:
+                # The revocation ends the attacker's calls, so it counts the open ones before that.
+                flooder.signal(signal.SIGUSR2)
+                await _line_with("outcomes", flooder)
                 order_s = await self._revoke_party(invite, keys)
                 flooder.signal(signal.SIGUSR1)
-        result = {} if stops else await _line_with("outcomes", flooder)
+        result = {} if stops else await _line_with("is_final", flooder)
         flooder.kill()  # an interpreter takes long to end at a low priority
 
         absent = {event["name"] for event in self._events_since(first, "peer-left")}

@@ -2,9 +2,10 @@
 
     python -m tests.support.flooder ATTACK INVITE RUN_DIR FOLDER MAX_SECONDS [--same-invite]
 
-Its first line is JSON with the ids of its keys; the attack has begun then. SIGUSR1 says that it has
-been revoked. It then begins no more calls, goes on with the open ones, and ends with a line of JSON
-that says what it still had. Without the signal it ends after MAX_SECONDS.
+Its first line is JSON with the ids of its keys; the attack has begun then. SIGUSR2 asks for a line
+with the outcomes of its calls so far. SIGUSR1 then says that it has been revoked. It begins no more
+calls, goes on with the open ones, and ends with a line that also says what it still had. It waits
+at most MAX_SECONDS for each signal.
 
 Of RUN_DIR it reads only the manifest and the layout, which every peer may download.
 """
@@ -416,17 +417,22 @@ async def carry_out(args: argparse.Namespace) -> None:
     callers = await join(attack, invite, args)
     async with AsyncExitStack() as stack:
         flooder = Flooder(attack, invite, stack)
+        asked = asyncio.Event()
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR2, asked.set)
         asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, flooder.revoked.set)
         await flooder.begin(callers)
         _lower_priority()
         print(json.dumps({"keys": [caller.contents.key.peer_id for caller in callers]}), flush=True)
-        await asyncio.wait_for(flooder.revoked.wait(), args.max_seconds)
+        await asyncio.wait_for(asked.wait(), args.max_seconds)
         tally = flooder.tally
-        figures = {
+        figures: dict[str, Any] = {
             "outcomes": {**+tally.outcomes, "open": len(tally.open_calls)},
             "sent_bytes": tally.sent_bytes,
             "received_bytes": tally.received_bytes,
         }
+        print(json.dumps(figures), flush=True)
+        await asyncio.wait_for(flooder.revoked.wait(), args.max_seconds)
+        figures["is_final"] = True
         if not (args.same_invite and attack.role == READER):  # it has no key to revoke
             figures |= await flooder.check_revocation(callers[0])
     print(json.dumps(figures), flush=True)
