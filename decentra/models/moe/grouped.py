@@ -18,7 +18,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from itertools import pairwise
 from math import ceil
 from typing import Any
 
@@ -26,10 +25,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from decentra.models.moe.frozen import ExpertIndex, PackedStack
+from decentra.models.moe.frozen import PackedStack
 from decentra.runtime import devices
 
 NUM_SLICES = 4  # `Tiles` unpacks the matrices of a quarter of its tiles at a time
+# `Loop` unpacks small matrices together, since a call costs as much as 50,000 values.
+UNPACKED_VALUES = 1 << 18  # few enough to stay in a CPU's cache
 GROUPED_ALIGNMENT = 8  # the grouped kernel takes rows of whole 16 bytes
 
 
@@ -57,18 +58,34 @@ class _Matrices:
         self._dtype = like.dtype
         self._is_transposed = is_transposed
 
-    def __getitem__(self, experts: ExpertIndex) -> Tensor:
-        matrices = self._read(experts)
+    def __getitem__(self, experts: slice | Tensor) -> Tensor:
+        return self._orient(self._read(experts))
+
+    def each(self, numbers: Iterable[int]) -> Iterator[Tensor]:
+        """Yields the matrices of these experts, whose numbers ascend."""
+        exact = self._stack.exact
+        unpacked = range(0)
+        for number in numbers:
+            if number in exact:
+                yield self._orient(exact[number].to(self._dtype))
+                continue
+            assert self._packed is not None
+            if number not in unpacked:
+                matrix_values = self._packed.values_EOW.shape[1] * self._packed.num_inputs
+                unpacked = range(number, number + max(1, UNPACKED_VALUES // matrix_values))
+                frozen_gOI = self._packed.unpack(slice(number, unpacked.stop), self._dtype)
+                oriented = self._orient(frozen_gOI)
+            yield oriented[number - unpacked.start]
+
+    def _orient(self, matrices: Tensor) -> Tensor:
         return matrices.mT if self._is_transposed else matrices
 
-    def _read(self, experts: ExpertIndex) -> Tensor:
+    def _read(self, experts: slice | Tensor) -> Tensor:
         exact = self._stack.exact
-        if isinstance(experts, int) and experts in exact:
-            return exact[experts].to(self._dtype)
         if self._packed is None:
             return self._exact_NOI[experts]
         frozen_gOI = self._packed.unpack(experts, self._dtype)
-        if isinstance(experts, int) or not exact:
+        if not exact:
             return frozen_gOI
         positions_E = _positions(tuple(exact), self._stack.num_experts, frozen_gOI.device)
         positions_g = positions_E[experts]
@@ -132,16 +149,18 @@ class Loop(Grouping):
     """One product for each expert that has rows. Its matrix stays in a CPU's cache meanwhile."""
 
     def multiply(self, x_SI: Tensor, matrices_EIO: _Matrices) -> Tensor:
-        busy = [number for number, rows in enumerate(self._rows) if rows.start < rows.stop]
-        return torch.cat([x_SI[self._rows[number]] @ matrices_EIO[number] for number in busy])
+        busy = {number: count for number, count in enumerate(self._counts) if count}
+        pairs = zip(torch.split(x_SI, list(busy.values())), matrices_EIO.each(busy), strict=True)
+        return torch.cat([rows @ matrix_IO for rows, matrix_IO in pairs])
 
     def gradients(self, grad_SO: Tensor, x_SI: Tensor, numbers: tuple[int, ...]) -> list[Tensor]:
-        own_rows = [self._rows[number] for number in numbers]
-        return [(grad_SO[rows].T @ x_SI[rows]).float() for rows in own_rows]
+        grads = torch.split(grad_SO.T, self._counts, dim=1)
+        inputs = torch.split(x_SI, self._counts)
+        return [(grads[number] @ inputs[number]).float() for number in numbers]
 
     @cached_property
-    def _rows(self) -> list[slice]:
-        return [slice(start, end) for start, end in pairwise([0, *self.ends_E.tolist()])]
+    def _counts(self) -> list[int]:
+        return self.counts_E.tolist()
 
 
 class Tiles(Grouping):
