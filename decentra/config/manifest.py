@@ -325,6 +325,12 @@ class Manifest(FrozenConfig):
         num_wanted = self.placement.experts_per_peer or DEFAULT_EXPERTS_PER_PEER
         return min(num_wanted, self.model.num_experts)
 
+    @property
+    def counts_routed_tokens(self) -> bool:
+        """Whether an expert's delta claims the tokens that were routed to it, instead of all."""
+        is_movable = self.has_experts and not self.placement.has_fixed_shares
+        return is_movable and self.kind is RunKind.RECIPE
+
     def default_share_size(self, owner_index: int) -> int:
         """Returns the number of experts that a new owner gets unless it asks for another number.
 

@@ -11,16 +11,18 @@ a limit delays honest training, and only `codec.error_decay` loses any of it.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from statistics import median_low
 
 from decentra.config import Manifest
 from decentra.deltas.fragments.magnitude import MAX_RMS, Magnitude
+from decentra.ids import experts_of, module_of_fragment
 from decentra.protocol.log import FragmentState
 
 HEADROOM = 4.0  # a limit is this multiple of the moving mean of the updates
 NUM_AVERAGED = 8  # updates in that mean; with `HEADROOM`, a limit grows by at most 3/8 in a round
 EXPERT_SPREAD = 2.0  # an expert's limit is at most this multiple of the other experts' median
+MIN_SENDERS_TO_OUTVOTE = 3  # with fewer, clipping cannot hold back one of them
 MIN_RMS = 1e-12
 
 # Any delta may claim this many tokens, or this fraction of `stop.tokens` if that is less.
@@ -62,8 +64,7 @@ def next_limit(
         manifest: The run's rules.
         fragment_state: The fragment before this update.
         update: The length of this update.
-        others: For experts with too few trainers to outvote one, the limits of other peers'
-            experts. Without them such a trainer could raise its own limit round by round.
+        others: From `limits_of_other_experts`.
     """
     limit = limit_of(manifest, fragment_state)
     if not manifest.outer.clipping or manifest.is_sync or not update.rms:
@@ -80,6 +81,33 @@ def next_limit(
         rms = min(rms, max(floor.rms, max_rms))
         peak = min(peak, max(floor.peak, max_peak))
     return Magnitude(_rounded(rms), _rounded(peak))
+
+
+def limits_of_other_experts(
+    updated: FragmentState,
+    fragment_states: Iterable[FragmentState],
+    sender_shares: Sequence[Collection[int]],
+    trained_experts: Collection[int],
+) -> list[Magnitude]:
+    """Returns the limits of other peers' experts, if an expert has too few senders to outvote one.
+
+    Without them, such a sender could raise its own limit round by round.
+
+    Args:
+        updated: The fragment that gets an update.
+        fragment_states: All fragments of the run.
+        sender_shares: The experts of each peer whose delta is in that update.
+        trained_experts: The experts that present peers train.
+    """
+    if not _experts_in(updated) or len(sender_shares) >= MIN_SENDERS_TO_OUTVOTE:
+        return []
+    other_experts = set(trained_experts).difference(*sender_shares)
+    others = [each for each in fragment_states if other_experts.intersection(_experts_in(each))]
+    return [each.limit for each in others if each.limit is not None]
+
+
+def _experts_in(fragment_state: FragmentState) -> Sequence[int]:
+    return experts_of(module_of_fragment(fragment_state.fragment))
 
 
 def _rounded(length: float) -> float:

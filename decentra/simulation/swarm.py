@@ -4,19 +4,22 @@ Slices, shares, codecs, clipping and the outer step are the code of a real run. 
 weights are therefore those of a real run. In an async run all peers are in every round, and its
 update reaches them in the middle of the next one, since packets take half of the uplink.
 
-Shapes: N elements of a fragment, S state vectors of the outer optimizer.
+Shapes: N elements of a fragment, W words of a packed one, S state vectors of the outer optimizer,
+L layers, E experts.
 """
 
 from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from statistics import fmean
 
 import torch
 from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
 
 from decentra.config import Manifest
 from decentra.deltas.compression.packet import decode_packet
@@ -25,8 +28,10 @@ from decentra.deltas.outer.clipping import Clipper, WeightedDelta
 from decentra.deltas.outer.optimizers import OuterOptimizer, outer_optimizer_of
 from decentra.deltas.outer.round import Round, RoundResult, SliceRound, reduce_round
 from decentra.errors import ConfigError
-from decentra.ids import FragmentId, PeerId, is_trained
+from decentra.ids import FragmentId, PeerId, experts_of, is_trained
 from decentra.ipc.trainer_proxy import TrainerProgress
+from decentra.models.moe.experts import count_routed_tokens
+from decentra.models.moe.packing import pack_fragment
 from decentra.models.sharing.roles import assign_roles, is_of_norm
 from decentra.models.sharing.shared import SharedModel
 from decentra.peer.sending.delta_tracker import DeltaTracker
@@ -89,6 +94,7 @@ class CommonModel:
         self._shared = SharedModel(module, roles.shared)
         self._vectors = {each.id: torch.empty(each.num_elements) for each in layout.fragments}
         self._shared.attach(layout.fragments, list(self._vectors.values()))
+        self._packed = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
         self._ranks = Ranks.connect()
         self.tensors.begin()
         norms = [entry for entry in roles.frozen.values() if is_of_norm(entry)]
@@ -123,13 +129,27 @@ class CommonModel:
             entry.tensor.data = own_values.clone()  # a personal buffer may change its shape
 
     def load(self, weights: Weights, trained: Collection[FragmentId] | None = None) -> None:
-        """Gives the model these weights. Only `trained` fragments get gradients; default: all."""
+        """Gives the model these weights. Only `trained` fragments get gradients; default: all.
+
+        The experts of the other fragments become frozen copies in the model's bits. Their vectors
+        must not change afterwards, since each is packed only once.
+        """
         own_fragments = weights if trained is None else trained
         own_names = {slot.name for key in own_fragments for slot in self.layout[key].slots}
         self._shared.leave_to_others(self._shared.shared.keys() - own_names)
         for fragment, values_N in weights.items():
-            self._vectors[fragment].copy_(values_N)
-            self._shared.transfer("load", fragment, self._ranks)
+            if fragment in own_fragments or not self._shared.packed_bits:
+                self._vectors[fragment].copy_(values_N)
+                self._shared.transfer("load", fragment, self._ranks)
+            else:
+                self._load_packed(self.layout[fragment], values_N)
+
+    def _load_packed(self, fragment: Fragment, values_N: Tensor) -> None:
+        if values_N not in self._packed:
+            self._packed[values_N] = pack_fragment(fragment, values_N, self._shared.packed_bits)
+        packed_W = self._packed[values_N]
+        self._vectors[fragment.id][: len(packed_W)] = packed_W
+        self._shared.transfer("load-packed", fragment.id, self._ranks)
 
     def copy_to(self, weights: Weights) -> None:
         """Overwrites the vectors of some fragments with the model's weights."""
@@ -159,12 +179,23 @@ class _Peer:
     """A trainer and its sidecar. `shifts` has the updates that have not reached it yet."""
 
     learner: Learner
+    experts: tuple[int, ...]
     live: dict[FragmentId, Tensor]
     trackers: dict[FragmentId, DeltaTracker]
     shifts: dict[FragmentId, Tensor] = field(default_factory=dict)
     counter: TokenCounter = field(default_factory=TokenCounter)
+    routed_LE: Tensor | None = None
     steps: range = range(0)
     kept_steps: float = 0.0
+
+    def progress_of(self, fragment: Fragment) -> TrainerProgress:
+        """Returns the steps and tokens behind a fragment, as a real trainer reports them."""
+        experts = list(experts_of(fragment.module))
+        if experts and self.routed_LE is not None:
+            tokens_E = self.routed_LE.sum(dim=0) // len(self.routed_LE)
+            return TrainerProgress(self.steps.stop, tuple(tokens_E[experts].tolist()))
+        num_tokens = max(self.steps.stop, self.counter.num_tokens)
+        return TrainerProgress(self.steps.stop, (num_tokens,) * len(fragment.parts))
 
 
 @dataclass
@@ -219,6 +250,7 @@ class SimulatedSwarm:
             own = [fragment for fragment in fragments if is_trained(fragment.module, experts)]
             self._peers[name] = _Peer(
                 learners[name],
+                experts,
                 live={fragment.id: weights[fragment.id].clone() for fragment in own},
                 trackers={fragment.id: DeltaTracker(fragment, manifest) for fragment in own},
             )
@@ -305,24 +337,34 @@ class SimulatedSwarm:
         if not steps:
             return
         self._model.load({**committed, **peer.live}, trained=peer.live)
-        with self._model.module.register_forward_pre_hook(peer.counter, with_kwargs=True):
+        with self._counting_tokens(peer):
             for number in steps:
                 peer.learner.step(number)
         self._model.copy_to(peer.live)
+
+    @contextmanager
+    def _counting_tokens(self, peer: _Peer) -> Iterator[None]:
+        """Credits a peer with the tokens that the common model gets meanwhile."""
+        module = self._model.module
+        before_LE = count_routed_tokens(module) if self._manifest.counts_routed_tokens else None
+        with module.register_forward_pre_hook(peer.counter, with_kwargs=True):
+            yield
+        if before_LE is not None:
+            new_LE = count_routed_tokens(module) - before_LE
+            peer.routed_LE = new_LE if peer.routed_LE is None else peer.routed_LE + new_LE
 
     def _collect_deltas(self, fragment: Fragment) -> dict[PeerId, WeightedDelta]:
         deltas = {}
         for name, peer in self._peers.items():
             if fragment.id not in peer.trackers:
                 continue
-            num_tokens = max(peer.steps.stop, peer.counter.num_tokens)
             tracker = peer.trackers[fragment.id]
             live_N = peer.live[fragment.id]
             weights_N = self.weights[fragment.id]
             delta = tracker.encode(
                 live_N,
                 weights_N,
-                TrainerProgress(peer.steps.stop, (num_tokens,) * len(fragment.parts)),
+                peer.progress_of(fragment),
                 DeltaId(name, self.num_rounds),
                 is_last=self.is_over,
             )
@@ -349,7 +391,13 @@ class SimulatedSwarm:
             state_SN=history.state_SN,
         )
         result = reduce_round(current, deltas)
-        limit = limits.next_limit(manifest, history.logged, result.update.magnitude)
+        other_limits = limits.limits_of_other_experts(
+            history.logged,
+            [each.logged for each in self._histories.values()],
+            [self._peers[name].experts for name in deltas],
+            trained_experts={expert for peer in self._peers.values() for expert in peer.experts},
+        )
+        limit = limits.next_limit(manifest, history.logged, result.update.magnitude, other_limits)
         history.logged = replace(history.logged, limit=limit)
         history.updates.appendleft(result.update.packet)
         history.residual = result.update.residual

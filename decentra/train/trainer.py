@@ -143,7 +143,7 @@ class SwarmTrainer(SFTTrainer):
             self.swarm_callback.evaluator = make_evaluator(self, self.manifest, self.plan)
             self.add_callback(self.swarm_callback)
             self.add_callback(OptimizerStateCallback(self.swarm_callback, self.manifest.run_id()))
-            if self.manifest.has_experts and not self.manifest.placement.has_fixed_shares:
+            if self.manifest.counts_routed_tokens:
                 reports = (self._report_expert_tokens, self._report_idle_experts)
                 self.add_callback(ExpertTokensCallback(*reports))
 
