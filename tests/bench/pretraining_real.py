@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import shlex
 import time
+from dataclasses import replace
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -48,15 +49,15 @@ def pulled_loss(cluster: LocalCluster, invite: str, held_out: Path) -> float:
     return scores["loss"]
 
 
-def measure_killed(folder: Path) -> dict[str, Any]:
+def train_with_a_kill(folder: Path, trial: Trial) -> dict[str, Any]:
+    """Trains on the tokens of a trial with real peers. One is killed and started again."""
     run_dir = RunDir(folder / "run")
-    num_tokens = KILLED.num_peers * KILLED.num_steps * TOKENS_PER_STEP
-    options = ["--peers", str(KILLED.num_peers), "--set", f"stop.tokens={num_tokens}"]
-    options += ["--set", f"rounds.inner_steps={KILLED.inner_steps}"]
-    simulated = Trial(KILLED.inner_steps, f"--set stop.tokens={num_tokens}", 0, 4, KILLED.num_steps)
+    num_tokens = trial.num_peers * trial.num_steps * TOKENS_PER_STEP
+    options = ["--peers", str(trial.num_peers), "--set", f"stop.tokens={num_tokens}"]
+    options += ["--set", f"rounds.inner_steps={trial.inner_steps}", *shlex.split(trial.init)]
     with LocalCluster(folder) as cluster:
         cluster.run("init", run_dir.root, *options)
-        files, held_out = write_texts(folder, KILLED.num_peers, text_bytes_of(KILLED, run_dir))
+        files, held_out = write_texts(folder, trial.num_peers, text_bytes_of(trial, run_dir))
         invite = cluster.invite_of(cluster.host(run_dir).start())
         peers = start_peers(cluster, invite, files)
 
@@ -67,20 +68,24 @@ def measure_killed(folder: Path) -> dict[str, Any]:
         round_steps = [peer["round_steps"] for peer in cluster.status(invite)["peers"]]
         cut_power(peers[0])
         peers[0].start()
-        for peer in peers:
-            peer.wait_for_success(DEADLINE_S)
+        results = [peer.wait_for_success(DEADLINE_S) for peer in peers]
         status = cluster.status(invite)
         loss = pulled_loss(cluster, invite, held_out)
-    simulated_loss = run_trial(simulated)["loss"]
     return {
         "loss": loss,
-        "simulated_loss": simulated_loss,
-        "loss_over_simulated": loss / simulated_loss,
-        "steps": KILLED.num_steps,
+        "has_equal_weights": all(each["weights"] == results[0]["weights"] for each in results),
+        "steps": trial.num_steps,
         "rounds": status["num_rounds"],
         "tokens_over_budget": status["num_tokens"] / num_tokens,
         "round_steps": median(filter(None, round_steps)),
     }
+
+
+def measure_killed(folder: Path) -> dict[str, Any]:
+    real = train_with_a_kill(folder, KILLED)
+    num_tokens = KILLED.num_peers * KILLED.num_steps * TOKENS_PER_STEP
+    simulated = run_trial(replace(KILLED, init=f"--set stop.tokens={num_tokens}", seed=0))["loss"]
+    return real | {"simulated_loss": simulated, "loss_over_simulated": real["loss"] / simulated}
 
 
 def measure_endurance(folder: Path, options: str) -> dict[str, Any]:

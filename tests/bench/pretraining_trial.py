@@ -13,10 +13,12 @@ import os
 import shlex
 import subprocess
 import sys
+import time
 from dataclasses import asdict, dataclass, replace
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
+from statistics import fmean
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -26,7 +28,7 @@ from tokenizers.implementations import ByteLevelBPETokenizer
 from decentra.runs.run_dir import RunDir
 from decentra.simulation import arms, recipe
 from decentra.simulation.report import EVERYBODY
-from decentra.simulation.swarm import Weights
+from decentra.simulation.swarm import Learner, Weights
 from tests.bench.measure import make_parser, print_result, report_progress
 from tests.support.chats import write_jsonl
 
@@ -94,8 +96,14 @@ def read_documents() -> list[str]:
     return sorted(documents, key=lambda text: hashlib.sha256(text.encode()).digest())
 
 
-def write_texts(folder: Path, num_peers: int, peer_bytes: int) -> tuple[dict[str, Path], Path]:
-    """Returns a file for each peer, with this much text if there is enough, and a held-out one."""
+def write_texts(
+    folder: Path, num_peers: int, peer_bytes: int, *, is_validation: bool = False
+) -> tuple[dict[str, Path], Path]:
+    """Returns a file for each peer, with this much text if there is enough, and a held-out one.
+
+    The rows that are reported begin in the middle of the held-out files. Validation rows, by which
+    settings are chosen, begin at three quarters.
+    """
     documents = read_documents()
     files = {}
     for index in range(num_peers):
@@ -107,8 +115,9 @@ def write_texts(folder: Path, num_peers: int, peer_bytes: int) -> tuple[dict[str
             if num_bytes >= peer_bytes:
                 break
         files[f"peer-{index}"] = write_jsonl(folder / f"peer-{index}.jsonl", rows)
-    middles = [text[len(text) // 2 :] for text in documents[:NUM_HELD_OUT_DOCUMENTS]]
-    held_out = [{"text": text[:HELD_OUT_CHARACTERS]} for text in middles]
+    quarters = 3 if is_validation else 2
+    ends = [text[quarters * len(text) // 4 :] for text in documents[:NUM_HELD_OUT_DOCUMENTS]]
+    held_out = [{"text": text[:HELD_OUT_CHARACTERS]} for text in ends]
     return files, write_jsonl(folder / "held-out.jsonl", held_out)
 
 
@@ -143,13 +152,18 @@ def text_bytes_of(trial: Trial, run_dir: RunDir) -> int:
     return round(1.1 * bytes_per_token * num_tokens)
 
 
-def run_trial(trial: Trial) -> Result:
+def run_trial(
+    trial: Trial, *, is_validation: bool = False, num_evaluations: int = NUM_EVALUATIONS
+) -> Result:
     """Returns the losses of what `pull` writes by the steps, and the traffic of all peers."""
     torch.set_num_threads(1)
     with TemporaryDirectory(prefix="decentra-") as scratch:
         folder = Path(scratch)
         run_dir = create_run(trial, folder / "run")
-        files, held_out = write_texts(folder, trial.num_peers, text_bytes_of(trial, run_dir))
+        num_bytes = text_bytes_of(trial, run_dir)
+        files, held_out = write_texts(
+            folder, trial.num_peers, num_bytes, is_validation=is_validation
+        )
         with (
             recipe.open_run(run_dir.root) as run,
             recipe.open_test_rows(run, held_out, OPTIONS) as test_rows,
@@ -157,21 +171,32 @@ def run_trial(trial: Trial) -> Result:
             rows = {name: run.prepare_rows([file], {}).train for name, file in files.items()}
             trainer = recipe.make_common_trainer(run, rows, OPTIONS)
             experiment = recipe.make_experiment(run_dir, trainer, rows, {"held out": test_rows})
-            return _train(trial, experiment)
+            return _train(trial, experiment, num_evaluations)
 
 
-def _train(trial: Trial, experiment: arms.Experiment) -> Result:
+def _train(trial: Trial, experiment: arms.Experiment, num_evaluations: int) -> Result:
     def loss_of(weights: Weights) -> float:
         experiment.model.load(weights)
         return experiment.evaluate()[EVERYBODY]["loss"]
 
-    swarm = arms.make_swarm(experiment, arms.start_arm(experiment, "together", trial.seed))
+    steps_cpu_s = []
+
+    def timed(learner: Learner) -> Learner:
+        def step(number: int) -> None:
+            began_s = time.process_time()
+            learner.step(number)
+            steps_cpu_s.append(time.process_time() - began_s)
+
+        return replace(learner, step=step)
+
+    learners = arms.start_arm(experiment, "together", trial.seed)
+    swarm = arms.make_swarm(experiment, {name: timed(each) for name, each in learners.items()})
     swarm.has_late_updates = trial.has_late_updates
     curve = []
     while not swarm.is_over:
         swarm.run_round()
         num_steps = swarm.num_rounds * trial.inner_steps
-        is_due = num_steps >= (len(curve) + 1) * trial.num_steps / NUM_EVALUATIONS
+        is_due = num_steps >= (len(curve) + 1) * trial.num_steps / num_evaluations
         if is_due or swarm.is_over:
             curve.append((num_steps, round(loss_of(swarm.pulled_weights()), 4)))
             report_progress(f"{trial}: {curve[-1]}")
@@ -182,6 +207,7 @@ def _train(trial: Trial, experiment: arms.Experiment) -> Result:
         "loss": curve[-1][1],
         "loss_of_last_weights": round(loss_of(swarm.weights), 4),
         "num_bytes": swarm.costs.num_bytes,
+        "step_cpu_s": fmean(steps_cpu_s),
     }
 
 

@@ -63,9 +63,10 @@ BENCHMARKS = {
     **_part("results.ten", "adapter"),
     **_part("results.hostile", "adapter"),
     **_part("results.facts", "adapter", "memorising"),
-    **_part("shares.pretraining", "pretraining"),
+    **_part("capacity.sizes", "pretraining"),
+    **_part("capacity.real", "pretraining"),
     **_part("shares.granite", "MoE adapter"),
-    **_part("shares.costs", "pretraining", "MoE adapter"),
+    **_part("shares.costs", "MoE adapter"),
     **_part("shares.forecast", "pretraining"),
     **_part("federated.cells", "own loop", "async own loop"),
     **_part("federated.hostile", "own loop", "async own loop"),
@@ -130,7 +131,8 @@ def run_benchmark(name: str, commit: str) -> dict[str, Any] | None:
         report_progress(f"other programs use {busy_cores:.1f} cores; the report will say so")
     benchmark = BENCHMARKS[name]
     settings = present_settings(benchmark.kinds)
-    module, *options = shlex.split(benchmark.command.replace("KEEP", f".report/{commit}/{name}"))
+    keep = f".report/{commit}/{name.partition('.')[0]}"  # parts may need the same trainings
+    module, *options = shlex.split(benchmark.command.replace("KEEP", keep))
     command = [sys.executable, "-m", f"tests.bench.{module}", "--json", *options]
     start_s = time.monotonic()
     process = subprocess.run(command, cwd=REPOSITORY, stdout=subprocess.PIPE, text=True)

@@ -17,6 +17,7 @@ from tests.support.command_line import REPOSITORY
 # The quick modes of the others take many minutes, and `make report` runs them in full.
 QUICK_BENCHMARKS = (
     "ages",
+    "capacity",
     "experts",
     "federated",
     "floods",
