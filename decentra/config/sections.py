@@ -261,8 +261,8 @@ class PlacementSpec(FrozenConfig):
         None,
         ge=1,
         le=MAX_EXPERTS,
-        description="default: one share if shares are fixed, else 4; in pretraining fewer "
-        "if 4 do not fit a GPU of 12 GiB",
+        description="default: for an adapter in a sync run, as many as the uplink allows; else one "
+        "share if shares are fixed, or 4; in pretraining fewer if 4 do not fit a GPU of 12 GiB",
     )
     adoption_timeout_s: float = Field(
         120.0,

@@ -22,6 +22,7 @@ from itertools import product
 from typing import Literal
 
 from decentra.config import Manifest, ModelSize
+from decentra.config.expert_groups import even_shares
 from decentra.devices.forecast import (
     USABLE_DEVICE_FRACTION,
     Memory,
@@ -169,6 +170,28 @@ def _can_fit(machine: Machine, manifest: Manifest, request: PlanRequest) -> bool
     free = _free_memory(machine, accelerators)
     candidates = _candidates(manifest, request, accelerators, free)
     return any(_fits(manifest, plan, free, accelerators) for plan in candidates)
+
+
+def fitting_share(machine: Machine, manifest: Manifest, request: PlanRequest) -> int:
+    """Returns how many experts a new owner takes: the run's share, or fewer if that does not fit.
+
+    It takes fewer rather than offload, but at least an even share, so that each expert gets an
+    owner. If not even that fits, the result is the run's share, for which `plan_device` raises.
+    """
+    accelerators = choose_accelerators(machine, request)
+    free = _free_memory(machine, accelerators)
+    num_least = len(even_shares(manifest.model.num_experts, manifest.placement)[0])
+    offloaded = []
+    for num_experts in range(manifest.experts_per_peer, num_least - 1, -1):
+        plans = _candidates(manifest, replace(request, num_experts=num_experts), accelerators, free)
+        places = {
+            plan.workload.place for plan in plans if _fits(manifest, plan, free, accelerators)
+        }
+        if "device" in places:
+            return num_experts
+        if places:
+            offloaded.append(num_experts)
+    return max(offloaded, default=manifest.experts_per_peer)
 
 
 def needs_single_rank(machine: Machine, manifest: Manifest, request: PlanRequest) -> bool:

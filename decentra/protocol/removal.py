@@ -54,7 +54,8 @@ def plan_removal(
         has_dense_parameters: Whether the run also trains weights outside the experts.
 
     Raises:
-        ConfigError: A name matches no owner, or several.
+        ConfigError: A name matches no owner, or several; or the other owners would lose all their
+            experts too.
     """
     removed = []
     experts: set[int] = set()
@@ -64,10 +65,16 @@ def plan_removal(
             removed.append(share)
             experts.update(share.experts)
 
+    others = [share for share in shares if share not in removed]
+    if others and all(experts.issuperset(share.experts) for share in others):
+        raise ConfigError(
+            f"--without {names[0]:.80}: the other peers train the same experts, so they would lose "
+            "all of theirs too. 'decentra rollback --before NAME' takes a run back to before a "
+            "peer's first delta; in a run with 'init --no-shared', each expert has one owner"
+        )
     also_lost = {}
-    for share in shares:
-        overlap = experts.intersection(share.experts)
-        if overlap and share not in removed:
+    for share in others:
+        if overlap := experts.intersection(share.experts):
             also_lost[_label(shares, share)] = tuple(sorted(overlap))
     return Removal(
         peers=tuple(_label(shares, share) for share in removed),

@@ -63,16 +63,21 @@ def save_share_size(root: Path, num_experts: int) -> None:
     Folder(root).replace(SHARE_FILE, str(num_experts).encode())
 
 
+def owned_share_size(manifest: Manifest, config: PeerConfig) -> int:
+    """Returns the size of the fixed share that a peer has saved; 0 without one."""
+    share_file = state_dir(manifest.run_id(), config) / SHARE_FILE
+    try:
+        return int(share_file.read_text())
+    except (OSError, ValueError):
+        return 0
+
+
 def expected_share_size(manifest: Manifest, config: PeerConfig) -> int:
     """Returns the number of experts that a peer will train, before the service assigns them.
 
     A peer plans its memory and loads the model before it connects to the service.
     """
-    share_file = state_dir(manifest.run_id(), config) / SHARE_FILE
-    try:
-        num_owned = int(share_file.read_text())
-    except (OSError, ValueError):
-        num_owned = 0
+    num_owned = owned_share_size(manifest, config)
     groups = manifest.expert_groups()
     if config.experts is not None:
         num_wanted = sum(len(group) for group in groups if set(group) & set(config.experts))

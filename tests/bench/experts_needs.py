@@ -18,6 +18,7 @@ from decentra.models.size import measure_model_size
 from decentra.runs.creating import defaults
 from decentra.runs.creating.initial_checkpoint import add_layout
 from decentra.runs.creating.initial_weights import adapter_weights
+from decentra.runs.creating.shares import choose_share
 
 # The shapes in the config.json of each model on the Hugging Face Hub.
 MODELS: dict[str, dict[str, Any]] = {
@@ -82,8 +83,11 @@ def adapter_run(name: str) -> Manifest:
         **merge_settings(defaults.SLICED_ADAPTER, {"stop": {"epochs": defaults.EPOCHS}}),
     )
     manifest, _, layout_file = add_layout(draft, weights, measure_model_size(meta_model))
+    placement = manifest.placement.model_copy(
+        update={"experts_per_peer": choose_share(manifest).num_experts}
+    )
     sizes = {"files": SMALL_FILES_BYTES, "layout": len(layout_file), "protocol": PROTOCOL_BYTES}
-    return manifest.model_copy(update={"file_sizes": sizes})
+    return manifest.model_copy(update={"file_sizes": sizes, "placement": placement})
 
 
 def figures_of(manifest: Manifest) -> dict[str, str]:

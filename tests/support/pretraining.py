@@ -16,6 +16,7 @@ from decentra.deltas.fragments.layout import Layout
 from decentra.ids import MAX_EXPERTS
 from decentra.models.building import build_empty, read_tensor
 from decentra.models.hf.pretrained import build_meta_model
+from decentra.models.moe.frozen import FrozenStorage
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import build_model, make_config
 from decentra.models.size import measure_model_size
@@ -51,15 +52,17 @@ def describe_run(manifest: Manifest) -> tuple[Manifest, Layout]:
 
 
 class Pretraining:
-    """A run of so many rounds, in which every peer trains all experts at a constant rate."""
+    """A run of so many rounds, at a constant rate. By default, every peer trains all experts."""
 
     def __init__(self, settings: Mapping[str, Any], num_rounds: int = 1) -> None:
-        rules = {"stop": {"rounds": num_rounds}, "placement": {"experts_per_peer": MAX_EXPERTS}}
-        self.manifest, layout = describe_run(scratch_manifest(merge_settings(settings, rules)))
+        usual = {"placement": {"experts_per_peer": MAX_EXPERTS}}
+        chosen = merge_settings(usual, settings, {"stop": {"rounds": num_rounds}})
+        self.manifest, layout = describe_run(scratch_manifest(chosen))
         config = make_config(self.manifest.model.config)
         read = partial(read_tensor, build_model(config, self.manifest.seed))
         self.initial_weights = {each.id: read_fragment(read, each) for each in layout.fragments}
-        self.model = CommonModel(build_empty(config), layout)
+        storage = FrozenStorage(self.manifest.model.bits or 32)
+        self.model = CommonModel(build_empty(config, storage), layout)
         self.model.load(self.initial_weights)
 
     def learner(self, windows: WindowSampler, batch_size: int = 0, speed: int = 1) -> Learner:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -25,6 +25,7 @@ from decentra.runtime import activity, job
 
 if TYPE_CHECKING:
     from decentra.config import Manifest, PeerConfig
+    from decentra.devices.plan import PlanRequest
     from decentra.ipc.sidecar import SidecarProcess
     from decentra.protocol.auth.invite import Invite
     from decentra.train.runner import TrainingOutcome
@@ -182,7 +183,10 @@ def _restart_on_chosen_devices(
     config: PeerConfig,
     sidecar: SidecarProcess,
 ) -> None:
-    """A `Trainer` takes all devices that it sees. Returns only if this process can train alone."""
+    """Starts `join` again with the devices and the share that fit, unless this process has them.
+
+    A `Trainer` takes all devices that it sees, and a sidecar asks for the share of its options.
+    """
     from decentra.devices.plan import PlanRequest
     from decentra.devices.survey import choose_ranks
     from decentra.ipc.sidecar import ABORT_TIMEOUT_S
@@ -198,11 +202,16 @@ def _restart_on_chosen_devices(
         strategy=config.strategy,
     )
     num_ranks, variables = choose_ranks(manifest, request)
-    if num_ranks == 1 and not variables:
+    share_options = _options_of_smaller_share(
+        manifest, config, replace(request, num_ranks=num_ranks)
+    )
+    if num_ranks == 1 and not variables and not share_options:
         return
     sidecar.close(ABORT_TIMEOUT_S)
+    words = [*words, *share_options]
     if num_ranks == 1:
-        restart_join(invite.encode(), [*words, "--device", "auto"], variables)
+        device_options = ["--device", "auto"] if variables else []
+        restart_join(invite.encode(), [*words, *device_options], variables)
     activity.print_line(
         f"starting {num_ranks} ranks, which train as one peer; --ranks 1 starts only one"
     )
@@ -213,6 +222,27 @@ def _restart_on_chosen_devices(
         max_restarts=config.max_restarts,
         variables={"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"), **variables},
     )
+
+
+def _options_of_smaller_share(
+    manifest: Manifest, config: PeerConfig, request: PlanRequest
+) -> list[str]:
+    """Returns `--num-experts` for a new owner that lacks the memory for the run's share."""
+    from decentra.devices.plan import fitting_share
+    from decentra.devices.survey import read_machine
+    from decentra.runs.peer_state import owned_share_size
+
+    has_chosen = config.experts is not None or config.num_experts is not None
+    if has_chosen or not manifest.placement.has_fixed_shares or owned_share_size(manifest, config):
+        return []
+    num_experts = fitting_share(read_machine(request.device), manifest, request)
+    if num_experts == manifest.experts_per_peer:
+        return []
+    activity.print_line(
+        f"this peer takes {num_experts} experts instead of {manifest.experts_per_peer}, because no "
+        "more fit its free memory. It keeps that share for the whole run"
+    )
+    return ["--num-experts", str(num_experts)]
 
 
 def _warn_of_ignored_launch_options(config: PeerConfig) -> None:

@@ -113,7 +113,11 @@ def init(
     ] = None,
     num_experts: Annotated[
         int | None,
-        typer.Option(min=1, help="experts per peer, to make their shares overlap"),
+        typer.Option(
+            min=1,
+            help="experts per peer; default: with LoRA in a sync run as many as --upload allows, "
+            "in other fine-tuning an even share, and in pretraining 4",
+        ),
     ] = None,
     full: Annotated[
         bool,

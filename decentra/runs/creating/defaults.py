@@ -161,9 +161,14 @@ def sliced_transfer_s(num_parameters: int, rules: Manifest) -> float:
         num_parameters: The size of the adapter.
         rules: What the organiser chose; the rest is `SLICED_ADAPTER`.
     """
+    num_transfers = 1 + (rules.stop.peers or USUAL_PEERS)
+    return num_transfers * sliced_upload_s(num_parameters, rules)
+
+
+def sliced_upload_s(num_parameters: int, rules: Manifest) -> float:
+    """Returns the seconds that one peer's deltas take in all rounds; see `sliced_transfer_s`."""
     spans = ((0, num_parameters),)
     packet_bytes = CODECS[rules.codec.name or SLICED_ADAPTER["codec"]["name"]].max_size(spans)
     num_rounds: int = rules.stop.rounds or SLICED_ADAPTER["stop"]["rounds"]
     total_bytes = (num_rounds - 1) * packet_bytes + CODECS[FINE_CODEC].max_size(spans)
-    num_transfers = 1 + (rules.stop.peers or USUAL_PEERS)
-    return num_transfers * total_bytes / bytes_per_s(rules.rounds.up)
+    return total_bytes / bytes_per_s(rules.rounds.up)

@@ -61,9 +61,10 @@ from decentra.runs.creating.initial_model import (
 )
 from decentra.runs.creating.initial_weights import adapter_weights, full_weights, sample_base_model
 from decentra.runs.creating.rules import parse_early_rules, read_rules, with_mode
+from decentra.runs.creating.shares import choose_share
 from decentra.runs.run_dir import new_run
 from decentra.runs.sft_arguments import check_arguments
-from decentra.runtime import libraries
+from decentra.runtime import activity, libraries
 
 if TYPE_CHECKING:
     from peft import LoraConfig
@@ -91,7 +92,8 @@ class Sharing:
 
     Attributes:
         num_peers: The expected peers. Owned experts are split into this many shares.
-        num_experts: The number of experts of each peer.
+        num_experts: The number of experts of each peer. Default: for an adapter in a sync run as
+            many as the uplink allows, unless `trains_dense` is False; else an even share.
         trains_dense: All peers also train an adapter on attention, or without adapters the routers
             and all other dense parameters. They always do from scratch, and with movable experts.
             Default: in pretraining, and in a sync run for a new adapter with the default targets.
@@ -193,6 +195,7 @@ def create_run(
     lora = lora or Lora()
     # Without a common adapter, the peer with the most rows crowds out the topics of the others.
     prefers_dense = is_adapter and trained is None and not lora.targets and early.is_sync
+    may_overlap = is_adapter and early.is_sync and sharing.trains_dense is not False
     sharing = _complete_sharing(
         sharing, initial, trained, prefers_dense=prefers_dense, is_pretraining=is_pretraining
     )
@@ -219,6 +222,10 @@ def create_run(
             known = merge_settings(chosen, computed)
             usual = _pretraining_defaults(initial, weights, size, sharing, known)
         else:
+            if may_overlap and sharing.placement and "experts_per_peer" not in chosen["placement"]:
+                sharing = _with_largest_share(
+                    sharing, weights, size, merge_settings(chosen, computed)
+                )
             usual = _finetuning_defaults(weights, size, sharing, early, rank)
         if initial.folder is not None:  # its licence binds what is made of the model
             parents = [initial.folder] if trained is None else [initial.folder, trained.folder]
@@ -305,6 +312,18 @@ def _complete_sharing(
             stacklevel=3,
         )
     return replace(sharing, trains_dense=True)
+
+
+def _with_largest_share(
+    sharing: Sharing, weights: InitialWeights, size: ModelSize, chosen: Settings
+) -> Sharing:
+    """Returns the sharing with the share of `choose_share`, and prints the reason."""
+    even = merge_settings({"placement": _placement_defaults(sharing)}, chosen)
+    manifest, _, _ = add_layout(parse_config(Manifest, even, "init"), weights, size)
+    choice = choose_share(manifest)
+    if choice.reason:
+        activity.print_line(choice.reason)
+    return replace(sharing, num_experts=choice.num_experts)
 
 
 def _warn_of_few_experts(draft: Manifest, num_experts: int, sharing: Sharing) -> None:
@@ -416,9 +435,12 @@ def _open_weights(
 
 
 def _placement_defaults(sharing: Sharing) -> Settings:
-    if sharing.placement != "owned":
-        return {}
-    return {"num_shares": sharing.num_peers or defaults.NUM_SHARES}
+    placement = {}
+    if sharing.placement == "owned":
+        placement["num_shares"] = sharing.num_peers or defaults.NUM_SHARES
+    if sharing.num_experts is not None:
+        placement["experts_per_peer"] = sharing.num_experts
+    return placement
 
 
 def _pretraining_defaults(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from decentra.errors import ConfigError
@@ -29,6 +31,12 @@ def test_a_removal_says_that_dense_parameters_stay() -> None:
     removal = plan_removal(SHARES, ["anna", "cleo", "id:aaaaaaaa"], has_dense_parameters=True)
     assert removal.also_lost == {"ben": (3,)}
     assert "still hold data of anna and cleo" in removal.describe()
+
+
+def test_a_removal_that_would_empty_the_other_shares_is_refused() -> None:
+    with_all = [replace(share, experts=(0, 1, 2)) for share in SHARES]
+    with pytest.raises(ConfigError, match=r"lose all of theirs.*--no-shared"):
+        plan_removal(with_all, ["anna"], has_dense_parameters=True)
 
 
 def test_a_name_must_mean_one_owner() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
 from math import ceil
 from pathlib import Path
@@ -16,12 +17,26 @@ import transformers
 from torch import Tensor
 
 from decentra.cli.needs import describe_needs
-from decentra.config import Manifest, PeerConfig
-from decentra.devices.forecast import Workload, default_workload, forecast_resources, peer_memory
-from decentra.devices.plan import USABLE_DEVICE_FRACTION, Machine, PlanRequest, plan_device
+from decentra.config import Manifest, PeerConfig, bytes_per_s
+from decentra.devices.forecast import (
+    Place,
+    Workload,
+    default_workload,
+    forecast_resources,
+    peer_memory,
+)
+from decentra.devices.plan import (
+    USABLE_DEVICE_FRACTION,
+    Machine,
+    PlanRequest,
+    fitting_share,
+    plan_device,
+)
 from decentra.errors import ConfigError
 from decentra.models.hf.pretrained import load_model
+from decentra.runs.creating import defaults
 from decentra.runs.creating.recipe import Sharing, create_run
+from decentra.runs.creating.shares import upload_s
 from decentra.runs.peer_state import expected_share_size, save_share_size
 from decentra.runtime.devices import Accelerator
 from decentra.runtime.units import format_bytes
@@ -138,6 +153,60 @@ def test_frozen_experts_lose_bits_before_they_leave_the_device(
         assert (chosen.bits, chosen.place) == (bits, place)
     with pytest.raises(ConfigError, match="--num-experts"):
         plan_device(Machine(0), manifest, request)
+
+
+def test_a_share_of_adapters_is_as_large_as_the_uplink_allows(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    base = str(save_mixture(tmp_path / "base"))
+    many_rounds = {"stop": {"rounds": 1000}}  # so that a tiny model needs a usual link
+    fast = create_run(tmp_path / "fast", base, settings=many_rounds)
+    assert fast.experts_per_peer == 4
+    assert re.search(r"all 4 experts.*10mbit.*pull --without", capsys.readouterr().err)
+
+    for share, is_overlapping in ((3, True), (1, False)):
+        between_s = (upload_s(fast, share) + upload_s(fast, share + 1)) / 2
+        bits_per_s = 8 * bytes_per_s(fast.rounds.up) * between_s / defaults.TRANSFER_BUDGET_S
+        settings = many_rounds | {"rounds": {"up": f"{bits_per_s / 1000:.3f}kbit"}}
+        assert create_run(tmp_path / str(share), base, settings=settings).experts_per_peer == share
+        message = capsys.readouterr().err
+        assert f"{share} of 4 experts" in message
+        assert ("pull --without" in message) == is_overlapping
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"sharing": Sharing(trains_dense=False)},
+        {"settings": {"mode": "async"}},
+        {"settings": {"placement": {"experts_per_peer": 1}}},
+        {"is_full": True},
+    ],
+    ids=["no-shared", "async", "chosen", "full"],
+)
+def test_other_fine_tuning_has_one_owner_for_each_expert(
+    tmp_path: Path, options: dict[str, Any]
+) -> None:
+    base = save_mixture(tmp_path / "base")
+    assert create_run(tmp_path / "run", str(base), **options).experts_per_peer == 1
+
+
+def test_a_peer_takes_fewer_experts_rather_than_offload_but_at_least_an_even_share(
+    tmp_path: Path,
+) -> None:
+    base = save_mixture(tmp_path / "base", num_hidden_layers=6)
+    manifest = create_run(tmp_path / "run", str(base), sharing=Sharing(num_peers=2))
+    request = PlanRequest(batch_size=1, length=8, is_checkpointed=True)
+
+    def share_with_room_for(num_experts: int, place: Place = "device") -> int:
+        workload = Workload(num_experts, 8, 4, place, is_checkpointed=True, has_accelerator=True)
+        need = peer_memory(manifest, workload)
+        gpu = Accelerator("cuda:0", "GPU", ceil(need.device_bytes / USABLE_DEVICE_FRACTION))
+        return fitting_share(Machine(1 << 40, (gpu,)), manifest, request)
+
+    assert [share_with_room_for(size) for size in (4, 3, 2)] == [4, 3, 2]
+    assert share_with_room_for(2, "host") == 2
+    assert share_with_room_for(1, "host") == 4  # nothing fits, and the plan says so
 
 
 def test_a_returning_peer_plans_for_the_share_that_it_owns(

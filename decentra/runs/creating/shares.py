@@ -1,0 +1,64 @@
+"""Chooses how many experts a peer adapts in a sync run. No I/O.
+
+With LoRA, a smaller share saves little memory and costs accuracy, most of all for the peer with the
+fewest rows. Every peer downloads all updates anyway, so a share is as large as its uploads allow.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from decentra.config import Manifest
+from decentra.runs.creating import defaults
+from decentra.runtime.units import format_duration
+
+
+@dataclass(frozen=True)
+class ShareChoice:
+    """The default share of a run.
+
+    Attributes:
+        num_experts: Its size; None if the experts are split evenly, with one owner for each.
+        reason: A sentence for the organiser; empty if there was no choice.
+    """
+
+    num_experts: int | None = None
+    reason: str = ""
+
+
+def upload_s(manifest: Manifest, num_experts: int) -> float:
+    """Returns the seconds for which a peer with this share uploads, in all rounds."""
+    size = manifest.model.size
+    num_in_share = size.trainable_experts * num_experts // manifest.model.num_experts
+    return defaults.sliced_upload_s(size.trainable_dense + num_in_share, manifest)
+
+
+def choose_share(manifest: Manifest) -> ShareChoice:
+    """Returns the largest share whose uploads take at most `defaults.TRANSFER_BUDGET_S`.
+
+    Args:
+        manifest: A sync run with an adapter, with its sizes. No share is smaller than its own.
+    """
+    num_all = manifest.model.num_experts
+    num_least = manifest.experts_per_peer
+    if num_least == num_all:
+        return ShareChoice()
+    larger = range(num_least + 1, num_all + 1)
+    fitting = [size for size in larger if upload_s(manifest, size) <= defaults.TRANSFER_BUDGET_S]
+    share = max(fitting, default=None)
+
+    duration = format_duration(max(1, upload_s(manifest, num_all)))
+    uploads = f"at {manifest.rounds.up}, a peer with all of them uploads for {duration} in the run"
+    if share == num_all:
+        reason = f"each peer trains all {num_all} experts, which gives the best model: {uploads}"
+    else:
+        reason = (
+            f"each peer trains {share or num_least} of {num_all} experts, because {uploads}. "
+            "A faster --upload or --num-experts makes the shares larger, and the model better"
+        )
+    if share is not None and manifest.placement.has_fixed_shares:
+        reason += (
+            ". The shares overlap, so 'pull --without' cannot take out one peer's experts alone; "
+            "--no-shared gives each expert one owner"
+        )
+    return ShareChoice(share, reason)
