@@ -55,6 +55,11 @@ def read_toml(path: Path) -> dict[str, Any]:
     Raises:
         ConfigError: The file cannot be read, or is not TOML.
     """
+    return parse_toml(read_toml_text(path), path)
+
+
+def read_toml_text(path: Path) -> str:
+    """Returns the text of a file for `parse_toml`, and raises as `read_toml` does."""
     try:
         data = path.read_bytes()
     except OSError as error:
@@ -64,8 +69,16 @@ def read_toml(path: Path) -> dict[str, Any]:
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     encoding = "utf-16" if is_utf16 else "utf-8-sig"
     try:
-        return tomllib.loads(data.decode(encoding))
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        return data.decode(encoding)
+    except UnicodeDecodeError as error:
+        raise ConfigError(f"{path}: not TOML: {error}") from None
+
+
+def parse_toml(text: str, path: Path) -> dict[str, Any]:
+    """Returns the tables in the text of a file. Raises ConfigError if it is not TOML."""
+    try:
+        return tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: not TOML: {error}") from None
 
 

@@ -36,6 +36,7 @@ from decentra.hub.files import (
 )
 from decentra.hub.generation_keys import is_generation_setting
 from decentra.hub.sentence_files import is_sentence_file, parse_sentence_file
+from decentra.runtime.units import format_some
 
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
@@ -152,9 +153,7 @@ def warn_of_dropped(message: str, names: Iterable[str]) -> None:
     names = [name for name in names if name.rpartition(".")[2] not in _DROPPED_SILENTLY]
     if not names:
         return
-    listed = ", ".join(f"{name!r:.80}" for name in names[:MAX_NAMED_IN_WARNING])
-    if len(names) > MAX_NAMED_IN_WARNING:
-        listed += f" and {len(names) - MAX_NAMED_IN_WARNING} more"
+    listed = format_some([f"{name!r:.80}" for name in names], MAX_NAMED_IN_WARNING)
     warnings.warn(f"{message}: {listed}", stacklevel=1)
 
 

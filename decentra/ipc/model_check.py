@@ -14,6 +14,7 @@ from decentra.ids import BUFFER_MODULES
 from decentra.models.hf.meaning import meaning_of_weights
 from decentra.models.sharing.roles import Roles, has_plain_values
 from decentra.models.sharing.shared import frozen_samples
+from decentra.runtime.units import format_some
 
 MAX_NAMED_TENSORS = 5  # in an error message
 MAX_NAMED_SETTINGS = 5
@@ -113,9 +114,7 @@ def _check_meaning(ours: Mapping[str, str], layout: Layout) -> None:
             differences.append(f"{key} is {our_part} here and {their_part} in the run")
     if not differences:
         return
-    listed = "; ".join(differences[:MAX_NAMED_SETTINGS])
-    if len(differences) > MAX_NAMED_SETTINGS:
-        listed += f"; and {len(differences) - MAX_NAMED_SETTINGS} more"
+    listed = format_some(differences, MAX_NAMED_SETTINGS, "; ")
     printable = "".join(char if char.isprintable() else " " for char in listed)
     raise ConfigError(
         f"your model's configuration gives the run's weights another meaning: {printable}. "

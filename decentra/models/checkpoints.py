@@ -150,6 +150,14 @@ class CheckpointReader:
         """Returns all tensors in fp32, by the names of `shapes`."""
         return {name: self(name).float() for name in self.shapes}
 
+    def untie(self) -> None:
+        """Treats tied tensors, such as embeddings and head, as separate ones of equal values."""
+        for copy, original in self._meta_model.all_tied_weights_keys.items():
+            self._sources.setdefault(copy, self._sources[original])
+        self.config.tie_word_embeddings = False
+        self._meta_model = build_meta_model(self.config)
+        self.shapes = tensor_shapes(self._meta_model)
+
     def _read(self, name: str) -> Tensor:
         source = self._sources[name]
         if source.converter is None:

@@ -58,6 +58,7 @@ _IGNORED_CONFIG_KEYS = {
     "output_router_logits",
     "pad_token_id",
     "router_aux_loss_coef",
+    "tie_word_embeddings",
     "transformers_version",
     "use_cache",
 }
@@ -221,13 +222,17 @@ def _is_same_folder(named: str, pinned: str) -> bool:
 def open_checkpoints(stack: ExitStack, sources: Sequence[Source]) -> list[CheckpointReader]:
     """Opens the weights of each model, or of the model below each adapter.
 
+    If only some tie their head to their embeddings, all are read as untied.
+
     Raises:
         ConfigError: They cannot be downloaded, are quantised, or differ in their shapes.
     """
-    checkpoints = []
-    for source in sources:
-        checkpoints.append(stack.enter_context(open_checkpoint(source.weights_folder())))
-        expected, found = checkpoints[0].shapes, checkpoints[-1].shapes
+    checkpoints = [stack.enter_context(open_checkpoint(each.weights_folder())) for each in sources]
+    tied = [each for each in checkpoints if getattr(each.config, "tie_word_embeddings", False)]
+    for checkpoint in tied if len(tied) < len(checkpoints) else ():
+        checkpoint.untie()
+    for source, checkpoint in zip(sources, checkpoints, strict=True):
+        expected, found = checkpoints[0].shapes, checkpoint.shapes
         for name in sorted(expected.keys() | found.keys()):
             if found.get(name) != expected.get(name):
                 raise ConfigError(

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from statistics import median, median_high
+from statistics import median
 
 from decentra.config import Manifest, RunKind
 from decentra.monitoring.metrics import format_metric
 from decentra.protocol.evaluation import PeerEvaluation
-from decentra.protocol.messages import RoundCheckpoint
 from decentra.protocol.run_state import RunState
 from decentra.runs.losses import current_evaluations, newest_of_each, warn_of_divergence
 
@@ -28,7 +27,6 @@ class EvaluationSummary:
         initial_held_out_loss: The loss of the initial weights on the same data.
         forgetting: See `TrainingStats.forgetting`.
         description: These figures, and whose data they cover. Empty without any.
-        overfitting: Names the peers whose data the model overfits. Empty without any.
         divergence: See `warn_of_divergence`.
     """
 
@@ -36,7 +34,6 @@ class EvaluationSummary:
     initial_held_out_loss: float | None
     forgetting: float | None
     description: str
-    overfitting: str
     divergence: str
 
 
@@ -54,7 +51,6 @@ def summarise_evaluations(
     evaluations: Sequence[PeerEvaluation],
     state: RunState,
     trainers: Iterable[str] = (),
-    checkpoints: Sequence[RoundCheckpoint] = (),
 ) -> EvaluationSummary:
     """Summarises the newest evaluation of each peer, unless it is out of date.
 
@@ -64,7 +60,6 @@ def summarise_evaluations(
         evaluations: Each peer's oldest first.
         state: The run.
         trainers: The names of further peers that have trained, whether they evaluate or not.
-        checkpoints: The earlier rounds that the host keeps, if they are known.
     """
     newest = newest_of_each(evaluations)
     current = current_evaluations(newest, state)
@@ -91,7 +86,6 @@ def summarise_evaluations(
         initial_held_out_loss=initial_loss,
         forgetting=forgetting,
         description=" ".join(sentences),
-        overfitting=_describe_overfitting(covered, checkpoints),
         divergence=warn_of_divergence(newest, state, state.num_rounds),
     )
 
@@ -133,43 +127,6 @@ def _describe_coverage(covered: Sequence[PeerEvaluation]) -> str:
     newest = max(item.round for item in covered)
     when = f"round {newest}" if oldest == newest else f"rounds {oldest} to {newest}"
     return f"{whose}; {when}"
-
-
-def _describe_overfitting(
-    covered: Sequence[PeerEvaluation], checkpoints: Sequence[RoundCheckpoint]
-) -> str:
-    overfitted = [item for item in covered if item.stats.is_overfitting]
-    if not overfitted:
-        return ""
-    cases = [_describe_rise(item) for item in overfitted]
-    return (
-        f"The model seems to overfit: the held-out loss has risen for {_join_names(cases)}. "
-        f"More rows or a lower learning rate help. {_describe_best_round(overfitted, checkpoints)}"
-    )
-
-
-def _describe_best_round(
-    overfitted: Sequence[PeerEvaluation], checkpoints: Sequence[RoundCheckpoint]
-) -> str:
-    best = median_high(min(item.stats.best_round, item.round) for item in overfitted)
-    newest = max(item.round for item in overfitted)
-    sentence = f"The loss was lowest near round {best}."
-    earlier = [each.point.round for each in checkpoints if each.point.round < newest]
-    if not earlier:
-        return sentence
-    nearest = min(earlier, key=lambda number: abs(number - best))
-    command = f"decentra pull INVITE best-model --round {nearest}"
-    return f"{sentence} To get the nearest checkpoint: {command}"
-
-
-def _describe_rise(evaluation: PeerEvaluation) -> str:
-    stats = evaluation.stats
-    rise = f"to {evaluation.held_out_loss:.3f}"
-    if stats.best_held_out_loss is not None:
-        rise = f"from {stats.best_held_out_loss:.3f} {rise}"
-    if stats.epochs is not None:
-        rise += f" after {stats.epochs:.1f} epochs"
-    return f"{evaluation.name} ({rise})"
 
 
 def _join_names(names: Sequence[str]) -> str:

@@ -55,7 +55,6 @@ def summarise_history(history: History, csv_file: Path | None) -> dict[str, Any]
         "loss_unit": loss_unit(history.manifest),
         "held_out_loss": evaluation.held_out_loss,
         "forgetting": evaluation.forgetting,
-        "overfitting": evaluation.overfitting,
         "divergence": evaluation.divergence,
         "rollbacks": [asdict(rollback) for rollback in rollback_records(history.entries)],
     }
@@ -81,7 +80,7 @@ def describe_history(history: History, totals: Mapping[str, Any]) -> str:
     newest = {evaluation.peer: evaluation for evaluation in history.evaluations}
     lines += map(describe_evaluation, list(newest.values())[:MAX_LISTED_PEERS])
     evaluation = summarise_evaluations(history.evaluations, history.state)
-    lines += filter(None, [evaluation.description, evaluation.divergence, evaluation.overfitting])
+    lines += filter(None, [evaluation.description, evaluation.divergence])
     return "\n".join(lines)
 
 

@@ -71,7 +71,6 @@ _PUBLIC_PEER_KEYS = (
     "num_rows",
     "num_held_out_rows",
     "metrics",
-    "is_overfitting",
 )
 _CONTENT_SECURITY_POLICY = (
     "default-src 'none'",

@@ -46,11 +46,6 @@ PEER_METRICS = (
     PrometheusMetric("is_live", "decentra_peer_connected", "1 while the peer is connected"),
     PrometheusMetric("num_steps", "decentra_peer_steps_total", "training steps"),
     PrometheusMetric("tokens_per_s", "decentra_peer_tokens_per_second", "training speed"),
-    PrometheusMetric(
-        "is_overfitting",
-        "decentra_peer_overfitting",
-        "1 while the model seems to overfit the peer's data",
-    ),
     PrometheusMetric("sent_bytes", "decentra_peer_sent_bytes_total", "bytes sent"),
     PrometheusMetric("received_bytes", "decentra_peer_received_bytes_total", "bytes received"),
 )

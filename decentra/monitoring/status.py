@@ -83,7 +83,6 @@ class PeerReport(TypedDict):
     num_frozen_bits: int | None
     metrics: dict[str, float]  # see `PeerEvaluation.metrics`
     held_out_round: int | None  # the round of the weights that it evaluated last
-    is_overfitting: bool
 
 
 class FragmentReport(TypedDict):
@@ -149,7 +148,6 @@ class RunReport(TypedDict):
     loss_unit: str  # see `evaluations.loss_unit`
     count_unit: str  # what `num_tokens` counts; see `evaluations.count_unit`
     evaluation: str  # these figures in words, with the peers whose data they cover
-    overfitting: str  # in an async run, a warning; or ""
     divergence: str  # a warning if the losses stay far above their best; or ""
     result: ResultReport | None  # what a sync run hands over, once it has ended
     num_tokens: int
@@ -191,9 +189,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
     trainers = [peer for peer in swarm.peers if peer.is_live and peer.role is Role.TRAINER]
     losses = [peer.counters.loss for peer in trainers if peer.counters.loss is not None]
     have_trained = [peer["name"] for peer in peers if peer["num_steps"]]
-    evaluation = summarise_evaluations(
-        diagnostics.evaluations, state, have_trained, diagnostics.checkpoints
-    )
+    evaluation = summarise_evaluations(diagnostics.evaluations, state, have_trained)
     experts = _trainable_experts(manifest, states)
     has_fixed_shares = manifest.placement.has_fixed_shares
     # Peers that left long ago are not listed, so the log may know of more tokens.
@@ -234,7 +230,6 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         loss_unit=loss_unit(manifest),
         count_unit=count_unit(manifest),
         evaluation=evaluation.description or _announce_evaluation(trainers, state),
-        overfitting=evaluation.overfitting,
         divergence=evaluation.divergence,
         result=report_chosen_result(state),
         num_tokens=num_tokens,
@@ -328,7 +323,6 @@ def _peer_report(
             counters.stats,
             initial_general_loss=newest.stats.initial_general_loss,
             general_loss=newest.stats.general_loss,
-            is_overfitting=newest.stats.is_overfitting,
         )
         newest = replace(newest, training_loss=counters.loss, stats=stats)
     work = newest.work if counters.work == Work() else counters.work
@@ -360,7 +354,6 @@ def _peer_report(
         num_frozen_bits=newest.stats.num_frozen_bits,
         metrics=newest.metrics,
         held_out_round=None if evaluation is None else evaluation.round,
-        is_overfitting=newest.stats.is_overfitting,
     )
 
 
@@ -464,7 +457,7 @@ def headline(status: RunReport) -> str:
 def warnings_of(status: RunReport) -> list[str]:
     """Returns all warnings of a report."""
     warnings = [status["clipping"], status["round_length"], *status["coverage_warnings"]]
-    warnings += [status["mixed_bits"], status["divergence"], status["overfitting"]]
+    warnings += [status["mixed_bits"], status["divergence"]]
     return list(filter(None, warnings))
 
 

@@ -145,8 +145,7 @@ def _metric_table(peers: Sequence[PeerReport], names: Sequence[str]) -> Table:
     for peer in peers:
         cells = [format_metric(peer["metrics"].get(name)) for name in names]
         if any(cells):
-            style = "yellow" if peer["is_overfitting"] else None
-            table.add_row(Text(peer["name"] or short(peer["peer"])), *cells, style=style)
+            table.add_row(Text(peer["name"] or short(peer["peer"])), *cells)
     return table
 
 

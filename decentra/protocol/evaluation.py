@@ -49,9 +49,6 @@ class TrainingStats:
         logged: The newest value of each metric that its loop has logged.
         general_loss: The loss of the weights that it evaluated last, on a general text.
         initial_general_loss: The loss of the base model on the same text.
-        best_held_out_loss: Its lowest held-out loss so far.
-        best_round: The round of those weights.
-        is_overfitting: See `swarm.evaluation.is_overfitting`.
         loss_rise: Set while its training or held-out loss stays far above its best.
         prompt_format: The format of most of its rows.
         num_idle_experts: The experts of all layers to which the router has lately sent hardly any
@@ -65,9 +62,6 @@ class TrainingStats:
     logged: NamedValues = ()
     general_loss: Loss | None = None
     initial_general_loss: Loss | None = None
-    best_held_out_loss: Loss | None = None
-    best_round: Count = 0
-    is_overfitting: bool = False
     loss_rise: LossRise | None = None
     prompt_format: PromptFormat | None = None
     num_idle_experts: Count | None = None

@@ -33,8 +33,8 @@ FREE_FRACTION_OF_RUN = 1 / 8
 def first_limit(manifest: Manifest) -> Magnitude | None:
     """Returns the limit on a fragment's first update; None if peers bring their own optimizers.
 
-    Adam moves a weight by about the learning rate in a step. Most weights walk at random, and
-    those of the tensor that moves most may go straight.
+    Adam moves a weight by about the learning rate in a step. A whole fragment moves like a random
+    walk, and a single tensor may move in a straight line.
     """
     learning_rate = manifest.inner_lr
     if not learning_rate:

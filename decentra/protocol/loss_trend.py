@@ -14,6 +14,7 @@ from statistics import median_low
 
 from decentra.protocol.bounds import MAX_LOSS, Count, Loss
 from decentra.protocol.names import MAX_LISTED_PEERS
+from decentra.runtime.units import format_some
 
 # A loss jumps after each update and falls until the next, so a window has whole rounds.
 MIN_WINDOW_STEPS = 10
@@ -128,14 +129,13 @@ def describe_divergence(rises: Mapping[str, LossRise | None]) -> str:
     risen = {name: rise for name, rise in rises.items() if rise is not None}
     if not risen or 2 * len(risen) < len(rises):
         return ""
-    cases = []
-    for name in sorted(risen)[:MAX_LISTED_PEERS]:
-        cases.append(f"{name} from {risen[name].lowest:.3g} to {risen[name].newest:.3g}")
-    if len(risen) > len(cases):
-        cases.append(f"{len(risen) - len(cases)} more")
+    cases = [
+        f"{name} from {rise.lowest:.3g} to {rise.newest:.3g}"
+        for name, rise in sorted(risen.items())
+    ]
     best_round = median_low(rise.best_round for rise in risen.values())
     return (
         "The training seems to have diverged or overfitted. The loss was lowest near round "
-        f"{best_round}, and has risen far above that: {', '.join(cases)}. "
+        f"{best_round}, and has risen far above that: {format_some(cases, MAX_LISTED_PEERS)}. "
         "Try a lower learning rate, or fewer steps in a round."
     )

@@ -15,6 +15,7 @@ from decentra.protocol import log, roster
 from decentra.protocol.messages import Counters
 from decentra.protocol.names import MAX_LISTED_PEERS
 from decentra.protocol.run_state import RunState
+from decentra.runtime.units import format_some
 
 # The validated rounds of a budget. Within these bounds, each epoch ends with one.
 MIN_VALIDATIONS = 3
@@ -178,6 +179,4 @@ def _loses_gain(losses: Losses, number: int, last: int) -> bool:
 
 
 def _listed(names: Sequence[str]) -> str:
-    listed = ", ".join(sorted(names)[:MAX_LISTED_PEERS])
-    num_others = len(names) - MAX_LISTED_PEERS
-    return f"{listed} and {num_others} more" if num_others > 0 else listed
+    return format_some(sorted(names), MAX_LISTED_PEERS)

@@ -64,7 +64,7 @@ def senders(state: RunState, fragment: FragmentId) -> set[PeerId]:
 
 
 def counted_fractions(state: RunState) -> dict[str, float]:
-    """Returns by name which fraction of its declared steps a participant is believed to make.
+    """Returns by name which fraction of a participant's declared steps counts for its weight.
 
     Steps count up to `outer.max_weight` times the median participant's.
     """
@@ -72,11 +72,11 @@ def counted_fractions(state: RunState) -> dict[str, float]:
     for participant in state.participants.values():
         if participant.data_size is not None and not is_dismissed(state, participant):
             steps[participant.name] = max(1, participant.data_size.num_steps)
-    fractions = believed_fractions(state.manifest.outer, steps)
+    fractions = capped_step_fractions(state.manifest.outer, steps)
     return fractions | dict.fromkeys(state.allowed.intersection(steps), 1.0)
 
 
-def believed_fractions(outer: OuterSpec, steps: Mapping[str, int]) -> dict[str, float]:
+def capped_step_fractions(outer: OuterSpec, steps: Mapping[str, int]) -> dict[str, float]:
     """Returns `counted_fractions` for these declared steps, before any order of the organiser."""
     if not outer.clipping:
         return dict.fromkeys(steps, 1.0)
@@ -92,8 +92,8 @@ def kept_slices(state: RunState, name: str) -> list[float | None]:
     """
     index = list(state.participants).index(name)
     num_slices = state.manifest.stop.num_slices
-    fractions = [_item(closed.kept, index) for closed in state.closed_rounds]
-    sizes = [_item(closed.sizes, index) or 1 for closed in state.closed_rounds]
+    fractions = [_figure_of(closed.kept, index) for closed in state.closed_rounds]
+    sizes = [_figure_of(closed.sizes, index) or 1 for closed in state.closed_rounds]
     for first in range(0, len(sizes), num_slices):
         budget = range(len(sizes))[first : first + num_slices]
         largest = max(sizes[number] for number in budget)
@@ -103,8 +103,8 @@ def kept_slices(state: RunState, name: str) -> list[float | None]:
     return fractions
 
 
-def _item(figures: Sequence[float | None], index: int) -> float | None:
-    """A round has no figures of those that came after it."""
+def _figure_of(figures: Sequence[float | None], index: int) -> float | None:
+    """Returns a participant's figure of a round; None if it joined after that round."""
     return figures[index] if index < len(figures) else None
 
 
@@ -115,7 +115,7 @@ def num_missed_steps(state: RunState, name: str, size: DataSize) -> int:
     return sum(len(size.steps_of(number, state.manifest.stop.num_slices)) for number in missed)
 
 
-def owed_rounds(state: RunState, name: str, num_rounds: int | None = None) -> range:
+def expected_rounds(state: RunState, name: str, num_rounds: int | None = None) -> range:
     """Returns the closed rounds, up to `num_rounds`, from the budget in which this name came."""
     index = list(state.participants).index(name)
     num_before = sum(index >= len(closed.kept) for closed in state.closed_rounds)
@@ -124,11 +124,11 @@ def owed_rounds(state: RunState, name: str, num_rounds: int | None = None) -> ra
 
 
 def coverage(state: RunState, name: str, num_rounds: int | None = None) -> float:
-    """Returns how much of a participant's steps in its `owed_rounds` counts: from 0 to 1."""
+    """Returns how much of a participant's steps in its `expected_rounds` counts: from 0 to 1."""
     num_slices = state.manifest.stop.num_slices
     size = state.participants[name].data_size or DataSize(0, num_slices)
     slices = kept_slices(state, name)
-    rounds = owed_rounds(state, name, num_rounds)
+    rounds = expected_rounds(state, name, num_rounds)
     kept = [slices[number - 1] or 0.0 for number in rounds]
     steps = [len(size.steps_of(number, num_slices)) for number in rounds]
     return fmean(kept, steps) if any(steps) else 1.0

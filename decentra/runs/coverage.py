@@ -45,7 +45,7 @@ def report_coverage(state: RunState, num_rounds: int | None = None) -> CoverageR
     num_rounds = len(state.closed_rounds[:num_rounds])
     coverage = {}
     for name in _trainers(state):
-        is_of_later_budget = num_rounds and not roster.owed_rounds(state, name, num_rounds)
+        is_of_later_budget = num_rounds and not roster.expected_rounds(state, name, num_rounds)
         if not is_of_later_budget:
             coverage[name] = round(roster.coverage(state, name, num_rounds), 4)
 
@@ -161,7 +161,7 @@ def _describe_lack(state: RunState, name: str, num_rounds: int) -> str:
         return f"{lack}, whom the organiser has shut out."
 
     slices = roster.kept_slices(state, name)
-    owed = roster.owed_rounds(state, name, num_rounds)
+    owed = roster.expected_rounds(state, name, num_rounds)
     kept = [slices[number - 1] for number in owed]
     num_missed = kept.count(None)
     num_cut = sum(fraction is not None and fraction < MIN_COVERAGE for fraction in kept)

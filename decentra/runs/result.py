@@ -13,7 +13,7 @@ from decentra.protocol import log
 from decentra.protocol.results import MIN_GAIN, losses_in
 from decentra.protocol.run_state import RunState
 from decentra.runs.coverage import MIN_COVERAGE, CoverageReport, report_coverage
-from decentra.runtime.units import format_figure, format_table
+from decentra.runtime.units import format_figure, format_some, format_table
 
 MAX_ROWS = 200
 MAX_NAMED_PEERS = 16
@@ -175,9 +175,7 @@ def _describe_no_gain(peers: list[PeerResult], kind: RunKind) -> str:
     without_gain = list(filter(_has_gained_nothing, peers))
     if not without_gain:
         return ""
-    names = ", ".join(peer["name"] for peer in without_gain[:MAX_NAMED_PEERS])
-    if len(without_gain) > MAX_NAMED_PEERS:
-        names += f" and {len(without_gain) - MAX_NAMED_PEERS} more"
+    names = format_some([peer["name"] for peer in without_gain], MAX_NAMED_PEERS)
     advice = "Try more rows, fewer epochs or a lower learning rate."
     if kind is RunKind.RECIPE:
         advice += " Held-out rows cannot show whether facts were learnt; for those, use --memorise."

@@ -45,6 +45,13 @@ def format_duration(duration_s: float) -> str:
     return f"{duration_s:.0f} s"
 
 
+def format_some(items: Sequence[str], max_listed: int, separator: str = ", ") -> str:
+    """Joins the first items and counts the others, as in "anna, ben and 3 more"."""
+    listed = separator.join(items[:max_listed])
+    num_others = len(items) - max_listed
+    return f"{listed} and {num_others} more" if num_others > 0 else listed
+
+
 def format_figure(value: float | None, spec: str) -> str:
     """Formats a number, or gives a dash for an unknown one."""
     return "-" if value is None else format(value, spec)

@@ -19,6 +19,7 @@ from decentra.data.normalize import find_column
 from decentra.data.readers import is_plain_text, read_raw_rows
 from decentra.data.report import RowReport
 from decentra.errors import ConfigError, DataError
+from decentra.runtime.units import format_some
 
 MAX_TOPICS = 10_000
 MAX_LISTED_TOPICS = 10  # a peer's line lists at most this many
@@ -77,12 +78,9 @@ class Partition:
         """Returns a line for each peer that has topics, with its largest ones and their rows."""
         lines = []
         for name, topics in self._topics.items():
-            largest = topics.most_common(MAX_LISTED_TOPICS)
-            listed = [f"{topic!r:.40} ({num_rows})" for topic, num_rows in largest]
-            if len(topics) > len(listed):
-                listed.append(f"{len(topics) - len(listed)} more")
-            if listed:
-                lines.append(f"{name} gets the topics {', '.join(listed)}")
+            by_size = [f"{topic!r:.40} ({num_rows})" for topic, num_rows in topics.most_common()]
+            if by_size:
+                lines.append(f"{name} gets the topics {format_some(by_size, MAX_LISTED_TOPICS)}")
         return lines
 
     def write(self, location: str | Path, folder: Path) -> dict[str, Path]:

@@ -406,9 +406,9 @@ class SimulatedSwarm:
 
     def _describe_slices(self) -> SliceRound:
         declared = {str(name): peer.learner.num_steps for name, peer in self._peers.items()}
-        believed = roster.believed_fractions(self._manifest.outer, declared)
-        believed |= dict.fromkeys(self._allowed, 1.0)
-        steps = {name: believed[name] * len(peer.steps) for name, peer in self._peers.items()}
+        fractions = roster.capped_step_fractions(self._manifest.outer, declared)
+        fractions |= dict.fromkeys(self._allowed, 1.0)
+        steps = {name: fractions[name] * len(peer.steps) for name, peer in self._peers.items()}
         progress = (self.num_rounds - 1) / self._manifest.stop.num_slices
         return SliceRound(steps, progress, is_last=self.is_over)
 

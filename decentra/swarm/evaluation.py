@@ -1,12 +1,10 @@
-"""Evaluates the run's weights in a trainer: when, with which result, and whether they overfit."""
+"""Evaluates the run's weights in a trainer: when, and with which result."""
 
 from __future__ import annotations
 
-import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 
 from decentra.protocol.messages import NO_DIGEST
 from decentra.swarm.figures import PeerFigures
@@ -19,16 +17,13 @@ EARLY_TIME_SHARE = 0.08
 LATE_TIME_SHARE = 0.02
 MAX_INTERVAL_PER_AGE = 0.05  # the late share applies only as far as it leaves gaps this small
 
-OVERFITTING_RISE = 0.05  # relative to the lowest held-out loss
-NUM_OVERFITTING_EVALUATIONS = 2  # a single high loss on a few rows may be noise
-
 
 class HeldOutLosses:
     """The held-out losses of one trainer. Use it on every rank.
 
     Args:
         session: Swaps the run's weights into the model.
-        figures: Gets the losses on general text, and whether the model overfits.
+        figures: Gets the held-out losses, and those on general text.
         wait_for_slice: Returns when the trainer may step again, after an evaluation.
 
     Attributes:
@@ -97,15 +92,6 @@ class HeldOutLosses:
         self.curve.append((self.round, self.loss))
         if self.initial_loss is None and not (is_sync and self.round):
             self.initial_loss = self.loss
-        if is_sync:  # its losses rise in mid-run and fall again
-            return
-
-        finite = [(loss, number) for number, loss in self.curve if math.isfinite(loss)]
-        losses = [loss for loss, _ in finite]
-        best_loss, best_round = min(finite, default=(None, 0))
-        figures.update(best_held_out_loss=best_loss)
-        overfits = is_overfitting(losses, figures.stats.epochs)
-        figures.stats = replace(figures.stats, best_round=best_round, is_overfitting=overfits)
 
     @contextmanager
     def run_weights(self) -> Iterator[bool]:
@@ -167,21 +153,3 @@ class EvaluationSchedule:
         )
         self.next_at = began_at + max(MIN_INTERVAL_S, early_interval_s, late_interval_s)
         self._evaluated_round = num_rounds
-
-
-def is_overfitting(held_out_losses: Sequence[float], epochs: float | None) -> bool:
-    """Returns whether the held-out loss stays clearly above its lowest value while data repeats.
-
-    The trainer reports the answer, so `status`, the page, `history` and `Swarm.metrics` agree.
-
-    Args:
-        held_out_losses: One peer's losses, oldest first.
-        epochs: How often it has passed through its data, if that is known.
-    """
-    if epochs is not None and epochs <= 1:
-        return False
-    if len(held_out_losses) <= NUM_OVERFITTING_EVALUATIONS:
-        return False
-    lowest = min(held_out_losses)
-    limit = lowest + OVERFITTING_RISE * abs(lowest)
-    return all(loss > limit for loss in held_out_losses[-NUM_OVERFITTING_EVALUATIONS:])

@@ -281,13 +281,12 @@ class Swarm:
         """Returns the figures of `decentra status` that are known so far, for logging.
 
         They are the run's peers, rounds and median training loss, and this peer's traffic, rows,
-        epochs, held-out loss and forgetting. In an async run, `swarm/is_overfitting` is 0 or 1.
+        epochs, held-out loss and forgetting.
         `swarm/evaluation_s` is the time that the `swarm/evaluations` during the training took.
         """
         stats = self._figures.stats
         evaluations = self._evaluations
         clock = self._session.pace.clock
-        judges_overfitting = bool(evaluations.curve) and not self._session.is_sync
         figures = self._session.metrics | {
             "progress": clock.progress,
             "time_left_s": clock.time_left_s,
@@ -299,7 +298,6 @@ class Swarm:
             "forgetting": stats.forgetting,
             "evaluations": len(evaluations.curve) or None,
             "evaluation_s": evaluations.schedule.spent_s or None,
-            "is_overfitting": int(stats.is_overfitting) if judges_overfitting else None,
         }
         return {f"swarm/{name}": value for name, value in figures.items() if value is not None}
 

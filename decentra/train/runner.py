@@ -113,10 +113,7 @@ def _describe_swarm(swarm: TrainerSwarm) -> Iterator[str]:
         counts = f"rounds {metrics['swarm/rounds']:.0f}, peers {metrics['swarm/peers']:.0f}"
         yield f"{counts}, {format_bytes(metrics['swarm/sent_bytes'])} sent"
     if "swarm/held_out_loss" in metrics:
-        line = f"held-out loss {metrics['swarm/held_out_loss']:.3f}"
-        if metrics.get("swarm/is_overfitting"):
-            line += ", which has risen: the model seems to overfit"
-        yield line
+        yield f"held-out loss {metrics['swarm/held_out_loss']:.3f}"
     yield swarm.describe_progress()
 
 

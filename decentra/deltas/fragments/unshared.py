@@ -17,6 +17,7 @@ from typing import Annotated
 from pydantic import AfterValidator
 
 from decentra.ids import Digest
+from decentra.runtime.units import format_some
 
 MAX_LISTED_NAMES = 8  # in a line for people
 
@@ -109,10 +110,7 @@ def to_patterns(names: Collection[str], all_names: Collection[str]) -> list[str]
 
 def describe_names(names: Collection[str], all_names: Collection[str]) -> str:
     """Returns `to_patterns` as a short line for people."""
-    patterns = to_patterns(names, all_names)
-    listed = ", ".join(patterns[:MAX_LISTED_NAMES])
-    num_others = len(patterns) - MAX_LISTED_NAMES
-    return f"{listed} and {num_others} more" if num_others > 0 else listed
+    return format_some(to_patterns(names, all_names), MAX_LISTED_NAMES)
 
 
 def _prefixes(name: str) -> list[str]:

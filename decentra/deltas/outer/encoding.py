@@ -142,7 +142,7 @@ def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = F
     codec = manifest.codec_of(fragment.module)
     if is_last and manifest.is_sync and codec != EXACT_CODEC:
         return FINE_CODEC
-    if is_last and owes_rest(codec, manifest):
+    if is_last and needs_final_flush(codec, manifest):
         return DENSE_CODEC
     # int2 has no zero. In a block that spans two rows, it would move embeddings of unseen tokens.
     if codec == "int2" and _has_blocks_across_tokens(fragment):
@@ -150,7 +150,7 @@ def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = F
     return codec
 
 
-def owes_rest(codec: str, manifest: Manifest) -> bool:
+def needs_final_flush(codec: str, manifest: Manifest) -> bool:
     """Returns whether a delta leaves out a large part that later deltas have to deliver."""
     return codec in COARSE_CODECS and not manifest.codec.error_decay
 
@@ -173,7 +173,7 @@ def _codec_of_update(fragment: Fragment, manifest: Manifest, delta_codecs: Seque
 
     # In a run with a coarse codec, a finer delta is its trainer's last one.
     num_fine = sum(name not in COARSE_CODECS for name in delta_codecs)
-    is_run_ending = owes_rest(usual, manifest) and 2 * num_fine >= len(delta_codecs)
+    is_run_ending = needs_final_flush(usual, manifest) and 2 * num_fine >= len(delta_codecs)
     if codec in COARSE_CODECS and is_run_ending:
         return DENSE_CODEC
     return codec

@@ -100,8 +100,8 @@ class Mean(OuterOptimizer):
 class WhitenedMean(OuterOptimizer):
     """The weighted mean in the dominant directions of each matrix, and up to the sum in weak ones.
 
-    A few directions make up most of a delta. The loss is steep there, so the peers have gone most
-    of the way, and a longer step overshoots. In the others they have hardly begun. Muon evens out
+    A few directions make up most of a delta. The loss is steep there, so local steps have nearly
+    converged, and a longer step overshoots. In the others they are far from that. Muon evens out
     the singular values of a step for the same reason (arXiv 2502.16982, section 2.1).
 
     The largest gain is the rate of `Mean`, min(lr, 1 / max w_p). So a lone delta stays as it is,
@@ -116,7 +116,7 @@ class WhitenedMean(OuterOptimizer):
         return _whiten(part, mean_n, max_gain)
 
     def for_slices(self, num_steps: float, *, is_last: bool) -> OuterOptimizer:
-        """The last round takes the plain mean, because none follows to correct an overshoot."""
+        """Returns the plain mean for the last round, where no later one corrects an overshoot."""
         return Mean(lr=min(self.lr, 1.0)) if is_last else self
 
 
@@ -127,8 +127,8 @@ class AdaptiveSum(OuterOptimizer):
         step  = min(1, lr * sum over p of |delta_p|^2 / |total|^2) * total
 
     A slice with more rows gives a longer delta, so a weighted mean counts its rows twice.
-    The sum is about what one machine makes of all rows, but it overshoots if each peer has gone the
-    whole of a common way. Here unrelated deltas count in full, and equal ones `lr` times together.
+    The sum is about what one machine makes of all rows, but it overshoots if the deltas are
+    correlated. Here unrelated deltas count in full, and equal ones `lr` times together.
 
     Attributes:
         max_short_steps: If the median slice has more steps, a rate above 1 is replaced by 1, and
@@ -151,13 +151,13 @@ class AdaptiveSum(OuterOptimizer):
         return total_n.mul_(self.lr / max(self.lr, overlap))
 
     def for_slices(self, num_steps: float, *, is_last: bool) -> OuterOptimizer:
-        """In a long slice each peer goes most of the common way, so a rate above 1 overshoots."""
+        """Lowers the rate to 1 for long slices, whose correlated deltas would overshoot."""
         overshoots = self.lr > 1 and num_steps > self.max_short_steps
         return _WhitenedSum(lr=1.0) if overshoots else self
 
 
 class _WhitenedSum(AdaptiveSum):
-    """Like `WhitenedMean`, it goes further only in weak directions."""
+    """The adaptive sum with its weak directions amplified, as in `WhitenedMean`."""
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
         step_n = super().step(part, deltas, state_Sn)
@@ -230,7 +230,7 @@ def check_fits_mode(kind: type[OuterOptimizer], name: str, manifest: Manifest) -
 
 
 def _load_installed(name: str) -> type[OuterOptimizer]:
-    """The name may come from a hostile organiser, so it is never taken as a path to import."""
+    """Loads an entry point. The name may be a hostile organiser's, so it is no import path."""
     installed = entry_points(group=ENTRY_POINT_GROUP)
     if name not in installed.names:
         raise ConfigError(

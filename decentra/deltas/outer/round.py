@@ -50,7 +50,7 @@ class Round:
     """Everything that an update depends on, apart from its deltas. That includes no weights.
 
     Attributes:
-        manifest: The run's rules.
+        manifest: The run.
         fragment: The fragment.
         optimizer: The outer optimizer.
         bounds: In a sync run, the facts by which deltas are compared with each other. Otherwise the

@@ -2,7 +2,7 @@
 
 A delta is shortened until three bounds hold. What they cut off is lost, and the log records it.
 
-1. The limit: Adam, at the run's learning rate, could have gone so far in the slice's steps.
+1. The limit: it is no longer than Adam's steps in the slice can be, at the run's learning rate.
 2. It is at most twice as long as the median delta, and longer only as far as it has more steps.
 3. If it opposes peers that together have at least its steps, it is no longer than the median, and
    undoes at most a quarter of their common progress.
@@ -91,7 +91,7 @@ def kept_fractions(
     # An even number of votes loses its shortest, which gives the higher median.
     votes = sorted((norms[peer] for peer in voters), key=Tensor.norm)[1 - len(voters) % 2 :]
     usual_steps = median_high(deltas[peer].num_steps for peer in voters)
-    # Peers that know their few rows by heart hardly move, and are no measure of one that learns.
+    # Peers that have memorised their rows send tiny deltas, so the median length has a floor.
     min_rms = USUAL_STEP * (peak_lr or 0.0) * (1 - progress) * usual_steps**STEPS_EXPONENT
     usual = UsualLength.of(part, votes, min_rms)
     for peer in bounded:
@@ -133,7 +133,7 @@ def _common_progress(total_n: Tensor, lengths: Sequence[float]) -> float:
 
 
 def _limit(peak_lr: float | None, num_steps: float) -> Magnitude | None:
-    """The weights of the tensor that moves most may go straight."""
+    """Returns the largest delta that Adam can produce in this many steps; None without a rate."""
     if peak_lr is None:
         return None
     num_steps = max(1, num_steps)

@@ -42,7 +42,7 @@ def amplify_weak_directions(values: Tensor, max_gain: float) -> None:
 
 
 def _amplify_block(block_KL: Tensor, max_gain: float) -> None:
-    """The Gram matrix has the eigenvalues s^2, so its inverse saves a decomposition."""
+    """Amplifies one block in place. The Gram matrix has the eigenvalues s^2, which saves an SVD."""
     largest = float(block_KL.abs().max())
     if not 0 < largest < math.inf:
         return

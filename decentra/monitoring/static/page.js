@@ -138,7 +138,6 @@ function peerRow(peer, columns) {
   const cells = columns.map(([, className, textOf]) => dataCell(textOf(peer), className));
   const row = tableRow(cells);
   row.classList.toggle("away", Boolean(peer.absence));
-  row.classList.toggle("overfitting", peer.is_overfitting);
   return row;
 }
 

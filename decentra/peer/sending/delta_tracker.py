@@ -46,7 +46,7 @@ from decentra.deltas.compression.codec import SPARSE_CODECS
 from decentra.deltas.compression.decoded import DecodedPacket
 from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import Fragment
-from decentra.deltas.outer.encoding import codec_of_deltas, owes_rest
+from decentra.deltas.outer.encoding import codec_of_deltas, needs_final_flush
 from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.protocol import log
 from decentra.protocol.messages import DeltaId
@@ -138,7 +138,7 @@ class DeltaTracker:
             self.is_complete = True
             return None
         codec = codec_of_deltas(self.fragment, self.manifest, is_last=is_last)
-        is_coarse = owes_rest(codec, self.manifest)
+        is_coarse = needs_final_flush(codec, self.manifest)
         if is_coarse and not self.manifest.is_sync:
             # The next delta has the rest of the progress, and claims the other half.
             tokens = tuple(-(-num_tokens // 2) for num_tokens in tokens)

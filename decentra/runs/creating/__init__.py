@@ -1,1 +1,1 @@
-"""Creates runs: `recipe` or `custom` chooses rules and weights, and `initial_checkpoint` writes."""
+"""Creates runs: `recipe` or `custom` sets defaults and weights, and `initial_checkpoint` writes."""

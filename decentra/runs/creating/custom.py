@@ -40,7 +40,7 @@ from decentra.models.sharing.shared import frozen_matrices, frozen_samples
 from decentra.models.sharing.stored import digest_of_tensor
 from decentra.runs.creating import defaults
 from decentra.runs.creating.initial_checkpoint import InitialWeights, write_run
-from decentra.runs.creating.rules import parse_early_rules, read_rules, with_mode
+from decentra.runs.creating.run_toml import parse_early_manifest, read_settings, with_mode
 from decentra.runs.run_dir import new_run
 from decentra.runtime import activity
 
@@ -96,17 +96,19 @@ def create_custom_run(
     run = new_run(folder)
     options = {} if inner_steps is None else {"rounds": {"inner_steps": inner_steps}}
     is_adapter = 2 * num_trained < count_parameters(model) - num_personal
-    chosen = read_rules(run, None, options, settings or {})
-    chosen = with_mode(chosen, default_mode, default_epochs=1)
-    early = parse_early_rules(chosen)
-    rules = merge_settings(
-        defaults.adapter(num_trained, early) if is_adapter else defaults.ALL_WEIGHTS,
+    given = read_settings(run, None, options, settings or {})
+    chosen = with_mode(given, default_mode, default_epochs=1)
+    early = parse_early_manifest(chosen)
+    usual = defaults.adapter(num_trained, early) if is_adapter else defaults.ALL_WEIGHTS
+    merged = merge_settings(
+        usual,
         {"kind": RunKind.CUSTOM, "placement": {"experts_per_peer": ceil(weights.num_experts / 2)}},
-        {"codec": defaults.update_codec(early)},
+        {"codec": defaults.update_codec(early, usual["codec"]["name"])},
         chosen,
     )
     files = {**files, EXPORTED_TENSORS_FILE: json.dumps(saved_names).encode()}
-    manifest = write_run(run, parse_config(Manifest, rules, "init"), weights, ModelSize(), files)
+    draft = parse_config(Manifest, merged, "init")
+    manifest = write_run(run, draft, weights, ModelSize(), files, given)
     activity.print_line(
         f"decentra: the model's tensors: {len(roles.shared)} shared, {len(roles.frozen)} frozen, "
         f"{len(roles.personal)} personal; 'decentra show {folder}' lists them"
@@ -155,7 +157,7 @@ def _choose_roles(
 def _list_unshared(
     model: nn.Module, roles: Roles, saved_frozen: Mapping[str, Tensor]
 ) -> UnsharedTensors:
-    """`saved_frozen` has the model's own tensors, by their names in the run's file."""
+    """Lists the frozen and personal tensors. `saved_frozen` has the names of the run's file."""
     saved_names = {id(tensor): name for name, tensor in saved_frozen.items()}
     stored = []
     for name, entry in roles.frozen.items():

@@ -284,7 +284,7 @@ def _read_footer(
 
 
 def _text_column(names: list[str], *, needs_text: bool) -> ColumnMap | None:
-    """A run from scratch learns no answers, so other columns leave no doubt."""
+    """Returns the column of plain text for a run from scratch, which ignores all other columns."""
     if not needs_text:
         return None
     is_code = "content" in names and "text" not in names
@@ -347,7 +347,7 @@ def _fits_memory(footers: Sequence[_Footer]) -> bool:
 
 
 def _num_held_out_places(footers: Sequence[_Footer], num_held_out_rows: int) -> int:
-    """Each place in a large dataset costs every peer the download of a piece."""
+    """Returns from how many places rows are held out. In a large dataset each costs a download."""
     if _fits_memory(footers):
         return max(1, num_held_out_rows)
     piece_bytes = max(each.decoded_bytes * each.piece_rows / each.num_rows for each in footers)

@@ -54,9 +54,7 @@ def expert_adapter_lr(hidden_size: int, share: float, rank: int, lr_scale: float
 
 
 def outer_optimizer(draft: Manifest, *, is_dense_adapter: bool = False) -> Settings:
-    """Returns the defaults of the section `outer`; none if the organiser chose an optimizer."""
-    if "optimizer" in draft.outer.model_fields_set:
-        return {}
+    """Returns the default optimizer of a run, and its rate unless that is the optimizer's own."""
     if draft.kind is RunKind.CUSTOM:
         return {"optimizer": "whitened_mean"}
     if draft.is_pretraining and draft.is_sync:
@@ -80,13 +78,13 @@ SPARSE_OUTER_LR = 3.5
 DENSE_OUTER_LR = 1.5
 
 
-def pretraining_codec(rules: Manifest) -> Settings:
+def pretraining_codec(manifest: Manifest) -> Settings:
     """Returns the defaults of the section `codec` for pretraining. Sync runs have none."""
-    if rules.is_sync:
+    if manifest.is_sync:
         return {}
-    if rules.codec.name is None:
+    if manifest.codec.name in (None, PRETRAINING_CODEC["name"]):
         return PRETRAINING_CODEC
-    return {"error_decay": ERROR_DECAY} if rules.codec.name in SPARSE_CODECS else {}
+    return {"error_decay": ERROR_DECAY} if manifest.codec.name in SPARSE_CODECS else {}
 
 
 ALL_WEIGHTS: Settings = {
@@ -98,10 +96,15 @@ ALL_WEIGHTS: Settings = {
 MIN_ROUNDS_FOR_COARSE_UPDATES = 7
 
 
-def update_codec(rules: Manifest) -> Settings:
-    """Returns the defaults of the section `codec` that follow from the length of a custom run."""
-    is_short = rules.is_sync and rules.stop.num_slices < MIN_ROUNDS_FOR_COARSE_UPDATES
-    return {"updates": "int8"} if is_short and rules.codec.name is None else {}
+def update_codec(manifest: Manifest, usual_codec: str) -> Settings:
+    """Returns the defaults of the section `codec` that follow from the length of a custom run.
+
+    Args:
+        manifest: What the organiser chose.
+        usual_codec: The run's default codec of deltas. Updates follow any other one.
+    """
+    is_short = manifest.is_sync and manifest.stop.num_slices < MIN_ROUNDS_FOR_COARSE_UPDATES
+    return {"updates": "int8"} if is_short and manifest.codec.name in (None, usual_codec) else {}
 
 
 # The codec is dense. What a sparse one holds back stays with an expert's owner, so the other peers
@@ -112,7 +115,7 @@ EXPERT_ADAPTERS: Settings = {
 }
 
 
-def adapter(num_parameters: int, rules: Manifest) -> Settings:
+def adapter(num_parameters: int, manifest: Manifest) -> Settings:
     """Returns the outer loop for an adapter of this size, which all peers train.
 
     Where the uplink has the time, deltas are dense. In a sync run they always are, see
@@ -120,9 +123,9 @@ def adapter(num_parameters: int, rules: Manifest) -> Settings:
     """
     common = {"rounds": {"inner_steps": 5}}
     for codec, bits in DENSE_CODEC_BITS.items():
-        if num_parameters * bits / 8 <= MAX_UPLOAD_S * bytes_per_s(rules.rounds.up):
+        if num_parameters * bits / 8 <= MAX_UPLOAD_S * bytes_per_s(manifest.rounds.up):
             return merge_settings(common, {"codec": {"name": codec}})
-    if rules.is_sync:
+    if manifest.is_sync:
         return merge_settings(common, {"codec": {"name": "int2"}})
     return merge_settings(common, {"codec": {"name": "topk128", "updates": "topk256"}})
 
@@ -139,8 +142,8 @@ SLICED_ADAPTER: Settings = {
         "warmup_steps": 0.05,
         # A sum of deltas tolerates little staleness, and ten steps may span more than ten rounds.
         "adam_beta1": 0.5,
-        # Only spikes are clipped, which would make a long run diverge. At the usual 1, a peer that
-        # the model already serves pushes as hard as one that it fails, and the larger one wins.
+        # This clips only the spikes that make long runs diverge. At the usual 1, peers with a low
+        # and with a high loss get gradients of equal norm, so the peer with most rows dominates.
         "max_grad_norm": 10.0,
     },
 }
@@ -152,23 +155,23 @@ TRANSFER_BUDGET_S = 400.0
 USUAL_PEERS = 3
 
 
-def sliced_transfer_s(num_parameters: int, rules: Manifest) -> float:
+def sliced_transfer_s(num_parameters: int, manifest: Manifest) -> float:
     """Returns the seconds for which the peers of a dense adapter wait for transfers, in all rounds.
 
     In a round they upload at the same time, and then the host sends the update to each of them.
 
     Args:
         num_parameters: The size of the adapter.
-        rules: What the organiser chose; the rest is `SLICED_ADAPTER`.
+        manifest: What the organiser chose; the rest is `SLICED_ADAPTER`.
     """
-    num_transfers = 1 + (rules.stop.peers or USUAL_PEERS)
-    return num_transfers * sliced_upload_s(num_parameters, rules)
+    num_transfers = 1 + (manifest.stop.peers or USUAL_PEERS)
+    return num_transfers * sliced_upload_s(num_parameters, manifest)
 
 
-def sliced_upload_s(num_parameters: int, rules: Manifest) -> float:
+def sliced_upload_s(num_parameters: int, manifest: Manifest) -> float:
     """Returns the seconds that one peer's deltas take in all rounds; see `sliced_transfer_s`."""
     spans = ((0, num_parameters),)
-    packet_bytes = CODECS[rules.codec.name or SLICED_ADAPTER["codec"]["name"]].max_size(spans)
-    num_rounds: int = rules.stop.rounds or SLICED_ADAPTER["stop"]["rounds"]
+    packet_bytes = CODECS[manifest.codec.name or SLICED_ADAPTER["codec"]["name"]].max_size(spans)
+    num_rounds: int = manifest.stop.rounds or SLICED_ADAPTER["stop"]["rounds"]
     total_bytes = (num_rounds - 1) * packet_bytes + CODECS[FINE_CODEC].max_size(spans)
-    return total_bytes / bytes_per_s(rules.rounds.up)
+    return total_bytes / bytes_per_s(manifest.rounds.up)

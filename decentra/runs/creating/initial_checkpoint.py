@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.progress import track
 from torch import Tensor
 
-from decentra.config import Manifest, ModelSize, OuterSpec, RunKind, parse_config
+from decentra.config import Manifest, ModelSize, OuterSpec, RunKind, Settings, parse_config
 from decentra.deltas.fragments.flatten import rows_of_slot, slot_views
 from decentra.deltas.fragments.layout import Fragment, Layout, pack_layout, unpack_layout
 from decentra.deltas.fragments.unshared import UnsharedTensors
@@ -31,7 +31,7 @@ from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.protocol.auth.keys import Keypair, save_key
 from decentra.protocol.messages import NO_DIGEST
 from decentra.runs.creating import defaults
-from decentra.runs.creating.rules import to_toml
+from decentra.runs.creating.run_toml import to_toml
 from decentra.runs.run_dir import MANIFEST_FILE, RunDir
 from decentra.runtime import activity
 from decentra.runtime.libraries import installed_versions
@@ -111,7 +111,7 @@ def add_layout(
         The manifest, its layout, and the contents of the layout's file.
 
     Raises:
-        ConfigError: The rules do not fit the model.
+        ConfigError: The settings do not fit the model.
     """
     if not draft.is_from_scratch and draft.model.config:
         raise ConfigError("init: model.config is for runs from scratch; this model has its shape")
@@ -179,21 +179,23 @@ def write_run(
     weights: InitialWeights,
     size: ModelSize,
     files: Mapping[str, bytes | Path],
+    chosen: Settings,
 ) -> Manifest:
-    """Writes a run's rules, initial weights, files, key and manifest.
+    """Writes a run's run.toml, initial weights, files, key and manifest.
 
     Args:
         run: The run's folder, from `new_run`.
-        draft: Its rules, which still lack the digests and sizes.
+        draft: Its manifest, which still lacks the digests and sizes.
         weights: Its initial weights.
         size: The size of its model.
         files: The files that peers get with the model, by name: their contents or their path.
+        chosen: The organiser's settings, from `read_settings`.
 
     Returns:
         The frozen manifest.
 
     Raises:
-        ConfigError: The rules do not fit the model. Nothing is written then.
+        ConfigError: The settings do not fit the model. Nothing is written then.
     """
     small_files = {}
     large_files = {}
@@ -215,7 +217,7 @@ def write_run(
 
     run.root.mkdir(parents=True, exist_ok=True)
     if not run.toml.exists():
-        run.toml.write_text(to_toml(manifest), encoding="utf-8")
+        run.toml.write_text(to_toml(manifest, chosen), encoding="utf-8")
     writer = _CheckpointWriter(run)
     initial_checkpoint = {}
     for fragment in _with_progress_bar(layout):
@@ -243,7 +245,7 @@ def write_run(
 
 
 def _print_problems(draft: Manifest, layout: Layout) -> None:
-    """Warns before the long work, so that the organiser can interrupt it."""
+    """Prints what makes the run infeasible, early enough for the organiser to interrupt."""
     fragments = {fragment.id: NO_DIGEST for fragment in layout.fragments}
     planned = draft.model_copy(update={"initial_checkpoint": fragments})
     for problem in find_problems(with_round_defaults(planned, layout)):
@@ -260,7 +262,9 @@ def _hide_keys_from_git(run: RunDir) -> None:
 def _complete_outer(draft: Manifest, *, is_dense_adapter: bool) -> Manifest:
     """Writes out the outer optimizer's defaults, so that a later version of it changes no run."""
     usual = defaults.outer_optimizer(draft, is_dense_adapter=is_dense_adapter)
-    outer = {**usual, **draft.outer.model_dump(exclude_unset=True)}
+    outer = draft.outer.model_dump(exclude_unset=True)
+    if outer.get("optimizer") in (None, usual["optimizer"]):
+        outer = {**usual, **outer}
     draft = draft.model_copy(update={"outer": parse_config(OuterSpec, outer, "init")})
     options = outer_optimizer_of(draft).model_dump()
     outer["lr"] = options.pop("lr")

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settings, parse_config
-from decentra.config.sections import DEFAULT_SLICES
+from decentra.config.sections import DEFAULT_SLICES, PlacementSpec
 from decentra.config.sft import SFT_MAX_LENGTH
 from decentra.devices import feasibility
 from decentra.devices.forecast import FLOAT_BYTES, round_s, with_round_defaults
@@ -60,7 +60,7 @@ from decentra.runs.creating.initial_model import (
     read_model_config,
 )
 from decentra.runs.creating.initial_weights import adapter_weights, full_weights, sample_base_model
-from decentra.runs.creating.rules import parse_early_rules, read_rules, with_mode
+from decentra.runs.creating.run_toml import parse_early_manifest, read_settings, with_mode
 from decentra.runs.creating.shares import choose_share
 from decentra.runs.run_dir import new_run
 from decentra.runs.sft_arguments import check_arguments
@@ -156,18 +156,19 @@ def create_run(
     sharing = sharing or Sharing()
     settings = settings or {}
     run = new_run(folder)
-    chosen = read_rules(run, rules, _sharing_settings(sharing), {"sft": arguments}, settings)
+    given = read_settings(run, rules, _sharing_settings(sharing), {"sft": arguments}, settings)
+    chosen = dict(given)
     if model is not None or config_file is not None:  # it replaces the shape in a run.toml
         changes = settings.get("model", {}).get("config", {})
         chosen["model"] = {**chosen["model"], "config": changes}
     has_own_rows = model is not None and chosen.get("dataset") is None
     epochs = defaults.MEMORISING_EPOCHS if chosen.get("memorise") else defaults.EPOCHS
     chosen = with_mode(chosen, "sync" if has_own_rows else "async", epochs)
-    dataset = parse_early_rules(chosen).dataset
+    dataset = parse_early_manifest(chosen).dataset
     is_pretraining = model is None or (is_full and dataset is not None and dataset.is_plain_text)
-    if not is_pretraining and not parse_early_rules(chosen).stop.has_budget:
+    if not is_pretraining and not parse_early_manifest(chosen).stop.has_budget:
         chosen = merge_settings({"stop": {"rounds": defaults.ROUNDS}}, chosen)
-    early = parse_early_rules(chosen)
+    early = parse_early_manifest(chosen)
 
     trained = None if model is None else open_adapter(model)
     if trained is not None:
@@ -202,6 +203,10 @@ def create_run(
     if sharing.placement == "owned" and sharing.num_peers is not None:
         shares = {"placement": {"num_shares": sharing.num_peers}}
         chosen = merge_settings(chosen, shares, settings)
+    if sharing.placement is not None:  # a file or `--set` counts like the options
+        placement = parse_config(PlacementSpec, chosen["placement"], "init: placement")
+        num_peers = placement.num_shares or early.stop.peers
+        sharing = replace(sharing, num_peers=num_peers, num_experts=placement.experts_per_peer)
 
     rank = lora.rank if trained is None else trained.lora_config().r
     if rank is None and is_adapter:
@@ -222,7 +227,7 @@ def create_run(
             known = merge_settings(chosen, computed)
             usual = _pretraining_defaults(initial, weights, size, sharing, known)
         else:
-            if may_overlap and sharing.placement and "experts_per_peer" not in chosen["placement"]:
+            if may_overlap and sharing.placement and sharing.num_experts is None:
                 sharing = _with_largest_share(
                     sharing, weights, size, merge_settings(chosen, computed)
                 )
@@ -244,7 +249,7 @@ def create_run(
         draft = parse_config(Manifest, merged, "init")
         _check_bits(draft.model.bits, size, is_adapter=is_adapter)
         _warn_of_few_experts(draft, weights.num_experts, sharing)
-        return write_run(run, draft, weights, size, initial.files)
+        return write_run(run, draft, weights, size, initial.files, given)
 
 
 def _check_bits(bits: int | None, size: ModelSize, *, is_adapter: bool) -> None:
@@ -345,22 +350,24 @@ def _warn_of_few_experts(draft: Manifest, num_experts: int, sharing: Sharing) ->
 # ---------------------------------------------------------------- what is trained
 
 
-def default_rank(config: PreTrainedConfig, targets: tuple[str, ...], rules: Manifest) -> int:
+def default_rank(config: PreTrainedConfig, targets: tuple[str, ...], manifest: Manifest) -> int:
     """Returns the rank of a new adapter. In a sync run, that of a dense model follows the uplink.
 
     Args:
         config: The model's configuration.
         targets: See `Lora`.
-        rules: What the organiser chose.
+        manifest: What the organiser chose.
     """
-    if not rules.is_sync:
+    if not manifest.is_sync:
         return defaults.LORA_RANK
     meta_model = pretrained.build_meta_model(config)
     if why_experts_stay_fused(meta_model) is None:
         return defaults.SLICED_RANK
     adapter = make_lora_config(meta_model, defaults.SLICED_RANK, targets, with_dense=True)
     weights = adapter_weights(build_adapted_meta_model(config, adapter))
-    is_slow = defaults.sliced_transfer_s(weights.num_parameters, rules) > defaults.TRANSFER_BUDGET_S
+    is_slow = (
+        defaults.sliced_transfer_s(weights.num_parameters, manifest) > defaults.TRANSFER_BUDGET_S
+    )
     return defaults.SLOW_LINK_RANK if is_slow else defaults.SLICED_RANK
 
 
@@ -402,13 +409,13 @@ def _add_adapter(initial: InitialModel, adapter: LoraConfig) -> tuple[InitialMod
     return replace(initial, files=files), replace(adapter_weights(adapted), frozen_samples=samples)
 
 
-def _random_weights(config: PreTrainedConfig, rules: Manifest) -> InitialWeights:
-    """Returns weights that are drawn when the first is read, after the plan has been judged."""
+def _random_weights(config: PreTrainedConfig, manifest: Manifest) -> InitialWeights:
+    """Returns random weights. They are drawn only after the run's feasibility is checked."""
 
     @cache
     def model() -> nn.Module:
-        check_memory(rules, FLOAT_BYTES * pretrained.build_meta_model(config).num_parameters())
-        return build_model(config, rules.seed)
+        check_memory(manifest, FLOAT_BYTES * pretrained.build_meta_model(config).num_parameters())
+        return build_model(config, manifest.seed)
 
     return full_weights(config, lambda name: read_tensor(model(), name))
 
@@ -451,24 +458,26 @@ def _pretraining_defaults(
     chosen: Settings,
 ) -> Settings:
     usual = {"placement": _placement_defaults(sharing), "inner": {"optimizer": "orthogonal_adamw"}}
-    usual["codec"] = defaults.pretraining_codec(parse_early_rules(chosen))
+    usual["codec"] = defaults.pretraining_codec(parse_early_manifest(chosen))
     model = scaling.ModelScale(
         num_parameters=size.dense_parameters + size.expert_parameters,
         num_active_parameters=size.active_parameters,
         num_positions=count_positions(initial.config),
     )
 
-    def rules_with(settings: Settings) -> Manifest:
+    def manifest_with(settings: Settings) -> Manifest:
         draft = parse_config(Manifest, merge_settings(settings, chosen), "init")
-        rules, layout, _ = add_layout(draft, weights, size)
-        return with_round_defaults(rules, layout)
+        manifest, layout, _ = add_layout(draft, weights, size)
+        return with_round_defaults(manifest, layout)
 
     def scaled(settings: Settings) -> Settings:
-        rules = rules_with(settings)
-        return merge_settings(settings, scaling.pretraining_settings(model, rules, round_s(rules)))
+        manifest = manifest_with(settings)
+        return merge_settings(
+            settings, scaling.pretraining_settings(model, manifest, round_s(manifest))
+        )
 
     # The share depends on the length of a row, and the batch on the share.
-    first_draft = rules_with(scaled(usual))
+    first_draft = manifest_with(scaled(usual))
     fitting_share = feasibility.largest_share(first_draft, feasibility.USUAL_GPU_BYTES)
     share = max(fitting_share, feasibility.min_share(first_draft))
     if sharing.placement == "movable" and share < first_draft.experts_per_peer:
@@ -480,7 +489,7 @@ def _finetuning_defaults(
     weights: InitialWeights,
     size: ModelSize,
     sharing: Sharing,
-    rules: Manifest,
+    manifest: Manifest,
     rank: int | None,
 ) -> Settings:
     num_shares = sharing.num_peers or defaults.NUM_SHARES
@@ -491,16 +500,16 @@ def _finetuning_defaults(
         outer_loop = defaults.ALL_WEIGHTS
         lr = defaults.ALL_WEIGHTS_LR
     elif sharing.placement is None:
-        outer_loop = defaults.adapter(weights.num_parameters, rules)
-        lr = defaults.adapter_lr(size.hidden_size, is_sync=rules.is_sync)
+        outer_loop = defaults.adapter(weights.num_parameters, manifest)
+        lr = defaults.adapter_lr(size.hidden_size, is_sync=manifest.is_sync)
     else:
         outer_loop = defaults.EXPERT_ADAPTERS
         share = sharing.num_experts / weights.num_experts if sharing.num_experts else 1 / num_shares
         # An adapter on attention sees every token.
         seen_share = 1.0 if trains_dense else min(1.0, share)
-        is_like_dense = trains_dense and rules.is_sync
+        is_like_dense = trains_dense and manifest.is_sync
         scale = defaults.SLICED_LR_SCALE if is_like_dense else defaults.ADAPTER_LR_SCALE
         lr = defaults.expert_adapter_lr(size.hidden_size, seen_share, rank, scale)
-    if is_adapter and rules.is_sync:
+    if is_adapter and manifest.is_sync:
         outer_loop = defaults.SLICED_ADAPTER
     return merge_settings({"placement": placement, "sft": defaults.finetuning(lr)}, outer_loop)

@@ -64,22 +64,22 @@ class ModelScale:
         return FLOPS_PER_TOKEN_AND_PARAMETER * self.num_active_parameters
 
 
-def pretraining_settings(model: ModelScale, rules: Manifest, round_s: float) -> Settings:
+def pretraining_settings(model: ModelScale, manifest: Manifest, round_s: float) -> Settings:
     """Returns defaults for the sections `sft` and `stop`. They adapt to what the organiser chose.
 
     Args:
         model: The model.
-        rules: What the organiser chose.
+        manifest: What the organiser chose.
         round_s: The seconds that the uplinks need for a round; 0 if steps do not fill that time.
     """
-    chosen = rules.sft or {}
+    chosen = manifest.sft or {}
     usual_tokens = TOKENS_PER_PARAMETER * model.num_parameters
-    num_tokens = rules.stop.tokens or usual_tokens
+    num_tokens = manifest.stop.tokens or usual_tokens
     flops = model.flops_per_token * max(num_tokens, usual_tokens)  # the fit has no shorter runs
     best_step_tokens = 0.2920 * flops**0.3271
     best_lr = 0.3118 * flops**-0.125
 
-    num_peers = expected_peers(rules)
+    num_peers = expected_peers(manifest)
     step_tokens = _power_of_two(min(best_step_tokens, num_tokens / USUAL_RUN_STEPS))
     length = min(max(step_tokens // MIN_WINDOWS, MIN_LENGTH), MAX_LENGTH)
     length = int(chosen.get("max_length") or min(length, model.num_positions or length))
@@ -92,12 +92,12 @@ def pretraining_settings(model: ModelScale, rules: Manifest, round_s: float) -> 
 
     peer_tokens = batch_size * num_micro_batches * length
     learning_rate = best_lr * math.sqrt(min(1.0, peer_tokens / best_step_tokens))
-    if rules.model.is_pretrained:
+    if manifest.model.is_pretrained:
         learning_rate *= CONTINUED_LR_FACTOR
     num_steps = num_tokens / (num_peers * peer_tokens)
-    if rules.stop.rounds or rules.is_sync:
-        round_steps = max(rules.rounds.inner_steps, round_tokens / peer_tokens)
-        num_steps = min(num_steps, rules.stop.num_slices * round_steps)
+    if manifest.stop.rounds or manifest.is_sync:
+        round_steps = max(manifest.rounds.inner_steps, round_tokens / peer_tokens)
+        num_steps = min(num_steps, manifest.stop.num_slices * round_steps)
     return {
         "sft": {
             "max_length": length,
@@ -107,7 +107,7 @@ def pretraining_settings(model: ModelScale, rules: Manifest, round_s: float) -> 
             "weight_decay": 0.1,
             "adam_beta2": 0.95,
         },
-        "stop": {} if rules.stop.has_budget else {"tokens": num_tokens},
+        "stop": {} if manifest.stop.has_budget else {"tokens": num_tokens},
     }
 
 

@@ -43,7 +43,6 @@ PEER = {
     "num_rows": 236,
     "num_held_out_rows": 14,
     "metrics": {"loss": 1.913, "reward": 0.125},
-    "is_overfitting": True,
     "position": 9,
     "addresses": ["/ip4/203.0.113.7/tcp/7420"],
 }
@@ -76,8 +75,7 @@ STATUS: dict[str, Any] = {
     "forgetting": 0.04,
     "loss_unit": "nats per token",
     "count_unit": "tokens",
-    "divergence": "",
-    "overfitting": "The model seems to overfit.",
+    "divergence": "The training seems to have diverged.",
     "num_live": 1,
     "num_participating": 1,
     "num_tokens": 5,
@@ -214,7 +212,7 @@ def test_a_phone_draws_the_page_and_follows_the_run() -> None:
         await tab.get_by_role("cell", name="anna <b>", exact=True).wait_for()  # not read as HTML
         for title in ("Held-out loss", "Training loss", "reward"):
             await tab.get_by_role("img", name=title).locator("circle").first.wait_for()
-        await tab.get_by_role("alert").get_by_text(STATUS["overfitting"]).wait_for()
+        await tab.get_by_role("alert").get_by_text(STATUS["divergence"]).wait_for()
         await tab.get_by_role("heading", name="Held-out loss nats per token").wait_for()
         await tab.get_by_role("cell", name="0.125", exact=True).wait_for()
         await tab.get_by_role("cell", name="95%", exact=True).wait_for()

@@ -45,6 +45,24 @@ def test_a_sharded_folder_round_trips_and_is_not_overwritten(
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
+@pytest.mark.parametrize("is_tied_first", [True, False])
+@pytest.mark.parametrize("declares_tied", [True, False])
+def test_a_tied_model_merges_with_one_that_has_its_own_head(
+    tmp_path: Path, is_tied_first: bool, declares_tied: bool
+) -> None:
+    tied = pretrained(tmp_path / "tied", tie_word_embeddings=True)
+    untied = pretrained(tmp_path / "untied", tie_word_embeddings=declares_tied)
+    tensors = safetensors.torch.load_file(tied / files.WEIGHTS_FILE)
+    embeddings = tensors["model.embed_tokens.weight"]
+    with_head = tensors | {"lm_head.weight": 3 * embeddings}
+    safetensors.torch.save_file(with_head, untied / files.WEIGHTS_FILE)
+
+    merge([tied, untied] if is_tied_first else [untied, tied], tmp_path / "out", MergeConfig())
+    merged = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "out")
+    torch.testing.assert_close(merged.lm_head.weight, 2 * embeddings)
+    torch.testing.assert_close(merged.model.embed_tokens.weight, embeddings)
+
+
 def test_a_failed_save_leaves_no_files(tmp_path: Path) -> None:
     config = make_config(CONFIG)
     with pytest.raises(ConfigError, match="expected shape"):

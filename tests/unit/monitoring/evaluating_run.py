@@ -14,12 +14,9 @@ from decentra.monitoring.status import RunReport, build_status
 from decentra.protocol.coordination.views import RunStatus
 from decentra.protocol.evaluation import TrainingStats
 from decentra.protocol.messages import (
-    NO_DIGEST,
     Counters,
     Diagnostics,
     Heartbeat,
-    RestorePoint,
-    RoundCheckpoint,
 )
 from decentra.runs.reading.reader import History
 from decentra.storage.files import Folder
@@ -40,7 +37,6 @@ STATS = TrainingStats(
     logged=(("learning_rate", 0.002),),
     general_loss=3.25,
     initial_general_loss=3.0,
-    best_held_out_loss=0.88,
 )
 
 
@@ -75,11 +71,9 @@ class EvaluatingRun:
         self.coordinator.handle(PeerId(name), Heartbeat(1, counters), 2.0)
         self.log.sample()
 
-    def status(self, kept_rounds: tuple[int, ...] = ()) -> RunReport:
+    def status(self) -> RunReport:
         swarm = self.coordinator.views.complete()
-        points = [RestorePoint(number, number, NO_DIGEST) for number in kept_rounds]
-        checkpoints = tuple(RoundCheckpoint(point, NO_DIGEST) for point in points)
-        diagnostics = Diagnostics(evaluations=self.log.newest(), checkpoints=checkpoints)
+        diagnostics = Diagnostics(evaluations=self.log.newest())
         return build_status(RunStatus(self.coordinator.state, swarm, diagnostics))
 
     def history(self) -> str:

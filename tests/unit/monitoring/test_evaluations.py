@@ -45,12 +45,12 @@ def test_all_screens_have_the_same_figures_and_the_same_warning(run: EvaluatingR
     run.report("fred", 10, 0.88)
     assert "overfit" not in rendered(run.status()) + run.history()
 
-    run.report("fred", 12, 0.99, is_overfitting=True)
+    run.report("fred", 12, 0.99, loss_rise=LossRise(0.88, 10, 2.3))
     status = run.status()
-    assert "fred (from 0.880 to 0.990 after 3.1 epochs)" in status["overfitting"]
-    assert public_status(status)["warning"] == status["overfitting"]
+    assert "fred from 0.88 to 2.3" in status["divergence"]
+    assert public_status(status)["warning"] == status["divergence"]
     for screen in (rendered(status, width=400), run.history()):
-        assert status["overfitting"] in screen
+        assert status["divergence"] in screen
         assert status["evaluation"] in screen
         assert all(figure in screen for figure in ("236", "3.1", "0.002", "+0.250"))
         assert "expert" not in screen
@@ -64,12 +64,6 @@ def test_a_rise_is_recorded_at_once_and_outlasts_the_host(run: EvaluatingRun) ->
     assert "fred from 0.4 to 2.3" in public_status(run.status())["warning"]
     run.report("fred", 0, None)
     assert not run.status()["divergence"]
-
-
-def test_the_advice_names_only_a_round_that_the_host_keeps(run: EvaluatingRun) -> None:
-    run.report("fred", 12, 0.99, is_overfitting=True, best_round=7)
-    assert run.status((4, 8, 12))["overfitting"].endswith("best-model --round 8")
-    assert "--round" not in run.status((12,))["overfitting"]
 
 
 def test_curves_begin_with_the_base_model_and_survive_a_restart(run: EvaluatingRun) -> None:

@@ -1,10 +1,8 @@
-"""When a peer evaluates its held-out rows, and when it warns of overfitting."""
+"""When a peer evaluates its held-out rows."""
 
 from __future__ import annotations
 
-import pytest
-
-from decentra.swarm.evaluation import EvaluationSchedule, is_overfitting
+from decentra.swarm.evaluation import EvaluationSchedule
 
 ROWS_PER_STEP = 4
 STEPS_PER_ROUND = 5
@@ -39,20 +37,3 @@ def test_a_short_run_gets_eight_points_for_a_tenth_of_its_time() -> None:
 
 def test_a_long_run_spends_less_on_evaluation() -> None:
     assert len(simulate(50_000, cost_s=2.0)) * 2.0 / 50_000 < 0.03
-
-
-@pytest.mark.parametrize(
-    ("losses", "epochs", "expected"),
-    [
-        ([2.0, 1.0, 1.1, 1.2], 3.0, True),
-        ([2.0, 1.0, 1.1, 1.2], None, True),
-        ([2.0, 1.0, 1.1, 1.2], 0.5, False),
-        ([2.0, 1.0, 1.0, 1.5], 3.0, False),
-        ([2.0, 1.0, 1.02, 1.03], 3.0, False),
-        ([-1.0, -2.0, -2.0, -2.0], 3.0, False),
-        ([], 3.0, False),
-    ],
-    ids=["rises", "unknown epochs", "first epoch", "one outlier", "flat", "negative", "no losses"],
-)
-def test_overfitting(losses: list[float], epochs: float | None, expected: bool) -> None:
-    assert is_overfitting(losses, epochs) is expected

@@ -1,0 +1,183 @@
+"""Reads the settings that an organiser chose for a new run, and writes the run's `run.toml`.
+
+That file has all settings. A comment at its end repeats those that `init` derived, so that a run
+which starts from the file can tell them from the organiser's, and derives them again.
+"""
+
+from __future__ import annotations
+
+import operator
+import warnings
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import tomli_w
+
+from decentra.config import Manifest, ModelSpec, Settings, merge_settings, parse_config
+from decentra.config.manifest import Mode, describe_wrong_mode
+from decentra.config.parse import parse_toml, read_toml_text
+from decentra.errors import ConfigError
+from decentra.runs.run_dir import RunDir
+
+_TOML_HEADER = (
+    "# The settings of this run, frozen by 'decentra init'. "
+    "To change them make another run: --from this file.\n\n"
+)
+_DERIVED_HEADER = (
+    "\n# 'decentra init' derived these. With --from it derives each again, "
+    "unless you change it above.\n"
+)
+_DERIVED_MARK = "#> "
+# These follow from options of `init` that are no settings, so they could not be derived again.
+_KEPT_SETTINGS = {"model": True, "placement": {"num_shares": True}}
+_COMPUTED_KEYS = ("nonce", "kind", "initial_checkpoint", "files", "file_sizes", "hub", "libraries")
+_EARLY_KEYS = (
+    "name",
+    "mode",
+    "memorise",
+    "seed",
+    "model",
+    "sft",
+    "stop",
+    "dataset",
+    "rounds",
+    "codec",
+)
+# The settings that a mode does not have, and that `Manifest` cannot tell from their defaults.
+_UNUSED_KEYS = {
+    "sync": (
+        ("rounds", "inner_steps"),
+        ("rounds", "min_interval_s"),
+        ("rounds", "straggler_timeout_s"),
+        ("placement", "adoption_timeout_s"),
+        ("codec", "error_decay"),
+    ),
+    "async": (("rounds", "history_bytes"),),
+}
+_COMPUTED_MODEL_KEYS = ("layout", "num_experts", "is_pretrained", "has_new_adapter", "size")
+
+
+def read_settings(run: RunDir, file: Path | None, *overrides: Settings) -> dict[str, Any]:
+    """Returns the run's name and the settings that the organiser chose, without defaults.
+
+    Args:
+        run: The new run's folder.
+        file: A run.toml; default: the one in that folder, if there is one.
+        *overrides: Settings over those of the file.
+
+    Raises:
+        ConfigError: The file cannot be read, or a setting is one that `init` computes.
+    """
+    written = _read_chosen(file or run.toml) if file or run.toml.exists() else {}
+    _drop_settings_of_replaced_parts(written, merge_settings({}, *overrides))
+    name = run.root.resolve().name[:64] or "run"
+    empty = {"name": name, "model": {}, "placement": {}, "sft": {}}
+    settings = merge_settings(empty, written, *overrides)
+    for table in ("model", "placement", "sft"):
+        if not isinstance(settings[table], Mapping):
+            raise ConfigError(f"init: expected a table for '{table}', got {settings[table]!r:.80}")
+    for key in _COMPUTED_KEYS:
+        if key in settings:
+            raise ConfigError(f"init: '{key}' is computed; leave it out")
+    for key in settings["model"]:
+        if key in _COMPUTED_MODEL_KEYS or key not in ModelSpec.model_fields:
+            raise ConfigError(
+                f"model.{key:.60}: a model's shape is its configuration in transformers; "
+                "change that with --set model.config.KEY=VALUE, or give one with --config"
+            )
+    return settings
+
+
+def _read_chosen(file: Path) -> dict[str, Any]:
+    """Returns the settings of a run.toml, without those that still have their derived value."""
+    text = read_toml_text(file)
+    marked = [line for line in text.splitlines() if line.startswith(_DERIVED_MARK)]
+    derived = parse_toml("\n".join(line.removeprefix(_DERIVED_MARK) for line in marked), file)
+    return dict(_without(parse_toml(text, file), derived, operator.eq))
+
+
+def _drop_settings_of_replaced_parts(written: dict[str, Any], overrides: Settings) -> None:
+    """Removes a file's settings for a codec or an outer optimizer that an option replaces."""
+    match written, overrides:
+        case {"codec": {"name": old}}, {"codec": {"name": new}} if old != new:
+            del written["codec"]
+            if "lr" in written.get("outer", {}) and "lr" not in overrides.get("outer", {}):
+                warnings.warn(
+                    f"the file has outer.lr for the codec {old}, and it may not fit {new}; "
+                    "delete it there to get the default",
+                    stacklevel=1,
+                )
+    match written, overrides:
+        case {"outer": {"optimizer": old}}, {"outer": {"optimizer": new}} if old != new:
+            written["outer"].pop("lr", None)
+            written["outer"].pop("options", None)
+
+
+def parse_early_manifest(chosen: Settings) -> Manifest:
+    """Returns a manifest with only those settings that are needed before the defaults are known."""
+    keys = chosen.keys() & _EARLY_KEYS
+    return parse_config(Manifest, {key: chosen[key] for key in keys}, "init")
+
+
+def with_mode(chosen: Settings, default_mode: Mode, default_epochs: float) -> dict[str, Any]:
+    """Returns the organiser's settings with a mode, and with epochs if that mode is sync.
+
+    Raises:
+        ConfigError: A setting does not fit the mode.
+    """
+    settings = merge_settings({"mode": default_mode}, chosen)
+    if settings["mode"] == "sync":
+        settings = merge_settings({"stop": {"epochs": default_epochs}}, settings)
+    mode = parse_early_manifest(settings).mode
+    for table, key in _UNUSED_KEYS[mode]:
+        if key in settings.get(table, {}):
+            raise ConfigError(f"init: {describe_wrong_mode(f'{table}.{key}', mode)}")
+    return settings
+
+
+def to_toml(manifest: Manifest, chosen: Settings) -> str:
+    """Returns the contents of `run.toml`: the manifest without computed or unused keys.
+
+    Args:
+        manifest: The run.
+        chosen: The organiser's settings. All others are marked as derived.
+    """
+    settings = manifest.model_dump(mode="json", exclude=set(_COMPUTED_KEYS))
+    for key in _COMPUTED_MODEL_KEYS:
+        del settings["model"][key]
+    for table, key in _UNUSED_KEYS[manifest.mode]:
+        del settings[table][key]
+    if manifest.model.num_experts == 1:
+        del settings["placement"]
+    if not manifest.is_from_scratch:
+        del settings["model"]["config"]
+    settings = _without_nulls(settings)
+    derived = _without(
+        settings, merge_settings(chosen, _KEPT_SETTINGS), lambda _value, _given: True
+    )
+    comment = [f"{_DERIVED_MARK}{line}\n" for line in tomli_w.dumps(derived).splitlines() if line]
+    return _TOML_HEADER + tomli_w.dumps(settings) + _DERIVED_HEADER + "".join(comment)
+
+
+def _without(table: Settings, other: Settings, matches: Callable[[Any, Any], bool]) -> Settings:
+    """Returns a table without the values that match those of another, and without empty tables."""
+    rest = {}
+    for key, value in table.items():
+        if isinstance(value, Mapping) and isinstance(other.get(key), Mapping):
+            if inner := _without(value, other[key], matches):
+                rest[key] = inner
+        elif key not in other or not matches(value, other[key]):
+            rest[key] = value
+    return rest
+
+
+def _without_nulls(table: dict[str, Any]) -> dict[str, Any]:
+    """Drops the keys whose value is None, which TOML cannot express."""
+    result = {}
+    for key, value in table.items():
+        if isinstance(value, dict):
+            result[key] = _without_nulls(value)
+        elif value is not None:
+            result[key] = value
+    return result
