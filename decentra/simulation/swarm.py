@@ -94,7 +94,7 @@ class CommonModel:
         self._shared = SharedModel(module, roles.shared)
         self._vectors = {each.id: torch.empty(each.num_elements) for each in layout.fragments}
         self._shared.attach(layout.fragments, list(self._vectors.values()))
-        self._packed = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._packed = WeakIdKeyDictionary()
         self._ranks = Ranks.connect()
         self.tensors.begin()
         norms = [entry for entry in roles.frozen.values() if is_of_norm(entry)]
