@@ -208,16 +208,22 @@ def _describe_memory(manifest: Manifest) -> str:
 def describe_fit(manifest: Manifest) -> str:
     """Returns whether `join` could train on this machine, with rows of full length."""
     # These load libraries that `host` has no use for.
-    from decentra.devices.plan import PlanRequest
-    from decentra.devices.survey import plan_here
+    from decentra.devices.plan import PlanRequest, fitting_share, plan_device
+    from decentra.devices.survey import read_machine
 
+    machine = read_machine()
+    num_experts = manifest.experts_per_peer
+    if manifest.placement.has_fixed_shares:
+        num_experts = fitting_share(machine, manifest, PlanRequest())
     try:
-        plan = plan_here(manifest, PlanRequest())
+        plan = plan_device(machine, manifest, PlanRequest(num_experts=num_experts))
     except ConfigError as error:
         return f"cannot train it: {error}"
     text = f"can train it on {', '.join(plan.devices)}"
     if manifest.is_adapter or manifest.has_experts:
         text += f", with frozen weights in {plan.workload.bits} bits"
+    if num_experts < manifest.experts_per_peer:
+        text += f" and only {num_experts} experts"
     return text
 
 

@@ -342,6 +342,12 @@ class Manifest(FrozenConfig):
             return len(shares[owner_index % len(shares)])
         return min(self.placement.experts_per_peer, self.model.num_experts)
 
+    def share_sizes(self, num_least: int, num_most: int) -> list[int]:
+        """Returns these two sizes of a share, and those between that whole groups have."""
+        group_size = max(map(len, self.expert_groups()))
+        between = [size for size in range(num_least, num_most) if size % group_size == 0]
+        return sorted({num_least, *between, num_most})
+
     def expert_groups(self) -> tuple[tuple[int, ...], ...]:
         """Returns the groups of experts that are placed together and travel as one fragment.
 

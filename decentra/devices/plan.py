@@ -175,23 +175,20 @@ def _can_fit(machine: Machine, manifest: Manifest, request: PlanRequest) -> bool
 def fitting_share(machine: Machine, manifest: Manifest, request: PlanRequest) -> int:
     """Returns how many experts a new owner takes: the run's share, or fewer if that does not fit.
 
-    It takes fewer rather than offload, but at least an even share, so that each expert gets an
-    owner. If not even that fits, the result is the run's share, for which `plan_device` raises.
+    It takes fewer rather than offload or round to 4 bits, but at least an even share, so that each
+    expert gets an owner. If not even that fits, it returns the run's, and `plan_device` raises.
     """
     accelerators = choose_accelerators(machine, request)
     free = _free_memory(machine, accelerators)
-    num_least = len(even_shares(manifest.model.num_experts, manifest.placement)[0])
-    offloaded = []
-    for num_experts in range(manifest.experts_per_peer, num_least - 1, -1):
-        plans = _candidates(manifest, replace(request, num_experts=num_experts), accelerators, free)
-        places = {
-            plan.workload.place for plan in plans if _fits(manifest, plan, free, accelerators)
-        }
-        if "device" in places:
-            return num_experts
-        if places:
-            offloaded.append(num_experts)
-    return max(offloaded, default=manifest.experts_per_peer)
+    num_usual = manifest.experts_per_peer
+    num_even = len(even_shares(manifest.model.num_experts, manifest.placement)[0])
+    merits = {}
+    for size in manifest.share_sizes(min(num_even, num_usual), num_usual):
+        plans = _candidates(manifest, replace(request, num_experts=size), accelerators, free)
+        best = next((plan for plan in plans if _fits(manifest, plan, free, accelerators)), None)
+        if best is not None:
+            merits[size] = (best.workload.place == "device", best.workload.bits > 4, size)
+    return max(merits, key=merits.__getitem__, default=num_usual)
 
 
 def needs_single_rank(machine: Machine, manifest: Manifest, request: PlanRequest) -> bool:

@@ -49,9 +49,8 @@ def upcycle_model(
     check_target(target)
     with ExitStack() as stack:
         origin = Derivation("upcycle", *open_sources(stack, [source, *others]))
-        checkpoints = open_checkpoints(stack, origin.sources)
+        *checkpoints, lead = open_checkpoints(stack, [*origin.sources, origin.lead])
         models = list(map(tensor_reader, origin.sources, checkpoints))
-        (lead,) = open_checkpoints(stack, [origin.lead])
         plan = plan_upcycling(
             lead.config,
             num_experts,

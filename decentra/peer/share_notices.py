@@ -21,6 +21,7 @@ class ShareNotices:
     def __init__(self, manifest: Manifest, hello: Hello) -> None:
         self._groups = manifest.expert_groups()
         self._hello = hello
+        self._all_overlap = manifest.experts_per_peer == manifest.model.num_experts
         self.experts: tuple[int, ...] = ()  # this peer's share; empty until the service names it
         self._overlaps: dict[PeerId, set[int]] = {}
 
@@ -48,7 +49,7 @@ class ShareNotices:
             self._overlaps[other.peer] = common
             if common:
                 new_overlaps.append(f"{name_experts(sorted(common))} with {other.name}")
-        if new_overlaps:
+        if new_overlaps and not self._all_overlap:
             notices.append(_describe_overlaps(new_overlaps))
         return notices
 

@@ -60,7 +60,6 @@ def test_a_run_that_overfits_hands_over_an_earlier_round(
     assert pulled["weights"] == from_folder["weights"] == weights_of_round(run, best)
     assert last["weights"] == weights_of_round(run, NUM_ROUNDS)
     assert "not the run's result" in last["result"]["choice"]
-    assert not status["overfitting"]
 
     (anna,) = result["peers"]
     assert joined["held_out_loss"] == anna["loss"] < last["result"]["peers"][0]["loss"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 
 from decentra import SidecarOptions, Swarm
@@ -14,6 +15,7 @@ from tests.support.processes import LocalCluster
 NUM_STEPS = 4
 
 
+@pytest.mark.trial
 def test_counters_outlast_restarts_of_the_peer_and_of_the_host(tmp_path: Path) -> None:
     model = torch.nn.Linear(8, 8)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

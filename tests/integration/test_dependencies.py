@@ -61,6 +61,7 @@ def test_the_lock_pins_every_dependency_within_its_range() -> None:
         assert pinned.version in requirement.specifier, "run 'make lock'"
 
 
+@pytest.mark.trial
 @pytest.mark.slow
 def test_a_relay_starts_with_only_its_requirements(tmp_path: Path) -> None:
     requirements = read_requirements("relay-requirements.txt")
@@ -82,6 +83,7 @@ def test_a_relay_starts_with_only_its_requirements(tmp_path: Path) -> None:
             relay.terminate()
 
 
+@pytest.mark.trial
 @pytest.mark.slow
 def test_a_script_can_use_hivemind_after_decentra() -> None:
     subprocess.run([sys.executable, "-c", OWN_HIVEMIND], check=True, timeout=100)

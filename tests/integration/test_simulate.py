@@ -137,6 +137,7 @@ def simulate_digits(model: torch.nn.Module, **arguments: Any) -> SimulationRepor
     return simulate("run", model, train, test, optimizer=example["OPTIMIZER"], **usual | arguments)
 
 
+@pytest.mark.trial
 def test_every_peer_of_an_own_model_gains_over_training_alone() -> None:
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 10))
@@ -253,6 +254,7 @@ def test_packed_held_out_rows_are_answered_one_by_one(tmp_path: Path) -> None:
     assert len(Path("answers").read_text().splitlines()) > 2 * 20
 
 
+@pytest.mark.trial
 @pytest.mark.timeout(400)
 def test_each_arm_is_scored_at_its_best_round() -> None:
     draw = random.Random(0)  # these answers can only be memorised

@@ -27,7 +27,7 @@ def test_two_trainers_and_a_host_commit_updates() -> None:
 
 
 @pytest.mark.timeout(600)  # seed 2 takes 50 s of CPU time
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 1, pytest.param(2, marks=pytest.mark.trial), 3])
 def test_a_run_survives_random_faults(seed: int) -> None:
     assert not simulate(seed).violation
 

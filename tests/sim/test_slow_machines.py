@@ -74,6 +74,7 @@ def test_one_pause_of_a_trainer_costs_no_reducer_its_task(monkeypatch: pytest.Mo
     run(scenario())
 
 
+@pytest.mark.trial
 def test_a_slow_trainer_does_not_set_the_pace_if_trainers_take_turns() -> None:
     """Reducers must remember it between its turns, and not compare others with rested peers."""
 
@@ -91,6 +92,7 @@ def test_a_slow_trainer_does_not_set_the_pace_if_trainers_take_turns() -> None:
     assert run(num_rounds(10)) >= 0.8 * usual
 
 
+@pytest.mark.trial
 def test_the_fragments_of_one_turn_share_an_entry() -> None:
     """Each entry costs every peer a message.
 

@@ -240,7 +240,8 @@ def _options_of_smaller_share(
         return []
     activity.print_line(
         f"this peer takes {num_experts} experts instead of {manifest.experts_per_peer}, because no "
-        "more fit its free memory. It keeps that share for the whole run"
+        "more fit its free memory with rows of full length. It keeps that share for the whole run; "
+        "to prevent that, press Ctrl-C and join with --num-experts or --sft max_length=N"
     )
     return ["--num-experts", str(num_experts)]
 

@@ -196,7 +196,8 @@ def init(
         str | None,
         typer.Option(
             help="the peers' usual uplink; default: 10mbit. "
-            "It decides the rank, or in an async run the time between rounds"
+            "It decides the rank or the share of experts, or in an async run the time between "
+            "rounds"
         ),
     ] = None,
     as_json: JsonOpt = False,

@@ -168,10 +168,14 @@ def sliced_transfer_s(num_parameters: int, manifest: Manifest) -> float:
     return num_transfers * sliced_upload_s(num_parameters, manifest)
 
 
-def sliced_upload_s(num_parameters: int, manifest: Manifest) -> float:
-    """Returns the seconds that one peer's deltas take in all rounds; see `sliced_transfer_s`."""
+def sliced_upload_s(num_parameters: int, manifest: Manifest, codec: str | None = None) -> float:
+    """Returns the seconds that one peer's deltas take in all rounds, by default in the run's codec.
+
+    The other arguments are those of `sliced_transfer_s`.
+    """
+    codec = codec or manifest.codec.name or SLICED_ADAPTER["codec"]["name"]
     spans = ((0, num_parameters),)
-    packet_bytes = CODECS[manifest.codec.name or SLICED_ADAPTER["codec"]["name"]].max_size(spans)
+    packet_bytes = CODECS[codec].max_size(spans)
     num_rounds: int = manifest.stop.rounds or SLICED_ADAPTER["stop"]["rounds"]
     total_bytes = (num_rounds - 1) * packet_bytes + CODECS[FINE_CODEC].max_size(spans)
     return total_bytes / bytes_per_s(manifest.rounds.up)

@@ -92,8 +92,8 @@ class Sharing:
 
     Attributes:
         num_peers: The expected peers. Owned experts are split into this many shares.
-        num_experts: The number of experts of each peer. Default: for an adapter in a sync run as
-            many as the uplink allows, unless `trains_dense` is False; else an even share.
+        num_experts: The number of experts of each peer. Default: in a sync run with an adapter on
+            attention too, as many as the uplink allows; else an even share.
         trains_dense: All peers also train an adapter on attention, or without adapters the routers
             and all other dense parameters. They always do from scratch, and with movable experts.
             Default: in pretraining, and in a sync run for a new adapter with the default targets.
@@ -196,7 +196,6 @@ def create_run(
     lora = lora or Lora()
     # Without a common adapter, the peer with the most rows crowds out the topics of the others.
     prefers_dense = is_adapter and trained is None and not lora.targets and early.is_sync
-    may_overlap = is_adapter and early.is_sync and sharing.trains_dense is not False
     sharing = _complete_sharing(
         sharing, initial, trained, prefers_dense=prefers_dense, is_pretraining=is_pretraining
     )
@@ -227,7 +226,9 @@ def create_run(
             known = merge_settings(chosen, computed)
             usual = _pretraining_defaults(initial, weights, size, sharing, known)
         else:
-            if may_overlap and sharing.placement and sharing.num_experts is None:
+            has_common_adapter = is_adapter and DENSE in weights.modules.values()
+            is_share_open = sharing.placement is not None and sharing.num_experts is None
+            if early.is_sync and has_common_adapter and is_share_open:
                 sharing = _with_largest_share(
                     sharing, weights, size, merge_settings(chosen, computed)
                 )

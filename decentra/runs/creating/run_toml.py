@@ -69,8 +69,9 @@ def read_settings(run: RunDir, file: Path | None, *overrides: Settings) -> dict[
     Raises:
         ConfigError: The file cannot be read, or a setting is one that `init` computes.
     """
-    written = _read_chosen(file or run.toml) if file or run.toml.exists() else {}
-    _drop_settings_of_replaced_parts(written, merge_settings({}, *overrides))
+    written: Settings = {}
+    if file or run.toml.exists():
+        written = _read_chosen(file or run.toml, merge_settings({}, *overrides))
     name = run.root.resolve().name[:64] or "run"
     empty = {"name": name, "model": {}, "placement": {}, "sft": {}}
     settings = merge_settings(empty, written, *overrides)
@@ -89,29 +90,31 @@ def read_settings(run: RunDir, file: Path | None, *overrides: Settings) -> dict[
     return settings
 
 
-def _read_chosen(file: Path) -> dict[str, Any]:
-    """Returns the settings of a run.toml, without those that still have their derived value."""
+def _read_chosen(file: Path, overrides: Settings) -> dict[str, Any]:
+    """Returns the settings of a run.toml, without those that still have their derived value.
+
+    It also leaves out those of a codec or an outer optimizer that `overrides` replace.
+    """
     text = read_toml_text(file)
+    written = parse_toml(text, file)
     marked = [line for line in text.splitlines() if line.startswith(_DERIVED_MARK)]
     derived = parse_toml("\n".join(line.removeprefix(_DERIVED_MARK) for line in marked), file)
-    return dict(_without(parse_toml(text, file), derived, operator.eq))
-
-
-def _drop_settings_of_replaced_parts(written: dict[str, Any], overrides: Settings) -> None:
-    """Removes a file's settings for a codec or an outer optimizer that an option replaces."""
-    match written, overrides:
-        case {"codec": {"name": old}}, {"codec": {"name": new}} if old != new:
-            del written["codec"]
-            if "lr" in written.get("outer", {}) and "lr" not in overrides.get("outer", {}):
-                warnings.warn(
-                    f"the file has outer.lr for the codec {old}, and it may not fit {new}; "
-                    "delete it there to get the default",
-                    stacklevel=1,
-                )
+    chosen = dict(_without(written, derived, operator.eq))
     match written, overrides:
         case {"outer": {"optimizer": old}}, {"outer": {"optimizer": new}} if old != new:
-            written["outer"].pop("lr", None)
-            written["outer"].pop("options", None)
+            for key in ("lr", "options"):
+                chosen.get("outer", {}).pop(key, None)
+    match written, overrides:
+        case {"codec": {"name": old}}, {"codec": {"name": new}} if old != new:
+            chosen.pop("codec", None)
+            match chosen:
+                case {"outer": {"lr": rate}} if "lr" not in overrides.get("outer", {}):
+                    warnings.warn(
+                        f"{file} has outer.lr={rate} for the codec {old}, and that may not fit "
+                        f"{new}; delete it there to get the default",
+                        stacklevel=1,
+                    )
+    return chosen
 
 
 def parse_early_manifest(chosen: Settings) -> Manifest:

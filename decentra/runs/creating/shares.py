@@ -30,7 +30,8 @@ def upload_s(manifest: Manifest, num_experts: int) -> float:
     """Returns the seconds for which a peer with this share uploads, in all rounds."""
     size = manifest.model.size
     num_in_share = size.trainable_experts * num_experts // manifest.model.num_experts
-    return defaults.sliced_upload_s(size.trainable_dense + num_in_share, manifest)
+    experts_s = defaults.sliced_upload_s(num_in_share, manifest, manifest.codec.experts)
+    return defaults.sliced_upload_s(size.trainable_dense, manifest) + experts_s
 
 
 def choose_share(manifest: Manifest) -> ShareChoice:
@@ -43,7 +44,7 @@ def choose_share(manifest: Manifest) -> ShareChoice:
     num_least = manifest.experts_per_peer
     if num_least == num_all:
         return ShareChoice()
-    larger = range(num_least + 1, num_all + 1)
+    _, *larger = manifest.share_sizes(num_least, num_all)
     fitting = [size for size in larger if upload_s(manifest, size) <= defaults.TRANSFER_BUDGET_S]
     share = max(fitting, default=None)
 

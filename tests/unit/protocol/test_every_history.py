@@ -485,7 +485,11 @@ KILL_AND_RESTORE = Faults(kills=1, restores=1)
 
 
 # Each search includes all histories with fewer faults.
-@pytest.mark.parametrize("faults", [ROLLBACK_AND_RESTORE, KILL_AND_RESTORE], ids=str)
+@pytest.mark.parametrize(
+    "faults",
+    [ROLLBACK_AND_RESTORE, pytest.param(KILL_AND_RESTORE, marks=pytest.mark.trial)],
+    ids=str,
+)
 def test_every_history(faults: Faults) -> None:
     search = Search()
     assert search.find_violation(faults) is None

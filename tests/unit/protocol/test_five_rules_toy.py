@@ -19,6 +19,8 @@ from typing import NamedTuple
 
 import pytest
 
+pytestmark = pytest.mark.trial  # it searches a rule, and imports no code of the product
+
 Units = tuple[int, ...]  # a sorted multiset
 Term = tuple[int, int]  # the certificate's generation, and the start
 FORGED = -1  # the unit that Mallory adds to an update

@@ -12,6 +12,8 @@ from typing import NamedTuple
 
 import pytest
 
+pytestmark = pytest.mark.trial  # it searches a rule, and imports no code of the product
+
 PEERS = (0, 1)
 FRAGMENTS = (0, 1)
 NUM_ROUNDS = 2

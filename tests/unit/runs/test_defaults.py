@@ -14,7 +14,7 @@ from torch import nn
 from decentra import Swarm
 from decentra.config import Settings
 from decentra.runs.creating import defaults
-from decentra.runs.creating.recipe import Lora, Sharing, create_run
+from decentra.runs.creating.recipe import Sharing, create_run
 from tests.bench.settings import defaults_of
 from tests.support.command_line import REPOSITORY
 from tests.support.mixtures import save_mixture
@@ -44,18 +44,18 @@ def short_own_loop(run: Path, settings: Settings) -> object:
     return Swarm.create(run, nn.Linear(8, 8), rounds=3, settings=settings)
 
 
-def only_experts(run: Path, settings: Settings) -> object:
+def on_a_mixture(run: Path, settings: Settings) -> object:
     base = run.with_name("base")
     if not base.exists():
         save_mixture(base)
-    return create_run(run, str(base), lora=Lora(targets=("down_proj",)), settings=settings)
+    return create_run(run, str(base), settings=settings)
 
 
 def written(run: Path) -> dict[str, Any]:
     return tomllib.loads((run / "run.toml").read_text()) | {"name": ""}
 
 
-@pytest.mark.parametrize("create", [from_scratch, short_own_loop, only_experts])
+@pytest.mark.parametrize("create", [from_scratch, short_own_loop, on_a_mixture])
 def test_naming_a_default_changes_nothing(create: Create, tmp_path: Path) -> None:
     create(tmp_path / "usual", {})
     usual = written(tmp_path / "usual")
@@ -81,11 +81,15 @@ def test_a_run_from_a_file_derives_again_what_was_derived(tmp_path: Path) -> Non
 
 
 def test_a_rate_that_was_chosen_for_another_codec_is_named(tmp_path: Path) -> None:
-    from_scratch(tmp_path / "first", {"codec": {"name": "topk64"}, "outer": {"lr": 3.0}})
+    from_scratch(tmp_path / "first", {"outer": {"lr": 3.0}})
     dense = {"codec": {"name": "int4"}}
-    with pytest.warns(UserWarning, match=r"outer\.lr for the codec topk64"):
+    with pytest.warns(UserWarning, match=r"outer\.lr=3.0 for the codec topk512"):
         again = create_run(tmp_path / "again", rules=tmp_path / "first/run.toml", settings=dense)
     assert again.outer.lr == 3.0
+
+    diloco = {"outer": {"optimizer": "nesterov"}}
+    other = create_run(tmp_path / "other", rules=tmp_path / "first/run.toml", settings=diloco)
+    assert other.outer.lr == 0.7
 
 
 def test_the_guide_has_the_outer_rule_and_the_codecs_that_init_chooses() -> None:

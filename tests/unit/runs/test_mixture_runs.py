@@ -198,15 +198,21 @@ def test_a_peer_takes_fewer_experts_rather_than_offload_but_at_least_an_even_sha
     manifest = create_run(tmp_path / "run", str(base), sharing=Sharing(num_peers=2))
     request = PlanRequest(batch_size=1, length=8, is_checkpointed=True)
 
-    def share_with_room_for(num_experts: int, place: Place = "device") -> int:
+    def share_with_room_for(num_experts: int, place: Place = "device", bits: int | None = 4) -> int:
         workload = Workload(num_experts, 8, 4, place, is_checkpointed=True, has_accelerator=True)
         need = peer_memory(manifest, workload)
         gpu = Accelerator("cuda:0", "GPU", ceil(need.device_bytes / USABLE_DEVICE_FRACTION))
-        return fitting_share(Machine(1 << 40, (gpu,)), manifest, request)
+        return fitting_share(Machine(1 << 40, (gpu,)), manifest, replace(request, bits=bits))
 
     assert [share_with_room_for(size) for size in (4, 3, 2)] == [4, 3, 2]
+    assert share_with_room_for(4, bits=None) == 2, "fewer experts in 8 bits come first"
     assert share_with_room_for(2, "host") == 2
     assert share_with_room_for(1, "host") == 4  # nothing fits, and the plan says so
+
+
+def test_the_sizes_of_a_share_are_those_of_whole_groups() -> None:
+    manifest = Manifest(name="a", model={"num_experts": 64}, placement={"num_shares": 3})
+    assert manifest.share_sizes(21, 27) == [21, 22, 24, 26, 27]
 
 
 def test_a_returning_peer_plans_for_the_share_that_it_owns(
