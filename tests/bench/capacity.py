@@ -18,6 +18,7 @@ seed of its own. Other seeds and other rows are reported. Each size has:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from concurrent.futures import Executor, ProcessPoolExecutor
 from dataclasses import dataclass, replace
@@ -37,8 +38,7 @@ from tests.support.pretraining import describe_run, scratch_manifest
 ARMS = ("ceiling", "shares", "control")  # the slowest first
 SEEDS = (2, 3)
 TUNING_SEED = 7
-NUM_STEPS = 1500
-NUM_TUNING_STEPS = 500
+TUNING_FRACTION = 1 / 3  # of the rounds
 ROUND_STEPS = 25
 NUM_OWN = 4
 NUM_LAYERS = 2
@@ -57,6 +57,7 @@ class Size:
     name: str
     width: int
     num_peers: int
+    num_steps: int
     learning_rates: tuple[float, float]
 
     @property
@@ -97,8 +98,9 @@ class Size:
         return Trial(ROUND_STEPS, " ".join(options), seed, self.num_peers, num_steps)
 
 
-NARROW = Size("narrow", width=64, num_peers=8, learning_rates=(0.002, 0.004))
-WIDE = Size("wide", width=128, num_peers=4, learning_rates=(0.0014, 0.0028))
+NARROW = Size("narrow", width=64, num_peers=8, num_steps=1500, learning_rates=(0.002, 0.004))
+# Its runs are short, so that the whole benchmark takes two hours on two cores.
+WIDE = Size("wide", width=128, num_peers=4, num_steps=500, learning_rates=(0.0014, 0.0028))
 
 
 def result_of(trial: Trial, keep: Path, *, is_validation: bool) -> Result:
@@ -112,8 +114,6 @@ class Runner:
 
     pool: Executor
     keep: Path
-    num_steps: int = NUM_STEPS
-    num_tuning_steps: int = NUM_TUNING_STEPS
 
     def _run(self, trials: Mapping[Key, Trial], *, is_validation: bool) -> dict[Key, Result]:
         train = partial(result_of, keep=self.keep, is_validation=is_validation)
@@ -121,10 +121,11 @@ class Runner:
 
     def tune(self, size: Size, arms: tuple[str, ...]) -> dict[str, dict[float, float]]:
         """Returns each arm's validation loss by the learning rate."""
+        num_steps = ROUND_STEPS * math.ceil(TUNING_FRACTION * size.num_steps / ROUND_STEPS)
         trials = {}
         for arm in arms:
             for rate in size.learning_rates:
-                trials[arm, rate] = size.trial(arm, rate, TUNING_SEED, self.num_tuning_steps)
+                trials[arm, rate] = size.trial(arm, rate, TUNING_SEED, num_steps)
         losses: dict[str, dict[float, float]] = {arm: {} for arm in arms}
         for (arm, rate), result in self._run(trials, is_validation=True).items():
             losses[arm][rate] = result["loss"]
@@ -135,7 +136,7 @@ class Runner:
         trials = {}
         for arm in ARMS:
             for seed in SEEDS:
-                trials[arm, seed] = size.trial(arm, best_rate(tuning[arm]), seed, self.num_steps)
+                trials[arm, seed] = size.trial(arm, best_rate(tuning[arm]), seed, size.num_steps)
         results = self._run(trials, is_validation=False)
 
         def mean(arm: str, key: str) -> float:
@@ -165,13 +166,13 @@ class Runner:
             "num_experts": size.num_experts,
             "num_own": NUM_OWN,
             "num_control_experts": size.count_control_experts(),
-            "num_tokens": size.num_peers * self.num_steps * 512,
+            "num_tokens": size.num_peers * size.num_steps * 512,
             "arms": arms,
         }
 
     def train_for_real(self, size: Size, folder: Path) -> Result:
         rate = best_rate(self.tune(size, ("shares",))["shares"])
-        return train_with_a_kill(folder, size.trial("shares", rate, 0, self.num_steps))
+        return train_with_a_kill(folder, size.trial("shares", rate, 0, size.num_steps))
 
 
 def best_rate(loss_by_rate: Mapping[float, float]) -> float:
@@ -192,8 +193,7 @@ def main() -> None:
     ):
         runner = Runner(pool, args.keep or folder)
         if args.quick:
-            quick = replace(runner, num_steps=ROUND_STEPS, num_tuning_steps=ROUND_STEPS)
-            figures["sizes"] = [quick.compare(WIDE)]
+            figures["sizes"] = [runner.compare(replace(WIDE, num_steps=ROUND_STEPS))]
         elif "sizes" in parts:
             figures["sizes"] = [runner.compare(size) for size in (NARROW, WIDE)]
         if "real" in parts and not args.quick:

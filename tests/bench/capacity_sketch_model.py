@@ -1,7 +1,7 @@
 """The step of `capacity_sketch`: the default Qwen3-MoE as compiled functions of plain tensors.
 
 It needs a C++ compiler. The loss and the optimizer are those of `decentra.models.scratch` and
-`decentra.models.optimizer`; without modules and a `Trainer` a step takes a third of the time.
+`decentra.models.optimizer`; without modules and a `Trainer` a step takes about half the time.
 
 Shapes: B windows, T tokens of one, D hidden, E experts, K experts of a token, S = B * T * K slots,
 O outputs and I inputs of a matrix, G blocks of R rows.

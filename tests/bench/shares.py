@@ -1,15 +1,15 @@
-"""What does a peer save, and what does the model lose, if each peer trains only some experts?
+"""What does a peer save, and what does the model lose, if it adapts only some experts with LoRA?
 
     python -m tests.bench.shares [--json] [--keep DIR] [--only PART,...] [--seeds 2]
 
-    pretraining  four simulated peers with 2, 4 and 8 of 8 experts, for 1,000 steps each
-    granite      three simulated desks by topic with a third of the experts and with all, and one
-                 machine with their rows. Replay, held-out rows and all other settings are the same
-    costs        the peak memory of a real `decentra join` with each of those shares, and its CPU
-                 time for a step. Granite has 16 bits here, and no replay
-    forecast     the memory of a GPU that pretrains shares of Granite's shape, computed
+    granite   three simulated desks by topic with a third of the experts and with all, and one
+              machine with their rows. Replay, held-out rows and all other settings are the same
+    costs     the peak memory of a real `decentra join` with each of those shares, and its CPU
+              time for a step. Granite has 16 bits here, and no replay
+    forecast  the memory of a GPU that pretrains shares of Granite's shape, computed
 
-`peer_bytes` is what an average peer sends and receives in the whole run.
+`peer_bytes` is what an average peer sends and receives in the whole run. For what shares gain in
+pretraining, see `capacity`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from statistics import fmean
 
 from decentra.devices.forecast import Workload, peer_memory
 from decentra.simulation.report import EVERYBODY
-from tests.bench import banking, experts, pretraining, pretraining_trial
+from tests.bench import banking, experts
 from tests.bench.commands import FASTER_ON_A_CPU, hosted_run, run_decentra, scratch_folder
 from tests.bench.experts_needs import MODELS
 from tests.bench.measure import describe_machine, make_parser, print_result
@@ -33,29 +33,12 @@ from tests.bench.results_trial import MIXTURE, Result, Trial
 from tests.support.chats import write_jsonl
 from tests.support.pretraining import describe_run, scratch_manifest
 
-PRETRAINING = pretraining_trial.Trial(inner_steps=26, num_steps=1000)
-PRETRAINING_SHARES = (2, 4, 8)
 GRANITE_ARMS = {
-    "third": Trial("banking", model=MIXTURE),
-    "all": Trial("banking", model=MIXTURE, init="--num-experts 32"),
+    "third": Trial("banking", model=MIXTURE, init="--upload 1mbit"),  # too slow for more experts
+    "all": Trial("banking", model=MIXTURE),
     "pooled": Trial("banking", "pooled", model=MIXTURE),
 }
 GRANITE_SHARES = {"third": 11, "all": 32}
-
-
-def measure_pretraining(keep: Path, num_seeds: int) -> Result:
-    figures = {}
-    for num_experts in PRETRAINING_SHARES:
-        trial = replace(PRETRAINING, init=f"--num-experts {num_experts}")
-        seeds = [pretraining.SEEDS[0] + index for index in range(num_seeds)]
-        results = [pretraining.result_of(replace(trial, seed=seed), keep) for seed in seeds]
-        figures[str(num_experts)] = {
-            "loss": fmean(result["loss"] for result in results),
-            "loss_by_seed": [result["loss"] for result in results],
-            "peer_bytes": fmean(result["num_bytes"] for result in results) / trial.num_peers,
-            "curve": results[0]["curve"],
-        }
-    return figures
 
 
 def measure_granite(keep: Path, num_seeds: int) -> Result:
@@ -94,18 +77,10 @@ def measure_peer(
 def measure_costs(_keep: Path, _num_seeds: int) -> Result:
     """The shares of a model run at the same time, so that other load slows them alike."""
     with scratch_folder("shares") as folder, ThreadPoolExecutor() as pool:
-        texts = [{"text": text} for text in pretraining_trial.read_documents()[:50]]
-        init = ["--sft=max_length=128", "--sft=per_device_train_batch_size=4"]
-        init += [f"--set=rounds.inner_steps={PRETRAINING.inner_steps}"]
-        pretrain = partial(measure_peer, folder, texts, init, ["--max-steps=100"])
-        small = list(pool.map(pretrain, PRETRAINING_SHARES))
-
         init = [f"--model={MIXTURE}", "--bits=16", "--set=inner.replay=false"]
         init += ["--epochs=0.16", "--rounds=2"]
         tune = partial(measure_peer, folder, banking.read_rows("desk-300"), init, FASTER_ON_A_CPU)
-        large = list(pool.map(tune, GRANITE_SHARES.values()))
-    arms = [*map(str, PRETRAINING_SHARES), *GRANITE_SHARES]
-    return dict(zip(arms, small + large, strict=True))
+        return dict(zip(GRANITE_SHARES, pool.map(tune, GRANITE_SHARES.values()), strict=True))
 
 
 def compute_forecast(_keep: Path, _num_seeds: int) -> Result:
@@ -118,7 +93,6 @@ def compute_forecast(_keep: Path, _num_seeds: int) -> Result:
 
 
 PARTS = {
-    "pretraining": measure_pretraining,
     "granite": measure_granite,
     "costs": measure_costs,
     "forecast": compute_forecast,
