@@ -99,7 +99,7 @@ class Size:
 
 
 NARROW = Size("narrow", width=64, num_peers=8, num_steps=1500, learning_rates=(0.002, 0.004))
-# Its runs are short, so that the whole benchmark takes two hours on two cores.
+# Its runs are short, so that the whole benchmark takes under two hours on two cores.
 WIDE = Size("wide", width=128, num_peers=4, num_steps=500, learning_rates=(0.0014, 0.0028))
 
 

@@ -47,21 +47,16 @@ def plot_federated(figures: dict[str, Any]) -> Figure:
 
 
 def plot_shares(figures: dict[str, Any]) -> Figure:
-    """Plots the first seed's curves of pretraining, and each desk's accuracy with Granite."""
+    """Plots each desk's accuracy with Granite."""
     figure = Figure(SIZE_INCHES, layout="constrained")
-    by_step, by_desk = figure.subplots(ncols=2)
-    for share, arm in figures["pretraining"].items():
-        by_step.plot(*zip(*arm["curve"], strict=True), label=f"{share} of 8 experts")
-    by_step.set(title="pretraining", xlabel="steps of each peer", ylabel="held-out loss")
-    by_step.set_ylim(top=MAX_SHOWN_LOSS + 0.3)
-    by_step.legend(frameon=False)
+    axes = figure.subplots()
     labels = {"third": "a third of the experts", "all": "all experts", "pooled": "pooled"}
     for (name, arm), marker in zip(figures["granite"].items(), "osx", strict=True):
         desks = [desk.removeprefix("desk-") for desk in arm["accuracy_by_desk"]]
         percentages = [100 * accuracy for accuracy in arm["accuracy_by_desk"].values()]
-        by_desk.plot(desks, percentages, marker, label=labels[name])
-    by_desk.set(title="Granite", xlabel="desk", ylabel="accuracy on its intents, %", xmargin=0.2)
-    by_desk.legend(frameon=False)
+        axes.plot(desks, percentages, marker, label=labels[name])
+    axes.set(xlabel="desk", ylabel="accuracy on its intents, %", xmargin=0.2)
+    axes.legend(frameon=False)
     return figure
 
 
