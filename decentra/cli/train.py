@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -17,6 +18,7 @@ from decentra.cli.app import (
     parse_sft_arguments,
 )
 from decentra.cli.joining.join import BitsOpt
+from decentra.cli.joining.launcher import restart_with_fallback
 from decentra.cli.models.library import EMBEDDINGS_WARNING, EncoderOpt
 from decentra.cli.organising.init import (
     ChatTemplateOpt,
@@ -26,7 +28,7 @@ from decentra.cli.organising.init import (
 )
 from decentra.cli.output import print_json, print_note
 from decentra.data.files import check_locations
-from decentra.errors import ConfigError
+from decentra.errors import ConfigError, OutOfMemory
 from decentra.runtime import activity
 from decentra.runtime.system import shell_command
 
@@ -93,8 +95,15 @@ def train(
     check_locations(data)
     if encoder is not None and not embed:
         raise ConfigError("--encoder has no effect without --embed")
-    peer = parse_config(PeerConfig, {"device": device, "bits": bits}, "train")
-    column_map = parse_columns(columns)
+    options = {
+        "data": data,
+        "eval_data": eval_data or (),
+        "columns": parse_columns(columns),
+        "sft": parse_sft_arguments(sft),
+        "device": device,
+        "bits": bits,
+    }
+    peer = parse_config(PeerConfig, options, "train")
     with loading_libraries():
         from decentra.hub.files import EMBEDDINGS_FILE
         from decentra.inference.routing.embeddings import embed_questions
@@ -102,7 +111,6 @@ def train(
         from decentra.models.folder import check_target
         from decentra.runs.result import describe_result
         from decentra.simulation.alone import AdapterRecipe, train_alone
-        from decentra.simulation.recipe import CommonOptions
     recipe = AdapterRecipe(
         model=model,
         num_epochs=epochs,
@@ -111,14 +119,14 @@ def train(
         chat_template=read_chat_template(chat_template),
         settings=parse_settings(settings or ()),
     )
-    options = CommonOptions(column_map, parse_sft_arguments(sft), peer.device, peer.bits)
     check_target(target)
     files = {}
     if embed:
-        files[EMBEDDINGS_FILE] = embed_questions(SentenceEncoder(encoder), data, column_map)
-    report = train_alone(
-        target, recipe, data, options, eval_data=eval_data or (), extra_files=files
-    )
+        files[EMBEDDINGS_FILE] = embed_questions(SentenceEncoder(encoder), data, peer.columns)
+    try:
+        report = train_alone(target, recipe, peer, files)
+    except OutOfMemory as error:
+        restart_with_fallback(error, sys.argv[1:])
     if embed:
         print_note(EMBEDDINGS_WARNING)
     if as_json:

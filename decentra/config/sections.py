@@ -190,7 +190,8 @@ class OuterSpec(FrozenConfig):
     """The outer optimizer, with which a reducer turns deltas into an update, and the clipping."""
 
     optimizer: _Identifier = Field(
-        "mean", description="mean, whitened_mean, adaptive_sum, nesterov, or an installed one"
+        "mean",
+        description="mean, whitened_mean, adaptive_sum, whitened_sum, nesterov or an installed one",
     )
     lr: float | None = Field(
         None, gt=0, le=10, description="outer learning rate; default: the optimizer's"

@@ -12,13 +12,14 @@ import torch
 from torch import Tensor
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
 
+from decentra.devices.forecast import USUAL_NUM_PEERS
 from decentra.doctor.finding import Finding, Level
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import replace_experts
 from decentra.models.hf.architecture import embedding_of
 from decentra.models.moe.experts import named_projections
 from decentra.models.moe.frozen import FrozenStorage
-from decentra.runs.creating.defaults import LORA_RANK, NUM_SHARES
+from decentra.runs.creating.defaults import LORA_RANK
 
 NUM_EXPERTS = 128
 NUM_STEPS = 3  # the fastest one counts
@@ -51,7 +52,7 @@ def time_mixture(device: torch.device, dtype: torch.dtype) -> Finding:
     replace_experts(ours, FrozenStorage(bits=8 * dtype.itemsize))
     add_adapters(ours, make_lora_config(theirs, LORA_RANK))
     for projection in named_projections(ours).values():
-        projection.lora.B.requires_grad_(projection.copy.number < NUM_EXPERTS // NUM_SHARES)
+        projection.lora.B.requires_grad_(projection.copy.number < NUM_EXPERTS // USUAL_NUM_PEERS)
 
     tokens_BT = torch.randint(config.vocab_size, (2, width)).to(device)
     our_ms, their_ms = (1000 * _step_s(model, tokens_BT) for model in (ours, theirs))

@@ -6,7 +6,7 @@ No I/O.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import median
 
 from decentra.config import Manifest, RunKind
@@ -14,6 +14,7 @@ from decentra.monitoring.metrics import format_metric
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.run_state import RunState
 from decentra.runs.losses import current_evaluations, newest_of_each, warn_of_divergence
+from decentra.runtime.units import format_some
 
 MAX_NAMED_PEERS = 6  # in one sentence
 
@@ -52,9 +53,7 @@ def summarise_evaluations(
     state: RunState,
     trainers: Iterable[str] = (),
 ) -> EvaluationSummary:
-    """Summarises the newest evaluation of each peer, unless it is out of date.
-
-    Once a sync run has chosen its result, the figures are those of that round.
+    """Summarises the `current_evaluations`.
 
     Args:
         evaluations: Each peer's oldest first.
@@ -63,8 +62,6 @@ def summarise_evaluations(
     """
     newest = newest_of_each(evaluations)
     current = current_evaluations(newest, state)
-    if state.result is not None and state.result.round < state.num_rounds:
-        current = _evaluations_of_round(newest, state, state.result.round)
     covered = [item for item in current if item.held_out_loss is not None]
 
     loss = _median_of(item.held_out_loss for item in covered)
@@ -78,7 +75,8 @@ def summarise_evaluations(
         sentences.append(f"Held-out loss: {figures} ({_describe_coverage(covered)}).")
         uncovered = {*trainers, *(item.name for item in newest)} - {item.name for item in covered}
         if uncovered:
-            sentences.append(f"It does not cover the data of {_join_names(sorted(uncovered))}.")
+            names = format_some(sorted(uncovered), MAX_NAMED_PEERS)
+            sentences.append(f"It does not cover the data of {names}.")
     if forgetting is not None:
         sentences.append(f"Loss on general text: {forgetting:+.3f} against the base model.")
     return EvaluationSummary(
@@ -98,25 +96,13 @@ def describe_evaluation(evaluation: PeerEvaluation) -> str:
     return f"{evaluation.name} at round {evaluation.training_round}: {', '.join(known)}"
 
 
-def _evaluations_of_round(
-    newest: Sequence[PeerEvaluation], state: RunState, number: int
-) -> list[PeerEvaluation]:
-    evaluations = []
-    for item in newest:
-        score = state.scores.get(item.name, {}).get(number)
-        if score is not None:
-            stats = replace(item.stats, general_loss=score.general_loss)
-            evaluations.append(replace(item, round=number, held_out_loss=score.loss, stats=stats))
-    return evaluations
-
-
 def _median_of(values: Iterable[float | None]) -> float | None:
     known = [value for value in values if value is not None]
     return round(median(known), 4) if known else None
 
 
 def _describe_coverage(covered: Sequence[PeerEvaluation]) -> str:
-    names = _join_names([item.name for item in covered])
+    names = format_some([item.name for item in covered], MAX_NAMED_PEERS)
     row_counts = [item.stats.num_held_out_rows or 0 for item in covered]
     data = f"{sum(row_counts)} rows" if all(row_counts) else "the data"
     whose = f"on {data} of {names}"
@@ -127,12 +113,3 @@ def _describe_coverage(covered: Sequence[PeerEvaluation]) -> str:
     newest = max(item.round for item in covered)
     when = f"round {newest}" if oldest == newest else f"rounds {oldest} to {newest}"
     return f"{whose}; {when}"
-
-
-def _join_names(names: Sequence[str]) -> str:
-    listed = list(names[:MAX_NAMED_PEERS])
-    if len(names) > len(listed):
-        listed.append(f"{len(names) - len(listed)} more")
-    if len(listed) == 1:
-        return listed[0]
-    return f"{', '.join(listed[:-1])} and {listed[-1]}"

@@ -45,7 +45,7 @@ from decentra.runs.coverage import (
     with_folder,
 )
 from decentra.runs.result import ResultReport, report_chosen_result
-from decentra.runtime.units import pluralise
+from decentra.runtime.units import format_some, pluralise
 
 SCHEMA_VERSION = 8
 NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it
@@ -574,17 +574,10 @@ def describe_traffic(live_peers: Sequence[PeerReport], host: PeerId) -> str:
 
 def describe_shares(status: RunReport) -> str:
     """Returns who owns which experts, or "" in a run without fixed shares."""
-    owners = [
-        f"{share['name']} {format_experts(share['experts'])}"
-        for share in status["shares"][:MAX_NAMED_PEERS]
-    ]
-    num_unnamed = len(status["shares"]) - len(owners)
-    if num_unnamed:
-        owners.append(f"{num_unnamed} more")
-
+    owners = [f"{share['name']} {format_experts(share['experts'])}" for share in status["shares"]]
     sentences = []
     if owners:
-        sentences.append(f"Owners of experts: {'; '.join(owners)}.")
+        sentences.append(f"Owners of experts: {format_some(owners, MAX_NAMED_PEERS, '; ')}.")
     if status["experts_without_owner"]:
         ownerless = format_experts(status["experts_without_owner"])
         sentences.append(f"Experts without an owner stay the base model's: {ownerless}.")

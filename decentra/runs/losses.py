@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 from decentra.config import RunKind
-from decentra.protocol import results
+from decentra.protocol import log
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.loss_trend import describe_divergence
 from decentra.protocol.run_state import RunState
@@ -25,15 +26,32 @@ def newest_of_each(evaluations: Iterable[PeerEvaluation]) -> list[PeerEvaluation
     return sorted(newest.values(), key=lambda evaluation: evaluation.name)
 
 
+def with_score(evaluation: PeerEvaluation, state: RunState, number: int) -> PeerEvaluation:
+    """Returns a peer's record with the losses that the log of a sync run has for a round."""
+    scores = state.scores.get(evaluation.name, {})
+    unknown = log.Score(evaluation.name, number)
+    score = scores.get(number, unknown)
+    return replace(
+        evaluation,
+        round=number,
+        held_out_loss=score.loss,
+        initial_held_out_loss=scores.get(0, unknown).loss,
+        stats=replace(evaluation.stats, general_loss=score.general_loss),
+    )
+
+
 def current_evaluations(newest: Sequence[PeerEvaluation], state: RunState) -> list[PeerEvaluation]:
-    """Leaves out the peers whose last evaluation says nothing about the run's present weights."""
+    """Returns the records whose held-out losses describe the run's weights.
+
+    In a sync run, those are the log's scores of the result, or until then of the newest round that
+    has any. In an async run they are the peers' last reports, unless those are out of date.
+    """
+    if state.manifest.is_sync:
+        last = state.num_rounds if state.result is None else state.result.round
+        number = max((number for number in _scored_rounds(state) if number <= last), default=0)
+        return [with_score(item, state, number) for item in newest]
     newest_round = max((item.round for item in newest), default=0)
     oldest = _oldest_current_round(state, state.num_rounds, newest_round)
-    if state.manifest.is_sync:
-        # A peer that takes part scores a validated round before it trains the next one.
-        earlier = reversed(range(state.num_rounds))
-        validated = (number for number in earlier if results.is_validated(state.manifest, number))
-        oldest = max(oldest, next(validated, 0), newest_round if state.is_over else 0)
     return [item for item in newest if item.round >= oldest]
 
 
@@ -67,6 +85,10 @@ def warn_of_model(
     return warn_of_divergence(evaluations, state, num_rounds)
 
 
+def _scored_rounds(state: RunState) -> set[int]:
+    return {number for scores in state.scores.values() for number in scores}
+
+
 def _has_loss(evaluation: PeerEvaluation) -> bool:
     losses = (evaluation.training_loss, evaluation.held_out_loss, evaluation.stats.loss_rise)
     return any(loss is not None for loss in losses)
@@ -74,7 +96,7 @@ def _has_loss(evaluation: PeerEvaluation) -> bool:
 
 def _is_checked(evaluations: Sequence[PeerEvaluation], state: RunState, num_rounds: int) -> bool:
     """Losses of the initial weights and of an earlier budget do not count."""
-    rounds = [number for scores in state.scores.values() for number in scores if number]
+    rounds = list(_scored_rounds(state) - {0})
     for item in filter(_has_loss, evaluations):
         if item.training_loss is not None or item.stats.loss_rise is not None:
             rounds.append(item.training_round)

@@ -1,4 +1,4 @@
-"""Trains one owner's adapter for `decentra train`: the arm "alone", whose result is kept.
+"""Trains one owner's adapter for `decentra train`, with the trainer of `decentra join`.
 
 It creates a sync run of one peer with a round for each epoch, and never hosts it. So the defaults,
 the steps and the exported folder are those of any run.
@@ -12,23 +12,21 @@ import json
 import math
 import shutil
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 from filelock import FileLock, Timeout
+from transformers import TrainerCallback
 
-from decentra.config import Manifest, Settings, merge_settings
+from decentra.config import Manifest, PeerConfig, Settings, merge_settings
 from decentra.errors import ConfigError, IntegrityError, TrainingError
 from decentra.hub import sanitiser
 from decentra.hub.auxiliary_files import small_files_to_fetch
 from decentra.ids import digest_of
-from decentra.inference.evaluation.rows import store_eval_rows
-from decentra.inference.evaluation.scoring import score_rows
 from decentra.models.folder import atomic_folder, check_target
 from decentra.models.hf.card import TrainingRecord
 from decentra.models.hf.format_file import write_prompt_format
@@ -40,7 +38,6 @@ from decentra.runs.creating.initial_adapter import open_adapter
 from decentra.runs.creating.recipe import Lora, Sharing, create_run
 from decentra.runs.exporting.trained_model import TrainedModel, write_result
 from decentra.runs.exporting.weight_average import to_state_dict
-from decentra.runs.loading import mapping_out_of_memory
 from decentra.runs.result import ResultReport, legend_of, report_alone, result_table
 from decentra.runs.run_dir import MANIFEST_FILE, RunDir
 from decentra.runtime import activity
@@ -48,24 +45,18 @@ from decentra.runtime.ranks import Ranks
 from decentra.runtime.system import create_private_dir
 from decentra.runtime.units import format_duration
 from decentra.simulation.arms import read_initial_weights
-from decentra.simulation.recipe import (
-    CommonOptions,
-    digest_of_inputs,
-    make_common_trainer,
-    make_learner,
-    open_run,
-)
-from decentra.simulation.swarm import CommonModel, Learner, Weights
+from decentra.simulation.recipe import check_has_no_budget, digest_of_inputs, open_run
+from decentra.simulation.swarm import CommonModel, Weights
 from decentra.storage.files import Folder
 from decentra.storage.tensor_file import encode_tensors, open_tensors
-from decentra.train.evaluation import GeneralTextLoss
+from decentra.train.evaluation import make_evaluator
 from decentra.train.optimizer_state import OptimizerFile, save_interval_s
-from decentra.train.rows.preparation import PreparedRows
+from decentra.train.recipe import make_trainer
 from decentra.train.run import Run
+from decentra.train.runner import train_with_progress, wrapping_libraries
 from decentra.train.trainer import SwarmTrainer
 
 LATEST = "latest"
-PROGRESS_INTERVAL_S = 5.0
 
 
 @dataclass(frozen=True)
@@ -81,54 +72,49 @@ class AdapterRecipe:
 
 
 def train_alone(
-    target: Path,
-    recipe: AdapterRecipe,
-    data: Sequence[str | Path],
-    options: CommonOptions,
-    *,
-    eval_data: Sequence[str | Path] = (),
-    extra_files: Mapping[str, bytes] = {},
+    target: Path, recipe: AdapterRecipe, peer: PeerConfig, extra_files: Mapping[str, bytes]
 ) -> ResultReport:
     """Trains an adapter, and writes that of its best epoch. An interrupted training continues.
 
     Args:
         target: The adapter's folder, which must be new or empty.
         recipe: The model, and what is trained on it.
-        data: As for `decentra join`.
-        options: How the rows are read and trained.
-        eval_data: Rows to validate on, instead of holding some out.
+        peer: The rows, and how they are trained, as for `decentra join`.
         extra_files: More files for the folder, by name.
 
     Raises:
         ConfigError: A setting is wrong, the model does not fit, or the target exists.
         DataError: The data cannot be read, or no row is usable.
+        OutOfMemory: The model or a step did not fit the device.
         TrainingError: The training has diverged.
     """
     check_target(target)
+    check_has_no_budget(peer.sft)
     name = target.resolve().name
     with _workspace(target) as workspace:
         source = _create_run_once(workspace, name, recipe)
-        with open_run(source.root) as run:
-            rows = run.prepare_rows(data, options.sft, options.columns, eval_data)
-            activity.print_line(f"{rows.report}\n{rows.held_out_notice}")
-            splits = {"train": rows.train, "held_out": rows.held_out or ()}
-            folder = source.root.with_name(digest_of_inputs(str(options.sft), [splits]))
+        with open_run(source.root) as run, wrapping_libraries():
+            manifest = run.manifest
+            resolved = {
+                "sft": peer.sft | {"seed": manifest.seed},
+                "num_experts": manifest.model.num_experts or None,
+            }
+            trainer = make_trainer(run, peer.model_copy(update=resolved), swarm_options=None)
+            splits = {"train": trainer.train_dataset, "held_out": trainer.eval_dataset or ()}
+            folder = source.root.with_name(digest_of_inputs(str(peer.sft), [splits]))
             if not _has_checkpoint(folder) and _has_checkpoint(workspace):
                 activity.print_line("the rows or the options have changed, so it starts anew")
-            trainer = make_common_trainer(run, {name: rows.train}, options)
-            model = CommonModel(trainer.model, source.layout(run.manifest))
-            model.load(read_initial_weights(source, run.manifest))
+            model = CommonModel(trainer.model, source.layout(manifest))
+            model.load(read_initial_weights(source, manifest))
             checkpoints = _Checkpoints(folder, model)
-            assert trainer.plan is not None
-            with mapping_out_of_memory(trainer.plan):
-                _train(trainer, rows, name, checkpoints)
+            _Epochs(trainer, name, checkpoints).train()
 
-            report = report_alone(run.manifest, name, checkpoints.scores)
+            report = report_alone(manifest, name, checkpoints.scores)
             state = to_state_dict(model.layout, checkpoints.weights_of(report["round"]))
             with atomic_folder(target) as draft:
-                _export(draft, run, state, report, _base_of(run.manifest, recipe.model))
-                write_prompt_format(draft, rows.prompt_format)
-                write_row_arguments(draft, {**(run.manifest.sft or {}), **options.sft})
+                _export(draft, run, state, report, _base_of(manifest, recipe.model))
+                write_prompt_format(draft, trainer.prompt_format)
+                write_row_arguments(draft, {**(manifest.sft or {}), **peer.sft})
                 sanitiser.write(draft, extra_files)
     return report
 
@@ -232,65 +218,71 @@ class _Checkpoints:
             ) from None
 
 
-def _train(trainer: SwarmTrainer, rows: PreparedRows, name: str, checkpoints: _Checkpoints) -> None:
-    manifest = trainer.manifest
-    first_step = checkpoints.num_steps
-    torch.manual_seed(manifest.seed + first_step)
-    learner = make_learner(trainer, manifest, {name: rows.train}, [name], manifest.seed, first_step)
-    moments = OptimizerFile(
-        checkpoints.folder,
-        manifest.run_id(),
-        trainer.model,
-        trainer.optimizer,
-        trainer.accelerator.scaler,
-        Ranks.connect(),
-    )
-    moments.restore()
-    validate = partial(_validate, trainer, rows, name)
-    if not checkpoints.scores:
-        checkpoints.scores.append(validate(0))
+class _Epochs(TrainerCallback):
+    """Lets a trainer go on from its checkpoint, validates its epochs, and saves it now and then."""
 
-    steps_per_epoch = learner.num_steps // manifest.stop.num_slices
-    save_at = -math.inf
-    for num_steps in _take_steps(learner, first_step):
-        checkpoints.num_steps = num_steps
-        epoch, steps_into_epoch = divmod(num_steps, steps_per_epoch)
-        is_validated = not steps_into_epoch and results.is_validated(manifest, epoch)
+    def __init__(self, trainer: SwarmTrainer, name: str, checkpoints: _Checkpoints) -> None:
+        assert trainer.steps_per_epoch is not None, "it has rows of its own"
+        self._trainer = trainer
+        self._name = name
+        self._checkpoints = checkpoints
+        self._steps_per_epoch = trainer.steps_per_epoch
+        self._evaluator = make_evaluator(trainer, trainer.manifest, trainer.plan)
+        self._first_step = checkpoints.num_steps
+        self._save_at = -math.inf
+
+    def train(self) -> None:
+        """Makes the steps that the checkpoint lacks."""
+        trainer = self._trainer
+        trainer.args.max_steps = self._steps_per_epoch * trainer.manifest.stop.num_slices
+        if self._first_step < trainer.args.max_steps:
+            trainer.add_callback(self)
+            train_with_progress(trainer, self._describe_time_left)
+
+    def on_train_begin(self, *_: Any, **__: Any) -> None:
+        trainer = self._trainer
+        trainer.state.global_step = trainer.lr_scheduler.last_epoch = self._first_step
+        self._moments = OptimizerFile(
+            self._checkpoints.folder,
+            trainer.manifest.run_id(),
+            trainer.model,
+            trainer.optimizer,
+            trainer.accelerator.scaler,
+            Ranks.connect(),
+        )
+        self._moments.restore()
+        if not self._checkpoints.scores:
+            self._validate(0)
+        self._began_at = time.monotonic()
+
+    def on_step_end(self, *_: Any, **__: Any) -> None:
+        checkpoints = self._checkpoints
+        checkpoints.num_steps = self._trainer.state.global_step
+        epoch, steps_into_epoch = divmod(checkpoints.num_steps, self._steps_per_epoch)
+        is_validated = not steps_into_epoch and results.is_validated(self._trainer.manifest, epoch)
         if is_validated:
             checkpoints.save(epoch)
-            checkpoints.scores.append(validate(epoch))
+            self._validate(epoch)
         began_at = time.monotonic()
-        if is_validated or began_at > save_at:
+        if is_validated or began_at > self._save_at:
             checkpoints.save(LATEST)
-            moments.save()
+            self._moments.save()
             now = time.monotonic()
-            save_at = now + save_interval_s(moments.count_bytes(), now - began_at)
+            self._save_at = now + save_interval_s(self._moments.count_bytes(), now - began_at)
 
+    def _validate(self, epoch: int) -> None:
+        with activity.step("validating"):
+            loss = self._evaluator.held_out_loss()
+            score = log.Score(self._name, epoch, loss, self._evaluator.general_loss())
+        if loss is not None:
+            activity.print_line(f"epoch {epoch}: held-out loss {loss:.3f}")
+        self._checkpoints.scores.append(score)
 
-def _take_steps(learner: Learner, first_step: int) -> Iterator[int]:
-    """Yields the number of finished steps after each, and prints the progress."""
-    began_at = time.monotonic()
-    print_at = -math.inf
-    for number in range(first_step + 1, learner.num_steps + 1):
-        loss = learner.step(number - 1)
-        yield number
-        now = time.monotonic()
-        if now > print_at and number < learner.num_steps:
-            print_at = now + PROGRESS_INTERVAL_S
-            step_s = (now - began_at) / (number - first_step)
-            left = format_duration(step_s * (learner.num_steps - number))
-            activity.print_line(
-                f"step {number} of {learner.num_steps}: loss {loss:.3f}; about {left} left"
-            )
-
-
-def _validate(trainer: SwarmTrainer, rows: PreparedRows, name: str, epoch: int) -> log.Score:
-    loss = None
-    if rows.held_out:
-        with store_eval_rows(rows.held_out, rows.report) as held_out:
-            loss = score_rows(trainer.model.eval(), held_out, "validating").loss.value
-        activity.print_line(f"epoch {epoch}: held-out loss {loss:.3f}")
-    return log.Score(name, epoch, loss, GeneralTextLoss(trainer)())
+    def _describe_time_left(self) -> list[str]:
+        num_steps = self._trainer.state.global_step
+        num_left = self._trainer.args.max_steps - num_steps
+        step_s = (time.monotonic() - self._began_at) / (num_steps - self._first_step)
+        return [f"{num_left} steps and about {format_duration(step_s * num_left)} left"]
 
 
 def _base_of(manifest: Manifest, model: str) -> str:

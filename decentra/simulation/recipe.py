@@ -171,12 +171,17 @@ def open_test_rows(run: Run, location: str | Path, options: CommonOptions) -> It
         yield rows
 
 
+def check_has_no_budget(sft: Mapping[str, Any]) -> None:
+    """Raises ConfigError if the arguments set the steps or the seed, which are the run's."""
+    if own_budget := sft.keys() & {"max_steps", "num_train_epochs", "seed", "data_seed"}:
+        raise ConfigError(f"--sft {min(own_budget)}: the epochs and the run's seed decide this")
+
+
 def make_common_trainer(
     run: Run, rows: Mapping[str, datasets.Dataset], options: CommonOptions
 ) -> SwarmTrainer:
     """Loads the model, and returns the trainer whose single steps all peers use."""
-    if own_budget := options.sft.keys() & {"max_steps", "num_train_epochs", "seed", "data_seed"}:
-        raise ConfigError(f"--sft {min(own_budget)}: the epochs and the run's seed decide this")
+    check_has_no_budget(options.sft)
     all_rows = datasets.concatenate_datasets(list(rows.values()))
     plan = run.plan(
         all_rows,
@@ -241,9 +246,8 @@ def make_learner(
     rows: Mapping[str, datasets.Dataset],
     peers: Sequence[str],
     seed: int,
-    first_step: int = 0,
 ) -> Learner:
-    """Returns a loop over the rows of some peers. Its new optimizer is `trainer.optimizer`."""
+    """Returns a loop over the rows of some peers."""
     args = trainer.args
     own_rows = rows[peers[0]]
     if len(peers) > 1:
@@ -254,7 +258,7 @@ def make_learner(
     num_steps = arms.count_steps(manifest, len(peers), steps_of_epochs)
     rows_per_step = size.num_micro_batches * size.micro_batch_size
     rows_per_epoch = size.steps_per_epoch * rows_per_step
-    stream = shuffled_rows(own_rows, seed, first_step * rows_per_step, rows_per_epoch)
+    stream = shuffled_rows(own_rows, seed, first_row=0, rows_per_epoch=rows_per_epoch)
     batches = trainer.collate(stream, size.micro_batch_size)
     schedule = Schedule(args.to_dict() | {"learning_rate": size.learning_rate})
     trainer.optimizer = None

@@ -17,19 +17,19 @@ from decentra.errors import ConfigError
 from decentra.runs.identity import identify
 from decentra.runs.loading import print_adoption_notice
 from decentra.runs.peer_state import expected_share_size
-from decentra.train import fetch_run
+from decentra.train import Run, fetch_run
 from decentra.train.rows.public import PublicRows
 from decentra.train.schedule import DEFAULT_SCHEDULER
 from decentra.train.trainer import ENDLESS_STEPS, PretrainingTrainer, SwarmTrainer
 
 
 def make_trainer(
-    invite: str, peer: PeerConfig, swarm_options: Mapping[str, Any] | None
+    run: Run, peer: PeerConfig, swarm_options: Mapping[str, Any] | None
 ) -> SwarmTrainer:
     """Returns a trainer whose `train` takes part in the run until it ends.
 
     Args:
-        invite: The invite, or a file with it.
+        run: From `fetch_run`.
         peer: This peer's data and device. Its `sft` overrides the run's arguments of `SFTConfig`.
         swarm_options: Keyword arguments of `decentra.Swarm`. With None, it trains alone.
 
@@ -37,7 +37,6 @@ def make_trainer(
         ConfigError: A setting is wrong, or the model does not fit this machine.
         DataError: The data cannot be read, or no row is usable.
     """
-    run = fetch_run(invite, trust_tokenizer=peer.trust_tokenizer)
     if run.manifest.is_sync and "num_train_epochs" in peer.sft and swarm_options is not None:
         raise ConfigError(
             f"num_train_epochs: all peers make the run's {run.manifest.stop.epochs:g} epochs; "
@@ -94,6 +93,6 @@ def make_trainer(
 if __name__ == "__main__":
     invite, *data = sys.argv[1:]
     _, peer = identify(invite, PeerConfig(data=tuple(data)))
-    trainer = make_trainer(invite, peer, swarm_options={})
+    trainer = make_trainer(fetch_run(invite), peer, swarm_options={})
     trainer.train()
     trainer.save_model("tuned-model")  # the last round; `decentra pull` gives the best one

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -83,8 +83,8 @@ class _SignalHandler:
 class _ProgressPrinter(TrainerCallback):
     """Prints a line every few seconds, however long a step takes."""
 
-    def __init__(self, trainer: SwarmTrainer) -> None:
-        self._trainer = trainer
+    def __init__(self, describe: Callable[[], Iterable[str]]) -> None:
+        self._describe = describe
         self._ranks = Ranks.connect()
         self._due_at = -math.inf
 
@@ -101,13 +101,25 @@ class _ProgressPrinter(TrainerCallback):
         if loss is None or time.monotonic() <= self._due_at:
             return
         self._due_at = time.monotonic() + PROGRESS_INTERVAL_S
-        parts = [f"step {state.global_step}: loss {loss:.3f}"]
-        if self._trainer.swarm is not None:
-            parts += _describe_swarm(self._trainer.swarm)
+        parts = [f"step {state.global_step}: loss {loss:.3f}", *self._describe()]
         activity.print_line("; ".join(filter(None, parts)))
 
 
-def _describe_swarm(swarm: TrainerSwarm) -> Iterator[str]:
+def train_with_progress(trainer: SwarmTrainer, describe: Callable[[], Iterable[str]]) -> None:
+    """Runs a trainer, and prints its step, its loss and what `describe` returns to stderr.
+
+    Raises:
+        OutOfMemory: A step did not fit the device.
+    """
+    trainer.remove_callback(PrinterCallback)  # it prints dictionaries to stdout
+    trainer.add_callback(_ProgressPrinter(describe))
+    assert trainer.plan is not None
+    with mapping_out_of_memory(trainer.plan):
+        trainer.train()
+
+
+def _describe_swarm(swarm: TrainerSwarm | None) -> Iterator[str]:
+    assert swarm is not None, "it has joined before its first step"
     metrics = swarm.metrics()
     if "swarm/rounds" in metrics:
         counts = f"rounds {metrics['swarm/rounds']:.0f}, peers {metrics['swarm/peers']:.0f}"
@@ -139,8 +151,8 @@ def run_recipe(
     """
     signals = _SignalHandler()
     try:
-        with _mapping_library_errors():
-            trainer = _make_printing_trainer(invite, config, restart_options)
+        with wrapping_libraries():
+            trainer = _make_trainer(invite, config, restart_options)
             signals.training = trainer.swarm_callback
             swarm = _train(trainer)
             own_rows_loss = _evaluate_own_rows(trainer, swarm)
@@ -159,35 +171,24 @@ def run_recipe(
     )
 
 
-def _make_printing_trainer(
-    invite: str, config: PeerConfig, restart_options: SidecarOptions
-) -> SwarmTrainer:
-    datasets.disable_progress_bars()
-    logging.disable_progress_bar()
+def _make_trainer(invite: str, config: PeerConfig, restart_options: SidecarOptions) -> SwarmTrainer:
     arguments: dict[str, Any] = {}
     if config.max_steps:
         arguments["max_steps"] = config.max_steps
     trusts_tokenizer = config.trust_tokenizer or ask_about_tokenizer(invite)
-    resolved = {
-        "sft": arguments | config.sft,
-        "trust_tokenizer": Ranks.connect().is_true_on_any(trusts_tokenizer),
-    }
     swarm_options = {
         "name": config.name or DEFAULT_NAME,
         "wait_for_others": not config.has_own_end,
         "num_experts": config.num_experts,
         "sidecar": restart_options,
     }
-    trainer = make_trainer(invite, config.model_copy(update=resolved), swarm_options)
-    trainer.remove_callback(PrinterCallback)  # it prints dictionaries to stdout
-    trainer.add_callback(_ProgressPrinter(trainer))
-    return trainer
+    run = fetch_run(invite, trust_tokenizer=Ranks.connect().is_true_on_any(trusts_tokenizer))
+    peer = config.model_copy(update={"sft": arguments | config.sft})
+    return make_trainer(run, peer, swarm_options)
 
 
 def _train(trainer: SwarmTrainer) -> TrainerSwarm:
-    assert trainer.plan is not None
-    with mapping_out_of_memory(trainer.plan):
-        trainer.train()
+    train_with_progress(trainer, lambda: _describe_swarm(trainer.swarm))
     swarm = trainer.swarm
     assert swarm is not None
     if trainer.eval_dataset is not None and not swarm.is_sync:  # that validates before its end
@@ -206,7 +207,10 @@ def _evaluate_own_rows(trainer: SwarmTrainer, swarm: TrainerSwarm) -> float | No
 
 
 @contextmanager
-def _mapping_library_errors() -> Iterator[None]:
+def wrapping_libraries() -> Iterator[None]:
+    """Hides the progress bars of the libraries, and turns their errors into ours."""
+    datasets.disable_progress_bars()
+    logging.disable_progress_bar()
     try:
         yield
     except (ValueError, TypeError, LookupError, AttributeError) as error:

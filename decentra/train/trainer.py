@@ -97,7 +97,7 @@ class SwarmTrainer(SFTTrainer):
         self.manifest = run.manifest
         self.plan = plan
         self.stream = stream
-        self._prompt_format = prompt_format
+        self.prompt_format = prompt_format
         self._refuse_unused_arguments()
         _check_same_rows(self.train_dataset, self.eval_dataset)
         _train_in_fp32(self.model)
@@ -210,7 +210,7 @@ class SwarmTrainer(SFTTrainer):
         """Also saves the format of the rows."""
         super().save_model(output_dir, *args, **kwargs)
         if self.args.should_save:
-            write_prompt_format(Path(output_dir or str(self.args.output_dir)), self._prompt_format)
+            write_prompt_format(Path(output_dir or str(self.args.output_dir)), self.prompt_format)
 
     def floating_point_ops(self, inputs: Any) -> int:
         """Counts nothing: the estimate visits every matrix of every expert in each step."""
@@ -266,7 +266,7 @@ class SwarmTrainer(SFTTrainer):
     def _stream_rows(self) -> Iterator[Row]:
         swarm = self.swarm
         if swarm is None:
-            return shuffled_rows(self.train_dataset, self.args.seed, first_row=0)
+            return self._rows_from(self.state.global_step, self.args.seed)
         if self.stream is not None:
             return self.stream(swarm)
         seed = swarm.seed if self.args.data_seed is None else self.args.data_seed
@@ -274,18 +274,20 @@ class SwarmTrainer(SFTTrainer):
             return shuffled_rows(self.train_dataset, seed + swarm.num_rounds, first_row=0)
         return self._rows_of_slices(swarm, seed)
 
+    def _rows_from(self, step: int, seed: int) -> Iterator[Row]:
+        """Yields the rows of this step and of all later ones."""
+        rows_per_epoch = (self.steps_per_epoch or 0) * self.rows_per_step
+        return shuffled_rows(self.train_dataset, seed, step * self.rows_per_step, rows_per_epoch)
+
     def _rows_of_slices(self, swarm: TrainerSwarm, seed: int) -> Iterator[Row]:
         """Yields the rows of each step that the run asks for, also if it goes back or skips.
 
         A step that overflows in fp16 does not count, so its rows come again, with a lower scale.
         """
-        assert self.steps_per_epoch is not None, "it has rows of its own"
-        rows_per_epoch = self.steps_per_epoch * self.rows_per_step
         expected_step = None
         while swarm.num_steps < self._own_steps or swarm.is_inside_slice:
             if swarm.next_step != expected_step:
-                first_row = swarm.next_step * self.rows_per_step
-                rows = shuffled_rows(self.train_dataset, seed, first_row, rows_per_epoch)
+                rows = self._rows_from(swarm.next_step, seed)
                 self.lr_scheduler.refresh()
             expected_step = swarm.next_step + 1
             yield from islice(rows, self.rows_per_step)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import json
 import random
 from collections.abc import Sequence
@@ -39,6 +40,17 @@ class Task:
 def read_rows(name: str) -> list[Row]:
     lines = (BANKING / f"{name}.jsonl").read_text(encoding="utf-8").splitlines()
     return [json.loads(line) for line in lines]
+
+
+def read_whole(split: str) -> list[Row]:
+    """Returns all rows of Banking77's "train" or "test" split, in the form of the others."""
+    with (BANKING / "whole" / f"{split}.csv").open(encoding="utf-8", newline="") as file:
+        records = list(csv.DictReader(file))
+    rows = []
+    for record in records:
+        label = record["category"].replace("_", " ")
+        rows.append({"prompt": f"{record['text'].strip()}\nIntent:", "completion": f" {label}"})
+    return rows
 
 
 def desks_by_topic(*, has_more_rows: bool = False) -> dict[str, list[Row]]:

@@ -14,7 +14,7 @@ import torch
 import transformers
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from decentra.devices.forecast import offloaded_bytes
+from decentra.devices.forecast import USUAL_NUM_PEERS, offloaded_bytes
 from decentra.devices.plan import Machine, PlanRequest, plan_device
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import CPU, META, build_empty
@@ -22,7 +22,7 @@ from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.moe.experts import expert_layers, named_projections
 from decentra.models.moe.frozen import FrozenStorage
 from decentra.models.moe.grouped import Tiles
-from decentra.runs.creating.defaults import LORA_RANK, NUM_SHARES
+from decentra.runs.creating.defaults import LORA_RANK
 from decentra.runtime.devices import Accelerator
 from tests.bench.experts_needs import adapter_run
 
@@ -73,7 +73,7 @@ def narrow_mixture(
     model = build_empty(config, FrozenStorage(4, is_offloaded), device=device, dtype=torch.bfloat16)
     add_adapters(model, make_lora_config(build_meta_model(config), LORA_RANK))
     for name, projection in named_projections(model).items():
-        projection.lora.B.requires_grad_(int(name.split(".")[-2]) < num_experts // NUM_SHARES)
+        projection.lora.B.requires_grad_(int(name.split(".")[-2]) < num_experts // USUAL_NUM_PEERS)
     for layer in expert_layers(model).values():
         layer.grouping_type = Tiles
     model.train().activation_checkpointing_enable()

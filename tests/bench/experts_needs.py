@@ -11,7 +11,7 @@ from typing import Any
 from transformers import AutoConfig
 
 from decentra.config import ADAPTER, Manifest, merge_settings
-from decentra.devices.forecast import Workload, forecast_resources, peer_memory
+from decentra.devices.forecast import USUAL_NUM_PEERS, Workload, forecast_resources, peer_memory
 from decentra.models.adapters import build_adapted_meta_model, make_lora_config
 from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.size import measure_model_size
@@ -78,7 +78,7 @@ def adapter_run(name: str) -> Manifest:
         name="needs",
         mode="sync",
         model={"is_pretrained": True, "has_new_adapter": True},
-        placement={"num_shares": defaults.NUM_SHARES},
+        placement={"num_shares": USUAL_NUM_PEERS},
         files={ADAPTER: ()},
         **merge_settings(defaults.SLICED_ADAPTER, {"stop": {"epochs": defaults.EPOCHS}}),
     )

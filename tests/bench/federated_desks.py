@@ -1,18 +1,22 @@
-"""Ten help desks fine-tune with the recipe, beside FedAvg and pooled rows. One seed, no replay.
+"""Help desks fine-tune with the recipe, beside FedAvg and pooled rows. There is no replay.
 
-    python -m tests.bench.federated_desks long "FedAvg" --keep DIR [--model NAME]
+    python -m tests.bench.federated_desks long "FedAvg" --keep DIR [--init OPTIONS] [--seed N]
 
-    short   Dirichlet 0.1; one epoch in 80 rounds, which is about one step in each
+    few     three desks with 510 rows and intents of their own; about two steps in a round
+    short   ten desks with 3,000 rows, Dirichlet 0.1; one epoch, so about one step in a round
     long    Dirichlet 0.5; 12 rounds of 25 steps at an average desk, with two rows in a step
     full    the same, with all weights instead of an adapter
+    whole   ten desks with all 10,003 rows of Banking77, Dirichlet 0.1, and the defaults
 
-The desks share 3,000 rows of Banking77. The default model is a cut-down distilgpt2, with which an
-arm takes a slow core ten minutes instead of over an hour.
+The model is a cut-down distilgpt2, with which an arm takes a tenth of the time of SmolLM2. Choose
+settings by the validation rows. `whole` trains on those, and so has only test rows.
 """
 
 from __future__ import annotations
 
 import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -26,23 +30,17 @@ from decentra.cli.commands import app
 from decentra.runs.run_dir import RunDir
 from decentra.simulation.partition import Partition
 from decentra.simulation.recipe import simulate_recipe
-from tests.bench.banking import BANKING, Row, desks_by_topic
+from tests.bench.banking import Row, desks_by_topic, read_rows, read_whole
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import make_parser, print_result, stored
 from tests.bench.results_trial import OPTIONS
 from tests.support.chats import write_jsonl
 
-NUM_DESKS = 10
 WHOLE_MODEL = "distilbert/distilgpt2"
 NUM_LAYERS = 2
 VOCAB_SIZE = 3000
+NUM_FEW_ROWS = 510
 LONG_SLICES = "--epochs 2.25 --rounds 12 --sft per_device_train_batch_size=2"
-# The concentration of the split, and options of `decentra init`.
-SETTINGS = {
-    "short": (0.1, "--epochs 1"),
-    "long": (0.5, LONG_SLICES),
-    "full": (0.5, f"{LONG_SLICES} --full"),
-}
 FEDAVG = "--set outer.optimizer=mean --set outer.clipping=false --set codec.name=fp32"
 # Further options, and a factor on the default learning rate.
 ARMS = {
@@ -51,11 +49,44 @@ ARMS = {
     "FedAvg at 3 times the rate": (FEDAVG, 3),
     "pooled": ("", 1),
 }
-SCORED = {"validation": BANKING / "validation.jsonl", "test": BANKING / "test-all.jsonl"}
+
+
+@dataclass(frozen=True)
+class Setting:
+    """The desks and their run.
+
+    Attributes:
+        num_rows: Of all desks: 510, 3,000, or None for all of Banking77.
+        num_desks: How many share them.
+        concentration: Of the Dirichlet split. Without one, each intent goes to one desk.
+        options: Of `decentra init`.
+    """
+
+    num_rows: int | None
+    num_desks: int
+    concentration: float | None
+    options: str = ""
+
+    def read(self) -> tuple[list[Row], dict[str, list[Row]]]:
+        """Returns the training rows, and by split those that are scored."""
+        if self.num_rows is None:
+            return read_whole("train"), {"test": read_whole("test")}
+        desks = desks_by_topic(has_more_rows=self.num_rows > NUM_FEW_ROWS)
+        scored = {"validation": read_rows("validation"), "test": read_rows("test-all")}
+        return list(chain.from_iterable(desks.values())), scored
+
+
+SETTINGS = {
+    "few": Setting(NUM_FEW_ROWS, 3, None),
+    "short": Setting(3000, 10, 0.1, "--epochs 1"),
+    "long": Setting(3000, 10, 0.5, LONG_SLICES),
+    "full": Setting(3000, 10, 0.5, f"{LONG_SLICES} --full"),
+    "whole": Setting(None, 10, 0.1),
+}
 
 
 @torch.no_grad()
-def write_small_model(folder: Path, rows: list[Row]) -> str:
+def write_small_model(folder: Path, rows: Sequence[Row]) -> str:
     """Keeps the first layers. Each token of a new vocabulary gets the embedding of its text."""
     model = AutoModelForCausalLM.from_pretrained(WHOLE_MODEL, n_layer=NUM_LAYERS)
     old_tokenizer = AutoTokenizer.from_pretrained(WHOLE_MODEL)
@@ -75,33 +106,35 @@ def write_small_model(folder: Path, rows: list[Row]) -> str:
 
 def create_run(folder: Path, model: str, options: str) -> RunDir:
     init = ["init", str(folder), "--model", model, "--set", "inner.replay=false", "--json"]
-    init += ["--peers", str(NUM_DESKS), *shlex.split(options)]
-    typer.main.get_command(app).main(init, standalone_mode=False)
+    typer.main.get_command(app).main([*init, *shlex.split(options)], standalone_mode=False)
     return RunDir(folder)
 
 
-def run_trial(setting: str, arm: str, model: str = "") -> dict[str, Any]:
-    """Returns the loss and the accuracy on each file of `SCORED`."""
-    concentration, common_options = SETTINGS[setting]
+def run_trial(name: str, arm: str, init: str, seed: int) -> dict[str, Any]:
+    """Returns the loss and the accuracy by split. The seed decides the run and who gets a row."""
+    setting = SETTINGS[name]
     arm_options, lr_factor = ARMS[arm]
-    options = f"{common_options} {arm_options}"
-    rows = list(chain.from_iterable(desks_by_topic(has_more_rows=True).values()))
+    options = (
+        f"--peers {setting.num_desks} --set seed={seed} {setting.options} {arm_options} {init}"
+    )
+    rows, scored = setting.read()
     with scratch_folder("desks") as folder:
-        model = model or write_small_model(folder / "model", rows)
+        model = write_small_model(folder / "model", rows)
         run = create_run(folder / "run", model, options)
         if lr_factor != 1:
             options += f" --sft learning_rate={lr_factor * run.manifest().inner_lr:f}"
             run = create_run(folder / "faster-run", model, options)
-        partition = Partition(NUM_DESKS, "completion", concentration)
+        partition = Partition(setting.num_desks, "completion", setting.concentration, seed)
         desks = partition.write(write_jsonl(folder / "rows.jsonl", rows), folder / "desks")
+        files = {split: write_jsonl(folder / f"{split}.jsonl", scored[split]) for split in scored}
         arms = ["pooled" if arm == "pooled" else "together"]
-        report = simulate_recipe(run.root, desks, SCORED, OPTIONS, wanted_arms=arms, num_seeds=1)
-    return {name: report.results[-1].metrics[name] for name in SCORED}
+        report = simulate_recipe(run.root, desks, files, OPTIONS, wanted_arms=arms, num_seeds=1)
+    return {split: report.results[-1].metrics[split] for split in scored}
 
 
-def stored_trial(setting: str, arm: str, keep: Path, model: str = "") -> dict[str, Any]:
-    name = f"desks {setting} {arm} {Path(model).name}".strip()
-    return stored(keep / f"{name}.json", partial(run_trial, setting, arm, model))
+def stored_trial(name: str, arm: str, keep: Path, init: str = "", seed: int = 0) -> dict[str, Any]:
+    path = keep / f"desks, {name}, {arm}, {init}, seed {seed}.json"
+    return stored(path, partial(run_trial, name, arm, init, seed))
 
 
 def main() -> None:
@@ -109,9 +142,14 @@ def main() -> None:
     parser.add_argument("setting", choices=SETTINGS)
     parser.add_argument("arms", nargs="+", choices=ARMS)
     parser.add_argument("--keep", type=Path, required=True, help="a folder for finished arms")
-    parser.add_argument("--model", default="")
+    parser.add_argument("--init", action="append", help="options for 'decentra init'; repeatable")
+    parser.add_argument("--seed", type=int, default=7, help="the report uses 0")
     args = parser.parse_args()
-    results = {arm: stored_trial(args.setting, arm, args.keep, args.model) for arm in args.arms}
+    results = {}
+    for arm in args.arms:
+        for init in args.init or [""]:
+            label = f"{arm} {init}".strip()
+            results[label] = stored_trial(args.setting, arm, args.keep, init, args.seed)
     print_result(results, args.json)
 
 

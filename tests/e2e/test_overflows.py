@@ -12,6 +12,7 @@ from torch import Tensor
 from decentra.config import PeerConfig
 from decentra.errors import TrainingError
 from decentra.runs.run_dir import RunDir
+from decentra.train import fetch_run
 from decentra.train.recipe import make_trainer
 from decentra.train.trainer import SwarmTrainer
 from tests.support.chats import chat, write_jsonl
@@ -57,13 +58,13 @@ def test_endless_overflows_end_the_peer_and_a_few_cost_no_rows(
         )
         invite = cluster.invite_of(cluster.host(run).start())
 
-        trainer = make_trainer(invite, peer, {})
+        trainer = make_trainer(fetch_run(invite), peer, {})
         overflow_above(0.0, trainer)
         with pytest.raises(TrainingError, match="overflow in fp16"):
             trainer.train()
         trainer.swarm.leave()
 
-        trainer = make_trainer(invite, peer, {})
+        trainer = make_trainer(fetch_run(invite), peer, {})
         rows = overflow_above(2.0**12, trainer)
         trainer.train()
         assert len(set(rows)) == len(rows) == NUM_ROWS

@@ -21,6 +21,7 @@ import json
 import sys
 
 from decentra.config import PeerConfig
+from decentra.train import fetch_run
 from decentra.train.recipe import make_trainer
 
 invite, data = sys.argv[1:]
@@ -35,7 +36,7 @@ def record(model, _args, inputs):
 
 
 for _ in range(2):
-    trainer = make_trainer(invite, peer, {"wait_for_others": False})
+    trainer = make_trainer(fetch_run(invite), peer, {"wait_for_others": False})
     trainer.model.register_forward_pre_hook(record, with_kwargs=True)
     trainer.train()
     rates += [entry["learning_rate"] for entry in trainer.state.log_history if "loss" in entry]

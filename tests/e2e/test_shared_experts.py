@@ -30,11 +30,12 @@ OWN_SCRIPT = """
 import sys
 
 from decentra.config import PeerConfig
+from decentra.train import fetch_run
 from decentra.train.recipe import make_trainer
 
 invite, data, target = sys.argv[1:]
 peer = PeerConfig(data=[data], sft={"max_steps": 7})
-trainer = make_trainer(invite, peer, {"wait_for_others": False})
+trainer = make_trainer(fetch_run(invite), peer, {"wait_for_others": False})
 trainer.train()
 trainer.save_model(target)
 """

@@ -130,7 +130,7 @@ def run_peer(loop: str, optimizer_name: str, invite: str, name: str) -> None:
 def train_together(launcher: Launcher, loop: str, optimizer_name: str) -> list[dict[str, Any]]:
     """Runs a host and both peers to their end, and returns what the peers printed."""
     run = RunDir(launcher.folder / "run")
-    settings = {"outer": {"optimizer": "adaptive_sum"}}  # as docs/own-loops.md advises
+    settings = {"outer": {"optimizer": "adaptive_sum", "lr": 2}}  # as docs/own-loops.md advises
     decentra.Swarm.create(run.root, make_model(), rounds=NUM_ROUNDS, settings=settings)
     _, invite = launcher.start_host(run)
     arguments = (loop, optimizer_name, invite)

@@ -22,7 +22,7 @@ from decentra.simulation.report import EVERYBODY, SimulationReport
 
 FEDAVG = {"outer": {"optimizer": "mean", "clipping": False}, "codec": {"name": "fp32"}}
 NUM_PEERS = 6
-SUM = {"outer": {"optimizer": "adaptive_sum", "options": {"max_short_steps": 1000}}}
+SUM = {"outer": {"optimizer": "adaptive_sum", "lr": 2}}
 
 
 def simulate(

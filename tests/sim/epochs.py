@@ -18,6 +18,7 @@ from tests.sim.world import INVITE_ID, World
 SHAPE = (32, 16)
 LAYOUTS = ("dense", "movable", "owned")
 TOLERANCE = 0.005
+UNSHORTENED_LR = 2  # above the overlap of the simulated deltas
 MAX_TALLIES = 100  # of five peers with ten rounds
 
 
@@ -32,23 +33,24 @@ def with_epochs(layout: str = "dense", **stop: Any) -> dict[str, Any]:
         "model": {"num_experts": 1 if layout == "dense" else len(experts)},
         "placement": {"num_shares": 2, "experts_per_peer": None} if layout == "owned" else {},
         "stop": {"epochs": 3, "rounds": 5} | stop,
-        # Tallies can be read from the weights only if long slices are added up like short ones.
-        "outer": {"optimizer": "adaptive_sum", "options": {"max_short_steps": 10**9}},
+        # Tallies can be read from a matrix only if it is neither whitened nor shortened.
+        "outer": {"optimizer": "adaptive_sum", "lr": UNSHORTENED_LR},
         "sft": {"learning_rate": 0.02},
     }
 
 
-def with_int2(options: dict[str, Any]) -> dict[str, Any]:
-    """Changes the result of `with_epochs`, so that the noise and the drift travel in two bits.
+def with_shipped_rule(options: dict[str, Any]) -> dict[str, Any]:
+    """Changes the result of `with_epochs` to the outer optimizer and the codec of `init`.
 
-    The tallies move into a vector, which every packet has in fp32.
+    The tallies move into a vector, which is not whitened, and which every packet has in fp32.
     """
     shapes = []
     for name, _ in options["shapes"]:
         layer = name.replace("embed", "hidden")  # narrow embeddings would get four bits
         shapes.append((f"{layer}.bias", (MAX_TALLIES,)))
         shapes.append((f"{layer}.weight", (32, 32)))
-    return options | {"shapes": shapes, "codec": {"name": "int2"}}
+    outer = options["outer"] | {"optimizer": "whitened_sum"}
+    return options | {"shapes": shapes, "outer": outer, "codec": {"name": "int2"}}
 
 
 def host_weights(world: World) -> dict[FragmentId, Tensor]:

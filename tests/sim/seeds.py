@@ -25,7 +25,7 @@ from decentra.protocol.messages import Role
 from decentra.storage.contacts import read_contacts
 from tests.sim.clock import now, run
 from tests.sim.disk import MemoryDisk, MemoryLogStore
-from tests.sim.epochs import LAYOUTS, check_coverage, with_epochs, with_int2
+from tests.sim.epochs import LAYOUTS, check_coverage, with_epochs, with_shipped_rule
 from tests.sim.invariants import check_all, check_final_weights
 from tests.sim.liar import LIES, Liar
 from tests.sim.machine import Machine
@@ -307,7 +307,7 @@ def simulate(seed: int) -> Outcome:
         options = with_epochs(LAYOUTS[seed % 3], rounds=rng.choice([4, 6, 10]))
         options["outer"]["max_weight"] = 100
         if seed % 4 == 3:
-            options = with_int2(options)
+            options = with_shipped_rule(options)
     elif seed % 3 == 2:
         # With one to four trainers, some runs have experts without owners and some have overlaps.
         options |= experts_only(num_experts=4, num_shares=rng.randrange(1, 5))

@@ -19,7 +19,7 @@ from contextlib import suppress
 from typing import NoReturn
 
 from decentra.cli.environment import HIDDEN_ARGUMENTS_VARIABLE
-from decentra.errors import ExitCode
+from decentra.errors import ExitCode, OutOfMemory, TrainingError
 from decentra.runtime import activity, interrupts, job
 
 INVITE_PLACEHOLDER = "INVITE"
@@ -60,10 +60,39 @@ def restart_join(invite: str, options: Sequence[str], variables: Mapping[str, st
     _replace_process([*_COMMAND, "join", INVITE_PLACEHOLDER, *options], invite, variables)
 
 
+def restart_with_fallback(
+    error: OutOfMemory, arguments: Sequence[str], invite: str = ""
+) -> NoReturn:
+    """Replaces this process with one whose plan needs less memory. A rank only ends.
+
+    Args:
+        error: Names that plan.
+        arguments: Those of the new `decentra` command.
+        invite: Stands for `INVITE_PLACEHOLDER` among them.
+
+    Raises:
+        TrainingError: There is no such plan, or a launcher has to start all ranks again.
+    """
+    if error.fallback is None:
+        raise TrainingError(
+            f"{error}, and no plan needs less. Close other programs that use it, leave out --bits, "
+            "or take shorter rows (--sft max_length=N) or, with 'join', fewer experts "
+            "(--num-experts)"
+        ) from error
+    fallback = str(error.fallback)
+    notice = f"{error}; the training starts again with a plan that needs less"
+    if not job.is_rank():
+        activity.print_line(notice)
+        _replace_process([*_COMMAND, *arguments], invite, {job.FALLBACK_VARIABLE: fallback})
+    if not job.leave_note(job.FALLBACK_NOTE, fallback):
+        notice = f"{error}. Start the job again with {job.FALLBACK_VARIABLE}={fallback}"
+    raise TrainingError(notice) from error
+
+
 def _replace_process(
     arguments: Sequence[str], invite: str, variables: Mapping[str, str]
 ) -> NoReturn:
-    hidden = {HIDDEN_ARGUMENTS_VARIABLE: json.dumps({INVITE_PLACEHOLDER: invite})}
+    hidden = {HIDDEN_ARGUMENTS_VARIABLE: json.dumps({INVITE_PLACEHOLDER: invite} if invite else {})}
     environment = {**os.environ, **variables, **hidden}
     os.execve(sys.executable, [sys.executable, *arguments], environment)
 

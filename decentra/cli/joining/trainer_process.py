@@ -12,15 +12,20 @@ import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any
 
 from decentra.cli.app import configure_plain_logging
 from decentra.cli.joining.dataset import agree_on_dataset
-from decentra.cli.joining.launcher import launch_ranks, restart_join
+from decentra.cli.joining.launcher import (
+    INVITE_PLACEHOLDER,
+    launch_ranks,
+    restart_join,
+    restart_with_fallback,
+)
 from decentra.cli.joining.peer_process import PeerOptions, identify_peer, run_forked_sidecar
 from decentra.cli.joining.privacy import JOIN_NOTICE
 from decentra.data.files import check_locations
-from decentra.errors import ConfigError, DecentraError, OutOfMemory, TrainingError
+from decentra.errors import ConfigError, DecentraError, OutOfMemory
 from decentra.runtime import activity, job
 
 if TYPE_CHECKING:
@@ -114,7 +119,8 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
             )
         except OutOfMemory as error:
             sidecar.close(ABORT_TIMEOUT_S)
-            _restart_with_fallback(error, parsed_invite, words)
+            arguments = ["join", INVITE_PLACEHOLDER, *words]
+            restart_with_fallback(error, arguments, parsed_invite.encode())
         sidecar.close(ABORT_TIMEOUT_S)
         return _save_results(parsed_invite, outcome, options)
     finally:
@@ -126,12 +132,12 @@ def train_beside_first_rank(invite: str, options: PeerOptions) -> None:
     """Trains as one of the other ranks. It takes and raises what `train_as_first_rank` does."""
     from decentra.train.runner import run_recipe
 
-    parsed_invite, options = identify_peer(invite, options)
+    _, options = identify_peer(invite, options)
     job.connect(options.config.device)  # rank 0 comes when it has the run's files
     try:
         run_recipe(invite, options.config, sidecar=None, restart_options=options.for_sidecar())
     except OutOfMemory as error:
-        _restart_with_fallback(error, parsed_invite, [])
+        restart_with_fallback(error, [])
     finally:
         job.disconnect()
 
@@ -257,23 +263,6 @@ def _warn_of_ignored_launch_options(config: PeerConfig) -> None:
 
 
 # After the training.
-
-
-def _restart_with_fallback(error: OutOfMemory, invite: Invite, words: list[str]) -> NoReturn:
-    """A lone process replaces itself. A rank ends, and its launcher starts all ranks again."""
-    if error.fallback is None:
-        raise TrainingError(
-            f"{error}, and no plan needs less. Close other programs that use it, or join without "
-            "--bits, with fewer experts (--num-experts) or with shorter rows (--sft max_length=N)"
-        ) from error
-    fallback = str(error.fallback)
-    notice = f"{error}; the peer starts again with a plan that needs less"
-    if not job.is_rank():
-        activity.print_line(notice)
-        restart_join(invite.encode(), words, {job.FALLBACK_VARIABLE: fallback})
-    if not job.leave_note(job.FALLBACK_NOTE, fallback):
-        notice = f"{error}. Start the job again with {job.FALLBACK_VARIABLE}={fallback}"
-    raise TrainingError(notice) from error
 
 
 def _save_results(invite: Invite, outcome: TrainingOutcome, options: PeerOptions) -> JoinResult:

@@ -74,13 +74,8 @@ class OuterOptimizer(FrozenConfig):
             state_Sn: The part's state, fp32 and zero at first. Change it in place.
         """
 
-    def for_slices(self, num_steps: float, *, is_last: bool) -> OuterOptimizer:
-        """Returns the optimizer for one round of a sync run.
-
-        Args:
-            num_steps: The steps of the median slice.
-            is_last: The run's budget ends with this round.
-        """
+    def for_last_round(self) -> OuterOptimizer:
+        """Returns the optimizer for the last round of a sync run."""
         return self
 
 
@@ -115,9 +110,9 @@ class WhitenedMean(OuterOptimizer):
         mean_n = weighted_mean(part, deltas).mul_(min(self.lr, 1.0))
         return _whiten(part, mean_n, max_gain)
 
-    def for_slices(self, num_steps: float, *, is_last: bool) -> OuterOptimizer:
-        """Returns the plain mean for the last round, where no later one corrects an overshoot."""
-        return Mean(lr=min(self.lr, 1.0)) if is_last else self
+    def for_last_round(self) -> OuterOptimizer:
+        """Returns the plain mean, since no later round would correct an overshoot."""
+        return Mean(lr=min(self.lr, 1.0))
 
 
 class AdaptiveSum(OuterOptimizer):
@@ -129,16 +124,9 @@ class AdaptiveSum(OuterOptimizer):
     A slice with more rows gives a longer delta, so a weighted mean counts its rows twice.
     The sum is about what one machine makes of all rows, but it overshoots if the deltas are
     correlated. Here unrelated deltas count in full, and equal ones `lr` times together.
-
-    Attributes:
-        max_short_steps: If the median slice has more steps, a rate above 1 is replaced by 1, and
-            the step is whitened. A weak direction of a delta can then count more than once.
     """
 
     is_sync_only = True
-
-    lr: float = 2.0
-    max_short_steps: int = Field(5, ge=0)
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
         total_n = torch.zeros(part.num_elements)
@@ -150,14 +138,12 @@ class AdaptiveSum(OuterOptimizer):
         overlap = float(total_n @ total_n) / sum_of_squares if sum_of_squares else 1.0
         return total_n.mul_(self.lr / max(self.lr, overlap))
 
-    def for_slices(self, num_steps: float, *, is_last: bool) -> OuterOptimizer:
-        """Lowers the rate to 1 for long slices, whose correlated deltas would overshoot."""
-        overshoots = self.lr > 1 and num_steps > self.max_short_steps
-        return _WhitenedSum(lr=1.0) if overshoots else self
 
+class WhitenedSum(AdaptiveSum):
+    """The adaptive sum with its weak directions amplified, as in `WhitenedMean`.
 
-class _WhitenedSum(AdaptiveSum):
-    """The adaptive sum with its weak directions amplified, as in `WhitenedMean`."""
+    Their gain is at most the number of deltas, so a lone delta is not whitened.
+    """
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
         step_n = super().step(part, deltas, state_Sn)
@@ -188,6 +174,7 @@ BUILT_IN: dict[str, type[OuterOptimizer]] = {
     "mean": Mean,
     "whitened_mean": WhitenedMean,
     "adaptive_sum": AdaptiveSum,
+    "whitened_sum": WhitenedSum,
     "nesterov": Nesterov,
 }
 

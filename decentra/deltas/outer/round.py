@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
-from statistics import fmean, median_low
+from statistics import fmean
 
 import torch
 from torch import Tensor
@@ -72,6 +72,11 @@ class Round:
     residual: bytes = b""
     state_SN: Tensor | None = None
 
+    @property
+    def is_last(self) -> bool:
+        """Whether it is the last round of a sync run."""
+        return isinstance(self.bounds, SliceRound) and self.bounds.is_last
+
 
 @dataclass(frozen=True)
 class RoundResult:
@@ -112,7 +117,7 @@ def reduce_round(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> Roun
         residual=current.residual,
         step_fraction=clipped.step_fraction,
         limit=current.limit,
-        is_last=isinstance(current.bounds, SliceRound) and current.bounds.is_last,
+        is_last=current.is_last,
     )
     # Trainers send the rest of a shortened step again, and the state must not count it twice.
     state_SN.lerp_(old_state_SN, 1 - update.step_fraction)
@@ -164,9 +169,8 @@ def _take_step(current: Round, deltas: Mapping[PeerId, WeightedDelta], state_SN:
     fragment = current.fragment
     # Buffers are not learnt, and a longer step could make a variance negative.
     optimizer = Mean() if fragment.module in BUFFER_MODULES else current.optimizer
-    if isinstance(current.bounds, SliceRound):
-        usual_steps = median_low(current.bounds.steps[peer] for peer in deltas)
-        optimizer = optimizer.for_slices(usual_steps, is_last=current.bounds.is_last)
+    if current.is_last:
+        optimizer = optimizer.for_last_round()
     parts = {peer: parts_of(delta.delta, fragment) for peer, delta in deltas.items()}
 
     step_N = torch.zeros(fragment.num_elements)

@@ -9,9 +9,9 @@ from decentra.config import Manifest, RunKind, Settings, merge_settings
 from decentra.config.sections import bytes_per_s
 from decentra.deltas.compression.codec import CODECS, SPARSE_CODECS
 from decentra.deltas.outer.encoding import FINE_CODEC
+from decentra.devices.forecast import expected_peers
 
 LORA_RANK = 16
-NUM_SHARES = 4  # of a mixture whose experts are owned
 WARMUP_STEPS = 10
 
 ALL_WEIGHTS_LR = 2e-5
@@ -58,12 +58,12 @@ def outer_optimizer(draft: Manifest, *, is_dense_adapter: bool = False) -> Setti
     if draft.kind is RunKind.CUSTOM:
         return {"optimizer": "whitened_mean"}
     if draft.is_pretraining and draft.is_sync:
-        return {"optimizer": "adaptive_sum", "lr": 1}
+        return {"optimizer": "adaptive_sum"}
     if draft.is_pretraining:
         is_sparse = draft.codec_name in SPARSE_CODECS
         return {"optimizer": "mean", "lr": SPARSE_OUTER_LR if is_sparse else DENSE_OUTER_LR}
     if draft.is_sync:
-        return {"optimizer": "adaptive_sum"}
+        return {"optimizer": "whitened_sum"}
     # A rate of 2 adds up the progress of two peers. A dense adapter then learns a little faster,
     # and forgets three times as much (27 December 2026).
     return {"optimizer": "mean", "lr": 1 if is_dense_adapter else 2}
@@ -152,7 +152,6 @@ SLICED_RANK = 8
 SLOW_LINK_RANK = 4  # on a dense model whose transfers would exceed the budget
 # A GPU with 5,000 rows and 3 steps a second trains for 1,250 s, so it idles a quarter of the time.
 TRANSFER_BUDGET_S = 400.0
-USUAL_PEERS = 3
 
 
 def sliced_transfer_s(num_parameters: int, manifest: Manifest) -> float:
@@ -164,7 +163,7 @@ def sliced_transfer_s(num_parameters: int, manifest: Manifest) -> float:
         num_parameters: The size of the adapter.
         manifest: What the organiser chose; the rest is `SLICED_ADAPTER`.
     """
-    num_transfers = 1 + (manifest.stop.peers or USUAL_PEERS)
+    num_transfers = 1 + expected_peers(manifest)
     return num_transfers * sliced_upload_s(num_parameters, manifest)
 
 

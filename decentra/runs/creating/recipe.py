@@ -27,7 +27,7 @@ from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settin
 from decentra.config.sections import DEFAULT_SLICES, PlacementSpec
 from decentra.config.sft import SFT_MAX_LENGTH
 from decentra.devices import feasibility
-from decentra.devices.forecast import FLOAT_BYTES, round_s, with_round_defaults
+from decentra.devices.forecast import FLOAT_BYTES, USUAL_NUM_PEERS, round_s, with_round_defaults
 from decentra.devices.memory import check_memory
 from decentra.devices.plan import possible_bits
 from decentra.errors import ConfigError
@@ -445,7 +445,7 @@ def _open_weights(
 def _placement_defaults(sharing: Sharing) -> Settings:
     placement = {}
     if sharing.placement == "owned":
-        placement["num_shares"] = sharing.num_peers or defaults.NUM_SHARES
+        placement["num_shares"] = sharing.num_peers or USUAL_NUM_PEERS
     if sharing.num_experts is not None:
         placement["experts_per_peer"] = sharing.num_experts
     return placement
@@ -493,7 +493,7 @@ def _finetuning_defaults(
     manifest: Manifest,
     rank: int | None,
 ) -> Settings:
-    num_shares = sharing.num_peers or defaults.NUM_SHARES
+    num_shares = sharing.num_peers or USUAL_NUM_PEERS
     placement = _placement_defaults(sharing)
     is_adapter = rank is not None
     trains_dense = DENSE in weights.modules.values()

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -16,6 +19,17 @@ from tests.support.in_process import decentra
 from tests.support.mixtures import save_mixture
 from tests.support.owners import run_command, save_adapter, weights_of
 from tests.support.pretrained import pretrained
+
+# Python runs a module `sitecustomize` at its start.
+SMALL_DEVICE = """
+import torch
+
+def limit_memory(module, inputs):
+    if isinstance(module, torch.nn.Embedding) and module.training and len(inputs[0]) > 2:
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+torch.nn.modules.module.register_module_forward_pre_hook(limit_memory)
+"""
 
 
 def write_rows(path: Path, answer: str) -> Path:
@@ -53,6 +67,19 @@ def test_the_adapters_of_a_mixture_merge_at_their_own_rank(tmp_path: Path) -> No
     torch.testing.assert_close(weights_of(tmp_path / "both"), sum(map(weights_of, owners)) / 2)
     assert not torch.equal(*map(weights_of, owners))
     assert read_json(tmp_path / "both" / "adapter_config.json")["r"] == 8
+
+
+@pytest.mark.trial
+def test_a_training_that_runs_out_of_memory_goes_on_with_less(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(SMALL_DEVICE)
+    data = write_rows(tmp_path / "rows.jsonl", "lazy dog")
+    options = ("--model", pretrained(tmp_path / "base"), "--data", data, "--epochs=1")
+    command = [sys.executable, "-m", "decentra.cli.main", "train", tmp_path / "anna", *options]
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path])}
+    process = subprocess.run(command, env=environment, capture_output=True, text=True)
+    assert process.returncode == 0, process.stderr
+    assert "starts again with a plan that needs less" in process.stderr
+    assert weights_of(tmp_path / "anna").any()
 
 
 def test_a_refused_training_leaves_nothing(tmp_path: Path) -> None:

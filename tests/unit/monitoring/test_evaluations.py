@@ -38,7 +38,7 @@ def test_the_headline_says_whose_data_it_covers(run: EvaluatingRun) -> None:
     run.report("dora", 12, 2.0)
     status = run.status()
     assert status["held_out_loss"] == 1.5
-    assert "on 28 rows of dora and fred; rounds 10 to 12" in status["headline"]
+    assert "on 28 rows of dora, fred; rounds 10 to 12" in status["headline"]
 
 
 def test_all_screens_have_the_same_figures_and_the_same_warning(run: EvaluatingRun) -> None:

@@ -194,10 +194,19 @@ def test_a_run_ends_with_its_result_when_the_last_scores_are_in() -> None:
     assert (copy.scores, copy.result) == (state.scores, state.result)
 
 
-def test_a_peer_that_has_missed_a_validation_is_no_part_of_the_headline() -> None:
-    state = trained(OVERFITS[:2]).state
-    records = [PeerEvaluation(ANNA, "anna", 0.0, number) for number in range(3)]
-    assert current_evaluations(records, state) == records[1:], "round 2 may still be scored"
+def test_the_headline_has_the_scores_of_the_log_whatever_the_records_say() -> None:
+    coordinator = trained(OVERFITS[:-1])
+    records = [PeerEvaluation(peer, str(peer), 0.0, 3, held_out_loss=9.0) for peer in (ANNA, BEN)]
+
+    def shown() -> list[tuple[int, float | None]]:
+        current = current_evaluations(records, coordinator.state)
+        return [(item.round, item.held_out_loss) for item in current]
+
+    assert shown() == [(2, OVERFITS[2])] * 2
+    score(coordinator, ANNA, OVERFITS[3])
+    assert shown() == [(3, OVERFITS[3]), (3, None)]
+    score(coordinator, BEN, OVERFITS[3])
+    assert shown() == [(1, OVERFITS[1])] * 2, "round 1 is the result"
 
 
 def test_a_last_round_without_a_finite_loss_is_not_the_result() -> None:

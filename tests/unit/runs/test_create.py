@@ -109,7 +109,7 @@ def test_each_source_of_rules_overrides_the_one_before(bases: Path, tmp_path: Pa
     )
     expected = {"learning_rate": 0.1, "weight_decay": 0.2, "max_grad_norm": 0.3}
     assert expected.items() <= manifest.sft.items()
-    assert manifest.outer.optimizer == "adaptive_sum", "a file leaves the other defaults"
+    assert manifest.outer.optimizer == "whitened_sum", "a file leaves the other defaults"
 
     again = create_run(tmp_path / "again", str(bases / "dense"), rules=tmp_path / "run/run.toml")
     assert again.model_copy(update={"nonce": manifest.nonce}) == manifest

@@ -69,20 +69,24 @@ def test_the_limit_on_a_slice_holds_with_every_optimizer(name: str) -> None:
     assert reduce_round(current, {ANNA: delta(1e6 * ANNA_N)}).update.magnitude.rms < 0.01
 
 
-@pytest.mark.parametrize(
-    ("num_steps", "lr", "least", "most"), [(3, 2, 2, 2), (25, 2, 1.01, 1.5), (25, 1, 1, 1)]
-)
-def test_equal_deltas_count_twice_only_in_short_slices(
-    num_steps: int, lr: float, least: float, most: float
-) -> None:
-    deltas = {ANNA: delta(ANNA_N), BEN: delta(ANNA_N)}
-    current = round_of(make_manifest(optimizer="adaptive_sum", lr=lr), FRAGMENT)
+def gain_on_equal_deltas(name: str, lr: float, num_steps: int) -> float:
+    deltas = dict.fromkeys([ANNA, BEN, "cleo"], delta(ANNA_N))
+    current = round_of(make_manifest(optimizer=name, lr=lr), FRAGMENT)
     current = replace(current, bounds=SliceRound(dict.fromkeys(deltas, num_steps), 0.0, False))
-    gain = reduce_round(current, deltas).update.magnitude.rms / magnitude_of(ANNA_N, FRAGMENT).rms
-    assert least <= round(gain, 3) <= most
+    return reduce_round(current, deltas).update.magnitude.rms / magnitude_of(ANNA_N, FRAGMENT).rms
 
 
-@pytest.mark.parametrize("name", ["whitened_mean", "adaptive_sum"])
+@pytest.mark.parametrize("lr", [0.5, 1.0, 2.5])
+def test_the_rate_of_a_sum_holds_at_any_length_of_a_slice(lr: float) -> None:
+    whitening = gain_on_equal_deltas("whitened_sum", 1.0, 1)
+    assert 1.01 < whitening <= 1.501
+    for num_steps in (1, 5, 6, 100):
+        assert gain_on_equal_deltas("adaptive_sum", lr, num_steps) == pytest.approx(lr)
+        whitened = gain_on_equal_deltas("whitened_sum", lr, num_steps)
+        assert whitened == pytest.approx(lr * whitening, rel=1e-4)
+
+
+@pytest.mark.parametrize("name", ["whitened_mean", "adaptive_sum", "whitened_sum"])
 def test_a_lone_long_slice_stays_as_it_is(name: str) -> None:
     current = round_of(make_manifest(optimizer=name), FRAGMENT)
     current = replace(current, bounds=SliceRound({ANNA: 100}, 0.0, False))

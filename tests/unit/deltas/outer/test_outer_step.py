@@ -42,12 +42,10 @@ def test_a_learning_rate_of_two_gives_the_sum_of_two_deltas() -> None:
 
 
 @pytest.mark.parametrize("num_peers", [2, 10])
-def test_slices_that_all_go_the_same_way_do_not_overshoot_more_than_two(
-    num_peers: int,
-) -> None:
+def test_slices_that_all_go_the_same_way_count_once(num_peers: int) -> None:
     sliced = replace(delta(ANNA_N), fractions=(1.0,))
     deltas = {PeerId(f"peer-{index}"): sliced for index in range(num_peers)}
-    torch.testing.assert_close(outer_step(deltas, optimizer="adaptive_sum"), 2 * ANNA_N)
+    torch.testing.assert_close(outer_step(deltas, optimizer="adaptive_sum"), ANNA_N)
 
 
 def test_no_delta_is_applied_more_than_once() -> None:
