@@ -23,6 +23,7 @@ from decentra.cli.app import (
     parse_sft_arguments,
 )
 from decentra.cli.joining.join import BitsOpt
+from decentra.cli.joining.launcher import restart_on_one_device
 from decentra.cli.output import print_json
 from decentra.data.files import check_locations
 from decentra.errors import ConfigError, DataError
@@ -97,6 +98,7 @@ def simulate(
     check_locations([*data, *test])
     peer = parse_config(PeerConfig, {"device": device, "bits": bits, "up": upload}, "simulate")
     with loading_libraries():
+        restart_on_one_device(peer.device)
         from decentra.inference.evaluation.answers import check_answers_file
         from decentra.simulation.partition import Partition
         from decentra.simulation.recipe import CommonOptions, simulate_recipe

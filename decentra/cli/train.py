@@ -18,7 +18,7 @@ from decentra.cli.app import (
     parse_sft_arguments,
 )
 from decentra.cli.joining.join import BitsOpt
-from decentra.cli.joining.launcher import restart_with_fallback
+from decentra.cli.joining.launcher import restart_on_one_device, restart_with_fallback
 from decentra.cli.models.library import EMBEDDINGS_WARNING, EncoderOpt
 from decentra.cli.organising.init import (
     ChatTemplateOpt,
@@ -105,6 +105,7 @@ def train(
     }
     peer = parse_config(PeerConfig, options, "train")
     with loading_libraries():
+        restart_on_one_device(peer.device)
         from decentra.hub.files import EMBEDDINGS_FILE
         from decentra.inference.routing.embeddings import embed_questions
         from decentra.inference.routing.encoder import SentenceEncoder

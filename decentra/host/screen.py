@@ -18,7 +18,7 @@ import structlog
 
 from decentra.runs.coverage import with_folder
 from decentra.runtime.events import kind_of
-from decentra.runtime.logs import RepeatFilter, redacted, set_up_logging
+from decentra.runtime.logs import redacted, set_up_plain_logging
 
 MIN_ROWS_BETWEEN_REMINDERS = 5  # for a terminal that is too small to keep the reminder in view
 
@@ -40,8 +40,7 @@ class HostScreen:
 
     def install(self) -> None:
         """Sends the events of this process to stderr through this renderer."""
-        set_up_logging(is_verbose=False, is_json=False)
-        structlog.configure(processors=[RepeatFilter(), self])
+        set_up_plain_logging(self)
 
     def keep_visible(self, reminder: str) -> None:
         """Repeats a text that was just printed, whenever it is about to scroll out of view.

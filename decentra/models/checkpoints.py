@@ -84,7 +84,6 @@ class CheckpointReader:
         config: The model's configuration.
         shapes: The tensors of the model, see `tensor_shapes`.
         weights: The files, for tensors under the names that they have there.
-        unused: The names of those that the model does not compute with.
 
     Raises:
         ConfigError: The folder has no weights, or transformers does not know the model.
@@ -116,10 +115,6 @@ class CheckpointReader:
                 "the download is incomplete, or config.json is that of another model"
             )
         check_fits_weights(self._meta_model, self.weights)
-        unused = set(self.weights)
-        for source in self._sources.values():
-            unused.difference_update(source.saved_names)
-        self.unused = sorted(unused)
 
     def __enter__(self) -> Self:
         return self

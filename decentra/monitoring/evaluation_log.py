@@ -1,7 +1,7 @@
 """Records the losses that trainers report, in bounded space however long a run lasts.
 
-The records are for people, and the log does not need them. In a sync run, only the log says what a
-held-out loss is, and the records copy it for the curves.
+The records are for people, and the log does not need them. In a sync run they only give the curves:
+the held-out losses of the result and of the headline are those of the log.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from decentra.ids import Digest, PeerId
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.membership import PeerRecord
 from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
-from decentra.runs.losses import with_score
+from decentra.protocol.messages import Counters
 from decentra.runtime.system import EventSink
 from decentra.storage.evaluations import EVALUATIONS_FILE, encode_evaluations, read_evaluations
 from decentra.storage.files import Folder
@@ -114,30 +114,36 @@ class EvaluationLog:
 
     def _new_evaluation(self, trainer: PeerRecord) -> PeerEvaluation | None:
         counters = trainer.counters
-        if counters.state == "trial":
+        if self._is_taken_back(counters) or counters.state == "trial":
             return None
-        state = self._coordinator.state
+        num_rounds = self._coordinator.state.num_rounds
         reported = PeerEvaluation(
             peer=trainer.peer,
             name=trainer.name,
             time_s=round(self._wall(), 1),
-            round=min(counters.held_out_round, state.num_rounds),  # the peer may lie
+            round=min(counters.held_out_round, num_rounds),  # the peer may lie
             held_out_loss=counters.held_out_loss,
             initial_held_out_loss=counters.initial_held_out_loss,
             stats=counters.stats,
-            training_round=state.num_rounds,
+            training_round=num_rounds,
             training_loss=counters.loss,
             work=counters.work,
         )
-        if state.manifest.is_sync:
-            newest_scored = max(state.scores.get(trainer.name, ()), default=0)
-            reported = with_score(reported, state, newest_scored)
         curve = self._curves.get(trainer.peer, ())
         if _is_new(reported, curve):
-            return replace(reported, stats=self._with_base_loss(reported.stats))
+            return replace(reported, stats=self._with_base_loss(counters.stats))
         if curve and not trainer.is_live and counters.num_steps > curve[-1].work.num_steps:
             return replace(curve[-1], work=counters.work)  # the counters that it has left with
         return None
+
+    def _is_taken_back(self, counters: Counters) -> bool:
+        """A trainer repeats its last evaluation until it makes another, also after a rollback."""
+        state = self._coordinator.state
+        number = counters.held_out_round
+        if not state.manifest.is_sync or number == 0:
+            return False
+        is_closed = number <= len(state.closed_rounds)
+        return not is_closed or counters.held_out_weights != state.weights_of_round(number)
 
     def _with_base_loss(self, stats: TrainingStats) -> TrainingStats:
         """A late peer may never have had the base model. All peers have the same general text."""

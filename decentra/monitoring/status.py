@@ -214,10 +214,10 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         peers=peers,
         modules=_module_reports(states, trainers),
         contributed={names[peer]: commit for peer, commit in _contributions(run).items()},
-        experts_without_peers=_without_trainer(experts, trainers),
+        experts_without_peers=_left_by(experts, trainers),
         has_fixed_shares=has_fixed_shares,
         shares=_share_reports(shares, swarm),
-        experts_without_owner=_without_owner(experts, shares) if has_fixed_shares else [],
+        experts_without_owner=_left_by(experts, shares) if has_fixed_shares else [],
         tokens_per_expert=_tokens_per_expert(manifest, states),
         num_idle_experts=_count_idle_experts(trainers),
         num_rounds=log.num_rounds(states),
@@ -411,12 +411,8 @@ def _trainable_experts(manifest: Manifest, states: Sequence[FragmentState]) -> s
     return experts & set(range(manifest.model.num_experts))
 
 
-def _without_trainer(experts: set[int], trainers: Sequence[PeerView]) -> list[int]:
-    return sorted(experts.difference(*(peer.experts for peer in trainers)))
-
-
-def _without_owner(experts: set[int], shares: Sequence[Share]) -> list[int]:
-    return sorted(experts.difference(*(share.experts for share in shares)))
+def _left_by(experts: set[int], holders: Sequence[PeerView | Share]) -> list[int]:
+    return sorted(experts.difference(*(holder.experts for holder in holders)))
 
 
 def _min_rounds(experts: set[int], states: Sequence[FragmentState]) -> int:

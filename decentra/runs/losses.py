@@ -26,9 +26,23 @@ def newest_of_each(evaluations: Iterable[PeerEvaluation]) -> list[PeerEvaluation
     return sorted(newest.values(), key=lambda evaluation: evaluation.name)
 
 
-def with_score(evaluation: PeerEvaluation, state: RunState, number: int) -> PeerEvaluation:
-    """Returns a peer's record with the losses that the log of a sync run has for a round."""
+def current_evaluations(newest: Sequence[PeerEvaluation], state: RunState) -> list[PeerEvaluation]:
+    """Returns the records whose held-out losses describe the run's weights.
+
+    In a sync run, they have the log's scores: those of the result, and until then each peer's
+    newest. In an async run they are the peers' last reports, unless those are out of date.
+    """
+    if state.manifest.is_sync:
+        scored = [_with_score(item, state) for item in newest]
+        return [item for item in scored if item.round]
+    newest_round = max((item.round for item in newest), default=0)
+    oldest = _oldest_current_round(state, state.num_rounds, newest_round)
+    return [item for item in newest if item.round >= oldest]
+
+
+def _with_score(evaluation: PeerEvaluation, state: RunState) -> PeerEvaluation:
     scores = state.scores.get(evaluation.name, {})
+    number = max(scores, default=0) if state.result is None else state.result.round
     unknown = log.Score(evaluation.name, number)
     score = scores.get(number, unknown)
     return replace(
@@ -38,21 +52,6 @@ def with_score(evaluation: PeerEvaluation, state: RunState, number: int) -> Peer
         initial_held_out_loss=scores.get(0, unknown).loss,
         stats=replace(evaluation.stats, general_loss=score.general_loss),
     )
-
-
-def current_evaluations(newest: Sequence[PeerEvaluation], state: RunState) -> list[PeerEvaluation]:
-    """Returns the records whose held-out losses describe the run's weights.
-
-    In a sync run, those are the log's scores of the result, or until then of the newest round that
-    has any. In an async run they are the peers' last reports, unless those are out of date.
-    """
-    if state.manifest.is_sync:
-        last = state.num_rounds if state.result is None else state.result.round
-        number = max((number for number in _scored_rounds(state) if number <= last), default=0)
-        return [with_score(item, state, number) for item in newest]
-    newest_round = max((item.round for item in newest), default=0)
-    oldest = _oldest_current_round(state, state.num_rounds, newest_round)
-    return [item for item in newest if item.round >= oldest]
 
 
 def warn_of_divergence(
@@ -85,10 +84,6 @@ def warn_of_model(
     return warn_of_divergence(evaluations, state, num_rounds)
 
 
-def _scored_rounds(state: RunState) -> set[int]:
-    return {number for scores in state.scores.values() for number in scores}
-
-
 def _has_loss(evaluation: PeerEvaluation) -> bool:
     losses = (evaluation.training_loss, evaluation.held_out_loss, evaluation.stats.loss_rise)
     return any(loss is not None for loss in losses)
@@ -96,7 +91,7 @@ def _has_loss(evaluation: PeerEvaluation) -> bool:
 
 def _is_checked(evaluations: Sequence[PeerEvaluation], state: RunState, num_rounds: int) -> bool:
     """Losses of the initial weights and of an earlier budget do not count."""
-    rounds = list(_scored_rounds(state) - {0})
+    rounds = [number for scores in state.scores.values() for number in scores if number]
     for item in filter(_has_loss, evaluations):
         if item.training_loss is not None or item.stats.loss_rise is not None:
             rounds.append(item.training_round)

@@ -89,10 +89,10 @@ def log_to_file(file: Path, event: str, **fields: Any) -> None:
         log_file(None, "debug", {"event": event, **fields})
 
 
-def set_up_plain_logging() -> None:
-    """Prints the events of a short command, such as `pull`, as sentences."""
+def set_up_plain_logging(renderer: Callable[..., str] | None = None) -> None:
+    """Prints events as sentences, by default those of a short command such as `pull`."""
     set_up_logging(is_verbose=False, is_json=False)
-    structlog.configure(processors=[RepeatFilter(), _render_plainly])
+    structlog.configure(processors=[RepeatFilter(), renderer or _render_plainly])
 
 
 def _render_plainly(_logger: object, _level: str, raw_fields: Mapping[str, Any]) -> str:

@@ -23,10 +23,13 @@ from filelock import FileLock, Timeout
 from transformers import TrainerCallback
 
 from decentra.config import Manifest, PeerConfig, Settings, merge_settings
+from decentra.data.report import RowReport
 from decentra.errors import ConfigError, IntegrityError, TrainingError
 from decentra.hub import sanitiser
 from decentra.hub.auxiliary_files import small_files_to_fetch
 from decentra.ids import digest_of
+from decentra.inference.evaluation.rows import store_eval_rows
+from decentra.inference.evaluation.scoring import score_rows
 from decentra.models.folder import atomic_folder, check_target
 from decentra.models.hf.card import TrainingRecord
 from decentra.models.hf.format_file import write_prompt_format
@@ -49,7 +52,7 @@ from decentra.simulation.recipe import check_has_no_budget, digest_of_inputs, op
 from decentra.simulation.swarm import CommonModel, Weights
 from decentra.storage.files import Folder
 from decentra.storage.tensor_file import encode_tensors, open_tensors
-from decentra.train.evaluation import make_evaluator
+from decentra.train.evaluation import GeneralTextLoss
 from decentra.train.optimizer_state import OptimizerFile, save_interval_s
 from decentra.train.recipe import make_trainer
 from decentra.train.run import Run
@@ -57,6 +60,7 @@ from decentra.train.runner import train_with_progress, wrapping_libraries
 from decentra.train.trainer import SwarmTrainer
 
 LATEST = "latest"
+NUM_TRAINER_SEEDS = 2**32  # numpy takes no larger one
 
 
 @dataclass(frozen=True)
@@ -96,7 +100,7 @@ def train_alone(
         with open_run(source.root) as run, wrapping_libraries():
             manifest = run.manifest
             resolved = {
-                "sft": peer.sft | {"seed": manifest.seed},
+                "sft": peer.sft | {"seed": manifest.seed % NUM_TRAINER_SEEDS},
                 "num_experts": manifest.model.num_experts or None,
             }
             trainer = make_trainer(run, peer.model_copy(update=resolved), swarm_options=None)
@@ -104,6 +108,8 @@ def train_alone(
             folder = source.root.with_name(digest_of_inputs(str(peer.sft), [splits]))
             if not _has_checkpoint(folder) and _has_checkpoint(workspace):
                 activity.print_line("the rows or the options have changed, so it starts anew")
+            if trainer.replay is not None:  # while the model is still the base model
+                trainer.replay.sample(trainer.accelerator)
             model = CommonModel(trainer.model, source.layout(manifest))
             model.load(read_initial_weights(source, manifest))
             checkpoints = _Checkpoints(folder, model)
@@ -227,26 +233,25 @@ class _Epochs(TrainerCallback):
         self._name = name
         self._checkpoints = checkpoints
         self._steps_per_epoch = trainer.steps_per_epoch
-        self._evaluator = make_evaluator(trainer, trainer.manifest, trainer.plan)
-        self._first_step = checkpoints.num_steps
         self._save_at = -math.inf
 
     def train(self) -> None:
         """Makes the steps that the checkpoint lacks."""
         trainer = self._trainer
-        trainer.args.max_steps = self._steps_per_epoch * trainer.manifest.stop.num_slices
-        if self._first_step < trainer.args.max_steps:
+        trainer.first_step = self._checkpoints.num_steps
+        num_steps = self._steps_per_epoch * trainer.manifest.stop.num_slices
+        trainer.args.max_steps = num_steps - trainer.first_step
+        if trainer.args.max_steps:
             trainer.add_callback(self)
             train_with_progress(trainer, self._describe_time_left)
 
     def on_train_begin(self, *_: Any, **__: Any) -> None:
         trainer = self._trainer
-        trainer.state.global_step = trainer.lr_scheduler.last_epoch = self._first_step
         self._moments = OptimizerFile(
             self._checkpoints.folder,
             trainer.manifest.run_id(),
             trainer.model,
-            trainer.optimizer,
+            trainer.optimizer.optimizer,  # inside the wrapper of accelerate
             trainer.accelerator.scaler,
             Ranks.connect(),
         )
@@ -257,7 +262,7 @@ class _Epochs(TrainerCallback):
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
         checkpoints = self._checkpoints
-        checkpoints.num_steps = self._trainer.state.global_step
+        checkpoints.num_steps += 1
         epoch, steps_into_epoch = divmod(checkpoints.num_steps, self._steps_per_epoch)
         is_validated = not steps_into_epoch and results.is_validated(self._trainer.manifest, epoch)
         if is_validated:
@@ -271,17 +276,20 @@ class _Epochs(TrainerCallback):
             self._save_at = now + save_interval_s(self._moments.count_bytes(), now - began_at)
 
     def _validate(self, epoch: int) -> None:
-        with activity.step("validating"):
-            loss = self._evaluator.held_out_loss()
-            score = log.Score(self._name, epoch, loss, self._evaluator.general_loss())
-        if loss is not None:
+        """Scores as `decentra eval` does, whatever batches fit the memory."""
+        trainer = self._trainer
+        loss = None
+        if trainer.eval_dataset is not None:
+            with store_eval_rows(trainer.eval_dataset, RowReport()) as held_out:
+                loss = score_rows(trainer.model.eval(), held_out, "validating").loss.value
             activity.print_line(f"epoch {epoch}: held-out loss {loss:.3f}")
+        score = log.Score(self._name, epoch, loss, GeneralTextLoss(trainer)())
         self._checkpoints.scores.append(score)
 
     def _describe_time_left(self) -> list[str]:
         num_steps = self._trainer.state.global_step
         num_left = self._trainer.args.max_steps - num_steps
-        step_s = (time.monotonic() - self._began_at) / (num_steps - self._first_step)
+        step_s = (time.monotonic() - self._began_at) / num_steps
         return [f"{num_left} steps and about {format_duration(step_s * num_left)} left"]
 
 

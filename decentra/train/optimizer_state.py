@@ -58,7 +58,7 @@ class OptimizerFile:
         folder: The peer's state directory.
         run_id: A file of another run is not used.
         model: Its parameters' names identify their moments.
-        optimizer: Adam or AdamW.
+        optimizer: The state of any other than Adam and AdamW is not kept, which is printed.
         scaler: The `GradScaler`, in fp16.
         ranks: The ranks of this peer.
     """
@@ -79,6 +79,13 @@ class OptimizerFile:
         self._scaler = scaler
         self._ranks = ranks
         self._has_reported_failure = False
+        is_adam = isinstance(optimizer, torch.optim.Adam | torch.optim.AdamW)
+        self._is_kept = is_adam and not optimizer.defaults["amsgrad"]
+        if not self._is_kept:
+            activity.print_line(
+                f"the state of {type(optimizer).__name__} is not kept across restarts; "
+                "only that of torch's plain AdamW is"
+            )
 
     def count_bytes(self) -> int:
         """Returns the size of the moments of all parameters that are being trained."""
@@ -87,6 +94,8 @@ class OptimizerFile:
 
     def save(self) -> None:
         """Replaces the file atomically, and logs the event `optimizer-saved`."""
+        if not self._is_kept:
+            return
         began_at = time.monotonic()
         tensors = self._collect()
         whole_tensors = map(_gather, tensors.values())
@@ -100,7 +109,7 @@ class OptimizerFile:
     def restore(self) -> None:
         """Gives each parameter that this peer trains its saved moments, if it has finite ones."""
         trained = {name: each for name, each in self._parameters().items() if each.requires_grad}
-        reader = self._open(trained) if self._ranks.is_first else None
+        reader = self._open(trained) if self._ranks.is_first and self._is_kept else None
         saved_names = set(reader.keys()) if reader else set()
 
         def read(name: str, shape: tuple[int, ...]) -> Tensor:
@@ -198,20 +207,12 @@ class OptimizerStateCallback(TrainerCallback):
         self._joining = joining
         self._run_id = run_id
         self._ranks = Ranks.connect()
-        self._file: OptimizerFile | None = None
         self._due_at = math.inf
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         optimizer = kwargs["optimizer"].optimizer  # inside the wrapper of accelerate
-        is_adam = isinstance(optimizer, torch.optim.Adam | torch.optim.AdamW)
-        if not is_adam or optimizer.defaults["amsgrad"]:
-            activity.print_line(
-                f"the state of {type(optimizer).__name__} is not kept across restarts; "
-                "only that of torch's plain AdamW is"
-            )
-            return
         assert self._joining.swarm is not None
         folder = self._joining.swarm.state_dir
         scaler = kwargs["optimizer"].scaler
@@ -238,8 +239,6 @@ class OptimizerStateCallback(TrainerCallback):
 
     @activity.step("saving the optimizer's state")
     def _save(self) -> None:
-        if self._file is None:
-            return
         began_at = time.monotonic()
         self._file.save()
         now = time.monotonic()

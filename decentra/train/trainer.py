@@ -61,6 +61,7 @@ class SwarmTrainer(SFTTrainer):
 
     Attributes:
         steps_per_epoch: The optimizer steps of a pass through this peer's rows; None for a stream.
+        first_step: While it trains alone, the steps of earlier processes. `max_steps` come on top.
         replay: Works against forgetting, if the run has `inner.replay`.
         swarm_callback: Joins the run when the training begins; None while it trains alone.
 
@@ -97,6 +98,7 @@ class SwarmTrainer(SFTTrainer):
         self.manifest = run.manifest
         self.plan = plan
         self.stream = stream
+        self.first_step = 0
         self.prompt_format = prompt_format
         self._refuse_unused_arguments()
         _check_same_rows(self.train_dataset, self.eval_dataset)
@@ -255,18 +257,19 @@ class SwarmTrainer(SFTTrainer):
     def _position(self, num_steps: int) -> tuple[int, float, float]:
         """Returns the arguments of `Schedule.factor`, after `num_steps` in this process."""
         if self.swarm is None:
-            return num_steps, num_steps / self.args.max_steps, 1.0
+            step = self.first_step + num_steps
+            return step, step / (self.first_step + self.args.max_steps), 1.0
         return self.swarm.next_step, self.swarm.progress, self.swarm.lr_factor
 
     def _step_and_seed(self, num_steps: int) -> tuple[int, int]:
         if self.swarm is None:
-            return num_steps, self.args.seed
+            return self.first_step + num_steps, self.args.seed
         return self.swarm.next_step, self.swarm.seed
 
     def _stream_rows(self) -> Iterator[Row]:
         swarm = self.swarm
         if swarm is None:
-            return self._rows_from(self.state.global_step, self.args.seed)
+            return self._rows_from(self.first_step, self.args.seed)
         if self.stream is not None:
             return self.stream(swarm)
         seed = swarm.seed if self.args.data_seed is None else self.args.data_seed

@@ -60,6 +60,21 @@ def restart_join(invite: str, options: Sequence[str], variables: Mapping[str, st
     _replace_process([*_COMMAND, "join", INVITE_PLACEHOLDER, *options], invite, variables)
 
 
+def restart_on_one_device(device: str) -> None:
+    """Starts this command again with only the best GPU visible, if it sees several.
+
+    A `Trainer` would take them all. `device` is the command's `--device`.
+    """
+    from decentra.devices.plan import PlanRequest, choose_accelerators
+    from decentra.devices.survey import read_machine
+    from decentra.runtime import devices
+
+    chosen = choose_accelerators(read_machine(device), PlanRequest(device=device, num_ranks=1))
+    if chosen and len(devices.visible_devices()) > 1:
+        variables = devices.narrowed_visibility([chosen[0].device])
+        _replace_process([*_COMMAND, *sys.argv[1:], "--device", "auto"], "", variables)
+
+
 def restart_with_fallback(
     error: OutOfMemory, arguments: Sequence[str], invite: str = ""
 ) -> NoReturn:

@@ -9,7 +9,6 @@ from decentra.config import Manifest, RunKind, Settings, merge_settings
 from decentra.config.sections import bytes_per_s
 from decentra.deltas.compression.codec import CODECS, SPARSE_CODECS
 from decentra.deltas.outer.encoding import FINE_CODEC
-from decentra.devices.forecast import expected_peers
 
 LORA_RANK = 16
 WARMUP_STEPS = 10
@@ -152,6 +151,7 @@ SLICED_RANK = 8
 SLOW_LINK_RANK = 4  # on a dense model whose transfers would exceed the budget
 # A GPU with 5,000 rows and 3 steps a second trains for 1,250 s, so it idles a quarter of the time.
 TRANSFER_BUDGET_S = 400.0
+USUAL_PEERS = 3  # for that budget, unless the organiser names a number
 
 
 def sliced_transfer_s(num_parameters: int, manifest: Manifest) -> float:
@@ -163,7 +163,7 @@ def sliced_transfer_s(num_parameters: int, manifest: Manifest) -> float:
         num_parameters: The size of the adapter.
         manifest: What the organiser chose; the rest is `SLICED_ADAPTER`.
     """
-    num_transfers = 1 + expected_peers(manifest)
+    num_transfers = 1 + (manifest.stop.peers or USUAL_PEERS)
     return num_transfers * sliced_upload_s(num_parameters, manifest)
 
 

@@ -326,10 +326,10 @@ def _with_largest_share(
     """Returns the sharing with the share of `choose_share`, and prints the reason."""
     even = merge_settings({"placement": _placement_defaults(sharing)}, chosen)
     manifest, _, _ = add_layout(parse_config(Manifest, even, "init"), weights, size)
-    choice = choose_share(manifest)
-    if choice.reason:
-        activity.print_line(choice.reason)
-    return replace(sharing, num_experts=choice.num_experts)
+    num_experts, reason = choose_share(manifest)
+    if reason:
+        activity.print_line(reason)
+    return replace(sharing, num_experts=num_experts)
 
 
 def _warn_of_few_experts(draft: Manifest, num_experts: int, sharing: Sharing) -> None:

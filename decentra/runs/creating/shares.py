@@ -6,24 +6,9 @@ fewest rows. Every peer downloads all updates anyway, so a share is as large as 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from decentra.config import Manifest
 from decentra.runs.creating import defaults
 from decentra.runtime.units import format_duration
-
-
-@dataclass(frozen=True)
-class ShareChoice:
-    """The default share of a run.
-
-    Attributes:
-        num_experts: Its size; None if the experts are split evenly, with one owner for each.
-        reason: A sentence for the organiser; empty if there was no choice.
-    """
-
-    num_experts: int | None = None
-    reason: str = ""
 
 
 def upload_s(manifest: Manifest, num_experts: int) -> float:
@@ -34,16 +19,20 @@ def upload_s(manifest: Manifest, num_experts: int) -> float:
     return defaults.sliced_upload_s(size.trainable_dense, manifest) + experts_s
 
 
-def choose_share(manifest: Manifest) -> ShareChoice:
+def choose_share(manifest: Manifest) -> tuple[int | None, str]:
     """Returns the largest share whose uploads take at most `defaults.TRANSFER_BUDGET_S`.
 
     Args:
         manifest: A sync run with an adapter, with its sizes. No share is smaller than its own.
+
+    Returns:
+        Its size, or None if the experts are split evenly. And the reason for the organiser, which
+        is empty if there was no choice.
     """
     num_all = manifest.model.num_experts
     num_least = manifest.experts_per_peer
     if num_least == num_all:
-        return ShareChoice()
+        return None, ""
     _, *larger = manifest.share_sizes(num_least, num_all)
     fitting = [size for size in larger if upload_s(manifest, size) <= defaults.TRANSFER_BUDGET_S]
     share = max(fitting, default=None)
@@ -62,4 +51,4 @@ def choose_share(manifest: Manifest) -> ShareChoice:
             ". The shares overlap, so 'pull --without' cannot take out one peer's experts alone; "
             "--no-shared gives each expert one owner"
         )
-    return ShareChoice(share, reason)
+    return share, reason
