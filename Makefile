@@ -27,7 +27,7 @@ test-gpu: .venv/.dev ## test this machine's accelerator
 	$(PYTEST) -m gpu -s tests/gpu $(ARGS)
 
 trials: .venv/.trials ## run the slow tests, and properties on random examples
-	$(PYTEST) $(PARALLEL) -m '(trial or hypothesis) and not gpu' --hypothesis-profile random $(ARGS)
+	$(PYTEST) $(PARALLEL) -m '(slow or trial or hypothesis) and not gpu' --hypothesis-profile random $(ARGS)
 
 check: .venv/.dev ## check style, types, imports, dependencies and proto/; build the site
 	$(BIN)/ruff check .

@@ -76,18 +76,26 @@ def pytest_timeout_set_timer(settings: TimeoutSettings) -> Generator[None, bool,
     return is_set
 
 
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Moves the swarm tests to the front.
+    """Marks the `slow_variants`, and moves the long tests to the front.
 
     With the slowest tests first, short ones fill the gaps and the workers finish together.
     """
+    seen_functions = set()
+    for item in items:
+        function, _, _ = item.nodeid.partition("[")
+        if item.get_closest_marker("slow_variants") and function in seen_functions:
+            item.add_marker("slow")
+        if not item.get_closest_marker("trial"):
+            seen_functions.add(function)
     items.sort(key=_is_quick)
     gc.freeze()
 
 
 def _is_quick(item: pytest.Item) -> bool:
     markers = {marker.name for marker in item.iter_markers()}
-    return markers.isdisjoint({"slow", "trial"})
+    return markers.isdisjoint({"slow", "trial"}) and item.path.parent.name != "e2e"
 
 
 @pytest.fixture(autouse=True)

@@ -50,6 +50,7 @@ def without_paths(values: Any) -> Any:
     return {key: without_paths(item) for key, item in values.items() if key != "_name_or_path"}
 
 
+@pytest.mark.slow
 def test_nothing_is_dropped_from_the_default_of_any_causal_model() -> None:
     lost = {}
     num_checked = 0

@@ -104,6 +104,7 @@ def test_a_field_without_bounds_is_noticed() -> None:
     assert len(unbounded_parts(Careless)) == 6
 
 
+@pytest.mark.slow
 @given(st.data())
 @settings(max_examples=3, **EXPENSIVE)
 def test_a_message_that_was_accepted_can_be_passed_on(data: st.DataObject) -> None:
@@ -281,6 +282,7 @@ async def check_page(host: Hosted) -> None:
         assert "decentra_rounds_total" in await asyncio.to_thread(download, f"{address}metrics")
 
 
+@pytest.mark.slow
 @given(st.tuples(*map(scripts, KEYS)))
 @settings(max_examples=6, **EXPENSIVE)
 def test_status_pull_and_a_restart_work_after_extreme_messages(both: tuple[Script, ...]) -> None:

@@ -258,6 +258,7 @@ async def send_valid_packets(scene: Scene, header: DeltaHeader, report: UpdateRe
             await mallory.client.upload(request, chunks_of(packet))
 
 
+@pytest.mark.slow
 def test_all_are_alive_and_pull_works_after_extreme_requests(
     runner: asyncio.Runner, scene: Scene, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -382,6 +383,7 @@ async def send_entry(scene: Scene, signed_log: SignedLog, entry: log.Entry) -> b
     return True
 
 
+@pytest.mark.slow
 def test_peers_and_readers_survive_extreme_messages_of_the_host(
     runner: asyncio.Runner, scene: Scene
 ) -> None:

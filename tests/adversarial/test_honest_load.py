@@ -55,6 +55,7 @@ def has_stream(host: Hosted, guest: Guest) -> bool:
     return host.running.service.coordinator.membership.has_stream(guest.key.peer_id)
 
 
+@pytest.mark.slow
 def test_twenty_volunteers_join_connect_and_upload_at_once(tmp_path: Path) -> None:
     run = full_size_run(tmp_path, "int8")
     packets = packets_of(run, num_fragments=2)
@@ -70,6 +71,7 @@ def test_twenty_volunteers_join_connect_and_upload_at_once(tmp_path: Path) -> No
     run_scenario(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(TRIAL_S)
 @pytest.mark.parametrize("num_packets", [4, pytest.param(MAX_FRAGMENTS, marks=pytest.mark.trial)])
 def test_the_host_takes_the_largest_packets_one_after_the_other(

@@ -61,6 +61,7 @@ def test_the_service_takes_reports_from_the_host_only() -> None:
     assert committed(submit(coordinator, update))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("is_trusted", "value", "reason"),
     [(False, 1e-6, "only trusted peers"), (True, 1e3, "as long as its limit")],
@@ -194,6 +195,7 @@ def test_what_a_limit_cuts_off_comes_in_later_updates() -> None:
 # ---------------------------------------------------------------- whole swarms
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("seed", range(len(hostile.ATTACKS)))
 def test_a_simulated_swarm_withstands_each_attack(seed: int) -> None:
     outcome = hostile.simulate(seed)
@@ -201,6 +203,7 @@ def test_a_simulated_swarm_withstands_each_attack(seed: int) -> None:
     assert not outcome.violation
 
 
+@pytest.mark.slow
 def test_a_fast_hostile_peer_gets_no_rounds_of_its_own() -> None:
     """In this history the honest newcomers seem slow beside it, but must still be waited for."""
     assert not hostile.simulate(9).violation

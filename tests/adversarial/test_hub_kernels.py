@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 # Imports bitsandbytes as on a CPU with AVX512-BF16, and ends at the first use of the network.
 SCRIPT = """
 import os
@@ -35,6 +37,7 @@ print(getattr(ops, "gemm_4bit_forward_kernel", None))
 """
 
 
+@pytest.mark.slow
 def test_importing_bitsandbytes_asks_the_hub_for_nothing(tmp_path: Path) -> None:
     variables = {**os.environ, "HF_HUB_OFFLINE": "0", "HF_HOME": str(tmp_path)}
     child = subprocess.run(

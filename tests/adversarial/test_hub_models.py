@@ -132,6 +132,7 @@ def test_an_unchanged_tokenizer_comes_from_the_hub(has_template: bool, hub: Fake
     assert tokenizer.chat_template == expected_template
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("name", ["chat_template.jinja", "tokenizer.json", "added_tokens.json"])
 def test_another_tokenizer_needs_consent(name: str, hub: FakeHub) -> None:
     run = create_hub_run(hub)
@@ -188,6 +189,7 @@ def test_a_run_goes_on_from_an_adapter_on_the_hub(hub: FakeHub, tmp_path: Path) 
     assert not manifest.model.has_new_adapter
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("has_ranges", "statuses"), [(True, [503]), (False, [])])
 def test_a_download_outlasts_an_outage(has_ranges: bool, statuses: list[int], hub: FakeHub) -> None:
     weights = (hub.folder / WEIGHTS_FILE).read_bytes()

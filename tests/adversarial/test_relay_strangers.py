@@ -7,6 +7,8 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from decentra.averaging.rpc import MAX_STRANGERS
 from decentra.doctor.finding import Level
 from decentra.doctor.network import check_service
@@ -41,6 +43,7 @@ async def open_pipes(stranger: GossipNode, host: PeerId, stack: AsyncExitStack) 
     return streams
 
 
+@pytest.mark.slow
 def test_readers_and_orders_get_through_a_relay_that_a_stranger_uses_too(tmp_path: Path) -> None:
     run = LocalCluster(tmp_path).init()
 

@@ -112,6 +112,7 @@ async def assert_heartbeat_arrives(host: LocalService, session: GrpcSession) -> 
     await until(lambda: host.record_of(ALICE).counters.num_steps == 7)
 
 
+@pytest.mark.slow_variants
 @needs_second_address
 @pytest.mark.parametrize(
     ("habits", "num_connections"),

@@ -19,6 +19,7 @@ print(threading.active_count(), datasets.config.HF_UPDATE_DOWNLOAD_COUNTS)
 """
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("modules", ["decentra, datasets", "datasets, decentra"])
 def test_telemetry_is_off_in_any_order_of_imports(modules: str) -> None:
     variables = {"PATH": os.environ["PATH"], "HF_ENDPOINT": "http://127.0.0.1:1"}

@@ -17,11 +17,16 @@ from tests.support.command_line import CLI, MANY_USES, loopback_options
 FASTER_ON_A_CPU = ("--sft=padding_free=true", "--sft=activation_checkpointing=false")
 
 
+def use_state_in(folder: Path) -> None:
+    """Makes the commands that follow keep their state in this folder."""
+    os.environ["XDG_STATE_HOME"] = str(folder.absolute() / "state")
+
+
 @contextmanager
 def scratch_folder(benchmark: str) -> Iterator[Path]:
     """Yields a temporary folder. Commands then keep their state in it, and use one thread."""
     with tempfile.TemporaryDirectory(prefix=f"decentra-{benchmark}-") as folder:
-        os.environ["XDG_STATE_HOME"] = f"{folder}/state"
+        use_state_in(Path(folder))
         os.environ["OMP_NUM_THREADS"] = "1"
         yield Path(folder)
 

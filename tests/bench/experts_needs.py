@@ -84,7 +84,7 @@ def adapter_run(name: str) -> Manifest:
     )
     manifest, _, layout_file = add_layout(draft, weights, measure_model_size(meta_model))
     placement = manifest.placement.model_copy(
-        update={"experts_per_peer": choose_share(manifest).num_experts}
+        update={"experts_per_peer": choose_share(manifest)[0]}
     )
     sizes = {"files": SMALL_FILES_BYTES, "layout": len(layout_file), "protocol": PROTOCOL_BYTES}
     return manifest.model_copy(update={"file_sizes": sizes, "placement": placement})

@@ -7,6 +7,7 @@
     published    NIID-Bench's own setting, with all images and 50 rounds of 10 epochs
     flower       one round of our FedAvg beside Flower's aggregation of the same models
     desks        the recipe at ten help desks; see `federated_desks.py`
+    whole        the same with all rows of Banking77, beside pooled training
     pretrained   ResNet-18 and a text encoder at four real peers; see `federated_peer.py`
 
 With `--keep`, the same command goes on after an interruption, also within `published`.
@@ -178,6 +179,10 @@ def measure_desks(keep: Path) -> Result:
     return figures
 
 
+def measure_whole(keep: Path) -> Result:
+    return {arm: stored_trial("whole", arm, keep)["test"] for arm in ("default", "pooled")}
+
+
 def train_real_peers(task_name: str, rule: str) -> float:
     """Returns the accuracy of the model that `decentra pull` writes."""
     task = TASKS[task_name]
@@ -211,6 +216,7 @@ PARTS = {
     "published": measure_published,
     "flower": measure_flower,
     "desks": measure_desks,
+    "whole": measure_whole,
     "pretrained": measure_pretrained,
 }
 

@@ -60,6 +60,7 @@ def _part(name: str, *kinds: str, keeps: bool = True) -> dict[str, Benchmark]:
 BENCHMARKS = {
     **_part("results.trades", "adapter"),
     **_part("results.banking", "adapter"),
+    **_part("results.whole", "adapter"),
     **_part("results.ten", "adapter"),
     **_part("results.hostile", "adapter"),
     **_part("results.facts", "adapter", "memorising"),
@@ -73,6 +74,7 @@ BENCHMARKS = {
     **_part("federated.published", "own loop"),
     **_part("federated.flower"),
     **_part("federated.desks", "adapter", "all weights"),
+    **_part("federated.whole", "adapter"),
     **_part("federated.pretrained", "short own loop"),
     **_part("flower.decentra", "adapter"),
     **_part("flower.flower"),

@@ -6,7 +6,9 @@
               gains on the pooled rows, at the best of two learning rates and of 1 and 3 epochs
     banking   labels. The accuracy below pooled training, in points; the rise of the loss on prose;
               the general questions that get a label or a stub; and the time that replay adds
-    ten       the same rows at ten desks with three intents each; one seed
+    whole     all 10,003 rows of Banking77 at three real desks by topic, beside `decentra train` on
+              all of them; one seed. Each takes hours, and with `--keep` goes on where it was ended
+    ten       the rows of `banking` at ten desks with three intents each; one seed
     hostile   one hostile desk of four, beside the three honest ones alone; one seed. It reverses
               its delta at 3 and at 100 times the length, and the lower accuracy is reported
     facts     the made-up facts that are recalled: 8 of each peer, and 150 with `--memorise`
@@ -17,8 +19,9 @@ others are simulated. TRL is tuned on validation rows, and all figures are those
 
 from __future__ import annotations
 
+import shutil
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -31,9 +34,10 @@ from peft import LoraConfig
 from trl import SFTConfig, SFTTrainer
 
 from decentra.runs.creating.defaults import SLICED_RANK
+from decentra.simulation.partition import Partition
 from decentra.simulation.report import EVERYBODY
 from tests.bench import banking
-from tests.bench.commands import FASTER_ON_A_CPU, run_decentra, scratch_folder
+from tests.bench.commands import FASTER_ON_A_CPU, run_decentra, scratch_folder, use_state_in
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
 from tests.bench.results_trial import (
     FAST_SFT,
@@ -41,16 +45,20 @@ from tests.bench.results_trial import (
     TRADE_NAMES,
     TRADES,
     Result,
+    Rows,
     Trial,
     forgetting_of,
     read_trades,
     run_trial,
 )
+from tests.support.chats import write_jsonl
 from tests.support.command_line import CLI, loopback_options
 
 TRL_RATES = (3e-4, 1e-3)
 TRL_EPOCHS = (1, 3)
 ATTACK_SCALES = (3.0, 100.0)  # the first stays within Adam's limit, and the second does not
+NUM_WHOLE_DESKS = 3
+QUICK_STRIDE = 100
 WITHOUT_REPLAY = Trial("banking", init="--set inner.replay=false", with_forgetting=True)
 
 
@@ -103,36 +111,46 @@ def score_trades(model: Path, split: str) -> dict[str, float]:
     }
 
 
-def train_real_swarm(log_folder: Path) -> Result:
-    """Trains trades with a host and three processes of `decentra join`, and scores their result."""
-    with scratch_folder("trades") as folder, ExitStack() as processes:
+def train_real_swarm(folder: Path, data: Mapping[str, Path]) -> Result:
+    """Trains with a host and a `decentra join` for each file, and returns what `pull` prints.
+
+    The folder gets the run, the logs and the model. A run that it has already is continued.
+    """
+    run = folder / "run"
+    if not run.exists():
+        run_decentra("init", run, "--model", MODEL)
+    with ExitStack() as processes:
 
         def start(name: str, *args: str | Path) -> subprocess.Popen[bytes]:
-            log = processes.enter_context((log_folder / f"{name}.log").open("w"))
+            log = processes.enter_context((folder / f"{name}.log").open("a"))
             process = subprocess.Popen([*CLI, *args], stdout=subprocess.PIPE, stderr=log)
             processes.enter_context(process)
             processes.callback(process.terminate)
             return process
 
-        run = folder / "tuned"
-        run_decentra("init", run, "--model", MODEL)
-        invites = ("--invite", ",".join(TRADE_NAMES))
-        host = start("host", "host", run, *invites, *loopback_options(), "--json")
+        host = start("host", "host", run, "--invite", ",".join(data), *loopback_options(), "--json")
         assert host.stdout is not None
         host.stdout.readline()  # it is ready
         peers = []
-        for name in TRADE_NAMES:
-            options = ("--name", name, "--data", TRADES / f"{name}.jsonl", *FASTER_ON_A_CPU)
-            peers.append(start(name, "join", run, *options))
+        for name, file in data.items():
+            peers.append(start(name, "join", run, "--name", name, "--data", file, *FASTER_ON_A_CPU))
         if any(peer.wait() for peer in peers):
-            raise SystemExit(f"a peer has failed; see the logs in {log_folder}")
-        model = log_folder / "trades-real"
-        pulled = run_decentra("pull", run, model)
-        return {
-            "metrics": {rows: {"loss": loss} for rows, loss in score_trades(model, "test").items()},
-            "choice": pulled["result"]["choice"],
-            "coverage": pulled["coverage"],
-        }
+            raise SystemExit(f"a peer has failed; see the logs in {folder}")
+        shutil.rmtree(folder / "model", ignore_errors=True)
+        return run_decentra("pull", run, folder / "model")
+
+
+def summarise_pulled(pulled: Result) -> Result:
+    return {"choice": pulled["result"]["choice"], "coverage": pulled["coverage"]}
+
+
+def train_real_trades(keep: Path) -> Result:
+    folder = keep / "trades-real"
+    folder.mkdir(exist_ok=True)
+    use_state_in(folder)
+    pulled = train_real_swarm(folder, {name: TRADES / f"{name}.jsonl" for name in TRADE_NAMES})
+    losses = score_trades(Path(pulled["dir"]), "test")
+    return summarise_pulled(pulled) | {"metrics": {rows: {"loss": losses[rows]} for rows in losses}}
 
 
 def losses_of(result: Result) -> dict[str, float]:
@@ -141,7 +159,7 @@ def losses_of(result: Result) -> dict[str, float]:
 
 def measure_trades(keep: Path, num_seeds: int) -> Result:
     base = result_of(Trial("trades", "base"), keep)
-    real = stored(keep / "trades-real.json", partial(train_real_swarm, keep))
+    real = stored(keep / "trades-real.json", partial(train_real_trades, keep))
     simulated = [result_of(Trial("trades", seed=seed), keep) for seed in range(1, num_seeds)]
     swarms = [real, *simulated]
     rivals = {}
@@ -180,7 +198,7 @@ def measure_banking(keep: Path, num_seeds: int) -> Result:
         rows: 100 * (mean_of(pooled, rows, "exact_match") - mean_of(swarms, rows, "exact_match"))
         for rows in base["metrics"]
     }
-    least_disturbed_s = min(swarm["duration_s"] for swarm in swarms)
+    swarm_cpu_s = fmean(swarm["cpu_s"] for swarm in swarms)
     forgotten = [forgetting_of(swarm, base) for swarm in swarms]
     return {
         "seeds": num_seeds,
@@ -193,9 +211,56 @@ def measure_banking(keep: Path, num_seeds: int) -> Result:
             **forgetting_of(without_replay, base),
             "accuracy": mean_of([without_replay], EVERYBODY, "exact_match"),
         },
-        "added_time": least_disturbed_s / without_replay["duration_s"] - 1,
+        "added_time": swarm_cpu_s / without_replay["cpu_s"] - 1,
         **summarise_runs(swarms),
     }
+
+
+def measure_whole(keep: Path, _num_seeds: int, stride: int = 1) -> Result:
+    """A `stride` above 1 takes only some of the rows."""
+    folder = keep / f"whole-{stride}"
+    folder.mkdir(exist_ok=True)
+    use_state_in(folder)
+    rows = banking.read_whole("train")[::stride]
+    partition = Partition(NUM_WHOLE_DESKS, "completion")
+    train = deal_rows(rows, partition)
+    test = deal_rows(banking.read_whole("test")[::stride], partition)
+
+    def score(model: Path) -> dict[str, float]:
+        scores = {desk: banking.score(model, test[desk]) for desk in test}
+        accuracies = {desk: banking.accuracy(scores[desk]) for desk in test}
+        sizes = [len(test[desk]) for desk in test]
+        return accuracies | {EVERYBODY: fmean(accuracies.values(), sizes)}
+
+    def train_together() -> Result:
+        data = {desk: write_jsonl(folder / f"{desk}.jsonl", train[desk]) for desk in train}
+        pulled = train_real_swarm(folder, data)
+        return summarise_pulled(pulled) | {"accuracy": score(Path(pulled["dir"]))}
+
+    def train_pooled() -> dict[str, float]:
+        data = write_jsonl(folder / "all.jsonl", rows)
+        if not (folder / "pooled").exists():
+            options = ("--model", MODEL, "--data", data, *FASTER_ON_A_CPU)
+            command = [*CLI, "train", folder / "pooled", *options]
+            subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
+        return score(folder / "pooled")
+
+    together = stored(folder / "together.json", train_together)
+    pooled = stored(folder / "pooled.json", train_pooled)
+    ours = together["accuracy"]
+    return together | {
+        "num_rows": len(rows),
+        "accuracy": ours[EVERYBODY],
+        "pooled_accuracy": pooled[EVERYBODY],
+        "worst_peer_points_below_pooled": max(100 * (pooled[desk] - ours[desk]) for desk in test),
+    }
+
+
+def deal_rows(rows: Sequence[banking.Row], partition: Partition) -> Rows:
+    desks: Rows = {}
+    for row in rows:
+        desks.setdefault(partition.peer_of(row["completion"]), []).append(row)
+    return desks
 
 
 def summarise_runs(swarms: Sequence[Result]) -> Result:
@@ -203,7 +268,7 @@ def summarise_runs(swarms: Sequence[Result]) -> Result:
     return {
         "choices": [swarm["choice"] for swarm in swarms],
         "lowest_coverage": min(min(swarm["coverage"].values()) for swarm in swarms),
-        "validation_time": fmean(swarm["validation_s"] / swarm["duration_s"] for swarm in timed),
+        "validation_time": fmean(swarm["validation_s"] / swarm["cpu_s"] for swarm in timed),
     }
 
 
@@ -251,6 +316,7 @@ def measure_facts(keep: Path, _num_seeds: int) -> Result:
 PARTS = {
     "trades": measure_trades,
     "banking": measure_banking,
+    "whole": measure_whole,
     "ten": measure_ten,
     "hostile": measure_hostile,
     "facts": measure_facts,
@@ -258,7 +324,7 @@ PARTS = {
 
 
 def main() -> None:
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, quick_help="measure only `whole`, on a few rows")
     parser.add_argument("--only", default=",".join(PARTS))
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
@@ -266,7 +332,10 @@ def main() -> None:
     with scratch_folder("results") as folder:
         keep = args.keep or folder
         keep.mkdir(parents=True, exist_ok=True)
-        figures = {part: PARTS[part](keep, args.seeds) for part in args.only.split(",")}
+        if args.quick:
+            figures = {"whole": measure_whole(keep, 1, stride=QUICK_STRIDE)}
+        else:
+            figures = {part: PARTS[part](keep, args.seeds) for part in args.only.split(",")}
     print_result(figures | {"machine": describe_machine()}, args.json)
 
 

@@ -191,7 +191,7 @@ def forgetting_of(result: Result, base: Result) -> dict[str, float]:
 
 @activity.announce("preparing")
 def run_trial(trial: Trial) -> Result:
-    """Returns an arm's scores and times. The arm "base" trains nothing."""
+    """Returns an arm's scores and CPU times. The arm "base" trains nothing."""
     with open_experiment(trial) as (trainer, experiment, questions):
 
         def assistant_scores() -> Result:
@@ -211,9 +211,9 @@ def run_trial(trial: Trial) -> Result:
                 answers = questions.answer(trainer.model)
                 scored = ArmResult(arm=trial.arm, metrics=experiment.evaluate(), answers=answers)
                 curve.append(questions.with_chrf(scored).metrics)
-            began_at = time.perf_counter()
+            began_at = time.process_time()
             held_out_losses[peer].append(experiment.held_out_loss(peer))
-            validation_s.append(time.perf_counter() - began_at)
+            validation_s.append(time.process_time() - began_at)
             return held_out_losses[peer][-1]
 
         def make_learner(peers: Sequence[str], seed: int) -> Learner:
@@ -222,10 +222,12 @@ def run_trial(trial: Trial) -> Result:
             return replace(learner, forge=attack.forge) if ATTACKER in peers else learner
 
         watched = replace(experiment, held_out_loss=held_out_loss, make_learner=make_learner)
+        start_cpu_s = time.process_time()
         result = arms.run_arm(watched, trial.arm, trial.seed)
         return {
             "trial": asdict(trial),
-            **result.model_dump(include={"metrics", "coverage", "choice", "costs", "duration_s"}),
+            **result.model_dump(include={"metrics", "coverage", "choice", "costs"}),
+            "cpu_s": time.process_time() - start_cpu_s,
             "validation_s": sum(validation_s),
             "held_out_losses": held_out_losses,
             "curve": curve,

@@ -12,7 +12,7 @@ from tests.support.pretrained import pretrained
 from tests.support.processes import LocalCluster
 from tests.support.runs import ENDLESS
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial]
+pytestmark = pytest.mark.trial
 
 
 @pytest.mark.timeout(600)

@@ -13,7 +13,7 @@ from tests.support.pretrained import pretrained
 from tests.support.processes import LocalCluster
 from tests.support.runs import ENDLESS
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.trial, pytest.mark.timeout(600)]
 
 
 def test_the_first_peer_and_a_later_one_receive_only_updates(tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from decentra.runs.run_dir import RunDir
 from tests.support.command_line import REPOSITORY
 from tests.support.processes import LocalCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.trial, pytest.mark.timeout(400)]
 
 NUM_ROWS = 12  # in two epochs of three rounds, one row in each step
 BOTH_EPOCHS = sorted(2 * list(range(NUM_ROWS)))

@@ -15,7 +15,7 @@ from tests.support.command_line import REPOSITORY
 from tests.support.pretrained import pretrained
 from tests.support.processes import LocalCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.trial, pytest.mark.timeout(900)]
 
 # pip installs decentra alone, without a network. It reads the last of these inverted.
 OFFLINE_PIP = {"PIP_NO_INDEX": "1", "PIP_NO_DEPS": "1", "PIP_NO_BUILD_ISOLATION": "0"}

@@ -19,7 +19,7 @@ from tests.support.chats import chat, write_jsonl
 from tests.support.pretrained import pretrained
 from tests.support.processes import LocalCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.trial, pytest.mark.timeout(400)]
 
 NUM_ROWS = 64
 

@@ -17,7 +17,7 @@ from tests.support.pretrained import pretrained
 from tests.support.processes import Command, LocalCluster
 from tests.support.runs import ENDLESS
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.trial, pytest.mark.timeout(900)]
 
 PEER = Path(__file__).parent / "preference_peer.py"
 SETTINGS = (

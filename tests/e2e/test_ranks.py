@@ -21,7 +21,7 @@ from tests.support.mixtures import save_mixture
 from tests.support.pretrained import pretrained
 from tests.support.processes import Command, LocalCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 DEADLINE_S = 400.0  # several processes import transformers at once
 

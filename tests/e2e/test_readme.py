@@ -110,7 +110,6 @@ def has_learnt(folder: str) -> bool:
     return any(value.any() for name, value in model.named_parameters() if "lora_B" in name)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_the_commands_of_the_readme_work(cluster: LocalCluster) -> None:
     follow(cluster, "README.md")

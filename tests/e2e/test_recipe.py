@@ -13,7 +13,7 @@ from tests.support.command_line import repeat_option
 from tests.support.pretrained import pretrained
 from tests.support.processes import LocalCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.trial, pytest.mark.timeout(600)]
 
 DEADLINE_S = 300.0
 TWO_SITTINGS = """

@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from decentra.runs.peer_state import OPTIMIZER_FILE
 from tests.support.processes import LocalCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.trial, pytest.mark.timeout(900)]
 
 DEADLINE_S = 300.0
 NAME = "model.norm.weight"

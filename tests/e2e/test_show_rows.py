@@ -12,7 +12,7 @@ from tests.support.in_process import decentra
 from tests.support.pretrained import pretrained
 from tests.support.processes import LocalCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.trial]
+pytestmark = pytest.mark.trial
 
 
 @pytest.mark.timeout(600)

@@ -53,7 +53,7 @@ def simulate(run_dir: Path, data: dict[str, Path], adapter: Path) -> None:
 @pytest.mark.parametrize(
     ("family", "options"),
     [
-        pytest.param("dense", [], marks=pytest.mark.slow),
+        ("dense", []),
         pytest.param("granitemoe", [], marks=pytest.mark.trial),
         pytest.param(
             "dense",

@@ -54,7 +54,6 @@ def assert_status_is_complete(status: dict[str, Any], run: RunDir) -> None:
     assert status["waits_for"], "the status says what the round waits for"
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize("mode", ["async", pytest.param("sync", marks=pytest.mark.trial)])
 def test_a_swarm_survives_a_killed_peer_and_a_killed_host(tmp_path: Path, mode: str) -> None:

@@ -74,6 +74,7 @@ def loss_of(report: SimulationReport) -> float:
     return report.mean("", "together", EVERYBODY)["loss"]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("epochs", "rounds"), [(4, 30), (10, 10)])
 def test_the_default_is_ahead_with_short_and_with_long_rounds(epochs: int, rounds: int) -> None:
     ours = classify_digits({}, epochs, rounds)
@@ -81,6 +82,7 @@ def test_the_default_is_ahead_with_short_and_with_long_rounds(epochs: int, round
     assert "diverged" not in str(ours)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [1, 8])
 def test_the_default_does_not_overshoot_where_a_sum_does(rounds: int) -> None:
     limit = 1.05 * loss_of(fit_linear_map(FEDAVG, rounds))
@@ -88,6 +90,7 @@ def test_the_default_does_not_overshoot_where_a_sum_does(rounds: int) -> None:
     assert loss_of(fit_linear_map(SUM, rounds)) > limit
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [2, 6, 7])
 def test_a_short_run_reaches_fedavg(rounds: int) -> None:
     assert loss_of(fit_linear_map({}, rounds)) < 1.05 * loss_of(fit_linear_map(FEDAVG, rounds))

@@ -59,6 +59,7 @@ def test_a_second_call_trains_only_what_is_new(tmp_path: Path) -> None:
     assert decentra(*command, "--arms", "together", "--json").json["peers"] != first["peers"]
 
 
+@pytest.mark.slow
 def test_a_budget_of_tokens_is_simulated_as_the_rounds_that_use_it_up() -> None:
     Path("anna.txt").write_text("a fox " * 1000)
     Path("ben.txt").write_text("an owl " * 1000)
@@ -73,6 +74,7 @@ def test_a_budget_of_tokens_is_simulated_as_the_rounds_that_use_it_up() -> None:
     assert reports[0]["peers"] == reports[1]["peers"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["adapter", "full", "scratch"])
 def test_an_arm_of_a_mixture_does_not_depend_on_those_before_it(tmp_path: Path, kind: str) -> None:
     model = ["--model", save_mixture(tmp_path / "base"), *SHORT]
@@ -210,6 +212,7 @@ def test_a_sum_is_refused_in_an_async_run_also_as_an_instance() -> None:
         simulate_digits(model, outer_optimizer=AdaptiveSum())
 
 
+@pytest.mark.slow
 def test_the_base_model_and_all_answers_are_shown_and_trained_test_rows_are_named() -> None:
     decentra("init", "run", "--model", pretrained(Path("base").absolute()), *SHORT)
     data = ("--data", "anna.csv", "--split", "2", "--by", "Topic", *COLUMNS, "--arms", "together")
@@ -224,6 +227,7 @@ def test_the_base_model_and_all_answers_are_shown_and_trained_test_rows_are_name
     assert [record["arm"] for record in saved] == ["base", "base", "together", "together"]
 
 
+@pytest.mark.slow
 def test_held_out_rows_that_another_peer_trains_on_are_named(tmp_path: Path) -> None:
     decentra("init", "run", "--model", pretrained(tmp_path / "base"), *SHORT)
     Path(write_table("anna.csv", 49)).rename("ben.csv")  # too few to hold any out
@@ -232,6 +236,7 @@ def test_held_out_rows_that_another_peer_trains_on_are_named(tmp_path: Path) -> 
     assert "held-out rows are also trained on" in simulated.err
 
 
+@pytest.mark.slow
 def test_a_run_that_memorises_is_scored_on_its_own_rows(tmp_path: Path) -> None:
     decentra("init", "usual", "--model", pretrained(tmp_path / "base"), "--rounds", "2")
     options = ("--model", tmp_path / "base", "--from", "usual/run.toml", "--memorise")
@@ -245,6 +250,7 @@ def test_a_run_that_memorises_is_scored_on_its_own_rows(tmp_path: Path) -> None:
     assert len(Path("answers").read_text().splitlines()) == 2 * 6  # also the base model's
 
 
+@pytest.mark.slow
 def test_packed_held_out_rows_are_answered_one_by_one(tmp_path: Path) -> None:
     packing = ("--sft", "packing=true", "--sft", "max_length=256")
     decentra("init", "run", "--model", pretrained(tmp_path / "base"), *SHORT, *packing)

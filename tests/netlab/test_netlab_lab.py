@@ -117,6 +117,7 @@ def can_connect(lab: NetworkLab, source: str, target: str) -> bool:
     return run_client(lab, source, target, timeout_s=1.0).returncode == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lab_class", [KernelLab, pytest.param(WanLab, marks=needs_wan)])
 def test_restrictions_apply_and_can_be_lifted(lab_class: type[NetworkLab]) -> None:
     with lab_class(("org", "a", "b")) as lab, servers_on_all_hosts(lab):
@@ -145,6 +146,7 @@ def test_restrictions_apply_and_can_be_lifted(lab_class: type[NetworkLab]) -> No
     assert lab_namespaces(os.getpid()) == []
 
 
+@pytest.mark.slow
 def test_nat_hides_the_hosts_behind_it() -> None:
     with KernelLab(("org", "a", "b")) as lab, servers_on_all_hosts(lab):
         lab.masquerade("a", "b")
@@ -179,6 +181,7 @@ def test_the_namespaces_of_an_interrupted_lab_are_removed(signal_number: signal.
     assert lab_namespaces(owner.pid) == []
 
 
+@pytest.mark.slow
 @needs_wan
 def test_links_have_the_requested_delay_rate_loss_and_partitions() -> None:
     with (

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from decentra.ids import FragmentId
 from tests.sim.clock import run
 from tests.sim.invariants import check_all
@@ -10,6 +12,7 @@ from tests.sim.trainer import TOKENS_PER_STEP
 from tests.sim.world import World
 
 
+@pytest.mark.slow
 def test_an_adopted_expert_is_in_the_next_rounds_however_long_its_adopter_has_trained() -> None:
     world = World(placement={"adoption_timeout_s": 5})
 

@@ -96,6 +96,7 @@ async def restore_host_behind_anna(source: Source, **options: Any) -> World:
     return world
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("source", "options"),
     [
@@ -119,6 +120,7 @@ def test_a_source_that_pretends_to_work_does_not_prevent_the_rollback(
     run(scenario())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("earlier_source", [refuse, trickle_and_break_off])
 def test_a_source_at_the_least_speed_prevents_it_also_after_it_has_failed(
     earlier_source: Source,

@@ -191,6 +191,7 @@ def test_a_peer_that_asks_for_fewer_experts_is_told_why_it_keeps_them() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_many_trainers_take_turns() -> None:
     async def scenario() -> None:
         world = await start_with_shares(num_shares=4)

@@ -193,6 +193,7 @@ def test_a_party_with_many_identities_does_not_keep_a_peer_from_its_neighbours()
     run(scenario())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("lie", LIES, ids=lambda lie: lie.__name__)
 def test_a_lying_neighbour_does_no_harm(lie: Lie) -> None:
     async def scenario() -> None:

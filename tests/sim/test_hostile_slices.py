@@ -76,6 +76,7 @@ def honest_progress(drift: float) -> float:
     return run(train(drift, None, is_first=False))[0]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("is_first", [True, False])
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_two_thirds_of_the_progress_remain_and_the_peer_is_named(
@@ -91,6 +92,7 @@ def test_two_thirds_remain_where_the_honest_deltas_hardly_agree() -> None:
     assert progress >= 2 / 3 * honest_progress(WEAK_DRIFT)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("false_round", [0, 1, 3, 10**12])
 @on_virtual_time
 async def test_a_delta_for_another_round_moves_neither_weights_nor_clock(false_round: int) -> None:

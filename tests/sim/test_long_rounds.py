@@ -36,6 +36,7 @@ async def distance_from_run(error_decay: float) -> float:
     return float((live_N - world.agent(ANNA).replica.weights[DENSE].values_N).norm())
 
 
+@pytest.mark.slow
 @on_virtual_time
 async def test_error_decay_keeps_a_trainer_near_the_runs_weights() -> None:
     assert await distance_from_run(0.5) < await distance_from_run(0.0) / 2
@@ -76,6 +77,7 @@ def newest_delta_of_anna(world: World) -> log.CommittedDelta:
     return [sender for each in dense for sender in each.senders if sender.peer == ANNA][-1]
 
 
+@pytest.mark.slow
 @on_virtual_time
 async def test_a_fast_peer_counts_in_full_once_it_is_allowed() -> None:
     world = await start_unequal_run(is_trusted=True)

@@ -19,6 +19,7 @@ def lose_host(world: World) -> None:
     world.crash(HOST)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("is_trusted", [False, True])
 def test_a_take_over_from_an_old_folder_loses_no_applied_round(is_trusted: bool) -> None:
     async def scenario() -> None:
@@ -41,6 +42,7 @@ def test_a_take_over_from_an_old_folder_loses_no_applied_round(is_trusted: bool)
     run(scenario())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("was_off", [False, True], ids=["kept running", "returns"])
 def test_a_host_that_was_replaced_stops(was_off: bool) -> None:
     async def scenario() -> None:

@@ -66,6 +66,7 @@ async def test_a_new_host_says_that_it_lacks_the_momentum() -> None:
     assert [event.name for event in world.events].count("optimizer-state-lost") == 1
 
 
+@pytest.mark.slow
 @on_virtual_time
 async def test_only_the_host_reduces_and_it_keeps_few_states() -> None:
     world = await start_run(ANNA, BEN, outer={"optimizer": "nesterov"})

@@ -172,6 +172,7 @@ def test_a_backup_from_before_the_peers_came_loses_no_round() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_a_peer_counts_again_after_the_host_skipped_its_deltas() -> None:
     """The restored host continues from a snapshot, but the reducer remembers those deltas."""
 
@@ -188,6 +189,7 @@ def test_a_peer_counts_again_after_the_host_skipped_its_deltas() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_a_peer_counts_again_after_the_host_lost_its_deltas() -> None:
     """It numbers its deltas by the older log, and its reducer must not take them for merged."""
 
@@ -234,6 +236,7 @@ def test_a_delta_that_a_lost_rollback_made_void_does_not_count_when_it_comes_lat
     run(scenario())
 
 
+@pytest.mark.slow
 def test_a_delta_from_after_a_lost_rollback_does_not_count_after_another_rollback(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -269,6 +272,7 @@ def test_a_delta_from_after_a_lost_rollback_does_not_count_after_another_rollbac
     run(scenario())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("host_files", ["older", "newer", "none"])
 def test_a_run_goes_on_if_no_peer_has_the_weights_of_the_restored_log(host_files: str) -> None:
     """Peers name their weights by the numbers of lost entries, which mean nothing in that log."""
@@ -357,6 +361,7 @@ def test_messages_do_not_pile_up_at_a_host_with_a_full_disk() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_a_peer_sleeps_through_a_rollback_and_many_rounds_with_a_delta_in_flight() -> None:
     async def scenario() -> None:
         world = await start_run(ANNA, BEN)
@@ -372,6 +377,7 @@ def test_a_peer_sleeps_through_a_rollback_and_many_rounds_with_a_delta_in_flight
     run(scenario())
 
 
+@pytest.mark.slow
 def test_a_peer_that_trained_alone_does_not_outweigh_the_others() -> None:
     async def scenario() -> None:
         world = await start_run(ANNA, BEN, CLEO, outer={"optimizer": "mean", "lr": 1.0})
@@ -394,6 +400,7 @@ def test_a_peer_that_trained_alone_does_not_outweigh_the_others() -> None:
 # ---------------------------------------------------------------- the end
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("max_steps", [None, 200], ids=["stop", "steps done"])
 def test_the_last_peers_stay_until_the_host_has_the_result(max_steps: int | None) -> None:
     async def scenario() -> None:

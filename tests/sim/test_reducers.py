@@ -179,6 +179,7 @@ def test_two_storage_peers_do_not_wait_for_each_other() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_peers_that_keep_offering_void_deltas_do_not_stop_a_fragment() -> None:
     """Each refusal names a delta that its sender has already replaced with the next one."""
 
@@ -205,6 +206,7 @@ def test_peers_that_keep_offering_void_deltas_do_not_stop_a_fragment() -> None:
     run(scenario())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("role", [Role.TRAINER, Role.STORAGE])
 def test_the_others_do_not_wait_for_the_full_disk_of_a_reducer(role: Role) -> None:
     async def scenario() -> None:

@@ -66,6 +66,7 @@ def advised_rounds(world: World) -> list[int]:
     return [int(number) for number in re.findall(r"--to (\d+)", warning)]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("layout", LAYOUTS)
 @on_virtual_time
 async def test_the_advised_rollback_makes_up_for_the_missed_rounds(layout: str) -> None:
@@ -145,6 +146,7 @@ async def test_a_round_that_has_not_moved_the_weights_is_reached_exactly() -> No
     await finish(world, may_miss=[ANNA])
 
 
+@pytest.mark.slow
 @on_virtual_time
 async def test_an_async_run_refuses_a_round_that_has_gone_since_the_question() -> None:
     world = await start_run(ANNA, step_s=0.05)
@@ -160,6 +162,7 @@ async def test_an_async_run_refuses_a_round_that_has_gone_since_the_question() -
     assert "initial weights" in (await plan(world, before_peer=ANNA)).description
 
 
+@pytest.mark.slow
 @on_virtual_time
 async def test_a_mixture_goes_back_to_an_old_round_with_a_lower_learning_rate() -> None:
     """ben's experts miss some rounds, so the fragments' own checkpoints have no common round."""

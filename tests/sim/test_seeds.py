@@ -26,8 +26,9 @@ def test_two_trainers_and_a_host_commit_updates() -> None:
     run(scenario())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.timeout(600)  # seed 2 takes 50 s of CPU time
-@pytest.mark.parametrize("seed", [0, 1, pytest.param(2, marks=pytest.mark.trial), 3])
+@pytest.mark.parametrize("seed", [3, 0, 1, pytest.param(2, marks=pytest.mark.trial)])
 def test_a_run_survives_random_faults(seed: int) -> None:
     assert not simulate(seed).violation
 

@@ -63,6 +63,7 @@ def steps_of(world: World, peer: PeerId) -> int:
 # ---------------------------------------------------------------- sizes and speeds
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("num_peers", [2, 18, pytest.param(40, marks=pytest.mark.trial)])
 @on_virtual_time
 async def test_any_number_of_peers_take_the_time_of_the_slowest(num_peers: int) -> None:
@@ -77,6 +78,7 @@ async def test_any_number_of_peers_take_the_time_of_the_slowest(num_peers: int) 
     assert now() < 1.2 * 40
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("sizes", [(3, 3), (3, 37_500), (3, 20_000, 37_500), (3, 3, 3, 5)])
 @on_virtual_time
 async def test_from_one_row_to_100_000_each_step_is_made_once(sizes: tuple[int, ...]) -> None:
@@ -119,6 +121,7 @@ async def test_slices_of_hours_and_a_nights_sleep_lose_nothing() -> None:
     assert steps_of(world, BEN) == 20
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_the_final_weights_do_not_depend_on_speeds_and_links(layout: str) -> None:
     async def train(steps_s: tuple[float, ...], bytes_per_s: float, gap_s: float) -> object:
@@ -181,6 +184,7 @@ async def test_the_peer_beside_a_host_without_internet_does_not_go_on_alone() ->
     await finish(world)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("layout", LAYOUTS)
 @on_virtual_time
 async def test_an_outage_costs_no_step(layout: str) -> None:
@@ -207,6 +211,7 @@ async def test_the_last_round_waits_for_all_fragments_of_a_peer() -> None:
     await finish(world)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("layout", LAYOUTS)
 @on_virtual_time
 async def test_an_excused_peer_misses_rounds_until_it_is_back(layout: str) -> None:
@@ -310,6 +315,7 @@ async def test_after_stop_and_resume_the_first_peer_back_waits_for_the_others() 
     assert world.state.num_rounds == 10
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("layout", LAYOUTS)
 @on_virtual_time
 async def test_what_a_rollback_takes_back_is_trained_again(layout: str) -> None:
@@ -321,6 +327,7 @@ async def test_what_a_rollback_takes_back_is_trained_again(layout: str) -> None:
     await finish(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("lost_after_round", [4, 5])
 @on_virtual_time

@@ -23,6 +23,7 @@ async def count_rounds(world: World, duration_s: float) -> int:
     return world.state.num_rounds - before
 
 
+@pytest.mark.slow
 def test_all_fragments_of_a_large_model_move(monkeypatch: pytest.MonkeyPatch) -> None:
     """An expert with one trainer is due sooner than the dense module, but must not starve it."""
     monkeypatch.setattr(reducer, "MAX_BATCH_ELEMENTS", 0)
@@ -45,6 +46,7 @@ def test_all_fragments_of_a_large_model_move(monkeypatch: pytest.MonkeyPatch) ->
     run(scenario())
 
 
+@pytest.mark.slow
 def test_a_slow_trainer_does_not_set_the_pace() -> None:
     async def rounds_per_minute(slowdown: float) -> int:
         world = World()

@@ -39,6 +39,7 @@ def has_slice(world: World, peer: PeerId) -> bool:
     return slice_file(peer) in world.machines[HOST].disk.files
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("layout", LAYOUTS)
 @on_virtual_time
 async def test_friends_who_are_never_online_together_finish_the_run(layout: str) -> None:

@@ -20,6 +20,7 @@ HOST_TOML = PEERS / "host.toml"
 COMMENTED_FILES = sorted(path.name for path in PEERS.iterdir() if path.suffix in (".toml", ".py"))
 
 
+@pytest.mark.slow
 def test_host_toml_has_the_default_values(tmp_path: Path) -> None:
     _, written = scratch_run(tmp_path / "written", rules=HOST_TOML)
     _, usual = scratch_run(tmp_path / "usual")

@@ -32,7 +32,12 @@ TEXTS = {
     "squares": "".join(f"the square of {n} is {n * n}. " for n in range(500)),
     "hex": "".join(f"0x{n * 7919:x}, " for n in range(500)),
 }
+INT2 = {"name": "int2", "error_decay": 0}
+SYNC = {"mode": "sync", "stop": {"epochs": 1}}
 SETTINGS: dict[str, dict[str, Any]] = {
+    # The outer rules and the codec that `init` gives a sync run: for an adapter, and from scratch.
+    "whitened_sum": SYNC | {"outer": {"optimizer": "whitened_sum", "lr": None}, "codec": INT2},
+    "adaptive_sum": SYNC | {"outer": {"optimizer": "adaptive_sum", "lr": None}, "codec": INT2},
     "sparse": {"codec": {"name": "topk256"}},
     "int8": {"codec": {"name": "int8", "error_decay": 0}, "outer": {"clipping": False}},
     "int4": {"codec": {"name": "int4", "error_decay": 0}},

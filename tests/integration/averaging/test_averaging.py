@@ -172,6 +172,7 @@ def test_a_peer_downloads_blobs_and_uploads_deltas() -> None:
     run(scenario())
 
 
+@pytest.mark.slow
 def test_the_reason_for_a_refusal_reaches_a_peer_that_is_still_uploading() -> None:
     async def scenario() -> None:
         async with local_service() as host:

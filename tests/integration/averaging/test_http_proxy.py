@@ -69,6 +69,7 @@ async def proxy_to(service: str, answer: bytes = ACCEPTED) -> AsyncIterator[list
             yield requests
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("firewall", ["refuses", "stays silent"])
 def test_a_peer_joins_through_the_proxy(firewall: str) -> None:
     async def scenario(address: str) -> None:
@@ -94,6 +95,7 @@ def test_another_tls_certificate_behind_the_proxy_is_refused(tmp_path: Path) -> 
     run(scenario())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("answer", [FORBIDDEN, b""], ids=["refusing", "silent"])
 def test_a_slow_direct_way_outlasts_a_bad_proxy(answer: bytes) -> None:
     async def scenario() -> None:

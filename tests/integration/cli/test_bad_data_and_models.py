@@ -21,6 +21,7 @@ UNUSABLE_FILES = {
 }
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("name", "words"),
     [
@@ -41,6 +42,7 @@ def test_unusable_data_is_named(name: str, words: str, hosted: HostedRun, tmp_pa
     assert "decentra join" not in result.err, "a command without its invite would not run"
 
 
+@pytest.mark.slow
 def test_skipped_files_are_reported_and_a_partial_last_round_counts(
     hosted: HostedRun, tmp_path: Path
 ) -> None:
@@ -86,6 +88,7 @@ def test_truncated_weights_or_a_damaged_config_are_noticed(tmp_path: Path) -> No
     decentra("generate", model).refused(INTEGRITY, "damaged")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     "line",
     [

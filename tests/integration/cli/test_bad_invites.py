@@ -43,6 +43,7 @@ MALFORMED = {
 }
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("case", MALFORMED)
 @pytest.mark.parametrize("command", ["join", "status", "show", "store"])
 def test_a_malformed_invite_is_a_usage_error(case: str, command: str) -> None:
@@ -123,6 +124,7 @@ def test_an_expired_invite_is_refused(hosted: HostedRun, tmp_path: Path) -> None
     assert result.json["ok"] is False
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("given_as", ["text", "file"])
 def test_a_revoked_invite_is_refused(given_as: str, hosted: HostedRun, tmp_path: Path) -> None:
     invite = new_invite(hosted.run)
@@ -133,6 +135,7 @@ def test_a_revoked_invite_is_refused(given_as: str, hosted: HostedRun, tmp_path:
     join(invite, tmp_path / "peer").refused(REFUSED, "revoked this invite")
 
 
+@pytest.mark.slow
 def test_a_used_up_invite_admits_only_its_first_user(hosted: HostedRun, tmp_path: Path) -> None:
     invite = new_invite(hosted.run, "--uses", "1")
     first = join(invite, tmp_path / "first", max_steps=1)

@@ -59,6 +59,7 @@ def test_an_invalid_setting_is_named(setting: str, words: tuple[str, ...], tmp_p
     assert not (tmp_path / "run" / "manifest.json").exists()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     "command_line",
     [
@@ -94,6 +95,7 @@ def test_join_rejects_a_malformed_value_without_asking_the_run(
     decentra("join", new_invite(offline), option, value).refused(USAGE, *words)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("option", "value", "words"),
     [

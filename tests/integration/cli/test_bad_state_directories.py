@@ -34,6 +34,7 @@ def damage(path: Path, kind: str) -> None:
     path.write_bytes(content)
 
 
+@pytest.mark.slow
 def test_a_state_directory_belongs_to_one_process(hosted: HostedRun, tmp_path: Path) -> None:
     with locked_dir(tmp_path / "peer"):
         result = join(hosted.invite, tmp_path / "peer")
@@ -51,6 +52,7 @@ def test_a_file_in_place_of_the_state_directory_is_named(hosted: HostedRun, tmp_
     join(hosted.invite, state_dir).refused(USAGE, str(state_dir), "--dir")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "kind"),
     [
@@ -89,6 +91,7 @@ def test_a_damaged_identity_is_never_replaced(
     assert key_file.read_bytes() == damaged_key
 
 
+@pytest.mark.slow
 def test_a_copied_identity_is_refused_while_its_owner_runs(
     hosted: HostedRun, used_state_dir: Path, tmp_path: Path
 ) -> None:

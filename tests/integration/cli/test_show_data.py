@@ -43,6 +43,7 @@ def run_printed_command(refused: CommandResult) -> CommandResult:
 CHAT = [{"role": "user", "content": "a dog?"}, {"role": "assistant", "content": "lazy"}]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     "row",
     [

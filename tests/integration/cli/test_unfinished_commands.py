@@ -15,6 +15,7 @@ from tests.support.signals import run_with_signal
 pytestmark = pytest.mark.timeout(180)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("command", ["join", "store", "status", "show"])
 def test_a_service_that_is_away_is_unreachable(
     command: str, offline: RunDir, tmp_path: Path
@@ -38,6 +39,7 @@ def test_orders_need_a_service(offline: RunDir) -> None:
     decentra("revoke", offline.root, "0011223344556677").refused(UNREACHABLE, "is it running")
 
 
+@pytest.mark.slow
 def test_ctrl_c_in_pull_leaves_no_process_and_no_files(hosted: HostedRun, tmp_path: Path) -> None:
     """The signal comes between the weights and the model card, when a p2p daemon is running."""
     scratch = tmp_path / "scratch"

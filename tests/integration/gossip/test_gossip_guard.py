@@ -76,6 +76,7 @@ def start_unpacking(mode: str, packed: bytes) -> subprocess.Popen[str]:
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
+@pytest.mark.slow
 def test_a_nested_record_crashes_without_the_guard_and_raises_with_it() -> None:
     hostile = nested_tuples(FATAL_DEPTH)
     unguarded = start_unpacking("unguarded", hostile)

@@ -130,6 +130,7 @@ def test_a_killed_daemon_comes_back_with_its_port_handlers_and_records(tmp_path:
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 def test_a_frozen_daemon_is_replaced(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with local_nodes(tmp_path) as nodes:
@@ -148,6 +149,7 @@ def test_a_frozen_daemon_is_replaced(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 def test_a_node_reports_a_missing_bootstrap_node_and_attaches_later(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with local_nodes(tmp_path) as nodes:
@@ -259,6 +261,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_p2pd_ends_when_its_parent_is_killed(tmp_path: Path) -> None:
     command = [sys.executable, "-c", PARENT_SCRIPT, str(tmp_path / "parent.key")]
     parent = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)

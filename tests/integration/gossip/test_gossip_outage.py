@@ -6,6 +6,8 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from decentra.gossip.p2p.address import claim_ports, parse_multiaddr
 from decentra.runtime.transport.hostnames import LOOPBACK
 from tests.support.local_nodes import (
@@ -17,6 +19,7 @@ from tests.support.local_nodes import (
 )
 
 
+@pytest.mark.slow
 def test_p2pd_is_replaced_only_while_it_misses_a_peer_with_an_open_port(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with local_nodes(tmp_path) as nodes:

@@ -64,6 +64,7 @@ async def echoes(caller: GossipNode, callee: GossipNode, num_bytes: int = MEGABY
         stream.abort()
 
 
+@pytest.mark.slow
 def test_only_two_hidden_nodes_need_the_relay(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with local_nodes(tmp_path) as nodes:
@@ -103,6 +104,7 @@ def test_only_two_hidden_nodes_need_the_relay(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 def test_hidden_nodes_meet_again_after_a_reset_and_a_restart(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with local_nodes(tmp_path) as nodes:

@@ -126,6 +126,7 @@ HOSTILE_ANSWERS = {
 }
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", HOSTILE_ANSWERS)
 def test_a_hostile_description_gives_one_clear_error(kind: str) -> None:
     handler, reason = HOSTILE_ANSWERS[kind]
@@ -136,6 +137,7 @@ def test_a_hostile_description_gives_one_clear_error(kind: str) -> None:
     assert "/secret" not in router.paths
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("host", ["localhost", f"{LOOPBACK}:1@localhost"])
 def test_a_device_cannot_send_the_host_to_another_address(host: str) -> None:
     router = ScriptedRouter(location_host=host)

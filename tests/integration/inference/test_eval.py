@@ -128,6 +128,7 @@ def test_plain_text_has_a_loss_and_no_exact_match() -> None:
     assert (result.json["exact_match"], result.json["base"]) == (None, None)
 
 
+@pytest.mark.slow
 def test_free_answers_are_saved_whole_and_scored(tmp_path: Path) -> None:
     long_answer = "Hold a box below the branch, and wait. " * 8 + "Then it is dusk."
     data = write_jsonl(tmp_path / "free.jsonl", [chat("How?", long_answer), chat("Who?", "Marta")])
@@ -157,6 +158,7 @@ def test_an_answer_stands_beside_the_question_that_it_answers(tmp_path: Path) ->
     assert asked == {"Marta": "Who keeps bees?", "Olaf": "Who rows?"}
 
 
+@pytest.mark.slow
 def test_rows_are_read_as_the_run_read_them(tmp_path: Path) -> None:
     decentra("init", tmp_path / "run", "--model", "base", "--sft", "max_length=32")
     data = write_jsonl(tmp_path / "rows.jsonl", [chat("Who?", "Ben"), chat("Who? " * 12, "Ben")])

@@ -91,6 +91,7 @@ def test_the_caller_can_name_the_adapter(library: Path) -> None:
         router.choose("", "../anna")
 
 
+@pytest.mark.slow
 def test_an_adapter_answers_and_scores_as_it_does_alone(inputs: Path, library: Path) -> None:
     prompt = ("Who keeps hive 3?", "--num-tokens=8")
     alone = run_command("generate", inputs / "anna", *prompt)
@@ -113,6 +114,7 @@ def test_forgetting_leaves_the_bytes_of_a_library_that_never_had_her(
     assert contents_of(tmp_path / "reduced") == contents_of(tmp_path / "never")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("template", ["{instruction} {text}", "{text} {instruction}"])
 def test_an_instruction_counts_at_either_end(inputs: Path, tmp_path: Path, template: str) -> None:
     questions = {}
@@ -133,6 +135,7 @@ def test_the_examples_of_a_long_text_come_from_all_over_it(inputs: Path, tmp_pat
     assert set(map(Router(tmp_path / "library").choose, ["xxx7", "ZZZ7"])) == {"anna"}
 
 
+@pytest.mark.slow
 def test_the_report_shows_who_takes_questions(inputs: Path, tmp_path: Path) -> None:
     add(inputs, tmp_path / "library", inputs / "anna", f"thief={inputs / 'anna'}")
     shown = decentra("library", "show", tmp_path / "library").out

@@ -37,6 +37,7 @@ def make_owners(root: Path, family: str = "llama") -> tuple[Path, Path, Path]:
     return base, anna, save_adapter(root / "ben", base, **ADAPTERS[family][1])
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("family", ADAPTERS)
 def test_linear_methods_are_exact_for_any_ranks_and_targets(tmp_path: Path, family: str) -> None:
     _, anna, ben = make_owners(tmp_path, family)
@@ -49,6 +50,7 @@ def test_linear_methods_are_exact_for_any_ranks_and_targets(tmp_path: Path, fami
         torch.testing.assert_close(weights_of(tmp_path / name), expected)
 
 
+@pytest.mark.slow
 def test_an_adapter_counts_like_its_whole_model(tmp_path: Path) -> None:
     _, anna, ben = make_owners(tmp_path)
     run_command("model", "merge", tmp_path / "whole", anna, "--whole")
@@ -59,6 +61,7 @@ def test_an_adapter_counts_like_its_whole_model(tmp_path: Path) -> None:
     torch.testing.assert_close(weights_of(tmp_path / "slice"), weights_of(anna))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("family", ["llama", "gpt2"])
 def test_regmean_sees_the_activations_of_each_owners_model(tmp_path: Path, family: str) -> None:
     _, *owners = make_owners(tmp_path, family)
@@ -79,6 +82,7 @@ def test_regmean_sees_the_activations_of_each_owners_model(tmp_path: Path, famil
     torch.testing.assert_close(merged[last].a_RI, expected.a_RI)
 
 
+@pytest.mark.slow
 def test_regmean_is_nearer_to_each_owner_than_the_mean(tmp_path: Path) -> None:
     base, anna, ben = make_owners(tmp_path)
     texts = {anna: "who keeps the bees", ben: "1234+5678=6912"}
@@ -101,6 +105,7 @@ def test_regmean_is_nearer_to_each_owner_than_the_mean(tmp_path: Path) -> None:
         assert errors[0] < errors[1] / 2
 
 
+@pytest.mark.slow
 def test_the_report_has_the_losses_of_eval(tmp_path: Path) -> None:
     _, anna, ben = make_owners(tmp_path)
     files = [write_jsonl(tmp_path / f"{word}.jsonl", [chat("who?", word)]) for word in ("a", "bee")]
@@ -138,6 +143,7 @@ def test_another_base_needs_the_users_word(tmp_path: Path) -> None:
         run_command(*command, "--base", base)
 
 
+@pytest.mark.slow
 def test_what_would_be_silently_wrong_is_refused(tmp_path: Path) -> None:
     base, anna, ben = make_owners(tmp_path)
     merge = ("model", "merge", tmp_path / "out", anna)

@@ -38,6 +38,7 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return save_model(tmp_path_factory.mktemp("base") / "base", model)
 
 
+@pytest.mark.slow
 def test_a_dense_model_is_upcycled_twice(base: Path, tmp_path: Path) -> None:
     moe = tmp_path / "moe"
     report = run_command("model", "upcycle", base, moe, "--experts", "4")
@@ -76,6 +77,7 @@ def test_models_with_different_vocabularies_do_not_merge(tmp_path: Path) -> None
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.slow
 def test_fine_tuned_models_merge_and_make_a_soup(base: Path, tmp_path: Path) -> None:
     folders = []
     for seed, lr in enumerate((1e-3, 3e-3)):
@@ -96,6 +98,7 @@ def test_fine_tuned_models_merge_and_make_a_soup(base: Path, tmp_path: Path) -> 
         assert owner["merged"]["loss"] <= owner["own"]["loss"]
 
 
+@pytest.mark.slow
 def test_wrong_input_is_explained_in_one_line(base: Path, tmp_path: Path) -> None:
     out = tmp_path / "out"
     moe = tmp_path / "moe"
@@ -131,6 +134,7 @@ def test_a_slice_is_a_model_with_fewer_layers(tmp_path: Path) -> None:
     too_deep.refused(2, "has 2")
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("family", FAMILIES)
 def test_route_shows_the_experts_of_any_family(tmp_path: Path, family: str) -> None:
     text = "def area(r): return 3.14"
@@ -140,6 +144,7 @@ def test_route_shows_the_experts_of_any_family(tmp_path: Path, family: str) -> N
     assert sum(share > 0 for share in report["share_per_expert"]) >= 2
 
 
+@pytest.mark.slow
 def test_generate_is_seeded_and_continues_beyond_the_positions(base: Path) -> None:
     def generate(*options: str) -> str:
         report = run_command("generate", base, "To be " * 30, "--num-tokens", "150", *options)

@@ -56,6 +56,7 @@ def test_an_interrupted_training_continues_to_the_same_adapter(tmp_path: Path) -
     assert not list(tmp_path.glob(".*unfinished"))
 
 
+@pytest.mark.slow
 def test_the_adapters_of_a_mixture_merge_at_their_own_rank(tmp_path: Path) -> None:
     base = save_mixture(tmp_path / "base")
     owners = [tmp_path / "anna", tmp_path / "ben"]
@@ -91,6 +92,7 @@ def test_a_refused_training_leaves_nothing(tmp_path: Path) -> None:
     assert not list(tmp_path.glob("*anna*"))
 
 
+@pytest.mark.slow
 def test_a_continued_adapter_keeps_its_licence_and_stop_tokens(tmp_path: Path) -> None:
     anna = save_adapter(tmp_path / "anna", pretrained(tmp_path / "base"))
     for name, licence in {"base": "apache-2.0", "anna": "cc-by-nc-4.0"}.items():
@@ -105,6 +107,7 @@ def test_a_continued_adapter_keeps_its_licence_and_stop_tokens(tmp_path: Path) -
     assert 77 in read_json(out / "generation_config.json")["eos_token_id"]
 
 
+@pytest.mark.slow
 def test_the_best_epoch_is_the_result(tmp_path: Path) -> None:
     data = write_rows(tmp_path / "rows.jsonl", "lazy dog")
     unlike = write_rows(tmp_path / "unlike.jsonl", "QXZJ#%" * 8)

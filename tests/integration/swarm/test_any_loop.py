@@ -190,6 +190,7 @@ async def train_together(run: PlayedRun, loops: list[DrawnLoop], num_rounds: int
 
 
 # A plan is short enough to read as it is drawn, and shrinking it would outlast the timeout.
+@pytest.mark.slow
 @settings(max_examples=50, phases=[Phase.explicit, Phase.reuse, Phase.generate])
 @given(model_plan=MODELS, loop_plan=LOOPS, num_rounds=st.integers(1, 4))
 @example(ModelPlan([(kind, "trained") for kind in LAYERS]), LoopPlan(), 2)

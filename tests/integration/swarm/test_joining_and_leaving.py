@@ -102,6 +102,7 @@ def test_two_runs_of_the_same_model_have_different_ids(tmp_path: Path) -> None:
     assert len(run_ids) == 2
 
 
+@pytest.mark.slow
 def test_the_trainers_process_imports_no_network_library() -> None:
     """A fork of a process with gRPC may hang, and training loops fork their data workers."""
     code = """

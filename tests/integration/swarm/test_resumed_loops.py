@@ -152,6 +152,7 @@ def steps_from(
     return callback.record
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("strategy", ["random", "sequential", "group_by_length"])
 def test_a_trainer_goes_on_with_any_checkpoint_or_none(tmp_path: Path, strategy: str) -> None:
     uninterrupted = steps_from(0, tmp_path, train_sampling_strategy=strategy)

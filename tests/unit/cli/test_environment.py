@@ -74,6 +74,7 @@ def test_a_latin_1_terminal_gets_ascii_for_what_it_cannot_show() -> None:
     assert process.stdout == b"Zo\xeb |-+ ?\n"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads the report of GNU's OpenMP")
 def test_idle_threads_of_a_command_do_not_spin(tmp_path: Path) -> None:
     variables = {name: value for name, value in os.environ.items() if "OMP_" not in name}

@@ -48,6 +48,7 @@ COMMANDS = visible_commands()
 NAMES = sorted(COMMANDS)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("arguments", ["--help", "join --help", "status --help", "--version"])
 def test_help_imports_nothing_heavy(arguments: str) -> None:
     command = [sys.executable, "-c", LIST_HEAVY_IMPORTS, *arguments.split()]

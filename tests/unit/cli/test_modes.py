@@ -15,6 +15,7 @@ from tests.support.in_process import decentra
 from tests.support.pretrained import pretrained
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("budget", [("--rounds", "40"), ("--set", "stop.rounds=40")])
 def test_a_number_of_rounds_keeps_the_default_mode(budget: tuple[str, ...], tmp_path: Path) -> None:
     base = pretrained(tmp_path / "base")
@@ -25,6 +26,7 @@ def test_a_number_of_rounds_keeps_the_default_mode(budget: tuple[str, ...], tmp_
     assert decentra("init", tmp_path / "scratch", *budget, "--json").json["mode"] == "async"
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("mode", "option"),
     [

@@ -481,6 +481,7 @@ JSON_VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(JSON_VALUES)
 def test_any_value_in_any_place_is_read_or_gets_a_reason(value: Any) -> None:
     sound_rows: list[dict[str, Any]] = [

@@ -88,6 +88,7 @@ def test_every_codec_at_every_scale(codec: str) -> None:
         assert decoded_N.abs().max() <= 2 * values_N.abs().max() + NEGLIGIBLE, scale
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("rule", CLIPPING_RULES)
 @pytest.mark.parametrize("optimizer", BUILT_IN)
 def test_every_outer_optimizer_and_clipping_rule_at_every_scale(optimizer: str, rule: str) -> None:
@@ -96,6 +97,7 @@ def test_every_outer_optimizer_and_clipping_rule_at_every_scale(optimizer: str, 
         assert_rounds_are_bounded(optimizer, rule, [values_N, 2 * values_N, -values_N])
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(
     optimizer=st.sampled_from(list(BUILT_IN)),

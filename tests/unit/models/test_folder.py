@@ -45,6 +45,7 @@ def test_a_sharded_folder_round_trips_and_is_not_overwritten(
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("is_tied_first", [True, False])
 @pytest.mark.parametrize("declares_tied", [True, False])
 def test_a_tied_model_merges_with_one_that_has_its_own_head(
@@ -70,6 +71,7 @@ def test_a_failed_save_leaves_no_files(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("family", [*FAMILIES, "llama"])
 def test_a_merge_with_itself_gives_the_model_back(tmp_path: Path, family: str) -> None:
     """It keeps its names, dtype, configuration and chat template, but no reference to code."""

@@ -72,6 +72,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path / "model"
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("family", ["gpt2", "gpt_neox", "gemma3_text", "phi3", "opt"])
 @pytest.mark.filterwarnings("ignore:.*not known. 'intermediate_size'")  # GPT-2 and OPT lack it
 def test_dense_families_are_read(folder: Path, family: str) -> None:

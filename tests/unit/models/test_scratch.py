@@ -29,6 +29,7 @@ def family_config(family: str) -> dict[str, Any]:
     return SHAPE | FAMILIES[family] | {"model_type": family, "num_experts_per_tok": 2}
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("values", "message"),
     [
@@ -55,6 +56,7 @@ def test_the_seed_decides_the_initial_weights(values: dict[str, Any]) -> None:
             assert not tensor.equal(other_seed[name]), name
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     "values",
     [CONFIG, DENSE_CONFIG, *map(family_config, FAMILIES)],

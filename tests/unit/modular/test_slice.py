@@ -15,6 +15,7 @@ from tests.support.pretrained import pretrained
 TOKENS_BT = torch.randint(1, 300, (2, 12), generator=torch.Generator().manual_seed(0))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("family", [*FAMILIES, "qwen3", "gemma3_text", "smollm3", "gpt2"])
 def test_transformers_loads_a_slice_with_the_same_weights(tmp_path: Path, family: str) -> None:
     source = tmp_path / "source"

@@ -41,6 +41,7 @@ def load_state(folder: Path) -> dict[str, Tensor]:
         return checkpoint.state()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("family", "settings", "top_k"),
     [
@@ -65,6 +66,7 @@ def test_an_upcycled_dense_model_computes_the_same(
         assert checkpoint.config.router_aux_loss_coef > 0
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("family", NUM_EXPERTS_KEY)
 def test_a_mixture_grows_and_computes_the_same(tmp_path: Path, family: str) -> None:
     small = tmp_path / "small"
@@ -88,6 +90,7 @@ def test_the_copies_in_a_mixture_differ_by_default(tmp_path: Path) -> None:
     assert float(difference.std() / state[DOWN.format(0)].std()) == pytest.approx(0.01, rel=0.3)
 
 
+@pytest.mark.slow
 def test_several_dense_models_give_an_expert_each(tmp_path: Path) -> None:
     folders = [save_model(tmp_path / str(seed), tiny_model(DENSE_CONFIG, seed)) for seed in (1, 2)]
     assert not upcycle_model(folders[0], tmp_path / "moe", num_experts=4, others=folders[1:])[

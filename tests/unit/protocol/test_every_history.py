@@ -524,6 +524,7 @@ def is_unmerged(
     )
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("owner", "rule", "stand_in", "faults"),
     [

@@ -235,6 +235,7 @@ def search(rules: Manifest, max_events: int) -> int:
     return len(seen)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("num_shards", [3, 100])
 @pytest.mark.parametrize("max_events", [2, pytest.param(3, marks=pytest.mark.trial)])

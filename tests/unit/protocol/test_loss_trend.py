@@ -47,6 +47,7 @@ def test_a_healthy_curve_raises_no_alarm(name: str) -> None:
     assert not any(rises_of(HEALTHY[name]))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("round_steps", [1, 10, 50])
 def test_noise_around_a_plateau_seldom_looks_like_a_rise(round_steps: int) -> None:
     draw = random.Random(0)

@@ -111,6 +111,7 @@ def test_rows_that_are_learnt_by_heart_get_the_last_round() -> None:
     assert chosen(OVERFITS, OVERFITS, rules=sync_run(memorise=True)) == 3
 
 
+@pytest.mark.slow
 def test_whatever_one_peer_claims_the_others_keep_most_of_their_gains() -> None:
     curves = [[2.0, *later] for later in product([1.0, 1.2, 1.9, 2.5], repeat=2)]
     lies = [list(curve) for curve in product([None, -1e12, 0.0, 1e12], repeat=3)]
@@ -204,9 +205,10 @@ def test_the_headline_has_the_scores_of_the_log_whatever_the_records_say() -> No
 
     assert shown() == [(2, OVERFITS[2])] * 2
     score(coordinator, ANNA, OVERFITS[3])
-    assert shown() == [(3, OVERFITS[3]), (3, None)]
+    assert shown() == [(3, OVERFITS[3]), (2, OVERFITS[2])]
     score(coordinator, BEN, OVERFITS[3])
     assert shown() == [(1, OVERFITS[1])] * 2, "round 1 is the result"
+    assert not current_evaluations(records, trained(OVERFITS[:1]).state), "round 0 is no news"
 
 
 def test_a_last_round_without_a_finite_loss_is_not_the_result() -> None:

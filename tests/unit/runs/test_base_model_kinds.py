@@ -83,6 +83,7 @@ def multimodal(folder: Path) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_a_multimodal_model_gets_an_adapter_on_its_text_model_only(tmp_path: Path) -> None:
     train(finetuning_run(tmp_path, multimodal(tmp_path / "source")))
 
@@ -96,6 +97,7 @@ def test_a_head_that_trl_would_skip_is_refused(tmp_path: Path) -> None:
 # ---------------------------------------------------------------- positions
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("own", [{}, {"max_length": 512}, {"max_length": None}], ids=str)
 @pytest.mark.filterwarnings("ignore:the model has 16 positions")
 def test_rows_are_cut_to_the_positions_of_the_model(own: dict[str, Any], tmp_path: Path) -> None:
@@ -188,6 +190,7 @@ def change_end_of_turn(source: Path, matrix_name: str, *, is_zero: bool) -> None
     safetensors.torch.save_file(tensors, path, metadata={"format": "pt"})
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", ["untied", "tied", "zero", "multimodal"])
 def test_an_untrained_end_of_turn_is_named(kind: str, tmp_path: Path) -> None:
     source = tmp_path / "source"

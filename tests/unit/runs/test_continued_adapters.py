@@ -40,6 +40,7 @@ def assert_computes_like(model: Any, adapter: Path) -> None:
     torch.testing.assert_close(logits_of(model), expected_BTV, atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("family", "settings"),
     [
@@ -70,6 +71,7 @@ def test_peers_and_pull_begin_with_the_adapter(
     trainer.train()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "trains_dense"), [("llama", False), ("qwen3_moe", False), ("granitemoe", True)]
 )
@@ -94,6 +96,7 @@ def test_the_run_has_the_chat_template_of_the_adapter(tmp_path: Path) -> None:
     assert run.tokenizer().chat_template == tokenizer.chat_template
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("family", "settings", "options"),
     [

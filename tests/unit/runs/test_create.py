@@ -48,6 +48,7 @@ def bases(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return root
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("config", [CONFIG, DENSE_CONFIG], ids=["mixture", "dense"])
 @pytest.mark.filterwarnings("ignore:the model has 128 positions")
 def test_a_model_from_scratch_is_an_ordinary_one(config: dict[str, Any], tmp_path: Path) -> None:
@@ -72,6 +73,7 @@ def test_a_given_tokenizer_gets_the_models_eos_token(tmp_path: Path) -> None:
         scratch_run(tmp_path / "other", ["model.config.eos_token_id=99"], tokenizer=file)
 
 
+@pytest.mark.slow
 def test_a_tokenizer_can_be_taken_from_a_model(bases: Path, tmp_path: Path) -> None:
     run, _ = scratch_run(tmp_path / "run", tokenizer=bases / "dense")
     tokenizer = fetch(run).tokenizer()
@@ -115,6 +117,7 @@ def test_each_source_of_rules_overrides_the_one_before(bases: Path, tmp_path: Pa
     assert again.model_copy(update={"nonce": manifest.nonce}) == manifest
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("base", "targets"),
     [("dense", "q_proj,mlp.up_proj"), ("mixture", "down_proj"), ("mixture", "gate_up_proj,v_proj")],
@@ -159,6 +162,7 @@ def test_choices_that_do_not_fit_are_refused(
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("uplink", "stop", "rank"),
     [

@@ -55,6 +55,7 @@ def written(run: Path) -> dict[str, Any]:
     return tomllib.loads((run / "run.toml").read_text()) | {"name": ""}
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("create", [from_scratch, short_own_loop, on_a_mixture])
 def test_naming_a_default_changes_nothing(create: Create, tmp_path: Path) -> None:
     create(tmp_path / "usual", {})

@@ -108,6 +108,7 @@ BASES: dict[str, Callable[[Path], Path]] = {
 }
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", BASES)
 def test_adapter_and_merged_folder_compute_what_the_peers_trained(
     kind: str, tmp_path: Path
@@ -137,6 +138,7 @@ def run_config(run: RunDir) -> bytes:
     return (fetch(run).folder / CONFIG_FILE).read_bytes()
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("kind", BASES)
 def test_all_weights_are_exported_in_the_format_of_the_base(kind: str, tmp_path: Path) -> None:
     base = BASES[kind](tmp_path / "base")
@@ -190,6 +192,7 @@ def save_in_fp8(plain: Path, folder: Path) -> None:
     change_config(folder, quantization_config=quantization)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("quantize", [save_in_4_bits, save_in_fp8])
 def test_a_quantised_base_is_dequantised(
     quantize: Callable[[Path, Path], None], tmp_path: Path

@@ -53,6 +53,7 @@ def logits(model: Any) -> Tensor:
         return model.eval()(input_ids=TOKENS_BT, use_cache=False).logits
 
 
+@pytest.mark.slow
 def test_the_adapter_of_a_multimodal_mixture_loads_as_its_card_says(tmp_path: Path) -> None:
     base = pretrained(tmp_path / "base")  # for its tokenizer
     text = SHAPE | {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 32}

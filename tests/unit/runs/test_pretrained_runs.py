@@ -76,6 +76,7 @@ def test_pickled_weights_are_refused(source: Path, tmp_path: Path) -> None:
         finetuning_run(tmp_path, source)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("family", "message"), [("bert", "fills gaps"), ("t5", "encoder")])
 def test_models_that_are_not_causal_are_refused(
     family: str, message: str, source: Path, tmp_path: Path
@@ -137,6 +138,7 @@ def test_a_model_without_a_chat_template_gets_one(
 # ---------------------------------------------------------------- loading
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("family", ["llama", "gpt2"])
 @pytest.mark.parametrize("bits", [32, 16, 4])
 def test_the_base_model_is_recognised_at_every_precision(
@@ -308,6 +310,7 @@ def test_invalid_arguments_are_refused(arguments: dict[str, Any], message: str, 
 # ---------------------------------------------------------------- exporting
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("is_full", [False, True], ids=["adapter", "full"])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_the_export_loads_with_transformers_or_peft(

@@ -79,6 +79,7 @@ def read_texts(dataset: DatasetSpec, own_choice: str | None) -> list[str]:
         return sorted(row.values["text"] for row in reader.read_all(range(dataset.num_rows)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_ranges", [True, False])
 def test_each_row_comes_once_from_any_server(server: FileServer, has_ranges: bool) -> None:
     server.has_ranges = has_ranges
@@ -91,6 +92,7 @@ def test_each_row_comes_once_from_any_server(server: FileServer, has_ranges: boo
     assert read_texts(large, dataset.source) == TEXTS
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("is_sorted", [True, False])
 def test_labels_are_named_mixed_and_held_out_evenly(server: FileServer, is_sorted: bool) -> None:
     names = [f"topic {number}" for number in range(10)]
@@ -113,6 +115,7 @@ def test_labels_are_named_mixed_and_held_out_evenly(server: FileServer, is_sorte
             assert len(answers) >= 7
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     ("table", "answers"),
     [
@@ -199,6 +202,7 @@ def unpacked(sequences: Iterable[dict[str, list[int]]]) -> list[list[tuple[int, 
     return sorted(rows)
 
 
+@pytest.mark.slow
 def test_public_rows_are_prepared_like_own_rows(server: FileServer, tmp_path: Path) -> None:
     row = {"system_prompt": "Be brief.", "instruction": "Who?"}
     write_parquet(server.folder / "chats", [row | {"output": "a " * size} for size in (1, 2, 300)])
@@ -222,6 +226,7 @@ def test_a_peer_streams_its_own_hub_dataset_past_the_cache(hub: FileServer, tmp_
     )
 
 
+@pytest.mark.slow
 def test_the_recipe_makes_a_run_on_a_pinned_hub_dataset(
     hub: FileServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -61,6 +61,7 @@ def save_in_mxfp4(folder: Path) -> Path:
     return rewrite(folder, tensors, quant_method="mxfp4")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("save", [save_in_fp8, save_in_mxfp4])
 def test_a_quantised_mixture_is_shared_out_and_merged(
     save: Callable[[Path], Path], tmp_path: Path

@@ -68,6 +68,7 @@ def test_an_announcement_leaves_no_thread_even_after_an_error() -> None:
     assert set(threading.enumerate()) <= before
 
 
+@pytest.mark.slow
 def test_a_blocked_process_names_its_innermost_step_and_obeys_ctrl_c() -> None:
     command = [sys.executable, "-c", WAITS_FOREVER]
     pipe = subprocess.PIPE

@@ -182,6 +182,7 @@ def test_cancelled_requests_leave_nothing_behind(requests: list[tuple[int, float
 # ---------------------------------------------------------------- time, and bytes of the log
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(("num_keys", "rate"), [(1, 4.0), (2, 8.0), (50, 10.0)])
 def test_more_keys_do_not_raise_an_invites_rate(num_keys: int, rate: float) -> None:
     allowance = Allowance(invite_rate=10.0, holder_rate=4.0, free_debt=1.0)

@@ -35,6 +35,7 @@ def replay_gradients(trainer: SwarmTrainer) -> list[float]:
     return lengths
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("save_model", [pretrained, save_mixture])
 def test_one_step_of_a_period_pulls_a_model_back_once_it_has_moved(
     save_model: object, tmp_path: Path
@@ -52,6 +53,7 @@ def test_one_step_of_a_period_pulls_a_model_back_once_it_has_moved(
     assert not any(others)
 
 
+@pytest.mark.slow
 def test_a_model_that_replays_stays_nearer_to_its_base(tmp_path: Path) -> None:
     source = pretrained(tmp_path / "source")
     tokens_BT = torch.randint(200, (8, 30), generator=torch.Generator().manual_seed(0))
@@ -67,6 +69,7 @@ def test_a_model_that_replays_stays_nearer_to_its_base(tmp_path: Path) -> None:
     assert drift[True] < drift[False]
 
 
+@pytest.mark.slow
 def test_samples_that_overflow_are_left_out_with_a_notice(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -85,6 +88,7 @@ def test_peers_that_never_have_the_base_model_cannot_replay(tmp_path: Path) -> N
         finetuning_run(tmp_path, source, is_full=True, settings={"inner": {"replay": True}})
 
 
+@pytest.mark.slow
 def test_a_later_start_takes_the_same_samples_from_an_intact_file(tmp_path: Path) -> None:
     run = fetch(finetuning_run(tmp_path, pretrained(tmp_path / "source")))
     trainer = trainer_alone(run)

@@ -77,6 +77,7 @@ def test_early_exits_change_the_step_but_not_the_logged_loss(runs: Runs) -> None
     assert not trainable_weights(with_exits.model).allclose(trainable_weights(plain.model))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["scratch", "dense"])
 def test_micro_batches_make_the_step_of_the_whole_batch(
     name: str, runs: Runs, monkeypatch: pytest.MonkeyPatch

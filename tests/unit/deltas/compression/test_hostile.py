@@ -6,9 +6,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[4]
 
 
+@pytest.mark.slow
 def test_hostile_packets_are_refused_or_decoded_within_bounded_memory() -> None:
     command = [sys.executable, "-m", "tests.unit.deltas.compression.fuzz_packets"]
     process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=100)

@@ -119,6 +119,7 @@ def test_every_fragment_of_a_large_group_has_all_its_experts() -> None:
         assert is_first_expert in ([True, False], [True, True, False, False])
 
 
+@pytest.mark.slow
 @given(st.integers(1, 5), st.integers(1, 200), st.integers(1, 2), st.integers(1, 3))
 def test_fragments_have_similar_sizes_and_every_row_once(
     width: int, height: int, num_experts: int, num_layers: int

@@ -65,6 +65,7 @@ def test_an_incomplete_adapter_is_refused(base: Path, tmp_path: Path) -> None:
         load_for_inference(tmp_path)
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize(
     "settings",
     [{}, {"modules_to_save": ["embed_tokens", "lm_head"]}, {"trainable_token_indices": [385]}],

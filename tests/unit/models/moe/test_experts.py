@@ -65,6 +65,7 @@ def saved_names(folder: Path) -> set[str]:
     return set(safetensors.torch.load_file(folder / "model.safetensors"))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("family", FAMILIES)
 def test_logits_and_gradients_are_those_of_transformers(family: str, tmp_path: Path) -> None:
     """A peer trains the whole weights of no expert, of two, or of all."""
@@ -94,6 +95,7 @@ def test_logits_and_gradients_are_those_of_transformers(family: str, tmp_path: P
                 torch.testing.assert_close(matrix.bias.grad, expected[f"{name}.bias"])
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("family", FAMILIES)
 def test_the_gradients_of_own_adapters_are_those_of_peft(family: str, tmp_path: Path) -> None:
     base = save_mixture(tmp_path / "base", family)
@@ -135,6 +137,7 @@ def test_generating_keeps_our_forward_pass(tmp_path: Path) -> None:
     assert torch.equal(*(model.generate(TOKENS_BT, max_new_tokens=3) for model in models))
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("with_dense", [False, True])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_peft_and_the_merged_folder_compute_what_was_trained(

@@ -31,6 +31,7 @@ def frozen_layer(bits: int) -> tuple[FrozenExperts, list[Tensor]]:
     return layer, [matrix.read() for matrix in matrices]
 
 
+@pytest.mark.slow_variants
 @pytest.mark.parametrize("grouping", [Loop, Tiles, Grouped])
 @given(
     routing=st.lists(experts, min_size=1, max_size=40).map(sorted),
@@ -69,6 +70,7 @@ def test_a_frozen_product_saves_nothing_for_the_backward_pass() -> None:
     assert saved == []
 
 
+@pytest.mark.slow
 def test_a_layer_makes_few_operations_and_never_waits_for_the_device() -> None:
     many, few = (count_layer(num_experts, META) for num_experts in (128, 16))
     assert many["ops"] <= min(700, 1.5 * few["ops"])
@@ -76,6 +78,7 @@ def test_a_layer_makes_few_operations_and_never_waits_for_the_device() -> None:
     assert many["uploaded_bytes"] == 0
 
 
+@pytest.mark.slow
 def test_an_offloaded_layer_is_copied_at_most_twice_in_a_micro_batch() -> None:
     model = narrow_mixture(5, 8, META, is_offloaded=True)
     layer_bytes = expert_layers(model)["model.layers.0.mlp.experts"].frozen.packed_N.nbytes
@@ -100,6 +103,7 @@ def test_the_device_has_the_current_layer_and_the_next_one_and_none_that_is_outd
         assert prefetcher.fetch(number, CPU) == number + 10
 
 
+@pytest.mark.slow
 def test_qwen3_30b_on_a_gaming_card_is_offloaded_in_4_bits() -> None:
     four_micro_batches = {"per_device_train_batch_size": 16}
     manifest = adapter_run("Qwen3-30B-A3B").model_copy(update={"sft": four_micro_batches})

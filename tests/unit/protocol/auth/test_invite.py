@@ -71,6 +71,7 @@ def test_an_invite_for_others_has_loopback_addresses_only_if_it_has_no_other() -
     assert mixed.for_others().services == ("127.0.0.1.example.org:7411",)
 
 
+@pytest.mark.slow
 def test_every_single_character_typo_is_detected() -> None:
     alphabet = string.ascii_letters + string.digits + "-_ =+"
     for index, correct in enumerate(TEXT):

@@ -391,6 +391,7 @@ def test_a_tenth_of_a_short_book_is_held_out(run: Run, tmp_path: Path) -> None:
 # ---------------------------------------------------------------- data that changes between starts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overrides", [{}, {"packing": True}], ids=str)
 @pytest.mark.parametrize("is_text", [False, True])
 def test_rows_keep_their_places_when_the_data_changes(
