@@ -84,15 +84,18 @@ def render_documents() -> dict[Path, str]:
     def render(template: str, **values: Any) -> str:
         return _TEMPLATES.get_template(f"{template}.md.jinja").render(**values)
 
+    stored = read_measurements()
+    outdated = find_outdated()
     evidence = figures | {
-        "stored": read_measurements(),
-        "outdated": find_outdated(),
+        "stored": stored,
+        "outdated": outdated,
+        "annotated": {name for name in stored if "note" in stored[name] or name in outdated},
         "harmless": _harmless_changes(),
     }
     before, _, rest = README.read_text().partition(TABLE_START)
     _, _, after = rest.partition(TABLE_END)
     return {
-        README: before + TABLE_START + render("table", **figures) + TABLE_END + after,
+        README: before + TABLE_START + render("table", **evidence) + TABLE_END + after,
         DOCS / "benchmarks.md": render("benchmarks", **evidence),
         DOCS / "measurements.md": render("measurements", **evidence),
         DOCS / "reference.md": render("reference", **reference.describe()),
