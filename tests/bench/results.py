@@ -53,6 +53,7 @@ from tests.bench.results_trial import (
 )
 from tests.support.chats import write_jsonl
 from tests.support.command_line import CLI, loopback_options
+from tests.support.pretrained import pretrained
 
 TRL_RATES = (3e-4, 1e-3)
 TRL_EPOCHS = (1, 3)
@@ -111,20 +112,21 @@ def score_trades(model: Path, split: str) -> dict[str, float]:
     }
 
 
-def train_real_swarm(folder: Path, data: Mapping[str, Path]) -> Result:
+def train_real_swarm(folder: Path, data: Mapping[str, Path], model: str = MODEL) -> Result:
     """Trains with a host and a `decentra join` for each file, and returns what `pull` prints.
 
     The folder gets the run, the logs and the model. A run that it has already is continued.
     """
     run = folder / "run"
     if not run.exists():
-        run_decentra("init", run, "--model", MODEL)
+        run_decentra("init", run, "--model", model)
     with ExitStack() as processes:
 
         def start(name: str, *args: str | Path) -> subprocess.Popen[bytes]:
             log = processes.enter_context((folder / f"{name}.log").open("a"))
             process = subprocess.Popen([*CLI, *args], stdout=subprocess.PIPE, stderr=log)
             processes.enter_context(process)
+            processes.callback(process.wait)  # also after Ctrl-C
             processes.callback(process.terminate)
             return process
 
@@ -216,7 +218,7 @@ def measure_banking(keep: Path, num_seeds: int) -> Result:
     }
 
 
-def measure_whole(keep: Path, _num_seeds: int, stride: int = 1) -> Result:
+def measure_whole(keep: Path, _num_seeds: int, stride: int = 1, model: str = MODEL) -> Result:
     """A `stride` above 1 takes only some of the rows."""
     folder = keep / f"whole-{stride}"
     folder.mkdir(exist_ok=True)
@@ -234,13 +236,13 @@ def measure_whole(keep: Path, _num_seeds: int, stride: int = 1) -> Result:
 
     def train_together() -> Result:
         data = {desk: write_jsonl(folder / f"{desk}.jsonl", train[desk]) for desk in train}
-        pulled = train_real_swarm(folder, data)
+        pulled = train_real_swarm(folder, data, model)
         return summarise_pulled(pulled) | {"accuracy": score(Path(pulled["dir"]))}
 
     def train_pooled() -> dict[str, float]:
         data = write_jsonl(folder / "all.jsonl", rows)
         if not (folder / "pooled").exists():
-            options = ("--model", MODEL, "--data", data, *FASTER_ON_A_CPU)
+            options = ("--model", model, "--data", data, *FASTER_ON_A_CPU)
             command = [*CLI, "train", folder / "pooled", *options]
             subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
         return score(folder / "pooled")
@@ -324,7 +326,9 @@ PARTS = {
 
 
 def main() -> None:
-    parser = make_parser(__doc__, quick_help="measure only `whole`, on a few rows")
+    parser = make_parser(
+        __doc__, quick_help="measure only `whole`, with a tiny model and a few rows"
+    )
     parser.add_argument("--only", default=",".join(PARTS))
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
@@ -333,7 +337,8 @@ def main() -> None:
         keep = args.keep or folder
         keep.mkdir(parents=True, exist_ok=True)
         if args.quick:
-            figures = {"whole": measure_whole(keep, 1, stride=QUICK_STRIDE)}
+            tiny = pretrained(keep / "tiny", max_position_embeddings=1024)
+            figures = {"whole": measure_whole(keep, 1, QUICK_STRIDE, str(tiny))}
         else:
             figures = {part: PARTS[part](keep, args.seeds) for part in args.only.split(",")}
     print_result(figures | {"machine": describe_machine()}, args.json)

@@ -25,6 +25,7 @@ QUICK_BENCHMARKS = (
     "leakage",
     "own_loops",
     "real_size",
+    "results",
     "round",
     "shares",
 )
