@@ -66,7 +66,6 @@ BENCHMARKS = {
     **_part("results.facts", "adapter", "memorising"),
     **_part("capacity.sizes", "pretraining"),
     **_part("capacity.real", "pretraining"),
-    **_part("shares.granite", "MoE adapter"),
     **_part("shares.costs", "MoE adapter"),
     **_part("shares.forecast", "pretraining"),
     **_part("federated.cells", "own loop", "async own loop"),

@@ -46,18 +46,4 @@ def plot_federated(figures: dict[str, Any]) -> Figure:
     return figure
 
 
-def plot_shares(figures: dict[str, Any]) -> Figure:
-    """Plots each desk's accuracy with Granite."""
-    figure = Figure(SIZE_INCHES, layout="constrained")
-    axes = figure.subplots()
-    labels = {"third": "a third of the experts", "all": "all experts", "pooled": "pooled"}
-    for (name, arm), marker in zip(figures["granite"].items(), "osx", strict=True):
-        desks = [desk.removeprefix("desk-") for desk in arm["accuracy_by_desk"]]
-        percentages = [100 * accuracy for accuracy in arm["accuracy_by_desk"].values()]
-        axes.plot(desks, percentages, marker, label=labels[name])
-    axes.set(xlabel="desk", ylabel="accuracy on its intents, %", xmargin=0.2)
-    axes.legend(frameon=False)
-    return figure
-
-
-PLOTS = {"pretraining": plot_pretraining, "federated": plot_federated, "shares": plot_shares}
+PLOTS = {"pretraining": plot_pretraining, "federated": plot_federated}
