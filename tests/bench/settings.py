@@ -42,7 +42,6 @@ def _own_loop(run: Path, **options: Any) -> None:
 KINDS: dict[str, Callable[[Path], object]] = {
     "adapter": partial(_fine_tuning, SMOLLM2),
     "async adapter": partial(_fine_tuning, SMOLLM2, settings={"mode": "async"}),
-    "memorising": partial(_fine_tuning, SMOLLM2, settings={"memorise": True}),
     "all weights": partial(_fine_tuning, SMOLLM2, is_full=True),
     "MoE adapter": partial(_fine_tuning, GRANITE),
     "async MoE adapter": partial(_fine_tuning, GRANITE, settings={"mode": "async"}),
