@@ -28,7 +28,7 @@ BYTES_PER_WEIGHT = {32: 4.0, 16: 2.0, 8: 1.01, 4: 0.5625}  # with their scales
 SPARSE_SHARE = 0.85  # the size of a typical sparse packet, relative to the largest one
 HOUR_S = 3600.0
 ANY_EXPERT = expert_module(0)
-USUAL_NUM_PEERS = 4  # of a run from scratch, and the shares of a mixture whose experts are owned
+USUAL_NUM_PEERS = 4  # assumed in pretraining, and as the number of shares, unless a run states it
 MIN_ROUND_S = 0.1  # for its messages, however small the model is
 NOTABLE_DELAY_S = 1.0  # a round that takes this much longer gets a warning
 # The learning rates that suit narrower models are too high for wider ones.

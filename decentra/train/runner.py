@@ -83,8 +83,9 @@ class _SignalHandler:
 class _ProgressPrinter(TrainerCallback):
     """Prints a line every few seconds, however long a step takes."""
 
-    def __init__(self, describe: Callable[[], Iterable[str]]) -> None:
+    def __init__(self, describe: Callable[[], Iterable[str]], first_step: int) -> None:
         self._describe = describe
+        self._first_step = first_step
         self._ranks = Ranks.connect()
         self._due_at = -math.inf
 
@@ -101,7 +102,8 @@ class _ProgressPrinter(TrainerCallback):
         if loss is None or time.monotonic() <= self._due_at:
             return
         self._due_at = time.monotonic() + PROGRESS_INTERVAL_S
-        parts = [f"step {state.global_step}: loss {loss:.3f}", *self._describe()]
+        step = self._first_step + state.global_step
+        parts = [f"step {step}: loss {loss:.3f}", *self._describe()]
         activity.print_line("; ".join(filter(None, parts)))
 
 
@@ -112,7 +114,7 @@ def train_with_progress(trainer: SwarmTrainer, describe: Callable[[], Iterable[s
         OutOfMemory: A step did not fit the device.
     """
     trainer.remove_callback(PrinterCallback)  # it prints dictionaries to stdout
-    trainer.add_callback(_ProgressPrinter(describe))
+    trainer.add_callback(_ProgressPrinter(describe, trainer.first_step))
     assert trainer.plan is not None
     with mapping_out_of_memory(trainer.plan):
         trainer.train()
