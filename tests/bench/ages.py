@@ -185,7 +185,11 @@ def report_updates(coordinator: Coordinator, round_number: int) -> None:
 
 
 async def join_wave(service: Service, first_index: int) -> list[Mailbox]:
-    """Lets a wave of peers join, and returns the mailboxes of those that are admitted."""
+    """Lets a wave of peers join, and returns the mailboxes of those that are admitted.
+
+    Each wave has its own invite: no time passes here, and the host limits the joins of one invite.
+    """
+    rights = log.Rights(invite=f"{first_index:016x}")
     mailboxes = []
     for index in range(first_index, first_index + PEERS_PER_WAVE):
         peer = PeerId(f"peer-{index:05}-{'x' * 34}")  # as long as a real id
@@ -194,7 +198,7 @@ async def join_wave(service: Service, first_index: int) -> list[Mailbox]:
         addresses = (f"/ip4/10.0.0.1/tcp/{index}",)
         hello = Hello(peer, process, Role.TRAINER, name, addresses, has_weights=True)
         try:
-            await service.join(Applicant(peer, Role.TRAINER, process, name, RIGHTS))
+            await service.join(Applicant(peer, Role.TRAINER, process, name, rights))
             mailboxes.append(await service.connect(hello))
         except Refused:
             continue
