@@ -79,6 +79,7 @@ def run_peers(train: Callable[[int], Result]) -> Result:
 
     The results are taken as they come, so that a peer's failure ends the one that waits for it.
     """
+    fashion.read_images("train")  # exits if they are missing; in a worker, that hangs the pool
     results: Result = {}
     with multiprocessing.get_context("fork").Pool(NUM_PEERS) as pool:
         for result in pool.imap_unordered(train, range(NUM_PEERS)):
