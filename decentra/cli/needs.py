@@ -212,9 +212,7 @@ def describe_fit(manifest: Manifest) -> str:
     from decentra.devices.survey import read_machine
 
     machine = read_machine()
-    num_experts = manifest.experts_per_peer
-    if manifest.placement.has_fixed_shares:
-        num_experts = fitting_share(machine, manifest, PlanRequest())
+    num_experts = fitting_share(machine, manifest, PlanRequest())
     try:
         plan = plan_device(machine, manifest, PlanRequest(num_experts=num_experts))
     except ConfigError as error:

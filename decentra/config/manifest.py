@@ -42,7 +42,6 @@ from decentra.ids import (
 )
 
 ADAPTER = "adapter/adapter_config.json"  # a run has this file if its peers train an adapter
-DEFAULT_EXPERTS_PER_PEER = 4  # if shares are not fixed
 FAST_UPLINK = "20mbit"  # from this speed on, the default codec is dense
 
 Mode = Literal["sync", "async"]
@@ -71,7 +70,7 @@ class RunKind(StrEnum):
 class Manifest(FrozenConfig):
     """The frozen rules of a run. Their digest is the run's id."""
 
-    format: Literal[9] = 9
+    format: Literal[10] = 10
     nonce: int = Field(
         0,
         ge=0,
@@ -248,9 +247,15 @@ class Manifest(FrozenConfig):
         return self.model.size.expert_parameters > 0
 
     @property
-    def has_choice_of_bits(self) -> bool:
-        """Whether peers have frozen weights that they can hold in fewer bits."""
-        return (self.is_adapter or self.has_experts) and not self.model.size.possible_bits
+    def is_sensitive_to_bits(self) -> bool:
+        """Whether peers choose the bits of frozen weights, and too few can harm the model.
+
+        A run from scratch learns as much beside frozen copies in 4 bits as beside exact ones
+        (tests/bench/LOG.md, 2 January 2027).
+        """
+        has_frozen_weights = self.is_adapter or self.has_experts
+        has_choice = has_frozen_weights and not self.model.size.possible_bits
+        return has_choice and not self.is_from_scratch
 
     @property
     def is_adapter(self) -> bool:
@@ -322,7 +327,7 @@ class Manifest(FrozenConfig):
         """The default number of experts of a peer. Of unequal shares it is the largest."""
         if self.placement.has_fixed_shares:
             return self.default_share_size(0)
-        num_wanted = self.placement.experts_per_peer or DEFAULT_EXPERTS_PER_PEER
+        num_wanted = self.placement.experts_per_peer or self.model.num_experts
         return min(num_wanted, self.model.num_experts)
 
     @property

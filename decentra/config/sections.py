@@ -245,7 +245,8 @@ class CodecSpec(FrozenConfig):
         ge=0,
         le=1,
         description="async: the fraction of its unmerged work that a trainer discards with each "
-        "delta, so that peers do not drift apart. With 0, all work is merged in the end",
+        "delta, so that peers do not drift apart; a sole trainer discards none. With 0, all work "
+        "is merged in the end",
     )
 
 
@@ -262,8 +263,8 @@ class PlacementSpec(FrozenConfig):
         None,
         ge=1,
         le=MAX_EXPERTS,
-        description="default: for an adapter in a sync run, as many as the uplink allows; else one "
-        "share if shares are fixed, or 4; in pretraining fewer if 4 do not fit a GPU of 12 GiB",
+        description="default: in pretraining, as many as a GPU of 12 GiB and the uplink allow; for "
+        "an adapter in a sync run, as many as the uplink allows; else an even share",
     )
     adoption_timeout_s: float = Field(
         120.0,

@@ -39,6 +39,7 @@ DEMO_SETTINGS = (
     'name="demo"',
     "rounds.up=1gbit",  # traffic on loopback is free
     "codec.name=int2",
+    "placement.experts_per_peer=4",  # all eight would fit, but the demo shows shares
     "rounds.inner_steps=10",  # all peers share one machine's cores, so rounds cost training time
 )
 EXCERPT_BYTES = 36_000  # of each other domain, so that a quarter of a peer's text is mixed

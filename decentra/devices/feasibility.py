@@ -63,7 +63,7 @@ def expected_share(manifest: Manifest) -> int:
     return max(manifest.experts_per_peer, min_share(manifest))
 
 
-def largest_share(manifest: Manifest, gpu_bytes: float) -> int:
+def _largest_share(manifest: Manifest, gpu_bytes: float) -> int:
     """Returns the most experts that a GPU can train, up to `expected_share`; 0 if none."""
     shares = range(expected_share(manifest), 0, -1)
     return next((share for share in shares if min_gpu_bytes(manifest, share) <= gpu_bytes), 0)
@@ -74,7 +74,7 @@ def _check_gpu(manifest: Manifest) -> str:
     if needed_bytes <= LARGE_GPU_BYTES:
         return ""
     remedy = "Take a smaller model"
-    if share := largest_share(manifest, LARGE_GPU_BYTES):
+    if share := _largest_share(manifest, LARGE_GPU_BYTES):
         num_peers = math.ceil(manifest.model.num_experts / share)
         remedy = f"It would fit with --num-experts {share} and --peers {num_peers} or more"
     elif manifest.model.is_pretrained and not manifest.is_adapter:

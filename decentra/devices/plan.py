@@ -105,6 +105,7 @@ class DevicePlan:
         workload: The bits and place of frozen weights, and whether activations are checkpointed.
         reasons: A sentence for each decision.
         fallback: The number of the plan to try if memory runs out, from 1. None if there is none.
+        max_experts: The most experts that fit with this plan, own and adopted ones together.
     """
 
     devices: tuple[str, ...]
@@ -116,6 +117,7 @@ class DevicePlan:
     workload: Workload
     reasons: tuple[str, ...] = ()
     fallback: int | None = None
+    max_experts: int | None = None
 
     @property
     def device(self) -> str:
@@ -162,40 +164,61 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
     need_bytes = _bytes_on_device(manifest, plan)
     smaller = [each for each in fitting if _bytes_on_device(manifest, each) < need_bytes]
     numbers = (number for number, each in enumerate(fallbacks, start=1) if each in smaller)
-    return replace(plan, reasons=tuple(filter(None, reasons)), fallback=next(numbers, None))
+    return replace(
+        plan,
+        reasons=tuple(filter(None, reasons)),
+        fallback=next(numbers, None),
+        max_experts=_count_fitting_experts(manifest, plan, free, accelerators),
+    )
 
 
-def _can_fit(machine: Machine, manifest: Manifest, request: PlanRequest) -> bool:
+def _count_fitting_experts(
+    manifest: Manifest, plan: DevicePlan, free: Memory, accelerators: list[Accelerator]
+) -> int:
+    """A share grows while the peer trains, so all sizes on the way have to fit as well."""
+    for num_experts in range(plan.workload.num_experts, manifest.model.num_experts):
+        grown = replace(plan, workload=replace(plan.workload, num_experts=num_experts + 1))
+        if not _fits(manifest, grown, free, accelerators):
+            return num_experts
+    return manifest.model.num_experts
+
+
+def best_workload(machine: Machine, manifest: Manifest, request: PlanRequest) -> Workload | None:
+    """Returns the preferred way to train among those that fit a machine, if any does."""
     accelerators = choose_accelerators(machine, request)
     free = _free_memory(machine, accelerators)
-    candidates = _candidates(manifest, request, accelerators, free)
-    return any(_fits(manifest, plan, free, accelerators) for plan in candidates)
+    for plan in _candidates(manifest, request, accelerators, free):
+        if _fits(manifest, plan, free, accelerators):
+            return plan.workload
+    return None
 
 
 def fitting_share(machine: Machine, manifest: Manifest, request: PlanRequest) -> int:
-    """Returns how many experts a new owner takes: the run's share, or fewer if that does not fit.
+    """Returns how many experts a new peer takes: the run's share, or fewer if that does not fit.
 
-    It takes fewer rather than offload or round to 4 bits, but at least an even share, so that each
-    expert gets an owner. If not even that fits, it returns the run's, and `plan_device` raises.
+    It takes fewer rather than offload, or round to 4 bits where that does harm. A fixed share is at
+    least an even one, so that each expert gets an owner; any other is at least one group. If not
+    even that fits, it returns the run's, and `plan_device` raises.
     """
-    accelerators = choose_accelerators(machine, request)
-    free = _free_memory(machine, accelerators)
     num_usual = manifest.experts_per_peer
-    num_even = len(even_shares(manifest.model.num_experts, manifest.placement)[0])
+    if manifest.placement.has_fixed_shares:
+        num_least = len(even_shares(manifest.model.num_experts, manifest.placement)[0])
+    else:
+        num_least = len(manifest.expert_groups()[0])
     merits = {}
-    for size in manifest.share_sizes(min(num_even, num_usual), num_usual):
-        plans = _candidates(manifest, replace(request, num_experts=size), accelerators, free)
-        best = next((plan for plan in plans if _fits(manifest, plan, free, accelerators)), None)
+    for size in manifest.share_sizes(min(num_least, num_usual), num_usual):
+        best = best_workload(machine, manifest, replace(request, num_experts=size))
         if best is not None:
-            merits[size] = (best.workload.place == "device", best.workload.bits > 4, size)
+            has_enough_bits = best.bits > 4 or not manifest.is_sensitive_to_bits
+            merits[size] = (best.place == "device", has_enough_bits, size)
     return max(merits, key=merits.__getitem__, default=num_usual)
 
 
 def needs_single_rank(machine: Machine, manifest: Manifest, request: PlanRequest) -> bool:
     """Returns whether the ranks are left to the plan, and only one fits: it alone can offload."""
-    if request.num_ranks or request.strategy or _can_fit(machine, manifest, request):
+    if request.num_ranks or request.strategy or best_workload(machine, manifest, request):
         return False
-    return _can_fit(machine, manifest, replace(request, num_ranks=1))
+    return best_workload(machine, manifest, replace(request, num_ranks=1)) is not None
 
 
 # ---------------------------------------------------------------- devices
@@ -464,7 +487,7 @@ def _explain_rounding(manifest: Manifest, plan: DevicePlan) -> str:
 
     Trials: tests/bench/LOG.md, "peers with 4 bits".
     """
-    if not manifest.has_choice_of_bits:
+    if not manifest.is_sensitive_to_bits:
         return ""
     bits = plan.workload.bits
     run_bits = manifest.model.bits

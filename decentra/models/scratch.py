@@ -1,6 +1,6 @@
 """A model that is trained from scratch: its default shape, initial weights and training loss.
 
-Shapes: B batch, T tokens, V vocabulary, D hidden, E experts, N = B * T.
+Shapes: B batch, T tokens, V vocabulary, D hidden, N = B * T.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from decentra.models.building import CPU, EXACT, build_empty, write_tensor
 from decentra.models.checkpoints import tensor_shapes
 from decentra.models.hf import transformers_internals
 from decentra.models.hf.pretrained import build_meta_model, check_is_causal_lm, config_from_bytes
+from decentra.models.moe import routers
 from decentra.models.moe.frozen import FrozenStorage
 from decentra.models.seeding import make_generator
 
@@ -56,6 +57,8 @@ IGNORE_INDEX = -100  # a label that `cross_entropy` skips
 def make_config(values: Mapping[str, Any]) -> PreTrainedConfig:
     """Returns the configuration of transformers for a run's `model.config`.
 
+    Its weight of the balancing loss is at least `routers.BALANCING_WEIGHT`.
+
     Args:
         values: A whole config.json if it has a `model_type`; else changes to `DEFAULT_CONFIG`.
 
@@ -76,6 +79,9 @@ def make_config(values: Mapping[str, Any]) -> PreTrainedConfig:
     check_is_causal_lm(config)
     config.architectures = [type(build_meta_model(config)).__name__]
     config.dtype = torch.float32
+    if hasattr(config, "router_aux_loss_coef"):
+        # With the 0.001 that most families name, a sixth of a new model's experts starve.
+        config.router_aux_loss_coef = max(config.router_aux_loss_coef, routers.BALANCING_WEIGHT)
     return config
 
 
@@ -163,11 +169,6 @@ class TrainingLoss(NamedTuple):
     cross_entropy: Tensor
 
 
-def has_router_losses(config: PreTrainedConfig) -> bool:
-    """Returns whether transformers returns this model's router logits, and a balancing loss."""
-    return hasattr(config.get_text_config(), "output_router_logits")
-
-
 def training_loss(
     model: nn.Module,
     batch: Mapping[str, Any],
@@ -177,25 +178,22 @@ def training_loss(
 ) -> TrainingLoss:
     """Returns the next-token loss and the total with the weighted auxiliary losses.
 
-    These are the balancing loss (arXiv 2101.03961, eq. 4-6), the router z-loss (arXiv 2202.08906,
-    eq. 5), and the early-exit loss after a random layer (arXiv 2404.16710, section 4.1.2).
+    These are the balancing loss and the z-loss of `moe.routers`, and the early-exit loss after a
+    random layer (arXiv 2404.16710, section 4.1.2).
 
     Args:
         model: A causal language model of transformers, or DDP around one.
         batch: The model's inputs, and `labels`, int64 [B, T], which are not shifted yet.
         has_early_exits: Whether to add the early-exit loss.
-        router_aux_loss_coef: The weight of the balancing loss; default: the configuration's.
+        router_aux_loss_coef: The weight of the balancing loss; default: see `balancing_weight`.
     """
     unwrapped = cast("PreTrainedModel", getattr(model, "module", model))
     config = unwrapped.config.get_text_config()
-    if router_aux_loss_coef is None:
-        router_aux_loss_coef = getattr(config, "router_aux_loss_coef", 0.0)
     inputs = dict(batch)
     targets_N = F.pad(inputs.pop("labels")[:, 1:], (0, 1), value=IGNORE_INDEX).flatten()
-    if has_router_losses(config):
-        inputs["output_router_logits"] = True
     exits_early = has_early_exits and config.num_hidden_layers > 1
-    with _early_exit(unwrapped) if exits_early else nullcontext():
+    early_exit = _early_exit(unwrapped) if exits_early else nullcontext()
+    with early_exit, routers.record_routing(unwrapped) as calls:
         output = model(**inputs, use_cache=False)
 
     # In fp32 whatever autocast chose: bf16 would round the loss that people compare.
@@ -205,12 +203,10 @@ def training_loss(
     total = cross_entropy
     for early_NV in early_exits:
         total = total + EARLY_EXIT_WEIGHT * F.cross_entropy(early_NV, targets_N)
-    if getattr(output, "aux_loss", None) is not None:
-        total = total + router_aux_loss_coef * output.aux_loss
-    if getattr(output, "router_logits", None):
-        logits_NE = torch.cat([layer.flatten(0, -2) for layer in output.router_logits])
-        z_loss = logits_NE.float().logsumexp(-1).square().mean()
-        total = total + Z_LOSS_WEIGHT * z_loss
+    if calls:
+        balancing_loss = routers.balancing_loss(calls, inputs.get("attention_mask"))
+        total = total + routers.balancing_weight(config, router_aux_loss_coef) * balancing_loss
+        total = total + Z_LOSS_WEIGHT * routers.z_loss(calls)
     return TrainingLoss(total, cross_entropy)
 
 

@@ -172,7 +172,7 @@ async def open_peer(
     agent = Agent(
         access.manifest,
         access.layout,
-        _hello_for(access, config, gossip),
+        _hello_for(access, config, gossip, trainer),
         ports,
         trainer,
         trust=access.trust,
@@ -252,7 +252,12 @@ async def _open_gossip(
     return gossip
 
 
-def _hello_for(access: RunAccess, config: PeerConfig, gossip: GossipNetwork | None) -> Hello:
+def _hello_for(
+    access: RunAccess,
+    config: PeerConfig,
+    gossip: GossipNetwork | None,
+    trainer: TrainerProxy | None,
+) -> Hello:
     addresses = () if gossip is None else valid_addresses(gossip.node.addresses)
     is_listening = bool(addresses and config.listen) and not is_hidden(addresses)
     return Hello(
@@ -263,6 +268,7 @@ def _hello_for(access: RunAccess, config: PeerConfig, gossip: GossipNetwork | No
         addresses=addresses,
         experts=config.experts,
         num_experts=config.num_experts,
+        max_experts=None if trainer is None else trainer.max_experts,
         has_open_port=is_listening and config.up is None,
     )
 

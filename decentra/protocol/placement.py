@@ -123,25 +123,39 @@ def is_placed(num_held: int, count: int, groups: Sequence[Group]) -> bool:
     return count <= num_held < count + largest_group
 
 
-def adopt(orphans: Sequence[Group], flexible: Placement) -> Placement:
-    """Gives each orphaned group to the peer that trains the fewest experts.
+def adopt(
+    orphans: Sequence[Group], flexible: Placement, max_experts: Mapping[PeerId, int | None] = {}
+) -> Placement:
+    """Gives each orphaned group to the peer that trains the fewest experts and has room for it.
+
+    A group for which no peer has room rests.
 
     Args:
         orphans: Groups that no peer trains.
         flexible: The peers that accept more experts.
+        max_experts: The most experts that a peer can hold. Default: any number.
 
     Returns:
         All experts of the peers that get some.
     """
-    if not flexible:
-        return {}
     current = dict(flexible)
     changes = {}
     for group in sorted(orphans):
-        adopter = _least_busy(current, group)
-        current[adopter] = tuple(sorted({*current[adopter], *group}))
-        changes[adopter] = current[adopter]
+        with_room = {
+            peer: experts
+            for peer, experts in current.items()
+            if can_hold(len(experts) + len(group), max_experts.get(peer))
+        }
+        if with_room:
+            adopter = _least_busy(with_room, group)
+            current[adopter] = tuple(sorted({*current[adopter], *group}))
+            changes[adopter] = current[adopter]
     return changes
+
+
+def can_hold(num_experts: int, max_experts: int | None) -> bool:
+    """Returns whether a peer with this limit, or without one, has room for so many experts."""
+    return max_experts is None or num_experts <= max_experts
 
 
 def give_back(

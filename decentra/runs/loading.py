@@ -134,18 +134,18 @@ def print_plan(manifest: Manifest, plan: DevicePlan, *, is_peer: bool) -> None:
     )
 
 
-def print_adoption_notice(manifest: Manifest, workload: Workload) -> None:
-    """Prints the memory that a peer needs if it adopts all experts, if that is notably more."""
-    if manifest.placement.has_fixed_shares:
+def print_adoption_notice(manifest: Manifest, plan: DevicePlan) -> None:
+    """Prints the memory that a peer needs if it adopts all that fits, if that is notably more."""
+    if manifest.placement.has_fixed_shares or plan.max_experts is None:
         return
-    with_all_experts = replace(workload, num_experts=manifest.model.num_experts)
-    usual_bytes = peer_memory(manifest, workload).total_bytes
-    max_bytes = peer_memory(manifest, with_all_experts).total_bytes
+    largest = replace(plan.workload, num_experts=plan.max_experts)
+    usual_bytes = peer_memory(manifest, plan.workload).total_bytes
+    max_bytes = peer_memory(manifest, largest).total_bytes
     if max_bytes > NOTABLE_GROWTH * usual_bytes:
         print(
-            f"it adopts experts that no other peer trains, "
+            f"it adopts experts that no other peer trains, up to {plan.max_experts} in all, "
             f"and then needs up to {format_gib(max_bytes)}; "
-            f"--num-experts {workload.num_experts} prevents that",
+            f"--num-experts {plan.workload.num_experts} prevents that",
             file=sys.stderr,
             flush=True,
         )

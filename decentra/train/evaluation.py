@@ -74,5 +74,5 @@ def make_evaluator(trainer: SFTTrainer, manifest: Manifest, plan: DevicePlan | N
         general_loss=GeneralTextLoss(trainer) if manifest.model.is_pretrained else lambda: None,
         num_held_out_rows=num_held_out_rows,
         has_base_weights=manifest.model.has_new_adapter or manifest.is_from_scratch,
-        num_frozen_bits=plan.workload.bits if plan and manifest.has_choice_of_bits else None,
+        num_frozen_bits=plan.workload.bits if plan and manifest.is_sensitive_to_bits else None,
     )

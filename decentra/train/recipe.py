@@ -65,7 +65,7 @@ def make_trainer(
         strategy=peer.strategy,
     )
     if peer.experts is None and peer.num_experts is None:
-        print_adoption_notice(run.manifest, plan.workload)
+        print_adoption_notice(run.manifest, plan)
 
     defaults: dict[str, Any] = {
         "disable_tqdm": True,  # its bar would count towards `ENDLESS_STEPS`

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,6 +23,7 @@ from decentra.config.prompt_format import PromptFormat
 from decentra.devices.plan import DevicePlan
 from decentra.errors import ConfigError
 from decentra.models.hf.format_file import write_prompt_format
+from decentra.models.moe import routers
 from decentra.models.moe.experts import unfreeze_experts
 from decentra.models.optimizer import make_optimizer
 from decentra.models.scratch import training_loss
@@ -94,6 +96,12 @@ class SwarmTrainer(SFTTrainer):
         swarm_options: Mapping[str, Any] | None = None,
         **arguments: Any,
     ) -> None:
+        args = arguments["args"]
+        self._balancing_weight = None
+        if not run.manifest.is_adapter and routers.has_routers(arguments["model"]):
+            config = arguments["model"].config
+            self._balancing_weight = routers.balancing_weight(config, args.router_aux_loss_coef)
+            args.router_aux_loss_coef = 0.0  # this replaces TRL's loss, which pools the layers
         super().__init__(**arguments)
         self.manifest = run.manifest
         self.plan = plan
@@ -140,6 +148,7 @@ class SwarmTrainer(SFTTrainer):
                 num_rows=None if stream else len(self.train_dataset),
                 steps_per_epoch=self.steps_per_epoch,
                 prompt_format=prompt_format,
+                max_experts=None if plan is None else plan.max_experts,
                 **swarm_options,
             )
             self.swarm_callback.evaluator = make_evaluator(self, self.manifest, self.plan)
@@ -198,6 +207,25 @@ class SwarmTrainer(SFTTrainer):
         """Lays `lr_scheduler_type` over the run's progress instead of `num_training_steps`."""
         self.lr_scheduler = ProgressScheduler(self.optimizer, self.args, self._position)
         return self.lr_scheduler
+
+    def compute_loss(
+        self,
+        model: nn.Module,
+        inputs: Any,
+        return_outputs: bool = False,
+        num_items_in_batch: Any = None,
+    ) -> Any:
+        """Returns TRL's loss. If routers are trained, it has the gradient of the balancing loss."""
+        compute = partial(super().compute_loss, model, inputs, return_outputs, num_items_in_batch)
+        if not (self._balancing_weight and self.model.training):
+            return compute()
+        with routers.record_routing(model) as calls:
+            loss = compute()
+        weight = self._balancing_weight
+        if num_items_in_batch is not None:  # the Trainer then leaves this division to the loss
+            weight /= self.current_gradient_accumulation_steps
+        balancing_loss = routers.balancing_loss(calls, inputs.get("attention_mask"))
+        return loss + weight * (balancing_loss - balancing_loss.detach())
 
     def prediction_step(self, *args: Any, **kwargs: Any) -> Any:
         """Leaves the router's auxiliary loss out of the held-out loss."""
@@ -308,7 +336,7 @@ class PretrainingTrainer(SwarmTrainer):
             model,
             inputs,
             has_early_exits=self.manifest.model.early_exits and self.model.training,
-            router_aux_loss_coef=self.args.router_aux_loss_coef,
+            router_aux_loss_coef=self._balancing_weight or self.args.router_aux_loss_coef,
         )
         return cross_entropy.detach() + (total - total.detach())
 

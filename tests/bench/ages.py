@@ -67,6 +67,7 @@ SETTINGS = (
     ENDLESS,
     "admission.max_peers=4096",
     "model.config.num_hidden_layers=1",
+    "placement.experts_per_peer=4",
 )
 TRAINERS = (PeerId("anna"), PeerId("ben"))
 HOST = PeerId("storage")

@@ -18,7 +18,7 @@ from decentra.models.size import measure_model_size
 from decentra.runs.creating import defaults
 from decentra.runs.creating.initial_checkpoint import add_layout
 from decentra.runs.creating.initial_weights import adapter_weights
-from decentra.runs.creating.shares import choose_share
+from decentra.runs.creating.shares import choose_adapter_share
 
 # The shapes in the config.json of each model on the Hugging Face Hub.
 MODELS: dict[str, dict[str, Any]] = {
@@ -84,7 +84,7 @@ def adapter_run(name: str) -> Manifest:
     )
     manifest, _, layout_file = add_layout(draft, weights, measure_model_size(meta_model))
     placement = manifest.placement.model_copy(
-        update={"experts_per_peer": choose_share(manifest)[0]}
+        update={"experts_per_peer": choose_adapter_share(manifest)[0]}
     )
     sizes = {"files": SMALL_FILES_BYTES, "layout": len(layout_file), "protocol": PROTOCOL_BYTES}
     return manifest.model_copy(update={"file_sizes": sizes, "placement": placement})

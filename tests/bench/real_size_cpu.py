@@ -114,6 +114,7 @@ def measure(folder: Path, shape: dict[str, Any]) -> dict[str, Any]:
     torch.manual_seed(0)
     config = make_config(shape)
     rules = {"name": "cpu", "codec": defaults.PRETRAINING_CODEC, "stop": {"peers": NUM_SENDERS}}
+    rules["placement"] = {"experts_per_peer": 4}
     manifest, layout, _ = add_layout(
         parse_config(Manifest, rules, "benchmark"),
         full_weights(config, read=lambda _name: torch.empty(0)),

@@ -13,7 +13,6 @@ import torch
 
 from decentra.config import Manifest, merge_settings, parse_config
 from decentra.deltas.fragments.layout import Layout
-from decentra.ids import MAX_EXPERTS
 from decentra.models.building import build_empty, read_tensor
 from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.moe.frozen import FrozenStorage
@@ -55,8 +54,7 @@ class Pretraining:
     """A run of so many rounds, at a constant rate. By default, every peer trains all experts."""
 
     def __init__(self, settings: Mapping[str, Any], num_rounds: int = 1) -> None:
-        usual = {"placement": {"experts_per_peer": MAX_EXPERTS}}
-        chosen = merge_settings(usual, settings, {"stop": {"rounds": num_rounds}})
+        chosen = merge_settings(settings, {"stop": {"rounds": num_rounds}})
         self.manifest, layout = describe_run(scratch_manifest(chosen))
         config = make_config(self.manifest.model.config)
         read = partial(read_tensor, build_model(config, self.manifest.seed))

@@ -233,20 +233,22 @@ def _restart_on_chosen_devices(
 def _options_of_smaller_share(
     manifest: Manifest, config: PeerConfig, request: PlanRequest
 ) -> list[str]:
-    """Returns `--num-experts` for a new owner that lacks the memory for the run's share."""
+    """Returns `--num-experts` for a peer that lacks the memory for the run's share."""
     from decentra.devices.plan import fitting_share
     from decentra.devices.survey import read_machine
     from decentra.runs.peer_state import owned_share_size
 
     has_chosen = config.experts is not None or config.num_experts is not None
-    if has_chosen or not manifest.placement.has_fixed_shares or owned_share_size(manifest, config):
+    if has_chosen or not manifest.has_experts or owned_share_size(manifest, config):
         return []
     num_experts = fitting_share(read_machine(request.device), manifest, request)
     if num_experts == manifest.experts_per_peer:
         return []
+    is_final = manifest.placement.has_fixed_shares
+    how_long = "for the whole run" if is_final else "until it joins again"
     activity.print_line(
         f"this peer takes {num_experts} experts instead of {manifest.experts_per_peer}, because no "
-        "more fit its free memory with rows of full length. It keeps that share for the whole run; "
+        f"more fit its free memory with rows of full length. It keeps that share {how_long}; "
         "to prevent that, press Ctrl-C and join with --num-experts or --sft max_length=N"
     )
     return ["--num-experts", str(num_experts)]

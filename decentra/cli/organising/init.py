@@ -115,8 +115,9 @@ def init(
         int | None,
         typer.Option(
             min=1,
-            help="experts per peer; default: with LoRA in a sync run as many as --upload allows, "
-            "in other fine-tuning an even share, and in pretraining 4",
+            help="experts per peer; default: in pretraining as many as a GPU of 12 GiB and "
+            "--upload allow, with LoRA in a sync run as many as --upload allows, "
+            "else an even share",
         ),
     ] = None,
     full: Annotated[

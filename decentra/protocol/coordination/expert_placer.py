@@ -79,7 +79,9 @@ class ExpertPlacer:
         manifest = self.membership.state.manifest
         groups = manifest.expert_groups()
         flexible = {record.peer: record.experts for record in trainers if not record.chose_experts}
-        changes = placement.adopt([group for group in groups if group[0] in due], flexible)
+        orphans = [group for group in groups if group[0] in due]
+        max_experts = {record.peer: record.max_experts for record in trainers}
+        changes = placement.adopt(orphans, flexible, max_experts)
         if not changes:
             # A newcomer relieves no other trainer until it has weights: it may leave before that.
             settled = {record.peer: record.experts for record in trainers if record.has_weights}
@@ -130,10 +132,11 @@ class ExpertPlacer:
         num_wanted = manifest.experts_per_peer if hello.num_experts is None else hello.num_experts
         num_wanted = min(num_wanted, manifest.model.num_experts)
         # A peer that comes back keeps its experts, since it has their optimizer state. It also
-        # keeps those that it adopted, until `rebalance` takes them back.
+        # keeps those that it adopted, until `rebalance` takes them back, if it still has room.
         current = self.membership.state.members[hello.peer].experts
         has_adopted = hello.num_experts is None and len(current) > num_wanted
-        if has_adopted or placement.is_placed(len(current), num_wanted, groups):
+        keeps_adopted = has_adopted and placement.can_hold(len(current), hello.max_experts)
+        if keeps_adopted or placement.is_placed(len(current), num_wanted, groups):
             return current
         return placement.place(hello.peer, num_wanted, groups, self._held_experts(now))
 

@@ -28,8 +28,8 @@ from decentra.models.hf.tokenizer import (
     tokenizer_files,
 )
 from decentra.models.hf.untrained_tokens import is_untrained
-from decentra.models.moe.experts import count_experts
-from decentra.models.scratch import check_keys, has_router_losses, make_config
+from decentra.models.scratch import check_keys, make_config
+from decentra.runtime import activity
 
 if TYPE_CHECKING:
     from transformers import (
@@ -231,23 +231,26 @@ def new_model(
         _set_chat_template(tokenizer, chat_template)
     config = make_config({"vocab_size": len(tokenizer), **values})
     config.eos_token_id = tokenizer.eos_token_id
+    _announce_balancing_weight(values, config)
     check_vocabulary(tokenizer, config.vocab_size, reads_bytes=tokenizer_source is None)
 
     # transformers builds some shapes that then fail, or do not learn.
     _check_heads(config)
     _check_routing(config)
-    meta_model = pretrained.build_meta_model(config)
-    check_has_plain_head(meta_model)
-    if count_experts(meta_model) > 1 and not has_router_losses(config):
-        warnings.warn(
-            f"transformers has no balancing loss for {config.model_type}, so a few experts may get "
-            "most tokens; 'decentra model route' shows their shares",
-            stacklevel=2,
-        )
+    check_has_plain_head(pretrained.build_meta_model(config))
     files = tokenizer_files(tokenizer)
     files[CONFIG_FILE] = config.to_json_string().encode()
     files[GENERATION_CONFIG] = _generation_config_file(None, config, tokenizer)
     return InitialModel(config, files)
+
+
+def _announce_balancing_weight(values: Mapping[str, Any], config: PreTrainedConfig) -> None:
+    named = values.get("router_aux_loss_coef")
+    if named is not None and named != getattr(config, "router_aux_loss_coef", named):
+        activity.print_line(
+            f"router_aux_loss_coef is raised from {named} to {config.router_aux_loss_coef}, as "
+            "experts of a new model starve with less; --sft router_aux_loss_coef overrides that"
+        )
 
 
 def _check_heads(config: PreTrainedConfig) -> None:
@@ -270,9 +273,4 @@ def _check_routing(config: PreTrainedConfig) -> None:
     if top_k > num_experts:
         raise ConfigError(
             f"model.config: num_experts_per_tok {top_k} is more than num_experts {num_experts}"
-        )
-    if top_k == 1 and num_experts > 1 and getattr(config, "norm_topk_prob", False):
-        raise ConfigError(
-            "model.config: num_experts_per_tok = 1 needs norm_topk_prob = false: "
-            "a constant weight gives the router no gradient"
         )

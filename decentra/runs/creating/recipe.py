@@ -15,6 +15,7 @@ Each of these overrides the one before: `defaults`, a run.toml, the arguments, `
 from __future__ import annotations
 
 import json
+import math
 import warnings
 from collections.abc import Mapping
 from contextlib import ExitStack
@@ -26,7 +27,6 @@ from typing import TYPE_CHECKING, Any, Literal
 from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settings, parse_config
 from decentra.config.sections import DEFAULT_SLICES, PlacementSpec
 from decentra.config.sft import SFT_MAX_LENGTH
-from decentra.devices import feasibility
 from decentra.devices.forecast import FLOAT_BYTES, USUAL_NUM_PEERS, round_s, with_round_defaults
 from decentra.devices.memory import check_memory
 from decentra.devices.plan import possible_bits
@@ -42,6 +42,7 @@ from decentra.models.hf.architecture import count_positions, limit_length
 from decentra.models.hf.card import UNKNOWN_LICENCE, read_licence
 from decentra.models.hf.checkpoint_format import describe_format
 from decentra.models.hf.export import list_saved_tensors
+from decentra.models.moe.routers import find_balancing_bias
 from decentra.models.scratch import build_model
 from decentra.models.sharing.shared import shared_tensors
 from decentra.models.size import measure_model_size, why_experts_stay_fused
@@ -60,8 +61,9 @@ from decentra.runs.creating.initial_model import (
     read_model_config,
 )
 from decentra.runs.creating.initial_weights import adapter_weights, full_weights, sample_base_model
+from decentra.runs.creating.router_check import check_routers_learn
 from decentra.runs.creating.run_toml import parse_early_manifest, read_settings, with_mode
-from decentra.runs.creating.shares import choose_share
+from decentra.runs.creating.shares import choose_adapter_share, choose_pretraining_share
 from decentra.runs.run_dir import new_run
 from decentra.runs.sft_arguments import check_arguments
 from decentra.runtime import activity, libraries
@@ -92,8 +94,8 @@ class Sharing:
 
     Attributes:
         num_peers: The expected peers. Owned experts are split into this many shares.
-        num_experts: The number of experts of each peer. Default: in a sync run with an adapter on
-            attention too, as many as the uplink allows; else an even share.
+        num_experts: The number of experts of each peer. Default: in pretraining, and in a sync run
+            with an adapter on attention too, see `shares`; else an even share.
         trains_dense: All peers also train an adapter on attention, or without adapters the routers
             and all other dense parameters. They always do from scratch, and with movable experts.
             Default: in pretraining, and in a sync run for a new adapter with the default targets.
@@ -239,6 +241,11 @@ def create_run(
             usual = merge_settings(usual, {"licence": licence})
         if sharing.placement is not None and (is_adapter or not sharing.trains_dense):
             usual["sft"]["router_aux_loss_coef"] = 0.0  # a frozen router has nothing to balance
+        elif not is_adapter and (bias := find_balancing_bias(meta_model)):
+            activity.print_line(
+                f"this family steers its routers with {bias}. That bias stays as it is, "
+                "and a loss balances each layer's experts instead"
+            )
         if trained is not None:
             usual["sft"]["learning_rate"] /= max(1.0, trained.relative_scale)
         if early.is_sync and is_adapter and trained is None:
@@ -323,10 +330,10 @@ def _complete_sharing(
 def _with_largest_share(
     sharing: Sharing, weights: InitialWeights, size: ModelSize, chosen: Settings
 ) -> Sharing:
-    """Returns the sharing with the share of `choose_share`, and prints the reason."""
-    even = merge_settings({"placement": _placement_defaults(sharing)}, chosen)
+    """Returns the sharing with the share of `choose_adapter_share`, and prints the reason."""
+    even = merge_settings({"placement": _placement_defaults(sharing, weights)}, chosen)
     manifest, _, _ = add_layout(parse_config(Manifest, even, "init"), weights, size)
-    num_experts, reason = choose_share(manifest)
+    num_experts, reason = choose_adapter_share(manifest)
     if reason:
         activity.print_line(reason)
     return replace(sharing, num_experts=num_experts)
@@ -411,12 +418,14 @@ def _add_adapter(initial: InitialModel, adapter: LoraConfig) -> tuple[InitialMod
 
 
 def _random_weights(config: PreTrainedConfig, manifest: Manifest) -> InitialWeights:
-    """Returns random weights. They are drawn only after the run's feasibility is checked."""
+    """Returns random weights. They are drawn and tried after the run's feasibility is checked."""
 
     @cache
     def model() -> nn.Module:
         check_memory(manifest, FLOAT_BYTES * pretrained.build_meta_model(config).num_parameters())
-        return build_model(config, manifest.seed)
+        drawn = build_model(config, manifest.seed)
+        check_routers_learn(drawn)
+        return drawn
 
     return full_weights(config, lambda name: read_tensor(model(), name))
 
@@ -442,10 +451,14 @@ def _open_weights(
 # ---------------------------------------------------------------- the defaults
 
 
-def _placement_defaults(sharing: Sharing) -> Settings:
+def _placement_defaults(sharing: Sharing, weights: InitialWeights) -> Settings:
+    """Returns the named share, or else an even one."""
+    num_peers = sharing.num_peers or USUAL_NUM_PEERS
     placement = {}
     if sharing.placement == "owned":
-        placement["num_shares"] = sharing.num_peers or USUAL_NUM_PEERS
+        placement["num_shares"] = num_peers
+    elif sharing.placement == "movable":
+        placement["experts_per_peer"] = math.ceil(weights.num_experts / num_peers)
     if sharing.num_experts is not None:
         placement["experts_per_peer"] = sharing.num_experts
     return placement
@@ -458,7 +471,10 @@ def _pretraining_defaults(
     sharing: Sharing,
     chosen: Settings,
 ) -> Settings:
-    usual = {"placement": _placement_defaults(sharing), "inner": {"optimizer": "orthogonal_adamw"}}
+    usual = {
+        "placement": _placement_defaults(sharing, weights),
+        "inner": {"optimizer": "orthogonal_adamw"},
+    }
     usual["codec"] = defaults.pretraining_codec(parse_early_manifest(chosen))
     model = scaling.ModelScale(
         num_parameters=size.dense_parameters + size.expert_parameters,
@@ -477,12 +493,13 @@ def _pretraining_defaults(
             settings, scaling.pretraining_settings(model, manifest, round_s(manifest))
         )
 
-    # The share depends on the length of a row, and the batch on the share.
-    first_draft = manifest_with(scaled(usual))
-    fitting_share = feasibility.largest_share(first_draft, feasibility.USUAL_GPU_BYTES)
-    share = max(fitting_share, feasibility.min_share(first_draft))
-    if sharing.placement == "movable" and share < first_draft.experts_per_peer:
-        usual["placement"] = {"experts_per_peer": share}
+    def with_share(num_experts: int | None) -> Manifest:
+        return manifest_with(scaled(usual | {"placement": {"experts_per_peer": num_experts}}))
+
+    if sharing.placement == "movable" and sharing.num_experts is None:
+        num_experts, reason = choose_pretraining_share(model, with_share)
+        activity.print_line(reason)
+        usual["placement"] = {"experts_per_peer": num_experts}
     return scaled(usual)
 
 
@@ -494,7 +511,7 @@ def _finetuning_defaults(
     rank: int | None,
 ) -> Settings:
     num_shares = sharing.num_peers or USUAL_NUM_PEERS
-    placement = _placement_defaults(sharing)
+    placement = _placement_defaults(sharing, weights)
     is_adapter = rank is not None
     trains_dense = DENSE in weights.modules.values()
     if rank is None:

@@ -111,6 +111,13 @@ def pretraining_settings(model: ModelScale, manifest: Manifest, round_s: float) 
     }
 
 
+def gpu_round_steps(model: ModelScale, manifest: Manifest, round_s: float) -> float:
+    """Returns the steps that a gaming GPU makes in a round; 0 if rounds are too short to matter."""
+    num_micro_batches = int((manifest.sft or {}).get("gradient_accumulation_steps") or 1)
+    step_tokens = manifest.batch_size * num_micro_batches * manifest.max_length
+    return _gpu_round_tokens(model, round_s) / step_tokens
+
+
 def _gpu_round_tokens(model: ModelScale, round_s: float) -> float:
     """Returns a GPU's tokens in a round; 0 if even the smallest steps would not be too many."""
     if round_s <= MAX_ROUND_STEPS * GPU_MIN_STEP_S:

@@ -1,14 +1,91 @@
-"""Chooses how many experts a peer adapts in a sync run. No I/O.
+"""Chooses how many experts a peer trains: as many as memory and the uplink allow. No I/O.
 
-With LoRA, a smaller share saves little memory and costs accuracy, most of all for the peer with the
-fewest rows. Every peer downloads all updates anyway, so a share is as large as its uploads allow.
+A share exists so that a model may be larger than one peer could train. Every peer downloads all
+updates anyway, and a smaller share costs accuracy.
 """
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
+
 from decentra.config import Manifest
-from decentra.runs.creating import defaults
-from decentra.runtime.units import format_duration
+from decentra.config.expert_groups import movable_groups
+from decentra.devices import feasibility, forecast
+from decentra.devices.plan import Machine, PlanRequest, best_workload
+from decentra.runs.creating import defaults, scaling
+from decentra.runtime.devices import Accelerator
+from decentra.runtime.units import format_bytes, format_duration, format_gib
+
+# Its main memory is no limit here: `feasibility` warns of that.
+USUAL_MACHINE = Machine(
+    free_bytes=1 << 60,
+    accelerators=(Accelerator("cuda:0", "a gaming GPU", feasibility.USUAL_GPU_BYTES),),
+)
+
+# ---------------------------------------------------------------- pretraining
+
+
+def choose_pretraining_share(
+    model: scaling.ModelScale, with_share: Callable[[int | None], Manifest]
+) -> tuple[int, str]:
+    """Returns the largest share that a usual GPU trains without offloading, on the run's uplink.
+
+    A larger share makes a round longer. The uplink allows that while a GPU's round has no more
+    steps than were measured, or than it has with an even share.
+
+    Args:
+        model: The model.
+        with_share: Returns the run with this share, or with all experts, and with the batch and the
+            rounds that follow from it.
+
+    Returns:
+        Its size, and the reason for the organiser.
+    """
+    whole = with_share(None)
+    num_all = whole.model.num_experts
+    num_even = feasibility.min_share(whole)
+    group_size = len(movable_groups(num_all, num_all)[0])
+    sizes = {*range(1, group_size), *whole.share_sizes(group_size, num_all)}
+    fitting = sorted((size for size in sizes if _fits_usual_gpu(whole, size)), reverse=True)
+    gpu = f"a GPU of {format_gib(feasibility.USUAL_GPU_BYTES)}"
+    if not fitting:
+        return num_even, f"each peer trains {num_even} of {num_all} experts; no share fits {gpu}"
+
+    def round_steps(size: int) -> float:
+        manifest = with_share(size)
+        return scaling.gpu_round_steps(model, manifest, forecast.round_s(manifest))
+
+    max_steps = max(scaling.MAX_ROUND_STEPS, round_steps(num_even))
+    allowed = (size for size in fitting if size <= num_even or round_steps(size) <= max_steps)
+    share = next(allowed, fitting[-1])
+
+    if share == num_all:
+        reason = f"each peer trains all {num_all} experts, since they fit {gpu}"
+    elif share == fitting[0]:
+        reason = f"each peer trains {share} of {num_all} experts, the most that fit {gpu}"
+    else:
+        reason = (
+            f"each peer trains {share} of {num_all} experts, since more would make the rounds too "
+            f"long at {whole.rounds.up} (--upload)"
+        )
+    traffic = forecast.forecast_resources(with_share(share))
+    reason += (
+        f". In a round it sends {format_bytes(traffic['up_bytes_per_round'])}, "
+        f"and receives {format_bytes(traffic['down_bytes_per_round'])}"
+    )
+    if share < num_even:
+        num_peers = math.ceil(num_all / share)
+        reason += f". With fewer than {num_peers} such peers, some experts rest"
+    return share, reason
+
+
+def _fits_usual_gpu(manifest: Manifest, num_experts: int) -> bool:
+    workload = best_workload(USUAL_MACHINE, manifest, PlanRequest(num_experts=num_experts))
+    return workload is not None and workload.place == "device"
+
+
+# ---------------------------------------------------------------- an adapter in a sync run
 
 
 def upload_s(manifest: Manifest, num_experts: int) -> float:
@@ -19,7 +96,7 @@ def upload_s(manifest: Manifest, num_experts: int) -> float:
     return defaults.sliced_upload_s(size.trainable_dense, manifest) + experts_s
 
 
-def choose_share(manifest: Manifest) -> tuple[int | None, str]:
+def choose_adapter_share(manifest: Manifest) -> tuple[int | None, str]:
     """Returns the largest share whose uploads take at most `defaults.TRANSFER_BUDGET_S`.
 
     Args:

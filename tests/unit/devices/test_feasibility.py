@@ -32,7 +32,8 @@ def plan(billions: int, **changes: Any) -> Manifest:
     rules = {
         "name": "plan",
         "model": {"num_experts": 32, "size": size},
-        "codec": PRETRAINING_CODEC,
+        "codec": PRETRAINING_CODEC | {"experts": "topk128"},
+        "placement": {"experts_per_peer": 4},
         "rounds": {"up": "20mbit", "min_interval_s": 30},
         "stop": {"peers": 20, "tokens": 200 * dense},
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import product
 
 import pytest
 
@@ -143,6 +144,29 @@ def test_orphaned_experts_are_adopted_and_given_back() -> None:
 
     coordinator.handle(DORA, Goodbye("done"), now)
     assert len(trained_experts(coordinator)) == NUM_EXPERTS, "after a goodbye they do not wait"
+
+
+@pytest.mark.parametrize("limits", list(product([1, 2, 3, None], repeat=2)))
+def test_peers_adopt_as_much_as_they_can_hold_and_the_other_experts_rest(
+    limits: tuple[int | None, ...],
+) -> None:
+    coordinator, _ = started(RULES)
+    by_peer = dict(zip((ANNA, BEN), limits, strict=True))
+    for now in (0.0, RULES.placement.adoption_timeout_s):
+        for peer, limit in by_peer.items():
+            greet(coordinator, peer, now, max_experts=limit)
+    rooms = {peer: limit or NUM_EXPERTS for peer, limit in by_peer.items()}
+    assert all(len(coordinator.peers[peer].experts) <= room for peer, room in rooms.items())
+    assert len(trained_experts(coordinator)) == min(NUM_EXPERTS, sum(rooms.values()))
+
+
+def test_a_peer_that_comes_back_with_less_memory_drops_adopted_experts() -> None:
+    now = RULES.placement.adoption_timeout_s
+    coordinator, _ = started(RULES, ANNA)
+    coordinator.tick(now)
+    assert len(coordinator.peers[ANNA].experts) == NUM_EXPERTS
+    greet(coordinator, ANNA, now, process="again", max_experts=2)
+    assert len(coordinator.peers[ANNA].experts) <= 2
 
 
 def test_the_experts_of_a_crashed_peer_wait_for_its_restart() -> None:

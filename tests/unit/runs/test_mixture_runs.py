@@ -226,7 +226,6 @@ def test_a_returning_peer_plans_for_the_share_that_it_owns(
     assert expected_share_size(manifest, PeerConfig(dir=tmp_path, num_experts=4)) == 4
 
 
-@pytest.mark.filterwarnings("ignore:transformers has no balancing loss")
 def test_a_run_from_scratch_takes_the_config_that_transformers_wrote(tmp_path: Path) -> None:
     """The configuration of a Mamba hybrid contains an infinity."""
     config = save_mixture(tmp_path / "base", "nemotron_h") / "config.json"

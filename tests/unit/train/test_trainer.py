@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,6 +12,8 @@ from datasets import Dataset
 from torch import Tensor
 
 from decentra.errors import ConfigError
+from decentra.models.moe import routers
+from decentra.runs.creating.recipe import Sharing
 from decentra.runtime.devices import is_out_of_memory
 from decentra.train import Run
 from decentra.train.expert_tokens import ExpertTokensCallback
@@ -140,3 +143,28 @@ def test_arguments_that_cannot_be_followed_are_refused(
 ) -> None:
     with pytest.raises(ConfigError, match=message):
         trainer_alone(runs[name], **overrides)
+
+
+@pytest.mark.parametrize("family", ["qwen3_moe", "deepseek_v3"])
+def test_trained_routers_of_a_checkpoint_get_the_gradient_of_the_balancing_loss(
+    family: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    source = save_mixture(tmp_path / "source", family)
+    sharing = Sharing(trains_dense=True)
+    run = fetch(finetuning_run(tmp_path, source, is_full=True, sharing=sharing))
+    names_bias = "e_score_correction_bias. That bias stays" in capfd.readouterr().err
+    assert names_bias == (family == "deepseek_v3")
+
+    def router_gradient(weight: float) -> tuple[Any, Tensor]:
+        trainer = trainer_alone(run, router_aux_loss_coef=weight)
+        trainer.current_gradient_accumulation_steps = 2
+        batch = trainer.data_collator(list(ROWS))
+        loss = trainer.compute_loss(trainer.model.train(), batch, num_items_in_batch=88)
+        router = next(routers.find_routers(trainer.model)).router
+        return trainer.model, torch.autograd.grad(loss, router.weight)[0]
+
+    model, without = router_gradient(0.0)
+    with routers.record_routing(model) as calls:
+        model(input_ids=torch.tensor(TOKENS), use_cache=False)
+    (balancing,) = torch.autograd.grad(routers.balancing_loss(calls), calls[0].layer.router.weight)
+    torch.testing.assert_close(router_gradient(3.0)[1], without + 3.0 / 2 * balancing)

@@ -1,0 +1,77 @@
+"""Finds out by one backward pass whether the routers of a new model can learn. No I/O.
+
+Shapes: T tokens, V vocabulary.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from decentra.errors import ConfigError
+from decentra.models.moe.routers import Routing, has_routers, record_routing
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedConfig, PreTrainedModel
+
+NUM_TOKENS = 16
+# Where a gradient cancels out, rounding leaves 1e-8 of it. The others have 1e-4 or more.
+MIN_GRADIENT_NORM = 1e-6
+
+
+def check_routers_learn(model: PreTrainedModel) -> None:
+    """Checks that the next-token loss reaches each router, and changes nothing in the model.
+
+    Raises:
+        ConfigError: A router gets no gradient, or the model cannot run.
+    """
+    if not has_routers(model):
+        return
+    try:
+        untrained = _find_untrained_router(model)
+    except (RuntimeError, ValueError, IndexError) as error:
+        reason = str(error).partition("\n")[0]
+        raise ConfigError(
+            f"model.config: transformers builds this model, but cannot run it: {reason:.200}. "
+            "Check the sizes that you have changed"
+        ) from None
+    if untrained is not None:
+        raise ConfigError(
+            f"model.config: the next-token loss gives {untrained.layer.name} no gradient, so it "
+            f"cannot learn to route. {_remedy(untrained, model.config)}"
+        )
+
+
+@torch.enable_grad()  # type: ignore[no-untyped-call]
+def _find_untrained_router(model: PreTrainedModel) -> Routing | None:
+    vocab_size = model.config.get_text_config().vocab_size
+    tokens_T = torch.arange(NUM_TOKENS) * vocab_size // NUM_TOKENS
+    with torch.random.fork_rng(devices=[]), record_routing(model) as calls:
+        logits_TV = model(input_ids=tokens_T[None], use_cache=False).logits[0]
+    loss = F.cross_entropy(logits_TV[:-1], tokens_T[1:])
+
+    matrices = [(call, matrix) for call in calls for matrix in _matrices_of(call)]
+    inputs = [matrix for _, matrix in matrices]
+    gradients = torch.autograd.grad(loss, inputs, materialize_grads=True)
+    for (call, _), gradient in zip(matrices, gradients, strict=True):
+        has_choice = call.logits_TE.shape[1] > 1
+        if has_choice and float(gradient.norm()) < MIN_GRADIENT_NORM:
+            return call
+    return None
+
+
+def _matrices_of(call: Routing) -> list[Tensor]:
+    trained = [each for each in call.layer.router.parameters() if each.requires_grad]
+    return [parameter for parameter in trained if parameter.ndim == 2]
+
+
+def _remedy(call: Routing, config: PreTrainedConfig) -> str:
+    if call.chosen_experts().shape[1] > 1:
+        return "Choose layers with another kind of router"
+    remedy = "The weight of a token's only expert is always 1. Set num_experts_per_tok to 2 or more"
+    if hasattr(config, "norm_topk_prob"):
+        remedy += ", or norm_topk_prob = false"
+    return remedy
