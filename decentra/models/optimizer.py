@@ -1,16 +1,18 @@
 """The inner optimizer of runs from scratch: torch's AdamW, with nearly orthogonal steps.
 
-Shapes: B blocks that are processed together, R rows of a block, N its columns.
+Shapes: B blocks that are processed together, R rows of a block, N its columns, V vocabulary,
+D hidden.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from decentra.deltas.fragments.tensor_kinds import is_hidden_matrix
 from decentra.models.sharing.sharding import local_part
@@ -20,6 +22,7 @@ PERIOD_STEPS = 4
 STEP_LENGTH_FACTOR = 2.5
 BLOCK_ROWS = 32
 NEWTON_SCHULZ_STEPS = 2
+HEAD_MOMENT_FLOOR = 0.1  # tests/bench/LOG.md, "a language at each peer"
 MUON_COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 CPU_BATCH_ELEMENTS = 1 << 16  # few enough to stay in the cache
 DEVICE_BATCH_ELEMENTS = 1 << 22
@@ -39,7 +42,7 @@ class _RowBlock(NamedTuple):
 
 
 def make_optimizer(
-    model: nn.Module, arguments: Mapping[str, Any], *, is_orthogonal: bool
+    model: Any, arguments: Mapping[str, Any], *, is_orthogonal: bool
 ) -> torch.optim.AdamW:
     """Returns AdamW (arXiv 1711.05101) for all parameters that have `requires_grad`.
 
@@ -49,7 +52,7 @@ def make_optimizer(
     Args:
         model: The model to train.
         arguments: Of `SFTConfig`: the rate, the decay, and those of Adam.
-        is_orthogonal: Add `BlockOrthogonalizer` to each step.
+        is_orthogonal: Add `BlockOrthogonalizer` and `raise_head_moments` to each step.
     """
     trainable = {name: value for name, value in model.named_parameters() if value.requires_grad}
     matrices = {name: value for name, value in trainable.items() if value.ndim >= 2}
@@ -67,6 +70,10 @@ def make_optimizer(
     )
     if is_orthogonal:
         optimizer.register_step_post_hook(BlockOrthogonalizer(list(matrices)))
+        head = model.get_output_embeddings() if hasattr(model, "get_output_embeddings") else None
+        for index, matrix in enumerate(matrices.values()):
+            if head is not None and matrix is head.weight:
+                optimizer.register_step_post_hook(partial(raise_head_moments, index))
     # This hook runs before the swarm's, whose exchange reuses the memory of the gradients.
     optimizer.register_step_post_hook(lambda *_: optimizer.zero_grad())
     return optimizer
@@ -79,6 +86,31 @@ def has_overflowed(optimizer: torch.optim.Optimizer) -> bool:
     hooks, and tells it through this attribute to change nothing.
     """
     return bool(getattr(optimizer, "found_inf", False))
+
+
+@torch.no_grad()
+def raise_head_moments(index: int, optimizer: torch.optim.Optimizer, *_: object) -> None:
+    """A hook after the step of AdamW that slows down the output head's rows of unseen tokens.
+
+    Such a row has a tiny but steady gradient, which AdamW scales up to a full step. So all peers
+    that lack a language push its tokens down, and outvote the peer that has it. Here each row's
+    second moment also gets a part of the mean over the vocabulary:
+
+        v_ij <- beta2 v_ij + (1 - beta2) (g_ij^2 + HEAD_MOMENT_FLOOR * mean over i of g_ij^2)
+
+    Coupled Adam (arXiv 2502.08441) takes only that mean, which costs peers with equal data 1.5 %.
+
+    Args:
+        index: The head's place in the optimizer's first group. FSDP2 replaces the matrix itself.
+        optimizer: AdamW, whose gradients are still there.
+    """
+    group = optimizer.param_groups[0]
+    head_VD = group["params"][index]
+    if head_VD.grad is None or has_overflowed(optimizer):
+        return
+    _, beta2 = group["betas"]
+    squares_D = head_VD.grad.square().mean(dim=0)
+    optimizer.state[head_VD]["exp_avg_sq"].add_(squares_D, alpha=(1 - beta2) * HEAD_MOMENT_FLOOR)
 
 
 class BlockOrthogonalizer:

@@ -355,9 +355,10 @@ class SimulatedSwarm:
 
     def _collect_deltas(self, fragment: Fragment) -> dict[PeerId, WeightedDelta]:
         deltas = {}
-        for name, peer in self._peers.items():
-            if fragment.id not in peer.trackers:
-                continue
+        trainers = {
+            name: peer for name, peer in self._peers.items() if fragment.id in peer.trackers
+        }
+        for name, peer in trainers.items():
             tracker = peer.trackers[fragment.id]
             live_N = peer.live[fragment.id]
             weights_N = self.weights[fragment.id]
@@ -367,6 +368,7 @@ class SimulatedSwarm:
                 peer.progress_of(fragment),
                 DeltaId(name, self.num_rounds),
                 is_last=self.is_over,
+                is_only_trainer=len(trainers) == 1,
             )
             decay_N = tracker.decay(live_N, weights_N)
             if decay_N is not None:

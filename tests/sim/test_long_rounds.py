@@ -43,6 +43,17 @@ async def test_error_decay_keeps_a_trainer_near_the_runs_weights() -> None:
 
 
 @on_virtual_time
+async def test_the_only_trainer_of_a_fragment_discards_nothing() -> None:
+    world = await start_run(ANNA, BEN, shapes=SHAPES, codec=DECAYING)
+    await world.until_rounds(3)
+    trackers = world.agent(ANNA).trainer_sync.trackers
+    own = next(iter(world.machines[ANNA].trainer.trained - world.machines[BEN].trainer.trained))
+    for fragment, error_decay in ((DENSE, 0.5), (own, 0.0)):
+        await world.until(lambda: trackers[fragment].delta is not None)  # noqa: B023
+        assert trackers[fragment].delta.error_decay == error_decay
+
+
+@on_virtual_time
 async def test_with_error_decay_the_last_round_is_like_any_other() -> None:
     world = await start_run(ANNA, BEN, CLEO, shapes=SHAPES, codec=DECAYING)
     await world.order("stop", "enough")

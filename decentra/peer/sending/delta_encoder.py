@@ -15,6 +15,7 @@ from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.peer.ports import Ports
 from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.peer.tasks import report_failure
+from decentra.peer.view import RunView
 from decentra.peer.weights.trainer_sync import TrainerSync
 from decentra.peer.weights.weight_table import WeightTable
 from decentra.protocol.messages import DeltaId
@@ -28,6 +29,7 @@ class DeltaEncoder:
     weights: WeightTable
     trainer_sync: TrainerSync
     ports: Ports
+    view: RunView
 
     async def encode(self, fragments: Sequence[FragmentId], is_last: Callable[[], bool]) -> bool:
         """Encodes a batch.
@@ -90,6 +92,7 @@ class DeltaEncoder:
                 progress=fragment_progress,
                 delta_id=replace(self.delta_id, num_rollbacks=state.num_rollbacks),
                 is_last=is_last,
+                is_only_trainer=self.view.trainers(fragment) == [self.view.me],
             )
             jobs.append(job)
         return jobs
@@ -104,13 +107,21 @@ class _EncodeJob:
     progress: TrainerProgress
     delta_id: DeltaId
     is_last: bool
+    is_only_trainer: bool
 
 
 def _encode_deltas(jobs: Sequence[_EncodeJob], memory: SharedMemory) -> list[DeltaTracker]:
     """Returns the trackers with their new deltas. Blocks."""
     for job in jobs:
         live_N = memory.live(job.tracker.fragment.id)
-        job.tracker.encode(live_N, job.weights_N, job.progress, job.delta_id, is_last=job.is_last)
+        job.tracker.encode(
+            live_N,
+            job.weights_N,
+            job.progress,
+            job.delta_id,
+            is_last=job.is_last,
+            is_only_trainer=job.is_only_trainer,
+        )
         decay_N = job.tracker.decay(live_N, job.weights_N)
         if decay_N is not None:
             memory.shift_snapshot(job.tracker.fragment.id, decay_N)

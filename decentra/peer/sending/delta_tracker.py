@@ -28,7 +28,8 @@ discard some of it on purpose, as SparseLoCo does (arXiv 2508.15706, algorithm 1
 | an entry has the share s of it | z + u - b s d, where u is not zero; elsewhere z |
 
 So a value that the update's own codec has left out stays with the trainer too. A peer that skips
-entries knows only the sum of their updates, and discards a little more.
+entries knows only the sum of their updates, and discards a little more. A fragment's only
+trainer has nobody to drift apart from, so its b is 1.
 
 Shapes: N elements of a fragment, n elements of a piece of it.
 """
@@ -65,6 +66,7 @@ class Delta:
         sparse: The decoded packet, if it is sparse. Decoding those is slow, while a dense one
             might need as much memory as the fragment.
         norm: The length of the progress. It is measured only after the trainer's last step.
+        error_decay: The fraction of the unmerged work that is discarded with it.
     """
 
     packet: bytes
@@ -74,6 +76,7 @@ class Delta:
     is_coarse: bool = False
     sparse: DecodedPacket | None = field(default=None, compare=False)
     norm: float = math.inf
+    error_decay: float = 0.0
 
     def decoded(self, fragment: Fragment) -> DecodedPacket:
         """Returns the delta as its reducer sees it."""
@@ -115,6 +118,7 @@ class DeltaTracker:
         delta_id: DeltaId,
         *,
         is_last: bool,
+        is_only_trainer: bool = False,
     ) -> Delta | None:
         """Encodes the next delta, which is the live weights minus the committed ones.
 
@@ -124,6 +128,7 @@ class DeltaTracker:
             progress: The trainer's steps and tokens behind `live_N`.
             delta_id: The identity of the new delta.
             is_last: The trainer makes no further step.
+            is_only_trainer: No other peer trains the fragment at present.
 
         Returns:
             The delta, which is now in flight, or None if no token has trained the fragment.
@@ -153,6 +158,7 @@ class DeltaTracker:
             is_coarse=is_coarse,
             sparse=decode_packet(packet, self.fragment) if codec in SPARSE_CODECS else None,
             norm=float(delta_N.norm()) if is_last else math.inf,
+            error_decay=0.0 if is_only_trainer else self.manifest.codec.error_decay,
         )
         return self.delta
 
@@ -161,10 +167,9 @@ class DeltaTracker:
 
         The arguments are those of `encode`.
         """
-        error_decay = self.manifest.codec.error_decay
-        if self.delta is None or not error_decay:
+        if self.delta is None or not self.delta.error_decay:
             return None
-        return torch.sub(weights_N, live_N).mul_(error_decay)
+        return torch.sub(weights_N, live_N).mul_(self.delta.error_decay)
 
     def merged_part(self, delta: Delta, update_N: Tensor) -> Tensor:
         """Returns the part of the live weights that an update with all of this delta replaces.
@@ -174,10 +179,9 @@ class DeltaTracker:
             update_N: What the committed weights have moved by, fp32.
         """
         own_N = delta.decoded(self.fragment).dense()
-        error_decay = self.manifest.codec.error_decay
-        if not error_decay:
+        if not self.manifest.codec.error_decay:
             return own_N
-        return torch.where(update_N != 0, (1 - error_decay) * own_N, 0.0)
+        return torch.where(update_N != 0, (1 - delta.error_decay) * own_N, 0.0)
 
     def _new_tokens(self, progress: TrainerProgress, *, is_last: bool) -> tuple[int, ...]:
         counted = self.counted_tokens or (0,) * len(progress.tokens)

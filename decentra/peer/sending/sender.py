@@ -45,7 +45,9 @@ class Sender(ABC):
         self._view = self.session.view
         self._trainer = self.trainer_sync.trainer
         first_id = DeltaId(self.process, 0)
-        self._encoder = DeltaEncoder(first_id, self.replica.weights, self.trainer_sync, self.ports)
+        self._encoder = DeltaEncoder(
+            first_id, self.replica.weights, self.trainer_sync, self.ports, self._view
+        )
 
     @abstractmethod
     def pace_trainer(self) -> None:

@@ -69,9 +69,8 @@ def outer_optimizer(draft: Manifest, *, is_dense_adapter: bool = False) -> Setti
 
 
 # An async run from scratch, with 5 to 100 steps in a round, on any link (31 December 2026).
-# Every token uses the dense parameters, so they get more of the bytes than experts do.
-ERROR_DECAY = 0.2
-PRETRAINING_CODEC: Settings = {"name": "topk512", "experts": "topk128", "error_decay": ERROR_DECAY}
+# Experts get the same codec: a sparser one costs peers with different data 5 % (4 January 2027).
+PRETRAINING_CODEC: Settings = {"name": "topk512", "error_decay": 0.2}
 # Sparse deltas seldom have the same values, so their mean is much shorter than that of dense ones.
 SPARSE_OUTER_LR = 3.5
 DENSE_OUTER_LR = 1.5
@@ -79,11 +78,8 @@ DENSE_OUTER_LR = 1.5
 
 def pretraining_codec(manifest: Manifest) -> Settings:
     """Returns the defaults of the section `codec` for pretraining. Sync runs have none."""
-    if manifest.is_sync:
-        return {}
-    if manifest.codec.name in (None, PRETRAINING_CODEC["name"]):
-        return PRETRAINING_CODEC
-    return {"error_decay": ERROR_DECAY} if manifest.codec.name in SPARSE_CODECS else {}
+    is_sparse = manifest.codec.name is None or manifest.codec.name in SPARSE_CODECS
+    return PRETRAINING_CODEC if is_sparse and not manifest.is_sync else {}
 
 
 ALL_WEIGHTS: Settings = {

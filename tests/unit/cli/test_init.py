@@ -57,7 +57,7 @@ def test_a_slower_uplink_gets_rarer_rounds(default: Manifest, tmp_path: Path) ->
 
 
 def test_only_a_sparse_codec_discards_work(default: Manifest, tmp_path: Path) -> None:
-    assert (default.codec.name, default.codec.experts) == ("topk512", "topk128")
+    assert (default.codec.name, default.codec.experts) == ("topk512", None)
     assert default.codec.error_decay > 0
     assert init(tmp_path / "fast", "--upload", "1gbit").codec == default.codec
     dense = init(tmp_path / "dense", "--set", "codec.name=int2")

@@ -94,3 +94,21 @@ def test_a_step_that_overflows_changes_no_weight() -> None:
         scaler.step(optimizer)
         scaler.update()
     assert weights.equal(initial_weights)
+
+
+def test_the_head_barely_moves_for_tokens_that_a_peer_never_sees() -> None:
+    def head_step(*, is_orthogonal: bool) -> Tensor:
+        """Returns how far each row moves, if one has 1,000 times the gradient of the others."""
+        model = tiny_model()
+        head_VD = model.get_output_embeddings().weight
+        before_VD = head_VD.detach().clone()
+        settings = ARGUMENTS | {"weight_decay": 0.0}
+        optimizer = make_optimizer(model, settings, is_orthogonal=is_orthogonal)
+        for _ in range(50):
+            head_VD.grad = torch.full_like(head_VD, 1e-3).index_fill(0, torch.tensor(0), -1.0)
+            optimizer.step()
+        return (head_VD.detach() - before_VD).norm(dim=1)
+
+    seen, unseen, *_ = head_step(is_orthogonal=True) / head_step(is_orthogonal=False)
+    assert seen == pytest.approx(1, abs=0.01)
+    assert unseen < 0.1
