@@ -4,7 +4,7 @@ It needs a C++ compiler. The loss and the optimizer are those of `decentra.model
 `decentra.models.optimizer`; without modules and a `Trainer` a step takes about half the time.
 
 Shapes: B windows, T tokens of one, D hidden, E experts, K experts of a token, S = B * T * K slots,
-O outputs and I inputs of a matrix, G blocks of R rows.
+O outputs and I inputs of a matrix, G blocks of R rows, L layers, N = L * B * T.
 """
 
 from __future__ import annotations
@@ -115,8 +115,10 @@ def losses(weights: Tensors, tokens_BT: Tensor, angles: Tensor) -> tuple[Tensor,
     cross_entropy = F.cross_entropy(logits.flatten(0, 1), targets_BT.flatten())
 
     logits_NE = torch.cat(router_logits)
-    counts_E = torch.stack(counts).sum(dim=0)
-    balance = len(counts_E) * (counts_E / len(logits_NE) * logits_NE.softmax(-1).mean(0)).sum()
+    counts_LE = torch.stack(counts)
+    counts_E = counts_LE.sum(dim=0)
+    probabilities_LE = logits_NE.softmax(-1).unflatten(0, (NUM_LAYERS, -1)).mean(1)
+    balance = len(counts_E) * (counts_LE / len(logits_NE) * probabilities_LE).sum()
     z_loss = logits_NE.logsumexp(-1).square().mean()
     total = cross_entropy + DEFAULT_CONFIG["router_aux_loss_coef"] * balance
     return total + Z_LOSS_WEIGHT * z_loss, cross_entropy.detach(), counts_E
@@ -126,11 +128,3 @@ def orthogonal(step: Tensor) -> Tensor:
     """Returns a step [..., O, I] whose blocks of rows are nearly orthogonal."""
     blocks_GRI = step.reshape(-1, optimizer.BLOCK_ROWS, step.shape[-1])
     return optimizer._newton_schulz(blocks_GRI).view_as(step)
-
-
-@torch.compile(dynamic=False, fullgraph=True)
-def add_in_int8(sum_EOI: Tensor, term_EOI: Tensor, factor: Tensor) -> None:
-    """Adds in place, and rounds to what int8 with a scale for each row can hold."""
-    exact_EOI = sum_EOI + factor * term_EOI
-    scales_EO1 = (exact_EOI.abs().amax(dim=-1, keepdim=True) / 127).clamp_min(1e-30)
-    sum_EOI.copy_((exact_EOI / scales_EO1).round() * scales_EO1)

@@ -2,17 +2,20 @@
 
     python -m tests.bench.pretraining [--json] [--keep DIR] [--only PART,...]
 
-    rounds   four peers with 3,000 steps each, beside DiLoCo with 30 and 100 steps a round
-    short    the same with 600 steps each, in rounds of 5
+    rounds   four peers with 3,000 steps each, beside DiLoCo with 30 steps a round
+    apart    four peers with a language each and a small model, beside DiLoCo in int8 and pooled
+    long     like `rounds`, beside DiLoCo with 100 steps a round
+    short    four peers with 600 steps each, in rounds of 5
     eight    eight peers with 1,000 steps each, beside DiLoCo with 30 steps a round
     large    four peers with 1,000 steps each, and an MoE of 10 M parameters with a BPE tokenizer
 
-The swarm has the defaults of `decentra init`: each peer trains half of the experts, and updates
-arrive half a round late. The rivals train all experts, send fp32, and wait for each update. All
-have the same schedule, and are scored on the mean of their last weights, as `pull` writes it.
+Each peer of the swarm trains half of the experts, and updates arrive half a round late. All else
+is as `decentra init` chooses, and in `apart` the share is too. The rivals train all experts, send
+fp32, and wait for each update. All have the same schedule, and are scored on the mean of their last
+weights, as `pull` writes it.
 
-A rival's best learning rate counts. Its results are stored in `rivals/`, and are trained again only
-if the installed text differs. Each row has:
+The rivals' results are stored in `rivals/`, and are trained again only if the text differs. Their
+rates were the best of three (LOG.md, 31 December 2026). `rounds` and `long` have:
     loss_over_diloco         the swarm's final loss, as the mean over the seeds, over DiLoCo's
     loss_over_data_parallel  the same over that of AdamW with the batches of all peers
     times_fewer_steps        the steps of one machine with one peer's batch, over the steps of each
@@ -23,7 +26,7 @@ if the installed text differs. Each row has:
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
@@ -37,20 +40,25 @@ from decentra.deltas.compression.packet import encode_packet
 from decentra.ids import experts_of
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
-from tests.bench.pretraining_trial import TOKENIZER_FILE, Result, Trial, run_trial
+from tests.bench.pretraining_trial import (
+    SMALL_CONFIG,
+    TOKENIZER_FILE,
+    Result,
+    Trial,
+    run_trial,
+    small_model,
+)
 from tests.support.pretraining import describe_run, scratch_manifest
 
 RIVAL_RESULTS = Path(__file__).parent / "rivals"
 # By DiLoCo's steps in a round: the swarm's, with which it sends as much as topk256 in DiLoCo's.
-ROUND_STEPS = {30: 26, 100: 85}
+ROUND_STEPS = {30: 50, 100: 167}
 SEEDS = (2, 3)
 RIVAL_SEED = 0
-TUNED_STEPS = 30  # DiLoCo's rates are tried in rounds of this length
-DILOCO_RATE = 0.001  # for all other trials: it ties there with the best, and is ahead early on
+DILOCO_RATE = 0.001  # it ties with the best, and is ahead early on
 
 RIVAL_OPTIONS = (
-    "--num-experts 8 --set codec.name=fp32 --set outer.clipping=false"
-    " --sft max_length=128 --sft warmup_steps=30"
+    "--set codec.name=fp32 --set outer.clipping=false --sft max_length=128 --sft warmup_steps=30"
 )
 ADAMW = "--set inner.optimizer=adamw"
 NO_OUTER_STEP = "--set outer.optimizer=mean --set outer.lr=1"
@@ -77,7 +85,7 @@ class Rival:
             batch = f"--sft per_device_train_batch_size={self.batch_size}"
             options = f"{RIVAL_OPTIONS} {self.options} {batch} --sft learning_rate={rate}"
             init = f"{options} {swarm.init}".strip()
-            trial = replace(swarm, init=init, seed=RIVAL_SEED, has_late_updates=False)
+            trial = replace(swarm, init=init, seed=RIVAL_SEED, has_late_updates=False, num_own=8)
             if self.is_one_machine:  # its rounds only decide which weights are averaged
                 trial = replace(trial, inner_steps=min(ROUND_STEPS), num_peers=1)
             results.append(result_of(trial, RIVAL_RESULTS))
@@ -85,9 +93,15 @@ class Rival:
         return min(results, key=lambda result: result["loss"]) | {"loss_by_rate": by_rate}
 
 
-DILOCO = Rival(f"{ADAMW} --set outer.optimizer=nesterov", 4, (0.0006, 0.001, 0.0018))
-ONE_MACHINE = Rival(NO_OUTER_STEP, 4, (0.0007, 0.0014, 0.0028), is_one_machine=True)
+NESTEROV = f"{ADAMW} --set outer.optimizer=nesterov"
+DILOCO = Rival(NESTEROV, 4, (DILOCO_RATE,))
+ONE_MACHINE = Rival(NO_OUTER_STEP, 4, (0.0007,), is_one_machine=True)
 DATA_PARALLEL = Rival(f"{ADAMW} {NO_OUTER_STEP}", 16, (0.002,), is_one_machine=True)
+
+APART = Trial(25, small_model(8), num_steps=1500, num_own=None, text="languages")
+APART_DILOCO_RATES = (0.001, 0.002)
+# The defaults until 4 January 2027, with which each peer also trained only half of the experts.
+OLD_CODECS = ("topk512", "topk128")
 
 
 def result_of(trial: Trial, folder: Path) -> Result:
@@ -107,17 +121,25 @@ def steps_to_reach(loss: float, curve: Sequence[Sequence[float]]) -> float:
     return math.inf
 
 
-def count_topk256_bytes(trial: Trial) -> int:
-    """Returns the traffic of the default model if all deltas and updates are in topk256."""
-    _, layout = describe_run(scratch_manifest({"name": "reference"}))
+def count_bytes(trial: Trial, codecs: tuple[str, str], config: Mapping[str, int] = {}) -> int:
+    """Returns the traffic of a trial in which each peer trains half of the experts.
+
+    Args:
+        trial: The peers and their rounds.
+        codecs: That of the dense parameters, and that of the experts.
+        config: Changes to the default model.
+    """
+    _, layout = describe_run(scratch_manifest({"name": "reference", "model": {"config": config}}))
+    dense_codec, expert_codec = codecs
     num_rounds = trial.num_steps // trial.inner_steps
     generator = torch.Generator().manual_seed(0)
     num_bytes = 0
     for fragment in layout.fragments:
+        has_experts = bool(experts_of(fragment.module))
         values_N = torch.randn(fragment.num_elements, generator=generator)
-        run_bytes = num_rounds * len(encode_packet(fragment, values_N, "topk256"))
-        num_deltas = trial.num_peers // 2 if experts_of(fragment.module) else trial.num_peers
-        num_bytes += (num_deltas + trial.num_peers) * run_bytes
+        packet = encode_packet(fragment, values_N, expert_codec if has_experts else dense_codec)
+        num_deltas = trial.num_peers // 2 if has_experts else trial.num_peers
+        num_bytes += (num_deltas + trial.num_peers) * num_rounds * len(packet)
     return num_bytes
 
 
@@ -125,8 +147,7 @@ def compare_rounds(inner_steps: int, keep: Path) -> dict[str, Any]:
     """Returns the row in which DiLoCo has rounds of this many steps."""
     trial = Trial(inner_steps)
     swarms = [result_of(Trial(ROUND_STEPS[inner_steps], seed=seed), keep) for seed in SEEDS]
-    rival = DILOCO if inner_steps == TUNED_STEPS else diloco_at(DILOCO_RATE)
-    diloco = rival.best_result(trial)
+    diloco = DILOCO.best_result(trial)
     one_machine = ONE_MACHINE.best_result(trial)
     data_parallel = DATA_PARALLEL.best_result(trial)
     loss = fmean(swarm["loss"] for swarm in swarms)
@@ -137,7 +158,7 @@ def compare_rounds(inner_steps: int, keep: Path) -> dict[str, Any]:
         "inner_steps": ROUND_STEPS[inner_steps],
         "seeds": len(SEEDS),
         "loss_over_diloco": loss / diloco["loss"],
-        "bytes_over_topk256": num_bytes / count_topk256_bytes(trial),
+        "bytes_over_topk256": num_bytes / count_bytes(trial, ("topk256", "topk256")),
         "loss_over_data_parallel": loss / data_parallel["loss"],
         "times_fewer_steps": trial.num_steps / needed_steps,
         "times_fewer_bytes_than_diloco": diloco["num_bytes"] / num_bytes,
@@ -155,6 +176,44 @@ def compare_rounds(inner_steps: int, keep: Path) -> dict[str, Any]:
 
 def _summary_of(result: Result) -> Result:
     return {key: result[key] for key in ("loss", "loss_by_rate", "curve")}
+
+
+def compare_apart(keep: Path) -> Result:
+    """Returns the losses when each peer has another language. DiLoCo's better rate counts."""
+
+    def results_of(trial: Trial, folder: Path) -> list[Result]:
+        return [result_of(replace(trial, seed=seed), folder) for seed in SEEDS]
+
+    def mean(results: Sequence[Result], key: str = "loss") -> float:
+        return fmean(result[key] for result in results)
+
+    swarms = results_of(APART, keep)
+    as_published = f"{NESTEROV} --set codec.name=int8 --set outer.clipping=false"
+    diloco_by_rate = {}
+    for rate in APART_DILOCO_RATES:
+        init = f"{APART.init} {as_published} --sft learning_rate={rate}"
+        trial = replace(APART, init=init, has_late_updates=False)
+        diloco_by_rate[rate] = results_of(trial, RIVAL_RESULTS)
+    diloco = min(diloco_by_rate.values(), key=mean)
+    one_machine = replace(
+        APART,
+        init=f"{APART.init} {NO_OUTER_STEP} --set codec.name=fp32 --set outer.clipping=false",
+        num_peers=1,
+        num_steps=APART.num_peers * APART.num_steps,
+        has_late_updates=False,
+    )
+    pooled = results_of(one_machine, keep)
+    old_bytes = count_bytes(APART, OLD_CODECS, SMALL_CONFIG)
+    return {
+        "seeds": len(SEEDS),
+        "loss": mean(swarms),
+        "diloco_loss": mean(diloco),
+        "pooled_loss": mean(pooled),
+        "bytes_over_old_default": mean(swarms, "num_bytes") / old_bytes,
+        "times_fewer_bytes_than_diloco": mean(diloco, "num_bytes") / mean(swarms, "num_bytes"),
+        "loss_by_seed": [swarm["loss"] for swarm in swarms],
+        "diloco_loss_by_rate": {rate: mean(each) for rate, each in diloco_by_rate.items()},
+    }
 
 
 def compare_once(trial: Trial, keep: Path) -> dict[str, float]:
@@ -180,7 +239,7 @@ def compare_once(trial: Trial, keep: Path) -> dict[str, float]:
 
 def main() -> None:
     parser = make_parser(__doc__)
-    parser.add_argument("--only", default="rounds,short,eight,large")
+    parser.add_argument("--only", default="rounds,apart,long,short,eight,large")
     parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
     args = parser.parse_args()
     parts = args.only.split(",")
@@ -188,7 +247,11 @@ def main() -> None:
     with scratch_folder("pretraining") as folder:
         keep = args.keep or folder
         if "rounds" in parts:
-            figures["rows"] = [compare_rounds(steps, keep) for steps in ROUND_STEPS]
+            figures["rows"] = [compare_rounds(30, keep)]
+        if "apart" in parts:
+            figures["apart"] = compare_apart(keep)
+        if "long" in parts:
+            figures["long"] = compare_rounds(100, keep)
         if "short" in parts:
             figures["short"] = {"loss": result_of(Trial(5, num_steps=600), keep)["loss"]}
         if "eight" in parts:

@@ -1,4 +1,4 @@
-"""Trains from scratch with real processes on loopback, and with the defaults of `decentra init`.
+"""Trains from scratch with real processes on loopback, with four experts at each peer.
 
     python -m tests.bench.pretraining_real [--json] [--only killed,endurance] [--init OPTIONS]
 
@@ -53,8 +53,7 @@ def train_with_a_kill(folder: Path, trial: Trial) -> dict[str, Any]:
     """Trains on the tokens of a trial with real peers. One is killed and started again."""
     run_dir = RunDir(folder / "run")
     num_tokens = trial.num_peers * trial.num_steps * TOKENS_PER_STEP
-    options = ["--peers", str(trial.num_peers), "--set", f"stop.tokens={num_tokens}"]
-    options += ["--set", f"rounds.inner_steps={trial.inner_steps}", *shlex.split(trial.init)]
+    options = ["--set", f"stop.tokens={num_tokens}", *trial.options()]
     with LocalCluster(folder) as cluster:
         cluster.run("init", run_dir.root, *options)
         files, held_out = write_texts(folder, trial.num_peers, text_bytes_of(trial, run_dir))
@@ -91,7 +90,9 @@ def measure_killed(folder: Path) -> dict[str, Any]:
 def measure_endurance(folder: Path, options: str) -> dict[str, Any]:
     run_dir = RunDir(folder / "run")
     with LocalCluster(folder) as cluster:
-        created = cluster.run("init", run_dir.root, "--peers", "2", *shlex.split(options))
+        created = cluster.run(
+            "init", run_dir.root, "--peers", "2", "--num-experts", "4", *shlex.split(options)
+        )
         files, held_out = write_texts(folder, 2, ENDURANCE_PEER_BYTES)
         host = cluster.host(run_dir).start()
         invite = cluster.invite_of(host)

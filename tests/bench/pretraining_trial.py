@@ -2,8 +2,8 @@
 
     python -m tests.bench.pretraining_trial --inner-steps 30 --init "--set codec.name=int2" --seed 7
 
-The text is source code that is installed with decentra, and each peer gets other files. Losses are
-those of held-out files, in nats per token.
+The usual text is source code that is installed with decentra, and each peer gets other files.
+Losses are those of held-out files, in nats per token.
 """
 
 from __future__ import annotations
@@ -13,14 +13,15 @@ import os
 import shlex
 import subprocess
 import sys
-import time
+from collections import deque
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 from functools import cache
 from importlib.util import find_spec
+from itertools import chain
 from pathlib import Path
-from statistics import fmean
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from tokenizers.implementations import ByteLevelBPETokenizer
@@ -28,7 +29,8 @@ from tokenizers.implementations import ByteLevelBPETokenizer
 from decentra.runs.run_dir import RunDir
 from decentra.simulation import arms, recipe
 from decentra.simulation.report import EVERYBODY
-from decentra.simulation.swarm import Learner, Weights
+from decentra.simulation.swarm import Weights
+from tests.bench import languages
 from tests.bench.measure import make_parser, print_result, report_progress
 from tests.support.chats import write_jsonl
 
@@ -38,9 +40,18 @@ HELD_OUT_CHARACTERS = 256  # of each of these
 NUM_EVALUATIONS = 15
 TOKENIZER_FILE = "bpe.json"  # `Trial.init` may name this file
 VOCAB_SIZE = 8192
+SMALL_CONFIG = {
+    "hidden_size": 64,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 1,
+    "moe_intermediate_size": 48,
+}
 OPTIONS = recipe.CommonOptions(device="cpu")
 
 Result = dict[str, Any]
+# With "overlapping", every fourth document of a peer is in any of the languages.
+Text = Literal["code", "languages", "overlapping"]
 
 
 @dataclass(frozen=True)
@@ -54,6 +65,8 @@ class Trial:
         num_peers: The peers, which share the text.
         num_steps: The steps of each peer.
         has_late_updates: Peers train on during a round, as in a real run. DiLoCo's peers wait.
+        num_own: The experts of each peer. With None, `init` chooses.
+        text: What the peers read.
     """
 
     inner_steps: int
@@ -62,11 +75,32 @@ class Trial:
     num_peers: int = 4
     num_steps: int = 3000
     has_late_updates: bool = True
+    num_own: int | None = 4
+    text: Text = "code"
+
+    def options(self) -> list[str]:
+        """Returns the options of `decentra init`, apart from the budget."""
+        options = [
+            "--peers",
+            str(self.num_peers),
+            "--set",
+            f"rounds.inner_steps={self.inner_steps}",
+        ]
+        if self.num_own is not None:
+            options += ["--num-experts", str(self.num_own)]
+        return options + shlex.split(self.init)
 
     def key(self) -> str:
         """Returns a name for the result. Another Python or torch has other text, and so another."""
-        digest = hashlib.sha256(repr((self, read_documents())).encode())
+        digest = hashlib.sha256(repr((self, documents_of(self.text, self.num_peers))).encode())
         return digest.hexdigest()[:12]
+
+
+def small_model(num_experts: int) -> str:
+    """Returns the options of `decentra init` for a model of width 64, and 512 tokens in a step."""
+    config = SMALL_CONFIG | {"num_experts": num_experts}
+    shape = " ".join(f"--set model.config.{key}={value}" for key, value in config.items())
+    return f"{shape} --sft max_length=128 --sft per_device_train_batch_size=4"
 
 
 def package_folder(name: str) -> Path:
@@ -96,29 +130,59 @@ def read_documents() -> list[str]:
     return sorted(documents, key=lambda text: hashlib.sha256(text.encode()).digest())
 
 
-def write_texts(
-    folder: Path, num_peers: int, peer_bytes: int, *, is_validation: bool = False
-) -> tuple[dict[str, Path], Path]:
-    """Returns a file for each peer, with this much text if there is enough, and a held-out one.
+def documents_of(text: Text, num_peers: int) -> tuple[list[list[str]], list[str]]:
+    """Returns the documents of each peer, and the held-out ones."""
+    if text == "code":
+        documents = read_documents()
+        held_out = documents[:NUM_HELD_OUT_DOCUMENTS]
+        trained = documents[NUM_HELD_OUT_DOCUMENTS:]
+        return [trained[index::num_peers] for index in range(num_peers)], held_out
+    by_language = [languages.read_language(language) for language in languages.PACKAGES]
+    num_held_out = NUM_HELD_OUT_DOCUMENTS // len(by_language)
+    held_out = [document for each in by_language for document in each[:num_held_out]]
+    own = [each[num_held_out:] for each in by_language]
+    if num_peers == 1:
+        return [list(chain.from_iterable(zip(*own, strict=False)))], held_out
+    assert num_peers == len(own), "each peer has one language"
+    if text == "overlapping":
+        for place in range(0, min(map(len, own)), 4):
+            traded = deque(documents[place] for documents in own)
+            traded.rotate(place // 4)
+            for documents, document in zip(own, traded, strict=True):
+                documents[place] = document
+    return own, held_out
 
-    The rows that are reported begin in the middle of the held-out files. Validation rows, by which
-    settings are chosen, begin at three quarters.
+
+def held_out_rows(documents: Iterable[str], *, is_validation: bool) -> list[str]:
+    """Returns a row of each document.
+
+    The rows that are reported begin in the middle. Validation rows, by which settings are chosen,
+    begin at three quarters.
     """
-    documents = read_documents()
+    quarters = 3 if is_validation else 2
+    return [text[quarters * len(text) // 4 :][:HELD_OUT_CHARACTERS] for text in documents]
+
+
+def write_texts(
+    folder: Path,
+    num_peers: int,
+    peer_bytes: int,
+    text: Text = "code",
+) -> tuple[dict[str, Path], Path]:
+    """Returns a file for each peer, with this much text if there is enough, and a held-out one."""
+    by_peer, held_out = documents_of(text, num_peers)
     files = {}
-    for index in range(num_peers):
+    for index, documents in enumerate(by_peer):
         rows = []
         num_bytes = 0
-        for text in documents[NUM_HELD_OUT_DOCUMENTS + index :: num_peers]:
-            rows.append({"text": text})
-            num_bytes += len(text)
+        for document in documents:
+            rows.append({"text": document})
+            num_bytes += len(document)
             if num_bytes >= peer_bytes:
                 break
         files[f"peer-{index}"] = write_jsonl(folder / f"peer-{index}.jsonl", rows)
-    quarters = 3 if is_validation else 2
-    ends = [text[quarters * len(text) // 4 :] for text in documents[:NUM_HELD_OUT_DOCUMENTS]]
-    held_out = [{"text": text[:HELD_OUT_CHARACTERS]} for text in ends]
-    return files, write_jsonl(folder / "held-out.jsonl", held_out)
+    rows = [{"text": row} for row in held_out_rows(held_out, is_validation=False)]
+    return files, write_jsonl(folder / "held-out.jsonl", rows)
 
 
 def write_tokenizer(path: Path) -> None:
@@ -133,9 +197,7 @@ def write_tokenizer(path: Path) -> None:
 
 def create_run(trial: Trial, run_dir: Path) -> RunDir:
     command = [sys.executable, "-m", "decentra.cli.main", "init", str(run_dir)]
-    command += ["--peers", str(trial.num_peers)]
-    command += ["--rounds", str(trial.num_steps // trial.inner_steps)]
-    command += ["--set", f"rounds.inner_steps={trial.inner_steps}", *shlex.split(trial.init)]
+    command += ["--rounds", str(trial.num_steps // trial.inner_steps), *trial.options()]
     if TOKENIZER_FILE in command:
         tokenizer_file = run_dir.with_name(TOKENIZER_FILE)
         write_tokenizer(tokenizer_file)
@@ -152,18 +214,14 @@ def text_bytes_of(trial: Trial, run_dir: RunDir) -> int:
     return round(1.1 * bytes_per_token * num_tokens)
 
 
-def run_trial(
-    trial: Trial, *, is_validation: bool = False, num_evaluations: int = NUM_EVALUATIONS
-) -> Result:
+def run_trial(trial: Trial, *, num_evaluations: int = NUM_EVALUATIONS) -> Result:
     """Returns the losses of what `pull` writes by the steps, and the traffic of all peers."""
     torch.set_num_threads(1)
     with TemporaryDirectory(prefix="decentra-") as scratch:
         folder = Path(scratch)
         run_dir = create_run(trial, folder / "run")
         num_bytes = text_bytes_of(trial, run_dir)
-        files, held_out = write_texts(
-            folder, trial.num_peers, num_bytes, is_validation=is_validation
-        )
+        files, held_out = write_texts(folder, trial.num_peers, num_bytes, trial.text)
         with (
             recipe.open_run(run_dir.root) as run,
             recipe.open_test_rows(run, held_out, OPTIONS) as test_rows,
@@ -179,18 +237,8 @@ def _train(trial: Trial, experiment: arms.Experiment, num_evaluations: int) -> R
         experiment.model.load(weights)
         return experiment.evaluate()[EVERYBODY]["loss"]
 
-    steps_cpu_s = []
-
-    def timed(learner: Learner) -> Learner:
-        def step(number: int) -> None:
-            began_s = time.process_time()
-            learner.step(number)
-            steps_cpu_s.append(time.process_time() - began_s)
-
-        return replace(learner, step=step)
-
     learners = arms.start_arm(experiment, "together", trial.seed)
-    swarm = arms.make_swarm(experiment, {name: timed(each) for name, each in learners.items()})
+    swarm = arms.make_swarm(experiment, learners)
     swarm.has_late_updates = trial.has_late_updates
     curve = []
     while not swarm.is_over:
@@ -207,7 +255,6 @@ def _train(trial: Trial, experiment: arms.Experiment, num_evaluations: int) -> R
         "loss": curve[-1][1],
         "loss_of_last_weights": round(loss_of(swarm.weights), 4),
         "num_bytes": swarm.costs.num_bytes,
-        "step_cpu_s": fmean(steps_cpu_s),
     }
 
 

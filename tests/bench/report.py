@@ -63,8 +63,14 @@ BENCHMARKS = {
     **_part("results.whole", "adapter"),
     **_part("results.ten", "adapter"),
     **_part("results.hostile", "adapter"),
-    **_part("capacity.sizes", "pretraining"),
+    **_part("capacity.lengths", "pretraining"),
     **_part("capacity.real", "pretraining"),
+    **_part("pretraining.rounds", "pretraining"),
+    **_part("pretraining.apart", "pretraining"),
+    **_part("pretraining.long", "pretraining"),
+    **_part("pretraining.short", "pretraining"),
+    **_part("pretraining.eight", "pretraining"),
+    **_part("pretraining.large", "pretraining"),
     **_part("shares.costs", "MoE adapter"),
     **_part("shares.forecast", "pretraining"),
     **_part("federated.cells", "own loop", "async own loop"),
@@ -82,7 +88,6 @@ BENCHMARKS = {
     "parts": Benchmark("parts --keep KEEP", ("adapter", "pretraining")),
     "facts": Benchmark("experts --only facts,step,whole", ("async MoE adapter",)),
     "counts": Benchmark("experts --only counts,needs", ("MoE adapter",)),
-    "pretraining": Benchmark("pretraining --keep KEEP", ("pretraining",)),
     "pretraining_real": Benchmark(
         "pretraining_real --init '--set model.config.num_hidden_layers=1'", ("pretraining",)
     ),
