@@ -8,7 +8,8 @@ from math import ceil
 
 from decentra.config.sections import PlacementSpec
 
-MAX_MOVABLE_GROUPS = 8  # there are more if a peer trains fewer experts than such a group has
+USUAL_MOVABLE_GROUPS = 8
+MAX_MOVABLE_GROUP_SIZE = 4  # the smallest machine has to hold a whole group
 MAX_FIXED_GROUPS = 32  # the end of each share may add one
 
 Experts = tuple[int, ...]
@@ -30,7 +31,7 @@ def fixed_groups(num_experts: int, placement: PlacementSpec, max_size: int) -> l
 
 def movable_groups(num_experts: int, max_size: int) -> list[Experts]:
     """Fills groups of one size in order. The last one may be smaller."""
-    group_size = min(max_size, ceil(num_experts / MAX_MOVABLE_GROUPS))
+    group_size = min(max_size, MAX_MOVABLE_GROUP_SIZE, ceil(num_experts / USUAL_MOVABLE_GROUPS))
     experts = tuple(range(num_experts))
     return [experts[start : start + group_size] for start in range(0, num_experts, group_size)]
 

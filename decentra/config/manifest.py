@@ -356,7 +356,7 @@ class Manifest(FrozenConfig):
     def expert_groups(self) -> tuple[tuple[int, ...], ...]:
         """Returns the groups of experts that are placed together and travel as one fragment.
 
-        Groups keep the overhead of a round with 128 experts as low as with 8. No group is larger
+        Groups keep the overhead of a round low where there are many experts. No group is larger
         than `experts_per_peer`. A fixed share consists of complete groups.
         """
         num_experts = self.model.num_experts

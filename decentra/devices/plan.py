@@ -16,7 +16,7 @@ Fallbacks checkpoint activations, and their numbers do not depend on the free me
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 from typing import Literal
@@ -105,7 +105,7 @@ class DevicePlan:
         workload: The bits and place of frozen weights, and whether activations are checkpointed.
         reasons: A sentence for each decision.
         fallback: The number of the plan to try if memory runs out, from 1. None if there is none.
-        max_experts: The most experts that fit with this plan, own and adopted ones together.
+        max_held_experts: The most experts that fit with this plan, own and adopted ones together.
     """
 
     devices: tuple[str, ...]
@@ -117,7 +117,7 @@ class DevicePlan:
     workload: Workload
     reasons: tuple[str, ...] = ()
     fallback: int | None = None
-    max_experts: int | None = None
+    max_held_experts: int | None = None
 
     @property
     def device(self) -> str:
@@ -168,7 +168,7 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
         plan,
         reasons=tuple(filter(None, reasons)),
         fallback=next(numbers, None),
-        max_experts=_count_fitting_experts(manifest, plan, free, accelerators),
+        max_held_experts=_count_fitting_experts(manifest, plan, free, accelerators),
     )
 
 
@@ -205,13 +205,24 @@ def fitting_share(machine: Machine, manifest: Manifest, request: PlanRequest) ->
         num_least = len(even_shares(manifest.model.num_experts, manifest.placement)[0])
     else:
         num_least = len(manifest.expert_groups()[0])
+    sizes = manifest.share_sizes(min(num_least, num_usual), num_usual)
+    return max(preferred_shares(machine, manifest, request, sizes), default=num_usual)
+
+
+def preferred_shares(
+    machine: Machine, manifest: Manifest, request: PlanRequest, sizes: Iterable[int]
+) -> dict[int, Workload]:
+    """Returns the sizes that fit best, and how each is trained. See `fitting_share`."""
+    workloads = {}
     merits = {}
-    for size in manifest.share_sizes(min(num_least, num_usual), num_usual):
-        best = best_workload(machine, manifest, replace(request, num_experts=size))
-        if best is not None:
-            has_enough_bits = best.bits > 4 or not manifest.is_sensitive_to_bits
-            merits[size] = (best.place == "device", has_enough_bits, size)
-    return max(merits, key=merits.__getitem__, default=num_usual)
+    for size in sizes:
+        workload = best_workload(machine, manifest, replace(request, num_experts=size))
+        if workload is not None:
+            has_enough_bits = workload.bits > 4 or not manifest.is_sensitive_to_bits
+            merits[size] = (workload.place == "device", has_enough_bits)
+            workloads[size] = workload
+    best_merit = max(merits.values(), default=None)
+    return {size: workload for size, workload in workloads.items() if merits[size] == best_merit}
 
 
 def needs_single_rank(machine: Machine, manifest: Manifest, request: PlanRequest) -> bool:

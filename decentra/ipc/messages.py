@@ -88,7 +88,7 @@ class StepReport:
         stats: Further figures for people.
         total_steps: The steps of all its epochs, in a sync run.
         has_own_end: It will leave without waiting for the others.
-        max_experts: The most experts that its memory holds, if it knows that.
+        max_held_experts: The most experts that its memory holds, if it knows that.
         shards: How far it has read the run's dataset; None if it does not read it.
     """
 
@@ -104,7 +104,7 @@ class StepReport:
     stats: TrainingStats = field(default_factory=TrainingStats)
     total_steps: int | None = None
     has_own_end: bool = False
-    max_experts: int | None = None
+    max_held_experts: int | None = None
     shards: ShardReport | None = None
 
 

@@ -115,7 +115,7 @@ class TrainerProxy:
         layout: The run's layout, from `start` on.
         memory: The vectors through which weights travel, from `start` on.
         totals: The trainer's newest report.
-        max_experts: See `StepReport`.
+        max_held_experts: See `StepReport`.
         trained: The fragments that this peer trains.
         has_news: Set when `totals` has a new evaluation or format. The peer clears it.
         evaluation_wanted: Set when the trainer waits for `serve_evaluation`. The peer clears it.
@@ -143,7 +143,7 @@ class TrainerProxy:
         self.totals = TrainerTotals(
             hello.report.num_steps, hello.report.num_tokens, has_own_end=hello.report.has_own_end
         )
-        self.max_experts = hello.report.max_experts
+        self.max_held_experts = hello.report.max_held_experts
         self.trained: frozenset[FragmentId] = frozenset()
         self._on_steps: Callable[[], None] = lambda: None
         self.evaluation_wanted = asyncio.Event()

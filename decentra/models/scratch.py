@@ -43,7 +43,7 @@ DEFAULT_CONFIG: Mapping[str, Any] = {
     "num_experts_per_tok": 2,
     "norm_topk_prob": True,
     "max_position_embeddings": 1024,
-    "router_aux_loss_coef": 0.01,
+    "router_aux_loss_coef": routers.BALANCING_WEIGHT,
 }
 # The standard deviation of a hidden matrix, in units of 1 / sqrt(inputs). It was the best of
 # those tried: tests/bench/LOG.md, "initial weights".
@@ -189,6 +189,8 @@ def training_loss(
     """
     unwrapped = cast("PreTrainedModel", getattr(model, "module", model))
     config = unwrapped.config.get_text_config()
+    if router_aux_loss_coef is None:
+        router_aux_loss_coef = routers.balancing_weight(config)
     inputs = dict(batch)
     targets_N = F.pad(inputs.pop("labels")[:, 1:], (0, 1), value=IGNORE_INDEX).flatten()
     exits_early = has_early_exits and config.num_hidden_layers > 1
@@ -205,7 +207,7 @@ def training_loss(
         total = total + EARLY_EXIT_WEIGHT * F.cross_entropy(early_NV, targets_N)
     if calls:
         balancing_loss = routers.balancing_loss(calls, inputs.get("attention_mask"))
-        total = total + routers.balancing_weight(config, router_aux_loss_coef) * balancing_loss
+        total = total + router_aux_loss_coef * balancing_loss
         total = total + Z_LOSS_WEIGHT * routers.z_loss(calls)
     return TrainingLoss(total, cross_entropy)
 

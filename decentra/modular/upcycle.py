@@ -25,6 +25,7 @@ from torch import Tensor
 from decentra.errors import ConfigError
 from decentra.ids import MAX_EXPERTS
 from decentra.models.checkpoints import ReadTensor
+from decentra.models.moe.routers import BALANCING_WEIGHT
 from decentra.models.seeding import make_generator
 
 if TYPE_CHECKING:
@@ -45,7 +46,6 @@ NUM_EXPERTS_KEY = {
 DEFAULT_TOP_K = 2  # for a dense source
 # Equal experts with equal router rows get the same gradients, so they would never grow apart.
 TWIN_NOISE = 0.01
-BALANCING_LOSS_WEIGHT = 0.01
 # The standard deviation of router rows that tell experts apart and weigh them nearly alike.
 NEAR_UNIFORM_ROUTER_STD = 0.02
 
@@ -246,7 +246,7 @@ def _make_mixture_config(dense: PreTrainedConfig, num_experts: int, top_k: int) 
     settings["architectures"] = [MODEL_FOR_CAUSAL_LM_MAPPING_NAMES[model_type]]
     settings[NUM_EXPERTS_KEY[model_type]] = num_experts
     settings["num_experts_per_tok"] = top_k
-    settings["router_aux_loss_coef"] = BALANCING_LOSS_WEIGHT
+    settings["router_aux_loss_coef"] = BALANCING_WEIGHT
     if model_type == "qwen3_moe":
         settings["moe_intermediate_size"] = dense.intermediate_size
         settings["norm_topk_prob"] = top_k > 1  # a weight that is always 1 has no gradient

@@ -77,7 +77,7 @@ def _header(status: RunReport) -> Text:
         experts = ", ".join(map(str, status["experts_without_peers"]))
         text.append(
             f"\nexperts that no peer trains: {experts}; "
-            "they rest until a peer has the memory for them, and the run continues",
+            "the run continues, and they rest until a peer with enough memory takes them",
             "yellow",
         )
     if status["num_idle_experts"]:

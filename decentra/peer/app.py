@@ -268,7 +268,7 @@ def _hello_for(
         addresses=addresses,
         experts=config.experts,
         num_experts=config.num_experts,
-        max_experts=None if trainer is None else trainer.max_experts,
+        max_held_experts=None if trainer is None else trainer.max_held_experts,
         has_open_port=is_listening and config.up is None,
     )
 

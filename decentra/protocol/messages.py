@@ -172,7 +172,7 @@ class Hello:
         revoked: The ids that its log has revoked.
         experts: The experts that it insists on.
         num_experts: The number of experts that it wants.
-        max_experts: The most experts that its memory holds, if it knows that.
+        max_held_experts: The most experts that its memory holds, if it knows that.
         has_open_port: Others can connect to it, and its owner does not limit its upload.
         has_weights: It has some weights of the run.
     """
@@ -188,7 +188,7 @@ class Hello:
     revoked: Many[Label] = ()
     experts: PerExpert[Expert] | None = None
     num_experts: Count | None = None
-    max_experts: Count | None = None
+    max_held_experts: Count | None = None
     has_open_port: bool = False
     has_weights: bool = False
 

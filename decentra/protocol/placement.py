@@ -60,6 +60,7 @@ def place(
     count: int,
     groups: Sequence[Group],
     present: Placement,
+    max_held_experts: int | None = None,
 ) -> tuple[int, ...]:
     """Chooses whole groups for a newcomer.
 
@@ -68,9 +69,11 @@ def place(
         count: The number of experts to reach.
         groups: The run's groups of experts.
         present: The experts of the present peers.
+        max_held_experts: The most that the newcomer can hold. It gets one group in any case.
 
     Returns:
-        The experts, sorted. They are fewer than `count` only if the run has no more.
+        The experts, sorted. They are fewer than `count` only if the run has no more, or the
+        next group does not fit.
     """
     others = {other: experts for other, experts in present.items() if other != peer}
     holders = {  # only for the groups that can still be chosen
@@ -87,6 +90,8 @@ def place(
     chosen: list[int] = []
     while holders and len(chosen) < count:
         best = min(holders, key=drawbacks)
+        if chosen and not can_hold(len(chosen) + len(best), max_held_experts):
+            break
         chosen.extend(best)
         num_in_common.update(holders.pop(best))
     return tuple(sorted(chosen))
@@ -124,7 +129,9 @@ def is_placed(num_held: int, count: int, groups: Sequence[Group]) -> bool:
 
 
 def adopt(
-    orphans: Sequence[Group], flexible: Placement, max_experts: Mapping[PeerId, int | None] = {}
+    orphans: Sequence[Group],
+    flexible: Placement,
+    max_held_experts: Mapping[PeerId, int | None] = {},
 ) -> Placement:
     """Gives each orphaned group to the peer that trains the fewest experts and has room for it.
 
@@ -133,7 +140,7 @@ def adopt(
     Args:
         orphans: Groups that no peer trains.
         flexible: The peers that accept more experts.
-        max_experts: The most experts that a peer can hold. Default: any number.
+        max_held_experts: The most experts that a peer can hold. Default: any number.
 
     Returns:
         All experts of the peers that get some.
@@ -144,7 +151,7 @@ def adopt(
         with_room = {
             peer: experts
             for peer, experts in current.items()
-            if can_hold(len(experts) + len(group), max_experts.get(peer))
+            if can_hold(len(experts) + len(group), max_held_experts.get(peer))
         }
         if with_room:
             adopter = _least_busy(with_room, group)
@@ -153,9 +160,9 @@ def adopt(
     return changes
 
 
-def can_hold(num_experts: int, max_experts: int | None) -> bool:
-    """Returns whether a peer with this limit, or without one, has room for so many experts."""
-    return max_experts is None or num_experts <= max_experts
+def can_hold(num_experts: int, max_held_experts: int | None) -> bool:
+    """Returns whether a peer with this limit, or without one, has room for `num_experts`."""
+    return max_held_experts is None or num_experts <= max_held_experts
 
 
 def give_back(

@@ -136,14 +136,14 @@ def print_plan(manifest: Manifest, plan: DevicePlan, *, is_peer: bool) -> None:
 
 def print_adoption_notice(manifest: Manifest, plan: DevicePlan) -> None:
     """Prints the memory that a peer needs if it adopts all that fits, if that is notably more."""
-    if manifest.placement.has_fixed_shares or plan.max_experts is None:
+    if manifest.placement.has_fixed_shares or plan.max_held_experts is None:
         return
-    largest = replace(plan.workload, num_experts=plan.max_experts)
+    largest = replace(plan.workload, num_experts=plan.max_held_experts)
     usual_bytes = peer_memory(manifest, plan.workload).total_bytes
     max_bytes = peer_memory(manifest, largest).total_bytes
     if max_bytes > NOTABLE_GROWTH * usual_bytes:
         print(
-            f"it adopts experts that no other peer trains, up to {plan.max_experts} in all, "
+            f"it adopts experts that no other peer trains, up to {plan.max_held_experts} in all, "
             f"and then needs up to {format_gib(max_bytes)}; "
             f"--num-experts {plan.workload.num_experts} prevents that",
             file=sys.stderr,

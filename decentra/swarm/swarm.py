@@ -117,7 +117,7 @@ class Swarm:
         self._is_total_given = total_steps is not None
         self._steps_per_epoch: float | None = None
         self._waits_for_others = True
-        self._max_experts: int | None = None
+        self._max_held_experts: int | None = None
         self._figures = PeerFigures()
 
         # The wrappers of accelerate and of Opacus call no step hooks.
@@ -706,7 +706,7 @@ class Swarm:
             loss=self._figures.loss,
             total_steps=self._sliced_steps,
             has_own_end=not self._waits_for_others,
-            max_experts=self._max_experts,
+            max_held_experts=self._max_held_experts,
             held_out_loss=self._evaluations.loss,
             initial_held_out_loss=self._evaluations.initial_loss,
             held_out_round=self._evaluations.round,

@@ -27,7 +27,7 @@ class TrainerSwarm(Swarm):
         wait_for_others: Wait for slower peers at the end, so that all have the same model. If
             False, leave as soon as the others have this peer's last steps. In a sync run
             they get only whole slices then, and none before the first round: that is a trial.
-        max_experts: It adopts experts only up to this total. Default: any number.
+        max_held_experts: It adopts experts only up to this total. Default: any number.
         **options: Those of `Swarm`.
 
     Attributes:
@@ -42,7 +42,7 @@ class TrainerSwarm(Swarm):
         num_rows: int | None = None,
         prompt_format: PromptFormat | None = None,
         wait_for_others: bool = True,
-        max_experts: int | None = None,
+        max_held_experts: int | None = None,
         **options: Any,
     ) -> None:
         super().__init__(*args, **options)
@@ -52,7 +52,7 @@ class TrainerSwarm(Swarm):
         self.figures.update(num_rows=num_rows)
         self._steps_per_epoch = steps_per_epoch
         self._waits_for_others = wait_for_others
-        self._max_experts = max_experts
+        self._max_held_experts = max_held_experts
 
     @property
     def is_sync(self) -> bool:

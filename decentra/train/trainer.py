@@ -97,12 +97,17 @@ class SwarmTrainer(SFTTrainer):
         **arguments: Any,
     ) -> None:
         args = arguments["args"]
-        self._balancing_weight = None
-        if not run.manifest.is_adapter and routers.has_routers(arguments["model"]):
-            config = arguments["model"].config
-            self._balancing_weight = routers.balancing_weight(config, args.router_aux_loss_coef)
-            args.router_aux_loss_coef = 0.0  # this replaces TRL's loss, which pools the layers
+        chosen_weight = args.router_aux_loss_coef
+        self._balances_layers = not run.manifest.is_adapter and routers.has_routers(
+            arguments["model"]
+        )
+        if self._balances_layers:
+            args.router_aux_loss_coef = 0.0  # this switches off TRL's loss, which pools the layers
         super().__init__(**arguments)
+        args.router_aux_loss_coef = self.args.router_aux_loss_coef = chosen_weight
+        is_pretrained = run.manifest.model.is_pretrained
+        usual_weight = routers.balancing_weight(self.model.config, is_pretrained=is_pretrained)
+        self._balancing_weight: float = usual_weight if chosen_weight is None else chosen_weight
         self.manifest = run.manifest
         self.plan = plan
         self.stream = stream
@@ -148,7 +153,7 @@ class SwarmTrainer(SFTTrainer):
                 num_rows=None if stream else len(self.train_dataset),
                 steps_per_epoch=self.steps_per_epoch,
                 prompt_format=prompt_format,
-                max_experts=None if plan is None else plan.max_experts,
+                max_held_experts=None if plan is None else plan.max_held_experts,
                 **swarm_options,
             )
             self.swarm_callback.evaluator = make_evaluator(self, self.manifest, self.plan)
@@ -217,7 +222,7 @@ class SwarmTrainer(SFTTrainer):
     ) -> Any:
         """Returns TRL's loss. If routers are trained, it has the gradient of the balancing loss."""
         compute = partial(super().compute_loss, model, inputs, return_outputs, num_items_in_batch)
-        if not (self._balancing_weight and self.model.training):
+        if not (self._balances_layers and self._balancing_weight and self.model.training):
             return compute()
         with routers.record_routing(model) as calls:
             loss = compute()
@@ -336,7 +341,7 @@ class PretrainingTrainer(SwarmTrainer):
             model,
             inputs,
             has_early_exits=self.manifest.model.early_exits and self.model.training,
-            router_aux_loss_coef=self._balancing_weight or self.args.router_aux_loss_coef,
+            router_aux_loss_coef=self._balancing_weight,
         )
         return cross_entropy.detach() + (total - total.detach())
 

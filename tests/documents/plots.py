@@ -11,22 +11,39 @@ MAX_SHOWN_LOSS = 1.9
 
 
 def plot_pretraining(figures: dict[str, Any]) -> Figure:
-    """Plots the final loss by the steps of a round, and the curves of the shorter rounds."""
+    """Plots the losses of the swarm and its rivals by their steps."""
     figure = Figure(SIZE_INCHES, layout="constrained")
-    by_round, by_step = figure.subplots(ncols=2)
-    rows = figures["rows"]
-    round_steps = [row["diloco_inner_steps"] for row in rows]
-    by_round.plot(round_steps, [row["loss"] for row in rows], "o-", label="decentra")
-    by_step.plot(*zip(*rows[0]["curve"], strict=True))
-    for name, rival in rows[0]["rivals"].items():
-        losses = [row["rivals"][name]["loss"] for row in rows]
-        by_round.plot(round_steps, losses, "o--", label=name)
-        by_step.plot(*zip(*rival["curve"], strict=True), "--")
-    by_round.set(xlabel="steps in a round of DiLoCo", ylabel="held-out loss, nats per byte")
-    by_round.set_xticks(round_steps)
-    by_step.set(xlabel=f"steps of each machine, with {round_steps[0]} in a round")
-    by_step.set_ylim(top=MAX_SHOWN_LOSS)
-    figure.legend(loc="outside upper center", ncols=4, frameon=False)
+    axes = figure.subplots()
+    row = figures["rows"][0]
+    axes.plot(*zip(*row["curve"], strict=True), label="decentra")
+    for name, rival in row["rivals"].items():
+        axes.plot(*zip(*rival["curve"], strict=True), "--", label=name)
+    axes.set(xlabel="steps of each machine", ylabel="held-out loss, nats per byte")
+    axes.set_ylim(top=MAX_SHOWN_LOSS)
+    axes.legend(frameon=False)
+    return figure
+
+
+def plot_capacity(figures: dict[str, Any]) -> Figure:
+    """Plots the final loss of each arm by the length of its run."""
+    figure = Figure(SIZE_INCHES, layout="constrained")
+    axes = figure.subplots()
+    model = figures["model"]
+    num_experts = model["num_experts"]
+    labels = {
+        "control_loss": f"a smaller model: each peer trains all {model['num_control_experts']}",
+        "loss": f"shares: each peer trains {model['num_own']} of {num_experts}",
+        "ceiling_loss": f"with more memory: each peer trains all {num_experts}",
+    }
+    by_tokens = {row["num_tokens"] / model["num_parameters"]: row for row in figures["lengths"]}
+    for key, label in labels.items():
+        losses = {tokens: row[key] for tokens, row in by_tokens.items() if row[key] is not None}
+        axes.plot(list(losses), list(losses.values()), "o-", label=label)
+    axes.set(xscale="log", ylabel="held-out loss, nats per byte")
+    axes.set(xlabel=f"tokens of the run for each parameter of the model with {num_experts} experts")
+    axes.set_xticks(list(by_tokens), [f"{tokens:.0f}" for tokens in by_tokens])
+    axes.minorticks_off()
+    axes.legend(frameon=False)
     return figure
 
 
@@ -46,4 +63,4 @@ def plot_federated(figures: dict[str, Any]) -> Figure:
     return figure
 
 
-PLOTS = {"pretraining": plot_pretraining, "federated": plot_federated}
+PLOTS = {"pretraining": plot_pretraining, "capacity": plot_capacity, "federated": plot_federated}

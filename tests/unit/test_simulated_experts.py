@@ -67,17 +67,19 @@ def test_a_sole_owner_cannot_raise_the_limit_of_its_expert() -> None:
     run = small_run(experts_per_peer=1, num_rounds=12)
     learners = {name: learner_of(run, name) for name in PEERS}
     swarm = run.swarm(learners | {"anna": replace(learners["anna"], forge=amplify)})
+    annas = share_out(run.manifest, PEERS)[PEERS[0]]  # type: ignore[index]
+    longest = {"forged": 0.0, "honest": 0.0}
     while not swarm.is_over:
         before = dict(swarm.weights)
         swarm.run_round()
+        for fragment in run.model.layout.fragments:
+            if experts := experts_of(fragment.module):
+                update_N = swarm.weights[fragment.id] - before[fragment.id]
+                kind = "forged" if experts == annas else "honest"
+                longest[kind] = max(longest[kind], float(update_N.square().mean().sqrt()))
 
-    own = share_out(run.manifest, PEERS)[PEERS[0]]  # type: ignore[index]
-    (fragment,) = (each for each in run.model.layout.fragments if experts_of(each.module) == own)
-    update_N = swarm.weights[fragment.id] - before[fragment.id]
-    first_limit = limits.first_limit(run.manifest)
-    assert first_limit is not None
     # By its own history alone, the limit would have grown 30 times.
-    assert update_N.square().mean().sqrt() <= limits.EXPERT_SPREAD * first_limit.rms
+    assert longest["forged"] <= limits.EXPERT_SPREAD * limits.HEADROOM * longest["honest"]
 
 
 def test_a_peer_computes_with_rounded_copies_of_the_experts_of_others() -> None:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedConfig
 
 BALANCING_WEIGHT = 0.01  # that of the Switch Transformer (arXiv 2101.03961, section 2.2)
+CHECKPOINT_BALANCING_WEIGHT = 0.001  # what most families of transformers name
 
 
 class RouterLayer(NamedTuple):
@@ -98,7 +99,7 @@ def find_balancing_bias(model: nn.Module) -> str | None:
         tensors += [*block.named_parameters(recurse=False), *router.named_parameters()]
         for name, tensor in tensors:
             if "bias" in name and not tensor.requires_grad:
-                return name.rpartition(".")[2]
+                return str(name).rpartition(".")[2]
     return None
 
 
@@ -119,12 +120,11 @@ def record_routing(model: nn.Module) -> Iterator[list[Routing]]:
         yield calls
 
 
-def balancing_weight(config: PreTrainedConfig, chosen: float | None) -> float:
-    """Returns the weight of the balancing loss: the chosen one, the model's, or the usual one."""
-    if chosen is not None:
-        return chosen
+def balancing_weight(config: PreTrainedConfig, *, is_pretrained: bool = False) -> float:
+    """Returns the weight of the balancing loss that a model names, or else the usual one."""
+    usual = CHECKPOINT_BALANCING_WEIGHT if is_pretrained else BALANCING_WEIGHT
     own: float | None = getattr(config.get_text_config(), "router_aux_loss_coef", None)
-    return BALANCING_WEIGHT if own is None else own
+    return usual if own is None else own
 
 
 def balancing_loss(calls: Sequence[Routing], attention_mask: Tensor | None = None) -> Tensor:

@@ -80,8 +80,8 @@ class ExpertPlacer:
         groups = manifest.expert_groups()
         flexible = {record.peer: record.experts for record in trainers if not record.chose_experts}
         orphans = [group for group in groups if group[0] in due]
-        max_experts = {record.peer: record.max_experts for record in trainers}
-        changes = placement.adopt(orphans, flexible, max_experts)
+        max_held_experts = {record.peer: record.max_held_experts for record in trainers}
+        changes = placement.adopt(orphans, flexible, max_held_experts)
         if not changes:
             # A newcomer relieves no other trainer until it has weights: it may leave before that.
             settled = {record.peer: record.experts for record in trainers if record.has_weights}
@@ -135,10 +135,11 @@ class ExpertPlacer:
         # keeps those that it adopted, until `rebalance` takes them back, if it still has room.
         current = self.membership.state.members[hello.peer].experts
         has_adopted = hello.num_experts is None and len(current) > num_wanted
-        keeps_adopted = has_adopted and placement.can_hold(len(current), hello.max_experts)
-        if keeps_adopted or placement.is_placed(len(current), num_wanted, groups):
+        is_kept = has_adopted or placement.is_placed(len(current), num_wanted, groups)
+        if is_kept and placement.can_hold(len(current), hello.max_held_experts):
             return current
-        return placement.place(hello.peer, num_wanted, groups, self._held_experts(now))
+        held = self._held_experts(now)
+        return placement.place(hello.peer, num_wanted, groups, held, hello.max_held_experts)
 
     def _held_experts(self, now: float) -> placement.Placement:
         """Returns the experts of the peers that are present or expected back in a moment."""

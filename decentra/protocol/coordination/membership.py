@@ -26,7 +26,7 @@ class PeerRecord(PeerView):
         has_stream: It has said hello, and its stream has not ended since.
         has_left: It has said goodbye, and not because of a crash.
         chose_experts: It asked for certain experts or a number of them, and gets no others.
-        max_experts: See `Hello`.
+        max_held_experts: See `Hello`.
         last_seen_at: When its newest message arrived.
         failed_peers: See `Heartbeat`.
         stuck_weights: See `Heartbeat`.
@@ -38,7 +38,7 @@ class PeerRecord(PeerView):
     has_stream: bool = False
     has_left: bool = False
     chose_experts: bool = False
-    max_experts: int | None = None
+    max_held_experts: int | None = None
     last_seen_at: float = -math.inf
     failed_peers: frozenset[PeerId] = frozenset()
     stuck_weights: tuple[tuple[FragmentId, Digest], ...] = ()
@@ -116,7 +116,7 @@ class Membership:
             has_stream=True,
             has_left=False,
             chose_experts=hello.experts is not None or hello.num_experts is not None,
-            max_experts=hello.max_experts,
+            max_held_experts=hello.max_held_experts,
             last_seen_at=now,
             stuck_weights=(),
             delivered=(),

@@ -42,7 +42,6 @@ from decentra.models.hf.architecture import count_positions, limit_length
 from decentra.models.hf.card import UNKNOWN_LICENCE, read_licence
 from decentra.models.hf.checkpoint_format import describe_format
 from decentra.models.hf.export import list_saved_tensors
-from decentra.models.moe.routers import find_balancing_bias
 from decentra.models.scratch import build_model
 from decentra.models.sharing.shared import shared_tensors
 from decentra.models.size import measure_model_size, why_experts_stay_fused
@@ -61,7 +60,7 @@ from decentra.runs.creating.initial_model import (
     read_model_config,
 )
 from decentra.runs.creating.initial_weights import adapter_weights, full_weights, sample_base_model
-from decentra.runs.creating.router_check import check_routers_learn
+from decentra.runs.creating.router_check import announce_balancing, check_routers_learn
 from decentra.runs.creating.run_toml import parse_early_manifest, read_settings, with_mode
 from decentra.runs.creating.shares import choose_adapter_share, choose_pretraining_share
 from decentra.runs.run_dir import new_run
@@ -241,11 +240,8 @@ def create_run(
             usual = merge_settings(usual, {"licence": licence})
         if sharing.placement is not None and (is_adapter or not sharing.trains_dense):
             usual["sft"]["router_aux_loss_coef"] = 0.0  # a frozen router has nothing to balance
-        elif not is_adapter and (bias := find_balancing_bias(meta_model)):
-            activity.print_line(
-                f"this family steers its routers with {bias}. That bias stays as it is, "
-                "and a loss balances each layer's experts instead"
-            )
+        elif not is_adapter:
+            announce_balancing(meta_model)
         if trained is not None:
             usual["sft"]["learning_rate"] /= max(1.0, trained.relative_scale)
         if early.is_sync and is_adapter and trained is None:

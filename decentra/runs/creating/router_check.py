@@ -1,4 +1,5 @@
-"""Finds out by one backward pass whether the routers of a new model can learn. No I/O.
+"""Finds out by one backward pass whether the routers of a new model can learn, and says how
+they are balanced.
 
 Shapes: T tokens, V vocabulary.
 """
@@ -12,7 +13,8 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from decentra.errors import ConfigError
-from decentra.models.moe.routers import Routing, has_routers, record_routing
+from decentra.models.moe.routers import Routing, find_balancing_bias, has_routers, record_routing
+from decentra.runtime import activity
 
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
@@ -20,6 +22,21 @@ if TYPE_CHECKING:
 NUM_TOKENS = 16
 # Where a gradient cancels out, rounding leaves 1e-8 of it. The others have 1e-4 or more.
 MIN_GRADIENT_NORM = 1e-6
+
+
+def announce_balancing(meta_model: PreTrainedModel) -> None:
+    """Tells the organiser if a mixture is not balanced in the way that its family expects."""
+    if bias := find_balancing_bias(meta_model):
+        activity.print_line(
+            f"this family steers its routers with {bias}. That bias stays as it is, and the "
+            "balancing loss takes its place (--sft router_aux_loss_coef)"
+        )
+    names_router = any("router" in name for name, _ in meta_model.named_modules())
+    if names_router and not has_routers(meta_model):
+        activity.print_line(
+            "warning: decentra cannot balance each layer of this family's routers, so a few "
+            "experts may get most tokens"
+        )
 
 
 def check_routers_learn(model: PreTrainedModel) -> None:
@@ -32,7 +49,7 @@ def check_routers_learn(model: PreTrainedModel) -> None:
         return
     try:
         untrained = _find_untrained_router(model)
-    except (RuntimeError, ValueError, IndexError) as error:
+    except Exception as error:  # a forward pass meets a wrong configuration in many ways
         reason = str(error).partition("\n")[0]
         raise ConfigError(
             f"model.config: transformers builds this model, but cannot run it: {reason:.200}. "
@@ -45,7 +62,7 @@ def check_routers_learn(model: PreTrainedModel) -> None:
         )
 
 
-@torch.enable_grad()  # type: ignore[no-untyped-call]
+@torch.enable_grad()
 def _find_untrained_router(model: PreTrainedModel) -> Routing | None:
     vocab_size = model.config.get_text_config().vocab_size
     tokens_T = torch.arange(NUM_TOKENS) * vocab_size // NUM_TOKENS

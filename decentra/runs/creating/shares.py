@@ -7,12 +7,12 @@ updates anyway, and a smaller share costs accuracy.
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Callable
 
 from decentra.config import Manifest
-from decentra.config.expert_groups import movable_groups
 from decentra.devices import feasibility, forecast
-from decentra.devices.plan import Machine, PlanRequest, best_workload
+from decentra.devices.plan import Machine, PlanRequest, preferred_shares
 from decentra.runs.creating import defaults, scaling
 from decentra.runtime.devices import Accelerator
 from decentra.runtime.units import format_bytes, format_duration, format_gib
@@ -45,9 +45,10 @@ def choose_pretraining_share(
     whole = with_share(None)
     num_all = whole.model.num_experts
     num_even = feasibility.min_share(whole)
-    group_size = len(movable_groups(num_all, num_all)[0])
-    sizes = {*range(1, group_size), *whole.share_sizes(group_size, num_all)}
-    fitting = sorted((size for size in sizes if _fits_usual_gpu(whole, size)), reverse=True)
+    group_size = len(whole.expert_groups()[0])
+    sizes = [*range(1, group_size), *whole.share_sizes(group_size, num_all)]
+    workloads = preferred_shares(USUAL_MACHINE, whole, PlanRequest(), sizes)
+    fitting = [size for size, workload in workloads.items() if workload.place == "device"]
     gpu = f"a GPU of {format_gib(feasibility.USUAL_GPU_BYTES)}"
     if not fitting:
         return num_even, f"each peer trains {num_even} of {num_all} experts; no share fits {gpu}"
@@ -57,12 +58,13 @@ def choose_pretraining_share(
         return scaling.gpu_round_steps(model, manifest, forecast.round_s(manifest))
 
     max_steps = max(scaling.MAX_ROUND_STEPS, round_steps(num_even))
-    allowed = (size for size in fitting if size <= num_even or round_steps(size) <= max_steps)
-    share = next(allowed, fitting[-1])
+    num_small = sum(size <= num_even for size in fitting)
+    num_allowed = bisect_right(fitting, max_steps, lo=max(1, num_small), key=round_steps)
+    share = fitting[num_allowed - 1]
 
     if share == num_all:
         reason = f"each peer trains all {num_all} experts, since they fit {gpu}"
-    elif share == fitting[0]:
+    elif share == fitting[-1]:
         reason = f"each peer trains {share} of {num_all} experts, the most that fit {gpu}"
     else:
         reason = (
@@ -78,11 +80,6 @@ def choose_pretraining_share(
         num_peers = math.ceil(num_all / share)
         reason += f". With fewer than {num_peers} such peers, some experts rest"
     return share, reason
-
-
-def _fits_usual_gpu(manifest: Manifest, num_experts: int) -> bool:
-    workload = best_workload(USUAL_MACHINE, manifest, PlanRequest(num_experts=num_experts))
-    return workload is not None and workload.place == "device"
 
 
 # ---------------------------------------------------------------- an adapter in a sync run

@@ -154,7 +154,7 @@ def test_peers_adopt_as_much_as_they_can_hold_and_the_other_experts_rest(
     by_peer = dict(zip((ANNA, BEN), limits, strict=True))
     for now in (0.0, RULES.placement.adoption_timeout_s):
         for peer, limit in by_peer.items():
-            greet(coordinator, peer, now, max_experts=limit)
+            greet(coordinator, peer, now, max_held_experts=limit)
     rooms = {peer: limit or NUM_EXPERTS for peer, limit in by_peer.items()}
     assert all(len(coordinator.peers[peer].experts) <= room for peer, room in rooms.items())
     assert len(trained_experts(coordinator)) == min(NUM_EXPERTS, sum(rooms.values()))
@@ -165,7 +165,7 @@ def test_a_peer_that_comes_back_with_less_memory_drops_adopted_experts() -> None
     coordinator, _ = started(RULES, ANNA)
     coordinator.tick(now)
     assert len(coordinator.peers[ANNA].experts) == NUM_EXPERTS
-    greet(coordinator, ANNA, now, process="again", max_experts=2)
+    greet(coordinator, ANNA, now, process="again", max_held_experts=2)
     assert len(coordinator.peers[ANNA].experts) <= 2
 
 

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decentra.config.expert_groups import movable_groups
 from decentra.errors import ConfigError
 from decentra.ids import PeerId
 from decentra.protocol.placement import (
@@ -143,6 +144,15 @@ def test_only_flexible_peers_give_back_and_only_whole_groups() -> None:
     assert give_back(groups, 2, flexible=only_anna, settled=both) == {ANNA: (0, 1)}
     assert give_back(groups, 3, flexible=only_anna, settled=both) == {}
     assert give_back(groups, 2, flexible=only_anna, settled=only_anna) == {}
+
+
+@given(st.integers(1, 24), st.integers(1, 4), st.integers(1, 24), st.integers(0, 3))
+def test_a_newcomer_gets_no_more_than_it_holds(
+    num_experts: int, group_size: int, count: int, spare: int
+) -> None:
+    groups = movable_groups(num_experts, min(group_size, count))
+    for peer in (ANNA, BEN):
+        assert 0 < len(place(peer, count, groups, {}, count + spare)) <= count + spare
 
 
 def test_the_experts_of_a_group_stay_together() -> None:

@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from decentra.devices import feasibility
 from decentra.errors import ConfigError
 from decentra.runs.creating import defaults
-from decentra.runs.creating.recipe import Sharing, create_run
+from decentra.runs.creating.recipe import create_run
 from tests.support.mixtures import save_mixture
 from tests.support.public_data import listed_dataset
 from tests.support.runs import scratch_run
@@ -46,15 +45,6 @@ def test_adapters_and_chats_are_fine_tuning(
     assert manifest.outer.lr == 2
 
 
-def test_shares_shrink_for_a_small_gpu_but_cover_all_experts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(feasibility, "USUAL_GPU_BYTES", 0)
-    settings = ["model.config.num_experts=8", "model.config.num_hidden_layers=1"]
-    _, manifest = scratch_run(tmp_path, settings, sharing=Sharing(num_peers=4))
-    assert manifest.experts_per_peer == 2
-
-
 def test_a_huge_model_is_judged_and_refused_before_any_weight_is_made(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -62,5 +52,7 @@ def test_a_huge_model_is_judged_and_refused_before_any_weight_is_made(
     settings = [f"model.config.{key}={value}" for key, value in shape.items()]
     with pytest.raises(ConfigError, match="of memory or more"):
         scratch_run(tmp_path / "run", [*settings, "codec.name=int4"])
-    assert "of GPU memory" in capfd.readouterr().err
+    printed = capfd.readouterr().err
+    assert "2 of 8 experts; no share fits" in printed
+    assert "of GPU memory" in printed
     assert not (tmp_path / "run").exists()

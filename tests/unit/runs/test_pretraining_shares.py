@@ -90,10 +90,22 @@ def test_a_machine_takes_the_largest_share_that_it_trains_without_offloading(fre
     assert not any("warning" in reason for reason in reasons)
 
 
+def test_the_uplink_limits_a_share_only_down_to_an_even_one(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    config = {"num_experts": 16, "num_hidden_layers": 2, "moe_intermediate_size": 256}
+    shares = []
+    for up in ("1gbit", "2mbit"):
+        settings = {"model": {"config": config}, "rounds": {"up": up}, "stop": {"peers": 2}}
+        shares.append(create_run(tmp_path / up, settings=settings).experts_per_peer)
+    assert shares == [16, 8]
+    assert "too long at 2mbit (--upload)" in capfd.readouterr().err
+
+
 def test_a_plan_knows_how_many_experts_it_can_adopt() -> None:
     manifest = large_run(4)
     limits = [
-        plan_device(with_gpu(gib), manifest, PlanRequest()).max_experts for gib in (8, 16, 48)
+        plan_device(with_gpu(gib), manifest, PlanRequest()).max_held_experts for gib in (8, 16, 48)
     ]
     small, middle, large = limits
     assert 4 <= small < middle < large == 32

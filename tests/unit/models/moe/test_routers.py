@@ -35,31 +35,25 @@ def route(model: Any, tokens_BT: Tensor = TOKENS_BT) -> list[routers.Routing]:
     return calls
 
 
-def busiest_share(call: routers.Routing) -> float:
-    """Returns the tokens of the busiest expert, in even shares."""
-    chosen_TK = call.chosen_experts()
-    num_experts = call.logits_TE.shape[1]
-    counts_E = chosen_TK.flatten().bincount(minlength=num_experts)[:num_experts]
-    return float(counts_E.max() / counts_E.float().mean())
-
-
 @pytest.mark.parametrize("family", ALL_FAMILIES)
-def test_every_family_learns_to_route_and_the_loss_balances_each_layer(family: str) -> None:
+def test_each_router_learns_and_is_pushed_towards_its_idlest_expert(
+    family: str,
+) -> None:
     model = tiny_mixture(family)
     check_routers_learn(model)
     assert all(parameter.grad is None for parameter in model.parameters())
 
-    before = route(model)
-    assert len(before) >= len(list(routers.find_routers(model))) > 0
-    matrices = [each for layer in routers.find_routers(model) for each in layer.router.parameters()]
-    optimizer = torch.optim.Adam([each for each in matrices if each.requires_grad], lr=0.01)
-    for _ in range(5):
-        optimizer.zero_grad()
-        routers.balancing_loss(route(model)).backward(inputs=optimizer.param_groups[0]["params"])
-        optimizer.step()
-    after = route(model)
-    assert sum(map(busiest_share, after)) < sum(map(busiest_share, before))
-    assert routers.z_loss(after).isfinite()
+    calls = route(model)
+    assert len(calls) >= len(list(routers.find_routers(model))) > 0
+    for call in calls:
+        assert call.logits_TE.shape[0] == TOKENS_BT.numel()
+        assert call.chosen_experts().shape[1] == (1 if family == "zaya" else 2)
+        (gradient_TE,) = torch.autograd.grad(routers.balancing_loss([call]), call.logits_TE)
+        counts_E = call.chosen_experts().flatten().bincount(minlength=gradient_TE.shape[1])
+        counts_E = counts_E[: gradient_TE.shape[1]]
+        pushed_down_E = gradient_TE.sum(dim=0)
+        assert pushed_down_E[counts_E.argmax()] > 0 > pushed_down_E[counts_E.argmin()]
+    assert routers.z_loss(calls).isfinite()
 
 
 @pytest.mark.parametrize("family", ALL_FAMILIES)
