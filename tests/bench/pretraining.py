@@ -4,6 +4,7 @@
 
     rounds   four peers with 3,000 steps each, beside DiLoCo with 30 steps a round
     apart    four peers with a language each and a small model, beside DiLoCo in int8 and pooled
+    parallel AdamW with the batches of the four peers of `rounds`: data parallelism
     long     like `rounds`, beside DiLoCo with 100 steps a round
     short    four peers with 600 steps each, in rounds of 5
     eight    eight peers with 1,000 steps each, beside DiLoCo with 30 steps a round
@@ -15,9 +16,8 @@ fp32, and wait for each update. All have the same schedule, and are scored on th
 weights, as `pull` writes it.
 
 The rivals' results are stored in `rivals/`, and are trained again only if the text differs. Their
-rates were the best of three (LOG.md, 31 December 2026). `rounds` and `long` have:
+rates were the best of those in LOG.md, 31 December 2026. `rounds` and `long` have:
     loss_over_diloco         the swarm's final loss, as the mean over the seeds, over DiLoCo's
-    loss_over_data_parallel  the same over that of AdamW with the batches of all peers
     times_fewer_steps        the steps of one machine with one peer's batch, over the steps of each
                              peer until `pull` gives that machine's final loss
     bytes_over_topk256       its traffic over that of topk256 for all tensors, in DiLoCo's rounds
@@ -149,7 +149,6 @@ def compare_rounds(inner_steps: int, keep: Path) -> dict[str, Any]:
     swarms = [result_of(Trial(ROUND_STEPS[inner_steps], seed=seed), keep) for seed in SEEDS]
     diloco = DILOCO.best_result(trial)
     one_machine = ONE_MACHINE.best_result(trial)
-    data_parallel = DATA_PARALLEL.best_result(trial)
     loss = fmean(swarm["loss"] for swarm in swarms)
     needed_steps = fmean(steps_to_reach(one_machine["loss"], swarm["curve"]) for swarm in swarms)
     num_bytes = max(swarm["num_bytes"] for swarm in swarms)
@@ -159,7 +158,6 @@ def compare_rounds(inner_steps: int, keep: Path) -> dict[str, Any]:
         "seeds": len(SEEDS),
         "loss_over_diloco": loss / diloco["loss"],
         "bytes_over_topk256": num_bytes / count_bytes(trial, ("topk256", "topk256")),
-        "loss_over_data_parallel": loss / data_parallel["loss"],
         "times_fewer_steps": trial.num_steps / needed_steps,
         "times_fewer_bytes_than_diloco": diloco["num_bytes"] / num_bytes,
         "loss": loss,
@@ -168,7 +166,6 @@ def compare_rounds(inner_steps: int, keep: Path) -> dict[str, Any]:
         "curve": swarms[0]["curve"],
         "rivals": {
             "DiLoCo": _summary_of(diloco),
-            "data parallel": _summary_of(data_parallel),
             "one machine": _summary_of(one_machine),
         },
     }
@@ -239,7 +236,7 @@ def compare_once(trial: Trial, keep: Path) -> dict[str, float]:
 
 def main() -> None:
     parser = make_parser(__doc__)
-    parser.add_argument("--only", default="rounds,apart,long,short,eight,large")
+    parser.add_argument("--only", default="rounds,apart,parallel,long,short,eight,large")
     parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
     args = parser.parse_args()
     parts = args.only.split(",")
@@ -250,6 +247,8 @@ def main() -> None:
             figures["rows"] = [compare_rounds(30, keep)]
         if "apart" in parts:
             figures["apart"] = compare_apart(keep)
+        if "parallel" in parts:
+            figures["parallel"] = _summary_of(DATA_PARALLEL.best_result(Trial(30)))
         if "long" in parts:
             figures["long"] = compare_rounds(100, keep)
         if "short" in parts:

@@ -67,6 +67,7 @@ BENCHMARKS = {
     **_part("capacity.real", "pretraining"),
     **_part("pretraining.rounds", "pretraining"),
     **_part("pretraining.apart", "pretraining"),
+    **_part("pretraining.parallel", "pretraining"),
     **_part("pretraining.long", "pretraining"),
     **_part("pretraining.short", "pretraining"),
     **_part("pretraining.eight", "pretraining"),
