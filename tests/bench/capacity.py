@@ -48,14 +48,22 @@ LEARNING_RATES = {"ceiling": 0.0012, "shares": 0.0012, "control": 0.0012}
 
 @dataclass(frozen=True)
 class Length:
-    """The steps of each peer in a run, and the trainings that are made of that length."""
+    """The steps of each peer in a run, and the seeds with which that length is trained."""
 
     num_steps: int
-    seeds: tuple[int, ...] = (2, 3)
-    arms: tuple[str, ...] = tuple(LEARNING_RATES)
+    seeds: tuple[int, ...] = (2,)
+    ceiling_seeds: tuple[int, ...] = (2,)
+
+    def trials(self) -> dict[str, list[Trial]]:
+        """Returns the trainings of each arm that has any, the slowest arm first."""
+        seeds = {"ceiling": self.ceiling_seeds, "shares": self.seeds, "control": self.seeds}
+        trials = {
+            arm: [trial_of(arm, seed, self.num_steps) for seed in seeds[arm]] for arm in seeds
+        }
+        return {arm: each for arm, each in trials.items() if each}
 
 
-LENGTHS = (Length(1500), Length(6000), Length(18_000, seeds=(2,), arms=("shares", "control")))
+LENGTHS = (Length(18_000, ceiling_seeds=()),)
 
 
 def describe_model(num_experts: int, **changes: int) -> Manifest:
@@ -98,8 +106,8 @@ def result_of(trial: Trial, keep: Path) -> Result:
 
 def summarise(length: Length, results: Mapping[Trial, Result]) -> Result:
     arms = {}
-    for arm in length.arms:
-        by_seed = [results[trial_of(arm, seed, length.num_steps)] for seed in length.seeds]
+    for arm, trials in length.trials().items():
+        by_seed = [results[trial] for trial in trials]
         arms[arm] = {
             "learning_rate": LEARNING_RATES[arm],
             "loss_by_seed": [result["loss"] for result in by_seed],
@@ -111,6 +119,7 @@ def summarise(length: Length, results: Mapping[Trial, Result]) -> Result:
     return {
         "num_steps": length.num_steps,
         "seeds": len(length.seeds),
+        "ceiling_seeds": len(length.ceiling_seeds),
         "control_loss": losses["control"],
         "loss": losses["shares"],
         "ceiling_loss": ceiling,
@@ -125,8 +134,8 @@ def summarise(length: Length, results: Mapping[Trial, Result]) -> Result:
 def compare(lengths: Sequence[Length], keep: Path, num_jobs: int) -> Result:
     trials = []
     for length in reversed(lengths):  # the slowest first
-        for arm in length.arms:
-            trials += [trial_of(arm, seed, length.num_steps) for seed in length.seeds]
+        for of_arm in length.trials().values():
+            trials += of_arm
     with ProcessPoolExecutor(num_jobs, get_context("spawn")) as pool:
         results = dict(zip(trials, pool.map(partial(result_of, keep=keep), trials), strict=True))
     return {
@@ -150,7 +159,7 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=2, help="trainings at a time, a core each")
     args = parser.parse_args()
     parts = args.only.split(",")
-    lengths = [Length(ROUND_STEPS, seeds=(2,))] if args.quick else LENGTHS
+    lengths = [Length(ROUND_STEPS)] if args.quick else LENGTHS
     figures: Result = {}
     with scratch_folder("capacity") as folder:
         if "lengths" in parts:
