@@ -63,7 +63,11 @@ class Length:
         return {arm: each for arm, each in trials.items() if each}
 
 
-LENGTHS = (Length(18_000, ceiling_seeds=()),)
+LENGTHS = (
+    Length(1500, ceiling_seeds=()),
+    Length(6000, seeds=(2, 3)),
+    Length(18_000, ceiling_seeds=()),
+)
 
 
 def describe_model(num_experts: int, **changes: int) -> Manifest:
