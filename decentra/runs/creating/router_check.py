@@ -1,4 +1,4 @@
-"""Finds out by one backward pass whether the routers of a new model can learn, and says how
+"""Finds out by a backward pass whether the routers of a new model can learn, and says how
 they are balanced.
 
 Shapes: T tokens, V vocabulary.
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
 
 NUM_TOKENS = 16
+# Phi-MoE's router learns only from near ties, at one token in twenty. So a refusal takes more.
+NUM_TOKENS_TO_REFUSE = 512
 # Where a gradient cancels out, rounding leaves 1e-8 of it. The others have 1e-4 or more.
 MIN_GRADIENT_NORM = 1e-6
 
@@ -48,7 +50,9 @@ def check_routers_learn(model: PreTrainedModel) -> None:
     if not has_routers(model):
         return
     try:
-        untrained = _find_untrained_router(model)
+        untrained = _find_untrained_router(model, NUM_TOKENS)
+        if untrained is not None:
+            untrained = _find_untrained_router(model, NUM_TOKENS_TO_REFUSE)
     except Exception as error:  # a forward pass meets a wrong configuration in many ways
         reason = str(error).partition("\n")[0]
         raise ConfigError(
@@ -63,10 +67,11 @@ def check_routers_learn(model: PreTrainedModel) -> None:
 
 
 @torch.enable_grad()
-def _find_untrained_router(model: PreTrainedModel) -> Routing | None:
+def _find_untrained_router(model: PreTrainedModel, num_tokens: int) -> Routing | None:
     vocab_size = model.config.get_text_config().vocab_size
-    tokens_T = torch.arange(NUM_TOKENS) * vocab_size // NUM_TOKENS
     with torch.random.fork_rng(devices=[]), record_routing(model) as calls:
+        torch.default_generator.manual_seed(0)  # some routers draw their experts
+        tokens_T = torch.randint(vocab_size, (num_tokens,))
         logits_TV = model(input_ids=tokens_T[None], use_cache=False).logits[0]
     loss = F.cross_entropy(logits_TV[:-1], tokens_T[1:])
 

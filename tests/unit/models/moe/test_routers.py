@@ -73,6 +73,12 @@ def test_one_expert_for_a_token_is_refused_exactly_if_its_weight_is_constant(fam
         check_routers_learn(model)
 
 
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("seed", range(8))
+def test_a_router_that_learns_from_few_tokens_is_accepted(seed: int) -> None:
+    check_routers_learn(build_model(make_config(tiny_config("phimoe")), seed=seed))
+
+
 def test_a_router_that_reads_a_table_is_refused() -> None:
     model = tiny_mixture("deepseek_v4", mlp_layer_types=["moe", "hash_moe"] * 2)
     with pytest.raises(ConfigError, match=r"layers\.1\.mlp\.gate no gradient.*another kind"):
