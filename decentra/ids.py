@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Collection
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Annotated, NewType
+from typing import Annotated, BinaryIO, NewType
 
 import base58
 from blake3 import blake3
@@ -17,6 +17,7 @@ Buffer = bytes | bytearray | memoryview
 MAX_NAME_CHARS = 64
 MAX_NAME_BYTES = 200  # so a name is safe as a file name
 SHORT_CHARS = 8  # the length of an abbreviated id
+HASHED_BLOCK_BYTES = 1 << 20
 
 # These bounds are checked wherever a message, a manifest or a state file is parsed.
 # Digests name files and folders, so they must never be paths. An empty one stands for none.
@@ -54,20 +55,24 @@ class Party:
 
     Attributes:
         peer: Its id. Empty for a reader that has shown only an invite.
-        invite: The id of its invite, which has the budget. Empty if it came without one.
+        invite: The id of its invite. Empty if it came without one.
         is_observer: It only reads.
         lender: The peer whose credentials it has borrowed, if any.
+        has_place: It has one of the run's `admission.max_peers` places.
     """
 
     peer: PeerId
     invite: str = ""
     is_observer: bool = False
     lender: str = ""
+    has_place: bool = False
 
     @property
     def holder(self) -> str:
-        """The name of its share of the invite's budget. All observers have one share."""
-        return "observers" if self.is_observer else self.peer
+        """The name of its budget. Keys cost nothing, so only a peer with a place has its own."""
+        if self.has_place:
+            return self.peer
+        return f"observers of {self.invite}" if self.peer else f"newcomers of {self.invite}"
 
     def is_revoked(self, revoked: Collection[str]) -> bool:
         """Returns whether these ids of peers and invites end its admission."""
@@ -80,6 +85,14 @@ def digest_of(data: Buffer) -> Digest:
     All weights are hashed in every round, and BLAKE3 is three to five times as fast as SHA-256.
     """
     return Digest(blake3(data).hexdigest())
+
+
+def digest_of_file(file: BinaryIO) -> Digest:
+    """Returns `digest_of` the rest of a file, without holding it in memory."""
+    hasher = blake3()
+    while block := file.read(HASHED_BLOCK_BYTES):
+        hasher.update(block)
+    return Digest(hasher.hexdigest())
 
 
 def is_digest(text: str) -> bool:

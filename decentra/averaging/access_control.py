@@ -38,6 +38,7 @@ class AccessControl:
         listener: The service's public port.
         host: The storage peer beside the service. Like the organiser, it has no budget.
         manifest: The run's rules.
+        has_place: Returns whether a peer has one of the run's places now.
     """
 
     def __init__(
@@ -47,13 +48,15 @@ class AccessControl:
         listener: Listener,
         host: PeerId,
         manifest: Manifest,
+        has_place: Callable[[PeerId], bool],
     ) -> None:
         self.is_open = manifest.admission.mode == "open"
         self._trust = trust
         self._wall = wall
         self._listener = listener
         self._host = host
-        self._budgets = CallBudgets(manifest.model.size.max_download_bytes)
+        self._has_place = has_place
+        self._budgets = CallBudgets(manifest.admission.max_peers)
         self._check_ownership = lru_cache(NUM_CACHED_ADMISSIONS)(partial(trust.verify, Ownership))
 
     def begin_call(self, context: Any) -> Call:
@@ -90,25 +93,26 @@ class AccessControl:
         if party.peer == self._host:
             self.exempt(call, "the host")
             return
-        if not party.invite:  # in an open run, each address has the budget of an invite
+        if not party.invite:  # in an open run, an address stands in for the invite
             party = replace(party, invite=f"at {call.connection.address}")
-        call.party = party
-        self._listener.admit(call.connection, party.holder, party.invite)
-        self._budgets.admit(call.connection, party)
+        call.party = replace(party, has_place=self._has_place(party.peer))
+        self._listener.admit(call.connection, call.party.holder)
+        self._budgets.admit(call.connection, call.party)
+
+    def give_place(self, call: Call, party: Party) -> None:
+        """Like `admit`, for a peer that may just have got the place of another."""
+        self._budgets.take_back(self._has_place)
+        self.admit(call, party)
 
     def exempt(self, call: Call, owner: str) -> None:
         """Frees a call and its connection from all budgets, so that they wait for no party."""
         call.party = None
-        self._listener.admit(call.connection, owner, group=owner)
+        self._listener.admit(call.connection, owner)
         self._budgets.release(call.connection)
 
     def end_revoked(self) -> None:
         """Ends the connections, calls and queued work of all parties that are revoked."""
         self._budgets.end_revoked(self._trust.revoked)
-
-    def note_counted_delta(self, peer: PeerId) -> None:
-        """See `LoopTime`."""
-        self._budgets.time.note_counted_delta(peer)
 
     def check_peer(self, metadata: CallMetadata) -> Admission:
         """Returns the admission of a caller that has proved to own it, or raises `Refused`."""

@@ -2,33 +2,38 @@
 
 Handlers see a call only as a `Call`, so none of them has to remember either.
 
-A connection's memory is what it has sent and no handler has read, what is being written to it, and
-a fixed amount for itself and for each open call. If a holder or an invite has too much of it, the
-oldest connection of the largest holder is closed.
+A connection's memory is what it has sent and no handler has read, what its handlers hold for it,
+and a fixed amount for itself and for each open call. A caller that is ahead of its handlers is held
+back by TCP, so one that waits holds little. If a holder or all together have too much nevertheless,
+the oldest connection of the largest holder is closed.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Coroutine, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 import grpc
 
-from decentra.ids import Party
+from decentra.ids import Party, PeerId
 from decentra.protocol import timing
+from decentra.protocol.auth.signed_log import MAX_BATCH_BYTES
 from decentra.runtime.transport.allowance import BYTE_S, LoopTime
 from decentra.runtime.transport.budget import Budget
 from decentra.runtime.transport.listener import Connection
 
 T = TypeVar("T")
 
-MAX_HOLDER_BYTES = 24 << 20  # the largest frame is a snapshot
-# Each of 64 peers may have a window of `rpc.WINDOW_BYTES` unread while it waits for its turn.
-MAX_INVITE_BYTES = 48 << 20
-MAX_BYTES = 8 * MAX_INVITE_BYTES
+MAX_HOLDER_BYTES = MAX_BATCH_BYTES + (8 << 20)  # the largest thing to hold is a peer's log
+# All holders together have the first, and the second for each place of the run.
+COMMON_BYTES = 64 << 20
+PLACE_BYTES = 3 << 20
+READ_AHEAD_BYTES = 1 << 20
+# A connection that is further ahead is read from this often, since a message may be larger.
+AHEAD_PAUSE_S = timing.RETRY_S / 2
 CONNECTION_BYTES = 64 << 10
 CALL_BYTES = 32 << 10
 # TLS and HTTP/2 add bytes to each message, and answer each. No handler reads those.
@@ -42,36 +47,46 @@ PIECE_S = 2e-5  # for each read from a caller's socket
 
 @dataclass(eq=False)
 class _Usage:
-    """The memory of an admitted connection. `party` is that of its newest call."""
+    """What an admitted connection uses.
+
+    Attributes:
+        party: That of its newest call.
+        calls: Those that are open.
+        unread_bytes: What it has sent and no handler has read.
+        held_bytes: What its handlers hold for it.
+        has_room: Is set while it is within `READ_AHEAD_BYTES`.
+        resuming: Waits until it may be read from again. None if it is not paused.
+    """
 
     party: Party
     calls: set[Call] = field(default_factory=set)
     unread_bytes: float = 0.0
-    unsent_bytes: int = 0
+    held_bytes: int = 0
+    has_room: asyncio.Event = field(default_factory=asyncio.Event)
+    resuming: asyncio.Task[None] | None = None
 
     @property
     def num_bytes(self) -> int:
         fixed_bytes = CONNECTION_BYTES + CALL_BYTES * len(self.calls)
-        return fixed_bytes + int(self.unread_bytes) + self.unsent_bytes
+        return fixed_bytes + int(self.unread_bytes) + self.held_bytes
 
 
 class CallBudgets:
     """The memory and the time of all admitted parties.
 
     Args:
-        model_bytes: See `LoopTime`.
+        max_peers: The places of the run.
 
     Attributes:
         time: Their time in the event loop.
     """
 
-    def __init__(self, model_bytes: int) -> None:
-        self.time = LoopTime(model_bytes)
+    def __init__(self, max_peers: int) -> None:
+        self.time = LoopTime()
         self._usage: dict[Connection, _Usage] = {}
         self._memory = Budget[Connection](
             Connection.abort,
-            max_items=MAX_BYTES,
-            max_per_group=MAX_INVITE_BYTES,
+            max_items=COMMON_BYTES + PLACE_BYTES * max_peers,
             max_per_holder=MAX_HOLDER_BYTES,
         )
 
@@ -86,15 +101,31 @@ class CallBudgets:
             self._usage[connection] = _Usage(party)
             connection.on_received = lambda num_bytes: self._receive(connection, num_bytes)
             connection.on_closed = lambda: self.release(connection)
-            self.time.charge(party, HANDSHAKE_S)
+            self.time.charge(party.holder, HANDSHAKE_S)
         usage = self._usage[connection]
         usage.party = party
-        self._memory.add(connection, party.holder, group=party.invite, size=usage.num_bytes)
+        self._memory.add(connection, party.holder, size=usage.num_bytes)
 
     def release(self, connection: Connection) -> None:
         """Stops counting a connection."""
-        self._usage.pop(connection, None)
+        usage = self._usage.pop(connection, None)
         self._memory.discard(connection)
+        if usage is not None and usage.resuming is not None:
+            usage.resuming.cancel()
+            connection.set_paused(False)
+
+    def take_back(self, has_place: Callable[[PeerId], bool]) -> None:
+        """Moves the connections of peers that have lost their places to the observers' budget."""
+
+        def is_outdated(party: Party) -> bool:
+            return party.has_place and not has_place(party.peer)
+
+        for connection, usage in list(self._usage.items()):
+            for call in usage.calls:
+                if call.party is not None and is_outdated(call.party):
+                    call.party = replace(call.party, has_place=False)
+            if is_outdated(usage.party):
+                self.admit(connection, replace(usage.party, has_place=False))
 
     def end_revoked(self, revoked: Collection[str]) -> None:
         """Closes each connection of a revoked party, once its stream has had time to say why.
@@ -131,10 +162,10 @@ class CallBudgets:
             usage.unread_bytes = max(0.0, usage.unread_bytes - consumed_bytes)
             self._update(connection)
 
-    def note_unsent(self, connection: Connection, num_bytes: int) -> None:
-        """Notes a message that a handler begins to write; with a negative size, its end."""
+    def note_held(self, connection: Connection, num_bytes: int) -> None:
+        """Notes memory that a handler takes for a connection; with a negative size, frees."""
         if usage := self._usage.get(connection):
-            usage.unsent_bytes = max(0, usage.unsent_bytes + num_bytes)
+            usage.held_bytes = max(0, usage.held_bytes + num_bytes)
             self.note_read(connection, 0)
 
     def _receive(self, connection: Connection, num_bytes: int) -> None:
@@ -142,15 +173,33 @@ class CallBudgets:
         usage = self._usage.get(connection)
         if usage is None:
             return
-        if usage.calls:
-            usage.unread_bytes += num_bytes
-            self._update(connection)
-        self.time.charge(usage.party, PIECE_S + BYTE_S * num_bytes)
-        connection.pause(self.time.wait_s(usage.party))
+        usage.unread_bytes += num_bytes
+        self._update(connection)
+        self.time.charge(usage.party.holder, PIECE_S + BYTE_S * num_bytes)
+        may_go_on = usage.has_room.is_set() and not self.time.must_wait(usage.party.holder)
+        if not may_go_on and usage.resuming is None:
+            connection.set_paused(True)
+            usage.resuming = asyncio.create_task(self._resume(connection, usage))
+
+    async def _resume(self, connection: Connection, usage: _Usage) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(AHEAD_PAUSE_S):
+                await usage.has_room.wait()
+        await self.time.wait(usage.party.holder)
+        if not usage.calls:
+            usage.unread_bytes = 0  # they were pings, or the rest of a call that has ended
+        usage.resuming = None
+        connection.set_paused(False)
 
     def _update(self, connection: Connection) -> None:
-        if connection in self._usage:
-            self._memory.resize(connection, self._usage[connection].num_bytes)
+        usage = self._usage.get(connection)
+        if usage is None:
+            return
+        if usage.unread_bytes <= READ_AHEAD_BYTES:
+            usage.has_room.set()
+        else:
+            usage.has_room.clear()
+        self._memory.resize(connection, usage.num_bytes)
 
 
 @dataclass(eq=False)
@@ -173,19 +222,21 @@ class Call:
 
     async def timed(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Awaits a part of the call's handler, at the cost of its party."""
-        if self.party is None:
-            return await coroutine
-        return await self.budgets.time.run(self.party, coroutine)
+        return await self.budgets.time.run(coroutine, self.charge)
 
     def charge(self, spent_s: float) -> None:
         """Charges the call's party for time that another task has spent on it."""
         if self.party is not None:
-            self.budgets.time.charge(self.party, spent_s)
+            self.budgets.time.charge(self.party.holder, spent_s)
 
-    def credit(self, num_bytes: int) -> None:
-        """Notes a chunk of a packet or a blob."""
-        if self.party is not None:
-            self.budgets.time.credit(self.party, num_bytes)
+    @contextmanager
+    def holding(self, num_bytes: int) -> Iterator[None]:
+        """Counts memory for the call's connection during a block."""
+        self.budgets.note_held(self.connection, num_bytes)
+        try:
+            yield
+        finally:
+            self.budgets.note_held(self.connection, -num_bytes)
 
     async def read(self, timeout_s: float | None = None) -> bytes | None:
         """Returns the caller's next message, or None after its last.
@@ -205,14 +256,11 @@ class Call:
 
     async def write(self, data: bytes) -> None:
         """Sends a message to the caller."""
-        self.budgets.note_unsent(self.connection, len(data))
-        try:
+        with self.holding(len(data)):
             await self._wait_for_time()
             self.charge(BYTE_S * len(data))
             await self.context.write(data)
-        finally:
-            self.budgets.note_unsent(self.connection, -len(data))
 
     async def _wait_for_time(self) -> None:
         if self.party is not None:
-            await self.budgets.time.wait(self.party)
+            await self.budgets.time.wait(self.party.holder)

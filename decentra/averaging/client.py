@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import Any
 
 import grpc
@@ -202,6 +202,8 @@ class AveragingClient:
         self._ownership = b"" if key is None else sign_statement(key, trust.run_id, Ownership())
         self._pinned: PinnedChannel | None = None  # shared by all calls but `connect`
         self._connect_lock = asyncio.Lock()
+        # The host reads one upload of packets at a time. A second would hold up the connection.
+        self._packets_lock = asyncio.Lock()
 
     async def describe(self) -> tuple[Manifest, PinnedChannel]:
         """Returns the run's manifest and the channel to its service, both verified."""
@@ -307,7 +309,8 @@ class AveragingClient:
             async for chunk in chunks:
                 yield dump(pb.Frame(data=bytes(chunk)))
 
-        async with self._shared_channel() as pinned:
+        turn = nullcontext() if isinstance(request, PutLog) else self._packets_lock
+        async with turn, self._shared_channel() as pinned:
             invoke = rpc.multicallable(pinned.channel, "Upload")
             call = invoke(frames(), metadata=self._metadata)
             with client_errors(pinned.address, call):

@@ -37,10 +37,10 @@ OPEN_KEY = "decentra-open"
 KEEPALIVE_MS = 30_000
 KEEPALIVE_TIMEOUT_MS = 20_000  # a saturated home uplink can hold a ping back for seconds
 MAX_STREAMS_PER_CONNECTION = 64
-# A caller may send this far ahead of the handler: 40 Mbit/s at a round trip of 100 ms. gRPC would
-# otherwise widen the window with the bandwidth, and buffer as much for each call that waits.
-WINDOW_BYTES = 512 << 10
-MAX_STRANGERS = 128  # connections that have not shown credentials yet
+# A caller may have this much under way: 440 Mbit/s at a round trip of 300 ms. It is `calls` that
+# bounds the bytes which have arrived and are not read yet.
+WINDOW_BYTES = 16 << 20
+MAX_STRANGERS = 256  # connections that have not shown credentials yet
 # gRPC cancels new calls, also those of peers, once this many wait for a handler. There is room for
 # all calls of the strangers, and of as many strangers that have left.
 MAX_PENDING_CALLS = 2 * MAX_STRANGERS * MAX_STREAMS_PER_CONNECTION

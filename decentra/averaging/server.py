@@ -5,8 +5,17 @@ from __future__ import annotations
 import asyncio
 import socket
 import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
-from contextlib import suppress
+from collections import Counter
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Sequence,
+)
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol
@@ -48,17 +57,20 @@ from decentra.protocol.coordination.admission import Applicant
 from decentra.protocol.coordination.views import split_view
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import Hello, Rejected
-from decentra.protocol.requests import GetBlob, PutLog, ReadPacket
+from decentra.protocol.requests import GetBlob, PutLog
 from decentra.protocol.version import PROTOCOL_VERSION
 from decentra.runtime.transport import limits
-from decentra.runtime.transport.fair_queue import FairQueue
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address, split_address
 from decentra.runtime.transport.listener import Listener, bind
 from decentra.runtime.transport.protobuf import dump, parse
+from decentra.runtime.transport.turn_queue import TurnQueue
 
 MAX_LOGGED_ANSWER_CHARS = 1000
 MAX_MALFORMED_FRAMES = 20  # in one stream, before it is ended
+MAX_UPLOADS = 4  # of one peer: its packets and its log, also on a connection that has just broken
+# A page of the log ends at either limit.
 ENTRIES_PER_PAGE = 256
+PAGE_BYTES = 512 << 10
 
 UnaryHandler = Callable[[bytes, Call], Awaitable[Message]]
 ReadingHandler = Callable[[bytes], AsyncIterator[list[Any]]]
@@ -127,8 +139,9 @@ class AveragingServer:
         self._evaluations = evaluations
         self._trust = service.trust
         self._frame_cache = _FrameCache()
-        self._log_turns = FairQueue(timing.transfer_s, min_invite_turns=1)
-        self._reader_turns = FairQueue(timing.transfer_s)
+        self._log_turns = TurnQueue(timing.transfer_s)
+        self._reader_turns = TurnQueue(timing.transfer_s)
+        self._uploads = Counter[PeerId]()
         self._handler_tasks: WeakSet[Any] = WeakSet()
 
     async def start(self, listen: str) -> int:
@@ -161,9 +174,9 @@ class AveragingServer:
             self._listener,
             self.service.host,
             self.service.manifest,
+            self.service.has_place,
         )
         self.service.on_revoked = self._access.end_revoked
-        self.service.on_counted_delta = self._access.note_counted_delta
         self.service.events.emit(
             "service-listening", address=listen, port=port, run=self._trust.run_id
         )
@@ -200,7 +213,7 @@ class AveragingServer:
 
     def _unary(self, handler: UnaryHandler) -> Any:
         async def answer(call: Call) -> bytes:
-            return dump(await handler(await _read_request(call), call))
+            return dump(await handler(await _read_only_request(call), call))
 
         return self._streaming(answer, if_gone=b"")
 
@@ -209,9 +222,8 @@ class AveragingServer:
 
         async def answer(call: Call) -> None:
             self._access.check_reader(call.metadata)
-            request = await _read_request(call)
-            reader = call.party or Party(self.service.host)
-            async with self._reader_turns.take(reader, limits.MAX_MESSAGE_BYTES) as turn:
+            request = await _read_only_request(call)
+            async with self._reader_turns.take(self._party_of(call).holder) as turn:
                 async for messages in handler(request):
                     for frame in pack_frames(messages):
                         turn.num_moved_bytes += len(frame)
@@ -229,6 +241,9 @@ class AveragingServer:
             return if_gone
 
         return serve
+
+    def _party_of(self, call: Call) -> Party:
+        return call.party or Party(self.service.host, has_place=True)
 
     async def _unknown_method(self, _call: Call) -> None:
         raise Refused("the averaging service has no such method")
@@ -264,8 +279,9 @@ class AveragingServer:
         if join.is_dry_run:
             self.service.check_join(applicant)
             return pb.JoinReply()
-        admission = Admission(peer, join.role, await self.service.join(applicant))
-        self._access.admit(call, admission.party)
+        rights = await self.service.join(applicant, call.connection.address)
+        admission = Admission(peer, join.role, rights)
+        self._access.give_place(call, admission.party)
         signed = sign_statement(self.identity.service_key, self._trust.run_id, admission)
         return pb.JoinReply(admission=signed)
 
@@ -319,23 +335,37 @@ class AveragingServer:
     # ---------------------------------------------------------------- large transfers
 
     async def _get_blob(self, call: Call) -> None:
-        await self._transfer(call, {GetBlob.TAG: GetBlob})
+        admission = self._access.check_peer(call.metadata)
+        data = await _read_only_request(call)
+        await self._transfer(call, _parse_request(data, admission, {GetBlob.TAG: GetBlob}))
 
     async def _upload(self, call: Call) -> bytes:
         try:
-            await self._transfer(call, UPLOADS_BY_TAG)
+            admission = self._access.check_peer(call.metadata)
+            request = _parse_request(await _read_request(call), admission, UPLOADS_BY_TAG)
+            with self._counting_upload(admission.peer):
+                await self._transfer(call, request)
         except (Refused, RejectedPayload):
             await _discard_input(call)
             raise
         return dump(pb.Empty())
 
-    async def _transfer(self, call: Call, requests: dict[str, type[Any]]) -> None:
-        admission = self._access.check_peer(call.metadata)
-        request = await _read_transfer_request(call, admission, requests)
+    @contextmanager
+    def _counting_upload(self, peer: PeerId) -> Iterator[None]:
+        """Each upload that waits for its turn may have a window of unread bytes."""
+        if self._uploads[peer] >= MAX_UPLOADS:
+            raise HostBusy(f"this peer has {MAX_UPLOADS} uploads under way; try again")
+        self._uploads[peer] += 1
+        try:
+            yield
+        finally:
+            self._uploads -= Counter([peer])
+
+    async def _transfer(self, call: Call, request: Any) -> None:
         read = partial(_read_packet, call)
-        party = call.party or admission.party
+        party = self._party_of(call)
         if isinstance(request, PutLog):
-            await self._take_log(party, request, read)
+            await self._take_log(call, party, request)
             return
         await asyncio.wait([self.service.host_peer], timeout=timing.CALL_S)
         if not self.service.host_peer.done():
@@ -343,13 +373,16 @@ class AveragingServer:
         host_peer = self.service.host_peer.result()
         await host_peer.answer(party, request, read, partial(_send_chunk, call))
 
-    async def _take_log(self, party: Party, request: PutLog, read: ReadPacket) -> None:
+    async def _take_log(self, call: Call, party: Party, request: PutLog) -> None:
         if party.is_observer:
             raise Refused("only trainers and storage peers have a copy of the log")
         if sum(request.sizes) > MAX_BATCH_BYTES:
             raise RejectedPayload("size", f"expected a log of at most {MAX_BATCH_BYTES} bytes")
-        async with self._log_turns.take(party, sum(request.sizes)) as turn:
-            await self.service.take_log([await turn.receive(read, size) for size in request.sizes])
+        read = partial(_read_packet, call)
+        async with self._log_turns.take(party.holder) as turn:
+            with call.holding(sum(request.sizes)):
+                entries = [await turn.receive(read, size) for size in request.sizes]
+                await self.service.take_log(entries)
 
     # ---------------------------------------------------------------- calls that read the run
 
@@ -362,11 +395,13 @@ class AveragingServer:
                 f"got one for {request.limit} after number {request.after}",
             )
         position = request.after
-        for num_sent in range(0, request.limit, ENTRIES_PER_PAGE):
-            limit = min(ENTRIES_PER_PAGE, request.limit - num_sent)
-            page = await self.service.read_entries(position, limit)
+        num_left = request.limit
+        while num_left:
+            limit = min(ENTRIES_PER_PAGE, num_left)
+            page = await self.service.read_entries(position, limit, PAGE_BYTES)
             if not page:
                 break
+            num_left -= len(page)
             yield [log.SignedEntries(tuple(page))]
             position, _ = log.link_of(log.without_signature(page[-1]))
 
@@ -386,9 +421,11 @@ class AveragingServer:
     # ---------------------------------------------------------------- a peer's streams
 
     async def _connect(self, call: Call) -> None:
-        hello = await self._receive_hello(call)
-        mailbox = await self.service.connect(hello, call.charge)
+        admission = self._trust.check_credentials(call.metadata.get(rpc.CREDENTIALS_KEY, b""))
+        hello = await self._receive_hello(call, admission)
+        mailbox = await self.service.connect(hello, call.charge, call.connection.address)
         try:
+            self._access.give_place(call, admission.party)
             async with asyncio.TaskGroup() as group:
                 receiving = group.create_task(call.timed(self._receive_frames(mailbox, call)))
                 while messages := await mailbox.get():
@@ -401,8 +438,7 @@ class AveragingServer:
         if mailbox.reason:
             raise Revoked(mailbox.reason)
 
-    async def _receive_hello(self, call: Call) -> Hello:
-        admission = self._trust.check_credentials(call.metadata.get(rpc.CREDENTIALS_KEY, b""))
+    async def _receive_hello(self, call: Call, admission: Admission) -> Hello:
         await call.context.send_initial_metadata(((rpc.OPEN_KEY, "1"),))
         signed_hello = parse(pb.Frame, await _read_request(call)).hello
         hello, _ = self._trust.verify(
@@ -467,12 +503,19 @@ async def _read_request(call: Call, timeout_s: float = timing.CALL_S) -> bytes:
     return data
 
 
-async def _read_transfer_request(
-    call: Call, admission: Admission, requests: dict[str, type[Any]]
-) -> Any:
+async def _read_only_request(call: Call) -> bytes:
+    """Like `_read_request`, for a call with one message. Further ones would stay in memory."""
+    request = await _read_request(call)
+    with suppress(TimeoutError):
+        if await call.read(timing.CALL_S) is None:
+            return request
+    raise Unreachable("expected one request, but the call went on")
+
+
+def _parse_request(data: bytes, admission: Admission, requests: dict[str, type[Any]]) -> Any:
     """Only a reducer's request is large, since it lists the deltas of each update."""
     max_bytes = limits.MAX_MESSAGE_BYTES if admission.rights.is_trusted else limits.MAX_FRAME_BYTES
-    frame = parse(pb.Frame, await _read_request(call), max_bytes=max_bytes)
+    frame = parse(pb.Frame, data, max_bytes=max_bytes)
     return serialization.unpack(b"".join(frame.messages), requests)
 
 
@@ -483,7 +526,6 @@ async def _read_packet(call: Call, num_bytes: int) -> bytes:
         chunk = parse(pb.Frame, await _read_request(call, timing.IDLE_S)).data
         if not 0 < len(chunk) <= num_bytes - len(packet):
             raise RejectedPayload("size", f"expected a packet of {num_bytes} bytes")
-        call.credit(len(chunk))
         packet += chunk
     return bytes(packet)
 
@@ -498,4 +540,3 @@ async def _discard_input(call: Call) -> None:
 
 async def _send_chunk(call: Call, chunk: Buffer) -> None:
     await call.write(dump(pb.Frame(data=bytes(chunk))))
-    call.credit(len(chunk))

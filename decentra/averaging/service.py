@@ -9,7 +9,6 @@ order of the organiser is in the next one.
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import time
 from collections.abc import Awaitable, Callable, Sequence, Set
@@ -25,7 +24,7 @@ from decentra.averaging.rollbacks import HostPeer, Rollbacks
 from decentra.averaging.term_barrier import TermBarrier
 from decentra.config import Manifest
 from decentra.errors import HostBusy, LogBehind, Refused, StillStarting, Superseded, Unreachable
-from decentra.ids import Party, PeerId, short
+from decentra.ids import PeerId, short
 from decentra.protocol import log, serialization, timing
 from decentra.protocol.auth.credentials import TrustChain
 from decentra.protocol.auth.keys import Keypair
@@ -58,16 +57,15 @@ from decentra.storage.kept_rounds import KeptRounds
 from decentra.storage.log_store import LogStore, entries_before
 from decentra.storage.round_history import read_history
 
-# An invite's share of the log. With snapshots and on disk, that is about 16 MB a day.
-# A peer that joins adds about 1 kB, and a counted delta clears its peer's debt.
-LOG_BYTES_PER_S = 80.0
-FREE_LOG_BYTES = 2048.0
+# What all peers together may add to the log. With snapshots and on disk, that is 20 MB a day.
+# A counted delta clears its peer's debt, and a join is paid for by a use of its invite.
+LOG_BYTES_PER_S = 100.0
+FREE_LOG_BYTES = 2048.0  # for each peer; in an open run, also for the joins of each place
 ENTRY_OVERHEAD_BYTES = 200  # its signature, and its link to the entry before
-MAX_LOG_DEBT_BYTES = 32 * FREE_LOG_BYTES  # beyond this, an invite admits no further peer
+UNINVITED = "all peers without an invite"  # they pay for their joins together, and by address
 # Entries that deal shards have a share of their own. A reader may need hundreds for one delta.
-DEAL_BYTES_PER_S = 20.0
+DEAL_BYTES_PER_S = 40.0
 FREE_DEAL_BYTES = 256e3
-INVITE_FREE_DEAL_BYTES = 32 * FREE_DEAL_BYTES
 NUM_VERIFIED_AT_ONCE = 64  # entries of a peer's log, before other tasks get their turn
 # The pause after a broadcast, for each receiver, so that many arrivals share the next one.
 PAUSE_PER_PEER_S = 1e-4
@@ -88,14 +86,6 @@ def _no_charge(_spent_s: float) -> None:
     """The organiser and the service itself have no budget."""
 
 
-def _new_log_allowance() -> Allowance:
-    return Allowance(LOG_BYTES_PER_S, LOG_BYTES_PER_S, FREE_LOG_BYTES)
-
-
-def _new_deal_allowance() -> Allowance:
-    return Allowance(DEAL_BYTES_PER_S, DEAL_BYTES_PER_S, FREE_DEAL_BYTES, INVITE_FREE_DEAL_BYTES)
-
-
 @dataclass
 class _Job:
     """A call of the coordinator that waits in the queue.
@@ -103,7 +93,7 @@ class _Job:
     Attributes:
         call: Takes the time, and returns the effects.
         answer: Runs once the effects are carried out, before any later job.
-        party: Pays for the entries of `call`.
+        payers: Each is charged for the entries of `call`.
         charge: Pays for its time.
         spent_s: The CPU time of `call`.
         result: Gets the return value of `answer`, or the refusal. None if no caller waits.
@@ -112,7 +102,7 @@ class _Job:
 
     call: Callable[[float], list[Effect]]
     answer: Callable[[], Any] = lambda: None
-    party: Party | None = None
+    payers: tuple[str, ...] = ()
     charge: Charge = _no_charge
     spent_s: float = 0.0
     result: asyncio.Future[Any] | None = None
@@ -152,7 +142,6 @@ class Service:
         coordinator: The state machine. Others may read it; only the service changes it.
         blocked_reason: Why no entry can be written now, for people; empty if one can.
         on_revoked: Is called when `trust` has new revocations.
-        on_counted_delta: Is called with the sender of each delta that is committed.
     """
 
     manifest: Manifest
@@ -171,11 +160,9 @@ class Service:
     coordinator: Coordinator = field(init=False)
     blocked_reason: str = field(init=False, default=STARTING)
     on_revoked: Callable[[], None] = field(init=False, default_factory=lambda: lambda: None)
-    on_counted_delta: Callable[[PeerId], None] = field(
-        init=False, default_factory=lambda: lambda _peer: None
-    )
-    _log_allowance: Allowance = field(init=False, default_factory=_new_log_allowance)
-    _deal_allowance: Allowance = field(init=False, default_factory=_new_deal_allowance)
+    _log_allowance: Allowance = field(init=False)
+    _deal_allowance: Allowance = field(init=False)
+    _addresses: dict[PeerId, str] = field(init=False, default_factory=dict)  # of uninvited peers
     _barrier: TermBarrier = field(init=False)
     _has_begun: asyncio.Event = field(init=False, default_factory=asyncio.Event)
     _reporter: EntryReporter = field(init=False)
@@ -198,6 +185,9 @@ class Service:
         self.signed_log = SignedLog(self.manifest, self.trust)
         self.coordinator = Coordinator(self.manifest, now)
         self._barrier = TermBarrier(self.host)
+        self._log_allowance = Allowance(LOG_BYTES_PER_S, FREE_LOG_BYTES)
+        all_deal_bytes = FREE_DEAL_BYTES * (self.manifest.admission.max_peers + 1)
+        self._deal_allowance = Allowance(DEAL_BYTES_PER_S, FREE_DEAL_BYTES, all_deal_bytes)
         self.kept = KeptRounds(self.blobs, read_history(self.manifest, self.store))
         first, tail = self.store.newest()
         if not tail:
@@ -312,23 +302,19 @@ class Service:
                 job.refusal = error
             else:
                 effects += job_effects
-                if job.party is not None:
-                    self._charge_entries(job.party, job_effects, now)
+                for payer in job.payers:
+                    self._charge_entries(payer, job_effects, now)
             job.spent_s = time.thread_time() - began_s
         return effects + self.coordinator.commit(now)
 
-    def _charge_entries(self, party: Party, effects: Sequence[Effect], now: float) -> None:
+    def _charge_entries(self, payer: str, effects: Sequence[Effect], now: float) -> None:
         """A snapshot is free, since it takes the place of the next one that would be due."""
         for effect in effects:
             if isinstance(effect, Write) and not isinstance(effect.entry, log.Snapshot):
                 num_bytes = len(serialization.to_bytes(effect.entry)) + ENTRY_OVERHEAD_BYTES
                 is_deal = isinstance(effect.entry, log.Dealt)
                 allowance = self._deal_allowance if is_deal else self._log_allowance
-                allowance.charge(party, num_bytes, now)
-
-    def _party_of(self, peer: PeerId) -> Party:
-        member = self.coordinator.state.members.get(peer)
-        return Party(peer, "" if member is None else member.rights.invite)
+                allowance.charge(payer, num_bytes, now)
 
     def _revoke(self, subjects: Set[str]) -> None:
         """Makes revocations hold for all further requests, and ends those that are open."""
@@ -373,7 +359,6 @@ class Service:
                 for sender in entry.senders:
                     self._log_allowance.clear(sender.peer)
                     self._deal_allowance.clear(sender.peer)
-                    self.on_counted_delta(sender.peer)
 
     def _send(self, effect: Send) -> None:
         message = effect.message
@@ -404,16 +389,24 @@ class Service:
 
     # ------------------------------------------------------------ peers
 
+    def has_place(self, peer: PeerId) -> bool:
+        """See `Membership.has_place`."""
+        return self.coordinator.membership.has_place(peer, _now())
+
     def check_join(self, applicant: Applicant) -> None:
         """Raises `Refused` if a peer may not join now. It changes nothing."""
         admit(self.coordinator.membership, applicant, _now())
 
-    async def join(self, applicant: Applicant) -> log.Rights:
+    async def join(self, applicant: Applicant, address: str = "") -> log.Rights:
         """Admits a peer to the run, and returns its rights.
+
+        Args:
+            applicant: The peer.
+            address: Where it calls from, as budgets count it. It matters only without an invite.
 
         Raises:
             Refused: The peer may not join.
-            HostBusy: Its invite has used up its share of the log for now.
+            HostBusy: It has no invite, and too many such peers have just come.
         """
         members = self.coordinator.state.members
         is_newcomer = applicant.role is not Role.OBSERVER and applicant.peer not in members
@@ -421,18 +414,47 @@ class Service:
         if is_newcomer or admit(self.coordinator.membership, applicant, _now()) is not None:
             if 2 * self.signed_log.snapshot_bytes > log.MAX_ENTRY_BYTES:
                 raise Refused(f"the run is full: its log has no room beyond {len(members)} members")
-            party = Party(applicant.peer, applicant.rights.invite)
-            await self._submit_for_caller(_Job(partial(self._admit, applicant), party=party))
+            job = _Job(partial(self.coordinator.admit, applicant))
+            if address and not applicant.rights.invite:
+                call = partial(self._admit_uninvited, applicant, address)
+                job = _Job(call, payers=(UNINVITED, address))
+            await self._submit_for_caller(job)
         member = self.coordinator.state.members.get(applicant.peer)
         return applicant.rights if member is None else member.rights
 
-    def _admit(self, applicant: Applicant, now: float) -> list[Effect]:
-        if self._log_allowance.debt_of(applicant.rights.invite, now) > MAX_LOG_DEBT_BYTES:
-            raise HostBusy("very many peers have just come with this invite; try again")
+    def _admit_uninvited(self, applicant: Applicant, address: str, now: float) -> list[Effect]:
+        """No invite bounds these joins, so they pay for their entries. An address may owe half."""
+        max_debt = FREE_LOG_BYTES * self.manifest.admission.max_peers
+        debt_of = partial(self._log_allowance.debt_of, now_s=now)
+        if debt_of(UNINVITED) > max_debt or debt_of(address) > max_debt / 2:
+            raise HostBusy("very many peers have just come without an invite; try again")
+        self._claim_place_for(address, applicant.peer)
         return self.coordinator.admit(applicant, now)
 
-    async def connect(self, hello: Hello, charge: Charge = _no_charge) -> Mailbox:
+    def _claim_place_for(self, address: str, peer: PeerId) -> None:
+        """Without invites, the peers of one address get at most half of the places."""
+        self._addresses = {
+            other: its_address
+            for other, its_address in self._addresses.items()
+            if other != peer and self.has_place(other)
+        }
+        num_taken = list(self._addresses.values()).count(address)
+        if 2 * num_taken >= self.manifest.admission.max_peers:
+            raise HostBusy(
+                f"{num_taken} peers at your address have half of the run's places; "
+                "wait until one leaves, or ask the organiser for an invite"
+            )
+        self._addresses[peer] = address
+
+    async def connect(
+        self, hello: Hello, charge: Charge = _no_charge, address: str = ""
+    ) -> Mailbox:
         """Accepts a peer's stream.
+
+        Args:
+            hello: Its first message.
+            charge: Pays for its time.
+            address: See `join`.
 
         Returns:
             The mailbox that gets all messages for the peer until `detach`.
@@ -441,7 +463,7 @@ class Service:
             Refused: The peer may not connect.
             LogBehind: The peer should call `take_log`, and then try again at once.
             StillStarting: The host waits for other peers. The peer should try again at once too.
-            HostBusy: The peer has used up its share of the log for now.
+            HostBusy: The run is full, or the peer has used up its share of the log for now.
         """
         if hello.position > self.signed_log.position or not self.trust.revoked.issuperset(
             hello.revoked
@@ -459,40 +481,40 @@ class Service:
         admission.check_hello(self.coordinator.membership, hello, _now())
         self._check_log_share(hello.peer, _now())
         self._close_mailbox(hello.peer, "")  # the new stream takes over
-        job = _Job(partial(self._greet, hello), partial(self._welcome, hello))
-        job.party = self._party_of(hello.peer)
+        job = _Job(partial(self._greet, hello, address), partial(self._welcome, hello))
+        if not self.coordinator.membership.is_expected(hello.peer, _now()):
+            job.payers = (hello.peer,)  # a newcomer's first share is a part of its join
         job.charge = charge
         mailbox: Mailbox = await self._submit(job)
         return mailbox
 
-    def _greet(self, hello: Hello, now: float) -> list[Effect]:
+    def _greet(self, hello: Hello, address: str, now: float) -> list[Effect]:
         self._check_log_share(hello.peer, now)  # other hellos of the peer may have been queued
+        is_invited = bool(self.coordinator.state.members[hello.peer].rights.invite)
+        if address and not is_invited and not self.has_place(hello.peer):
+            self._claim_place_for(address, hello.peer)
         return self.coordinator.handle(hello.peer, hello, now)
 
     def _check_log_share(self, peer: PeerId, now: float) -> None:
         """Each new stream lets a peer declare its rows and its experts anew."""
-        if wait_s := self._log_allowance.wait_s(self._party_of(peer), now):
-            raise HostBusy(
-                "this peer has changed its rows or its experts too often; "
-                f"it may connect again in {math.ceil(wait_s)} s"
-            )
+        if self._log_allowance.must_wait(peer, now):
+            raise HostBusy("this peer has changed its rows or its experts too often; try again")
 
     async def deliver(
         self, mailbox: Mailbox, messages: Sequence[PeerMessage], charge: Charge = _no_charge
     ) -> None:
         """Queues the messages of one frame, once the peer's stream has a place in the queue."""
         await mailbox.places.acquire()
-        party = self._party_of(mailbox.peer)
 
         def handle(now: float) -> list[Effect]:
-            may_get_shards = not self._deal_allowance.wait_s(party, now)
+            may_get_shards = not self._deal_allowance.must_wait(mailbox.peer, now)
             effects = []
             for message in messages:
                 if may_get_shards or not isinstance(message, ShardReport):  # readers repeat these
                     effects += self.coordinator.handle(mailbox.peer, message, now)
             return effects
 
-        job = _Job(handle, party=party, charge=charge)
+        job = _Job(handle, payers=(mailbox.peer,), charge=charge)
         job.result = asyncio.get_running_loop().create_future()
         job.result.add_done_callback(lambda _result: mailbox.places.release())
         self._queue.put_nowait(job)
@@ -601,9 +623,9 @@ class Service:
         )
         return swarm, diagnostics
 
-    async def read_entries(self, after: int, limit: int) -> list[bytes]:
-        """Returns up to `limit` signed entries that follow the entry with the number `after`."""
-        return list(await self.compute(self.store.read, after, limit))
+    async def read_entries(self, after: int, limit: int, max_bytes: int) -> list[bytes]:
+        """See `LogStore.read`."""
+        return list(await self.compute(self.store.read, after, limit, max_bytes))
 
     # ------------------------------------------------------------ the organiser
 

@@ -78,11 +78,6 @@ class ModelSize(FrozenConfig):
     expert_delta_bytes: Count = Field(0, ge=0, description="an encoded delta of all experts")
 
     @property
-    def max_download_bytes(self) -> int:
-        """The size of the base model and of the trained weights, in fp32."""
-        return 4 * (self.dense_parameters + self.expert_parameters) + self.trainable_bytes
-
-    @property
     def trainable_bytes(self) -> int:
         """The size of one copy of the weights in the log, which are fp32."""
         return 4 * (self.trainable_dense + self.trainable_experts)
@@ -285,7 +280,9 @@ class AdmissionSpec(FrozenConfig):
         "invited",
         description="open: the run's address is enough to join; invited: each peer needs an invite",
     )
-    max_peers: int = Field(64, ge=1, le=4096, description="the most peers that are admitted")
+    max_peers: int = Field(
+        64, ge=1, le=4096, description="the most peers that are connected at once, beside the host"
+    )
 
 
 class StopSpec(FrozenConfig):

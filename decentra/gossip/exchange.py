@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 
 from decentra.errors import DecentraError, Refused, RejectedPayload, Unreachable
 from decentra.gossip.framing import receive_bytes, receive_message, send_bytes, send_message
@@ -26,8 +27,7 @@ MAX_INTRODUCTION_BYTES = 8 << 10  # all that is parsed from a caller without cre
 MAX_CHUNK_BYTES = log.MAX_ENTRY_BYTES + log.MAX_HEADER_BYTES
 # Inbound streams. A peer has one for each of its eight downloads, and a few for other requests.
 MAX_HOLDER_STREAMS = 24
-MAX_INVITE_STREAMS = 256
-MAX_STREAMS = 4 * MAX_INVITE_STREAMS
+STREAMS_PER_PLACE = 12
 
 CheckCaller = Callable[[PeerId, bytes], Party]  # raises unless these credentials are valid
 _BROKEN = (TimeoutError, OSError, asyncio.IncompleteReadError)
@@ -125,20 +125,28 @@ class _ServedStream:
 
 
 class StreamServer:
-    """Answers other peers within the budgets of their invites, until they are revoked.
+    """Answers other peers within their budgets, until they are revoked.
 
     Args:
         local: Answers the requests.
         time: Charges each caller for its time in the event loop.
+        is_present: Returns whether a peer is present in the run, and so has a budget of its own.
+        max_peers: The places of the run.
     """
 
-    def __init__(self, local: LocalPeer, time: LoopTime) -> None:
+    def __init__(
+        self,
+        local: LocalPeer,
+        time: LoopTime,
+        is_present: Callable[[PeerId], bool],
+        max_peers: int,
+    ) -> None:
         self._local = local
         self._time = time
+        self._is_present = is_present
         self._streams = Budget[_ServedStream](
             _ServedStream.end,
-            max_items=MAX_STREAMS,
-            max_per_group=MAX_INVITE_STREAMS,
+            max_items=MAX_HOLDER_STREAMS + STREAMS_PER_PLACE * max_peers,
             max_per_holder=MAX_HOLDER_STREAMS,
         )
 
@@ -159,9 +167,10 @@ class StreamServer:
             party = check(caller, first.credentials)
             async with asyncio.timeout(None) as deadline:
                 served = _ServedStream(party, deadline)
-                self._streams.add(served, party.holder, group=party.invite)
+                self._count(served)
                 try:
-                    await self._time.run(party, self._answer_all(served, stream))
+                    answering = self._answer_all(served, stream)
+                    await self._time.run(answering, partial(self._charge, served))
                 finally:
                     self._streams.discard(served)
         except DecentraError as error:
@@ -173,30 +182,33 @@ class StreamServer:
         finally:
             stream.abort()
 
+    def _count(self, served: _ServedStream) -> None:
+        """Makes a stream the newest of its present holder, so that idle ones are evicted first."""
+        served.party = replace(served.party, has_place=self._is_present(served.party.peer))
+        self._streams.add(served, served.party.holder)
+
+    def _charge(self, served: _ServedStream, spent_s: float) -> None:
+        self._time.charge(served.party.holder, spent_s)
+
     async def _answer_all(self, served: _ServedStream, stream: PeerStream) -> None:
         """A request that is refused has been read whole, unless its caller may not upload."""
-        party = served.party
-
-        def note_chunk(num_bytes: int) -> None:
-            self._time.charge(party, BYTE_S * num_bytes)
-            self._time.credit(party, num_bytes)
 
         async def read(num_bytes: int) -> bytes:
             packet = await receive_bytes(stream, num_bytes)
-            note_chunk(num_bytes)
+            self._charge(served, BYTE_S * num_bytes)
             return packet
 
         async def send(chunk: Buffer) -> None:
             await send_message(stream, Chunk(len(chunk)), chunk)
-            note_chunk(len(chunk))
+            self._charge(served, BYTE_S * len(chunk))
 
         while True:
-            await self._time.wait(party)
+            await self._time.wait(served.party.holder)
             request = await receive_message(stream, REQUESTS, timeout_s=None)
-            self._streams.renew(served)  # idle streams are evicted first
+            self._count(served)
             reply = Reply()
             try:
-                await self._local.answer(party, request, read, send)
+                await self._local.answer(served.party, request, read, send)
             except Refused as refusal:
                 reply = Reply(str(refusal))
             await send_message(stream, reply)

@@ -165,8 +165,12 @@ class Agent:
             traffic=self.links.traffic,
             describe_self=partial(self.heartbeats.describe, hello),
         )
-        self._callers_time = LoopTime(self.manifest.model.size.max_download_bytes, ports.cpu_s)
-        self._stream_server = StreamServer(self.handler, self._callers_time)
+        self._stream_server = StreamServer(
+            self.handler,
+            LoopTime(ports.cpu_s),
+            is_present=lambda peer: self.view.peer(peer).is_live,
+            max_peers=self.manifest.admission.max_peers,
+        )
 
     def _build_inboxes(self) -> Inboxes:
         if self.manifest.is_sync:
@@ -392,9 +396,6 @@ class Agent:
         self._end_revoked(state.revoked)
         entries = [verified.entry for verified in continuation.entries]
         self.inboxes.follow(loop_time())
-        for entry in entries:
-            for sender in entry.senders if isinstance(entry, log.Commit) else ():
-                self._callers_time.note_counted_delta(sender.peer)
 
         first = entries[0] if continuation.is_jump else None
         if (

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
 from decentra.deltas.compression.packet import max_packet_bytes
-from decentra.deltas.fragments.vectors import FLOAT_BYTES
 from decentra.deltas.outer.encoding import EXACT_CODEC, FINE_CODEC
 from decentra.errors import Refused, RejectedPayload
-from decentra.hub.auxiliary_files import PART_BYTES
 from decentra.ids import BUFFER_MODULES, FragmentId, Party, PeerId, short
 from decentra.peer.network.links import Traffic
 from decentra.peer.network.neighbours import Neighbours
@@ -35,10 +34,12 @@ from decentra.protocol.requests import (
     SendChunk,
     SwarmReport,
 )
-from decentra.runtime.transport.fair_queue import FairQueue
+from decentra.runtime.transport.turn_queue import Turn, TurnQueue
 from decentra.storage.fragment_files import RoundIndex
 
-MAX_DOWNLOADS = 8  # blobs that are in memory and being sent; further requests queue
+# Beside one for each holder. A new stream of libp2p needs about ten round trips to reach the speed
+# of its link, so the streams of a peer should do that side by side.
+NUM_SPARE_DOWNLOADS = 7
 MAX_GOSSIPED_BYTES = 4 << 20  # of entries, so that a visit is short; the host sends any number
 
 
@@ -63,11 +64,11 @@ class RequestHandler:
     neighbours: Neighbours
     traffic: Traffic
     describe_self: Callable[[], PeerView]
-    _downloads: FairQueue = field(
-        default_factory=partial(FairQueue, timing.transfer_s, max_turns=MAX_DOWNLOADS)
+    _downloads: TurnQueue = field(
+        default_factory=partial(TurnQueue, timing.transfer_s, NUM_SPARE_DOWNLOADS)
     )
-    _uploads: FairQueue = field(default_factory=partial(FairQueue, timing.transfer_s))
-    _reports: FairQueue = field(default_factory=partial(FairQueue, timing.transfer_s))
+    _uploads: TurnQueue = field(default_factory=partial(TurnQueue, timing.transfer_s))
+    _reports: TurnQueue = field(default_factory=partial(TurnQueue, timing.transfer_s))
 
     async def answer(
         self, caller: Party, request: PeerRequest, read: ReadPacket, send: SendChunk
@@ -110,22 +111,21 @@ class RequestHandler:
             raise Refused(f"{short(self.view.me)} does not have it yet") from None
 
     async def _send_blob(self, caller: Party, request: GetBlob, send: SendChunk) -> None:
-        max_bytes = PART_BYTES
-        if request.fragment in self.view.state.fragment_states:
-            max_bytes = FLOAT_BYTES * self.replica.weights.layout[request.fragment].num_elements
-        async with self._downloads.take(caller, max_bytes) as turn:
-            blob = await self.replica.read(request)
-            if blob is None:
+        """A blob is sent from a file, so a slow link holds one chunk and delays nobody."""
+        async with self._downloads.take(caller.holder) as turn:
+            file = await self.replica.open_blob(request)
+            if file is None:
                 raise Refused(f"{short(self.view.me)} does not have it")
-            self._downloads.shrink(turn, len(blob))
-            async for chunk in self.traffic.chunks([memoryview(blob)[request.offset :]]):
-                await send(chunk)
-                turn.num_moved_bytes += len(chunk)
+            with file:
+                file.seek(min(request.offset, file.seek(0, os.SEEK_END)))
+                while piece := file.read(CHUNK_BYTES):
+                    async for chunk in self.traffic.chunks([piece]):
+                        await send(chunk)
+                        turn.num_moved_bytes += len(chunk)
 
     async def _send_log(self, caller: Party, request: GetLog, send: SendChunk) -> None:
         signed_log = self.view.signed_log
-        max_entry_bytes = signed_log.snapshot_bytes
-        async with self._reports.take(caller, max_entry_bytes) as turn:
+        async with self._reports.take(caller.holder) as turn:
             if request.position > signed_log.position:
                 self.neighbours.add_lead(caller.peer, request.position)
                 raise Refused(f"{short(self.view.me)} has an earlier log")
@@ -136,7 +136,7 @@ class RequestHandler:
                 await send(signed)
 
     async def _send_swarm(self, caller: Party, send: SendChunk) -> None:
-        async with self._reports.take(caller, MAX_GOSSIPED_BYTES):
+        async with self._reports.take(caller.holder):
             swarm = replace(self.view.swarm, peers=tuple(self.view.peers.values()))
             await send(serialization.to_bytes(SwarmReport(self.describe_self(), swarm)))
 
@@ -148,17 +148,15 @@ class RequestHandler:
             raise Refused("only trainers that are present in the run send deltas")
         self._check_packets(request.deltas)
         refusal = ""
-        for header in request.deltas:
-            reason = self._why_no_delta(sender.peer, header.fragment)
-            if reason:
-                for first in range(0, header.num_bytes, CHUNK_BYTES):
-                    await self._read_packet(
-                        sender, min(CHUNK_BYTES, header.num_bytes - first), read
-                    )
-            else:
-                packet = await self._read_packet(sender, header.num_bytes, read)
-                reason = self._receive(sender.peer, header, packet)
-            refusal = reason or refusal
+        async with self._uploads.take(sender.holder) as turn:
+            for header in request.deltas:
+                reason = self._why_no_delta(sender.peer, header.fragment)
+                if reason:
+                    await self._skip_packet(turn, header.num_bytes, read)
+                else:
+                    packet = await self._read_packet(turn, header.num_bytes, read)
+                    reason = self._receive(sender.peer, header, packet)
+                refusal = reason or refusal
         if refusal:
             raise Refused(refusal)
 
@@ -184,9 +182,10 @@ class RequestHandler:
             raise Refused("only trusted peers send updates, and only to the host")
         self._check_packets(request.updates)
         updates = []
-        for report in request.updates:
-            packet = await self._read_packet(sender, report.num_bytes, read)
-            updates.append((replace(report, reducer=sender.peer), packet))
+        async with self._uploads.take(sender.holder) as turn:
+            for report in request.updates:
+                packet = await self._read_packet(turn, report.num_bytes, read)
+                updates.append((replace(report, reducer=sender.peer), packet))
         try:
             await self.checker.accept(updates)
         except OSError as error:
@@ -208,12 +207,11 @@ class RequestHandler:
                 detail = f"expected at most {max_bytes} bytes, got {header.num_bytes}"
                 raise RejectedPayload("size", detail)
 
-    async def _read_packet(self, sender: Party, num_bytes: int, read: ReadPacket) -> bytes:
-        # The host has room for the deltas of all that train, and their links work side by side.
-        member = self.view.state.members.get(sender.peer)
-        if member is not None and member.contributed:
-            sender = replace(sender, invite=sender.peer)
-        async with self._uploads.take(sender, num_bytes) as turn:
-            packet = await turn.receive(read, num_bytes)
+    async def _read_packet(self, turn: Turn, num_bytes: int, read: ReadPacket) -> bytes:
+        packet = await turn.receive(read, num_bytes)
         self.traffic.received_bytes += num_bytes
         return packet
+
+    async def _skip_packet(self, turn: Turn, num_bytes: int, read: ReadPacket) -> None:
+        for first in range(0, num_bytes, CHUNK_BYTES):
+            await self._read_packet(turn, min(CHUNK_BYTES, num_bytes - first), read)

@@ -5,17 +5,20 @@ Everything here blocks. There is no network.
 
 from __future__ import annotations
 
+import io
 import os
 import secrets
 import shutil
+import tempfile
 import threading
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import BinaryIO
 
 from decentra.errors import ConfigError, RejectedPayload, is_disk_full
-from decentra.ids import Buffer, Digest, digest_of, is_digest
+from decentra.ids import Buffer, Digest, digest_of, digest_of_file, is_digest
 from decentra.runtime.system import create_private_dir, sync_dir, sync_file
 
 WRITE_BUFFER_BYTES = 1 << 20  # smaller blobs wait in memory, and many are deleted there
@@ -149,6 +152,30 @@ class BlobStore:
             if data is not None:
                 return data
         return None
+
+    def open(self, digest: Digest) -> BinaryIO | None:
+        """Like `read`, but returns a file. It stays readable if the blob is deleted."""
+        buffered = self._buffered.get(digest)
+        if buffered is not None:
+            return io.BytesIO(buffered)
+        for folder in (self.root, *self._read_only_folders):
+            with suppress(FileNotFoundError), ExitStack() as stack:
+                file = stack.enter_context(blob_path(folder, digest).open("rb"))
+                if digest_of_file(file) == digest:
+                    stack.pop_all()
+                    return file
+        return None
+
+    def spool(self, data: bytes) -> BinaryIO:
+        """Returns a nameless file with these bytes. If the disk is full, they stay in memory."""
+        if len(data) >= WRITE_BUFFER_BYTES:
+            with suppress(OSError), ExitStack() as stack:
+                file = stack.enter_context(tempfile.TemporaryFile(dir=self.root))
+                file.write(data)
+                file.flush()
+                stack.pop_all()
+                return file
+        return io.BytesIO(data)
 
     def pin(self, *digests: Digest, instead_of: Sequence[Digest] = ()) -> None:
         """Pins some blobs and releases others in one step.

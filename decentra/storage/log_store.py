@@ -6,11 +6,12 @@ Entries are compressed with zlib. They are mostly hexadecimal text, and shrink t
 from __future__ import annotations
 
 import errno
+import math
 import sqlite3
 import threading
 import zlib
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -95,14 +96,21 @@ class LogStore:
             raise self._damaged("an entry is missing")
         return first, entries
 
-    def read(self, after: int, limit: int) -> list[bytes]:
-        """Returns the first `limit` entries whose numbers exceed `after`.
+    def read(self, after: int, limit: int, max_bytes: float = math.inf) -> list[bytes]:
+        """Returns the first `limit` entries after a number, up to the one that fills `max_bytes`.
 
         They may have gaps: a host that has taken a snapshot from a peer lacks entries before it.
         """
         query = "SELECT body FROM line WHERE number > ? ORDER BY number LIMIT ?"
+        entries = []
         with self._lock, self._translated_errors():
-            return [zlib.decompress(body) for (body,) in self._db.execute(query, (after, limit))]
+            with closing(self._db.execute(query, (after, limit))) as rows:
+                for (body,) in rows:
+                    entries.append(zlib.decompress(body))
+                    max_bytes -= len(entries[-1])
+                    if max_bytes <= 0:
+                        break
+        return entries
 
     def close(self) -> None:
         """Closes the file and releases its lock."""

@@ -1,6 +1,7 @@
 """Whatever the holder of an invite sends, the run goes on, and a revocation ends all its calls.
 
-No test here judges a speed. `tests.bench.floods` measures the same attacks.
+No test here judges a speed. `tests.bench.floods` measures the same attacks, and
+`test_honest_load.py` has their honest twins.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from decentra.errors import HostBusy
 from decentra.gossip.messages import REQUESTS
 from decentra.protocol.messages import Counters, DataSize, Heartbeat, Hello, Role
 from decentra.runs.run_dir import RunDir
-from tests.support.flooded_run import FloodedRun, flooded_run
+from tests.support.flooded_run import SPARE_USES, FloodedRun, flooded_run
 from tests.support.floods import ATTACKS, ROLES, Attack, Manner, select
 from tests.support.hosting import hosted, run_scenario
 
@@ -42,7 +43,8 @@ def check_attack(flooded: FloodedRun, attack: Attack) -> dict[str, int]:
     """Returns how the attacker's calls ended. `attack` itself fails if an order gets no answer."""
     outcome = asyncio.run(flooded.attack(attack, ATTACK_S, min_rounds=NUM_ROUNDS))
     assert not outcome.absent
-    allowed_bytes = service.MAX_LOG_DEBT_BYTES + service.LOG_BYTES_PER_S * outcome.whole.duration_s
+    free_bytes = service.FREE_LOG_BYTES * (flooded.num_keys + SPARE_USES)
+    allowed_bytes = free_bytes + service.LOG_BYTES_PER_S * outcome.whole.duration_s
     assert outcome.whole.log_bytes <= allowed_bytes + MAX_ENTRY_BYTES
     assert outcome.attacker["sent_bytes"]
     assert (outcome.attacker["num_open"], outcome.attacker["late_bytes"]) == (0, 0)

@@ -8,7 +8,7 @@ Figures:
     new_start_s       The same for a new run.
     extra_mb          The old host's memory above the new host's, without pages that a file backs.
     bytes_per_change  What each of 200 present peers receives when another one joins or leaves,
-                      until `peers_ever` have joined.
+                      until `peers_ever` have joined, all with one invite.
     lost              The peers that the service refused, or whose stream it closed.
 """
 
@@ -27,7 +27,7 @@ from typing import Any
 from decentra.averaging.frames import pack_frames
 from decentra.averaging.mailbox import Mailbox
 from decentra.averaging.service import Service
-from decentra.errors import Refused
+from decentra.errors import HostBusy, Refused
 from decentra.host.service import service_identity
 from decentra.ids import PeerId, digest_of
 from decentra.protocol import log
@@ -186,11 +186,7 @@ def report_updates(coordinator: Coordinator, round_number: int) -> None:
 
 
 async def join_wave(service: Service, first_index: int) -> list[Mailbox]:
-    """Lets a wave of peers join, and returns the mailboxes of those that are admitted.
-
-    Each wave has its own invite: no time passes here, and the host limits the joins of one invite.
-    """
-    rights = log.Rights(invite=f"{first_index:016x}")
+    """Lets a wave of peers join, and returns the mailboxes of those that are admitted."""
     mailboxes = []
     for index in range(first_index, first_index + PEERS_PER_WAVE):
         peer = PeerId(f"peer-{index:05}-{'x' * 34}")  # as long as a real id
@@ -199,9 +195,9 @@ async def join_wave(service: Service, first_index: int) -> list[Mailbox]:
         addresses = (f"/ip4/10.0.0.1/tcp/{index}",)
         hello = Hello(peer, process, Role.TRAINER, name, addresses, has_weights=True)
         try:
-            await service.join(Applicant(peer, Role.TRAINER, process, name, rights))
+            await service.join(Applicant(peer, Role.TRAINER, process, name, RIGHTS))
             mailboxes.append(await service.connect(hello))
-        except Refused:
+        except (Refused, HostBusy):
             continue
     return mailboxes
 

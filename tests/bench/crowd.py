@@ -3,7 +3,8 @@
     python -m tests.bench.crowd [--json] [--only simulated,real]
 
     simulated   the real peers and service on virtual time, see `tests.sim`
-    real        `decentra host`, and trainers of `crowd_peer.py` with sidecars, on loopback
+    real        `decentra host`, and trainers of `crowd_peer.py` with sidecars. They have one
+                invite, and links of 5 to 200 Mbit/s with round trips of 30 to 200 ms
 
 No trainer has an open port, so the host reduces all deltas and sends every update to everybody. In
 every fifth round a trainer is killed and started again. A row has the host's figures for one round,
@@ -15,7 +16,9 @@ from __future__ import annotations
 import random
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from itertools import combinations
 from pathlib import Path
 from typing import Any
@@ -25,7 +28,9 @@ import torch
 
 from decentra import Swarm
 from decentra.protocol import log
+from decentra.protocol.auth.invite import Invite, parse_invite
 from decentra.runs.run_dir import RunDir
+from decentra.runtime.transport.hostnames import LOOPBACK, split_address
 from tests.bench import crowd_peer
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import (
@@ -41,6 +46,7 @@ from tests.sim.clock import now, run
 from tests.sim.invariants import check_final_weights
 from tests.sim.small_run import DENSE, HOST, model_shapes
 from tests.sim.world import World
+from tests.support.home_links import home_links, mixed_links
 from tests.support.processes import Command, LocalCluster, read_log
 
 SIMULATED_SIZES = (25, 200)
@@ -73,7 +79,7 @@ async def simulate_crowd(num_trainers: int, num_rounds: int) -> Row:
         latency_s=0.03,
         step_s=1.0,
         shapes=model_shapes(embedding=(256, 64)),
-        admission={"max_peers": num_trainers + 1},
+        admission={"max_peers": num_trainers},
         codec={"name": "topk512"},
         rounds={"inner_steps": 5, "min_interval_s": 5.0, "straggler_timeout_s": 60},
     )
@@ -127,17 +133,18 @@ def run_real_crowd(folder: Path, num_trainers: int, num_rounds: int) -> Row:
     """Returns a row. Raises AssertionError if a trainer fails, or ends with other weights."""
     run_dir = RunDir(folder / "run")
     settings = {
-        "admission": {"max_peers": num_trainers + 1},
+        "admission": {"max_peers": num_trainers},
         "codec": {"name": "topk512"},
         "rounds": {"inner_steps": crowd_peer.INNER_STEPS, "min_interval_s": 0},
     }
     Swarm.create(run_dir.root, crowd_peer.make_model(), mode="async", settings=settings)
-    with LocalCluster(folder) as cluster:
+    with LocalCluster(folder) as cluster, ExitStack() as stack:
         host = cluster.host(run_dir).start()
         invite = cluster.invite_of(host)
+        invites = stack.enter_context(_behind_home_links(parse_invite(invite), num_trainers))
         pause_file = folder / "pause"
         pause_file.touch()
-        trainers = _start_trainers(cluster, invite, num_trainers, pause_file)
+        trainers = _start_trainers(cluster, invites, pause_file)
         pause_file.unlink()
 
         rng = random.Random(0)
@@ -172,18 +179,27 @@ def run_real_crowd(folder: Path, num_trainers: int, num_rounds: int) -> Row:
         }
 
 
+@contextmanager
+def _behind_home_links(invite: Invite, num_trainers: int) -> Iterator[list[str]]:
+    """Yields the same invite for each trainer, with the address of its link in front."""
+    _, port = split_address(invite.services[0])
+    with home_links(port, mixed_links(num_trainers)) as ports:
+        services = [(f"{LOOPBACK}:{each}", *invite.services) for each in ports]
+        yield [replace(invite, services=each).encode() for each in services]
+
+
 def _start_trainers(
-    cluster: LocalCluster, invite: str, num_trainers: int, pause_file: Path
+    cluster: LocalCluster, invites: Sequence[str], pause_file: Path
 ) -> list[Command]:
     trainers: list[Command] = []
-    for number in range(num_trainers):
+    for number, invite in enumerate(invites):
         name = f"t{number}"
         trainer = cluster.command(name, invite, name, str(cluster.root / name), str(pause_file))
         trainer.module = ("-m", crowd_peer.__name__)
         trainers.append(trainer.start())
         if len(trainers) % NUM_STARTING_TOGETHER == 0:
             _wait_until_joined(cluster, trainers)
-            report_progress(f"{len(trainers)} of {num_trainers} trainers have joined")
+            report_progress(f"{len(trainers)} of {len(invites)} trainers have joined")
     _wait_until_joined(cluster, trainers)
     return trainers
 

@@ -1,6 +1,7 @@
 """Measures what the holder of an invite can do to a host and to two honest peers of an async run.
 
     python -m tests.bench.floods [--json] [--only 'trainer/*/flood,GetBlob'] [--same-invite]
+    python -m tests.bench.floods --keys 64
 
 `tests.support.floods` has the attacks, and `--list` prints their names. Each role gets a host, and
 each attack a new invite, which is revoked while the attack goes on. `stop` ends a host, so it is
@@ -56,6 +57,8 @@ MAX_FIGURES = {
     "late_bytes": 0,
 }
 
+CROWD_MEMORY_BYTES = 512 << 20  # with several hostile keys, beside a packet for each
+
 Row = dict[str, Any]
 
 
@@ -109,8 +112,12 @@ def describe(outcome: Outcome, usual: Usual) -> Row:
 
 
 def missed_targets(row: Row) -> list[str]:
-    missed = [name for name, limit in MAX_FIGURES.items() if row.get(name, 0) > limit]
-    if row.get("rounds", math.inf) < MIN_ROUNDS:
+    """Hostile peers that outnumber the honest ones may slow the rounds down."""
+    limits = dict(MAX_FIGURES)
+    if row["keys"] > 1:
+        limits["memory_mb"] = (CROWD_MEMORY_BYTES + row["keys"] * PACKET_BYTES) / 1e6
+    missed = [name for name, limit in limits.items() if row.get(name, 0) > limit]
+    if row["keys"] == 1 and row.get("rounds", math.inf) < MIN_ROUNDS:
         missed.append("rounds")
     return missed + [name for name in ("absent", "failed") if row.get(name)]
 
@@ -123,7 +130,7 @@ async def measure_on_host(
     rows: list[Row] = []
     try:
         for attack in attacks:
-            rows.append({"attack": attack.name})
+            rows.append({"attack": attack.name, "keys": flooded.num_keys})
             rows[-1] |= describe(await flooded.attack(attack, duration_s), usual)
             report_progress(_summary_of(rows[-1]))
         row, attack = max(zip(rows, attacks, strict=True), key=lambda it: it[0]["revoke_extra_s"])
@@ -138,7 +145,8 @@ async def measure_on_host(
 def _summary_of(row: Row) -> str:
     missed = ", ".join(missed_targets(row))
     return (
-        f"{row['attack']:40} rounds {row['rounds']:.2f}, revoke {row['revoke_extra_s']:+.1f} s, "
+        f"{row['attack']:40} rounds {row['rounds']:.2f}, status {row['status_extra_s']:+.1f} s, "
+        f"revoke {row['revoke_extra_s']:+.1f} s, "
         f"{row['memory_mb']:+.0f} MB, {row['log_and_disk_mb_per_day']:.0f} MB a day"
         + (f"; MISSED {missed}" if missed else "")
     )
@@ -149,11 +157,12 @@ def main() -> None:
     parser.add_argument("--only", default="*", help="parts of names, or shell patterns")
     parser.add_argument("--list", action="store_true", help="only print the names")
     parser.add_argument("--seconds", type=float, default=ATTACK_S, help="of each attack")
+    parser.add_argument("--keys", type=int, default=1, help="the number of hostile peers")
     parser.add_argument("--fresh", action="store_true", help="give each attack a host and a stop")
     parser.add_argument(
         "--same-invite",
         action="store_true",
-        help="the attacker has a key and an observer on the honest invite; revoke only those",
+        help="the attacker has its keys and an observer on the honest invite; revoke only those",
     )
     args = parser.parse_args()
     attacks = select((QUICK_ATTACKS if args.quick else args.only).split(","))
@@ -170,7 +179,9 @@ def main() -> None:
         while remaining:
             with (
                 scratch_folder("floods") as folder,
-                flooded_run(folder, lease_s=LEASE_S, is_invite_shared=args.same_invite) as flooded,
+                flooded_run(
+                    folder, lease_s=LEASE_S, is_invite_shared=args.same_invite, num_keys=args.keys
+                ) as flooded,
             ):
                 usual, new_rows = asyncio.run(measure_on_host(flooded, remaining, args.seconds))
             hosts.append({"rounds_per_s": usual.rounds_per_s, "status_s": usual.status_s})

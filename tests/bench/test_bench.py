@@ -22,6 +22,7 @@ QUICK_BENCHMARKS = (
     "federated",
     "floods",
     "flower",
+    "invite",
     "leakage",
     "own_loops",
     "real_size",

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import errno
+import io
 from collections import Counter
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import BinaryIO
 
 from decentra.ids import Buffer, Digest, digest_of, is_digest
 from decentra.protocol import log
@@ -70,6 +72,13 @@ class MemoryDisk:
 
     def read(self, name: str) -> bytes | None:
         return self.files.get(name) or self.initial_checkpoint.get(Digest(name))
+
+    def open(self, digest: Digest) -> BinaryIO | None:
+        blob = self.read(digest)
+        return None if blob is None else io.BytesIO(blob)
+
+    def spool(self, data: bytes) -> BinaryIO:
+        return io.BytesIO(data)
 
     def pin(self, *names: str, instead_of: Sequence[str] = ()) -> None:
         self.repin(self.pins, names, instead_of)

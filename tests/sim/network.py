@@ -138,7 +138,8 @@ def _check_caller(callee: Agent, caller: PeerId, _credentials: bytes) -> Party:
     if caller in callee.view.state.revoked:
         raise Revoked(f"the organiser revoked {caller}")
     member = callee.view.state.members.get(caller)
-    return Party(caller, "" if member is None else member.rights.invite)
+    invite = "" if member is None else member.rights.invite
+    return Party(caller, invite, has_place=callee.view.peer(caller).is_live)
 
 
 class _ServiceStream:

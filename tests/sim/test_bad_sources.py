@@ -74,10 +74,12 @@ def serve_blobs(world: World, source: Source) -> None:
     agent = world.agent(ANNA)
 
     async def send_blob(_caller: Party, request: GetBlob, send: SendChunk) -> None:
-        blob = await agent.replica.read(request)
-        if blob is None:
+        file = await agent.replica.open_blob(request)
+        if file is None:
             raise Refused("not here")
-        await source(bytes(blob[request.offset :]), send)
+        with file:
+            file.seek(request.offset)
+            await source(file.read(), send)
 
     agent.handler._send_blob = send_blob
 

@@ -35,7 +35,7 @@ from tests.support.processes import DEADLINE_S, Command, LocalCluster
 HONEST = ("anna", "ben")
 DENSE = "dense/0"
 PACKET_BYTES = 4 * 1024 * 512
-HOSTILE_USES = 20
+SPARE_USES = 16  # of an attacker's invite, beside its keys
 RISING_FRACTION = 1 / 3  # of an attack, in which it uses up what is free. The rest is steady.
 POLL_S = 0.05
 STATUS_POLL_S = 0.2
@@ -118,6 +118,7 @@ class FloodedRun:
     Attributes:
         invite: That of the honest peers.
         is_invite_shared: Attackers come with that invite too, and only their keys are revoked.
+        num_keys: How many peers an attacker has.
     """
 
     cluster: LocalCluster
@@ -125,6 +126,7 @@ class FloodedRun:
     host: Command
     invite: Invite
     is_invite_shared: bool
+    num_keys: int
 
     async def attack(
         self, attack: Attack, duration_s: float, *, min_rounds: int = 0, stops: bool = False
@@ -242,7 +244,7 @@ class FloodedRun:
 
     def _new_invite(self) -> Invite:
         addresses = {"bootstrap": self.invite.bootstrap, "services": self.invite.services}
-        return self.run.make_invite(Token(HOSTILE_USES, expires_at_s=0), **addresses)
+        return self.run.make_invite(Token(self.num_keys + SPARE_USES, expires_at_s=0), **addresses)
 
     async def _start_flooder(
         self, attack: Attack, invite: Invite, duration_s: float
@@ -250,7 +252,7 @@ class FloodedRun:
         """Returns the attacker and the ids of its keys, once its attack has begun."""
         name = f"flooder{len(self.cluster.commands)}"
         args = [attack.name, invite.encode(), str(self.run.root), str(self.cluster.root / name)]
-        args.append(str(duration_s + 2 * DEADLINE_S))
+        args += [str(duration_s + 2 * DEADLINE_S), str(self.num_keys)]
         if self.is_invite_shared:
             args.append("--same-invite")
         flooder = self.cluster.command(name, *args)
@@ -298,7 +300,7 @@ class FloodedRun:
 
 @contextmanager
 def flooded_run(
-    folder: Path, *, lease_s: float, is_invite_shared: bool = False
+    folder: Path, *, lease_s: float, is_invite_shared: bool = False, num_keys: int = 1
 ) -> Iterator[FloodedRun]:
     """Starts the host and the honest peers, and waits for their first rounds.
 
@@ -306,11 +308,13 @@ def flooded_run(
         folder: Gets all files.
         lease_s: Only a lease that is shorter than an attack can run out during it.
         is_invite_shared: See `FloodedRun`.
+        num_keys: The same.
     """
     run = RunDir(folder / "run")
     rounds = {"inner_steps": steady_peer.INNER_STEPS, "min_interval_s": 0}
     rounds |= {"heartbeat_s": lease_s / 4, "lease_s": lease_s}
     settings = {"codec": {"name": "fp32"}, "rounds": rounds}
+    settings["admission"] = {"max_peers": max(64, len(HONEST) + num_keys)}
     model = steady_peer.make_model()
     Swarm.create(run.root, model, mode="async", experts="experts", settings=settings)
     with LocalCluster(folder) as cluster:
@@ -323,7 +327,7 @@ def flooded_run(
             peer.module = ("-m", steady_peer.__name__)
             peer.start()
         cluster.wait_for_rounds(host, 1)
-        flooded = FloodedRun(cluster, run, host, invite, is_invite_shared)
+        flooded = FloodedRun(cluster, run, host, invite, is_invite_shared, num_keys)
         asyncio.run(flooded.wait_for_rounds(asyncio.run(flooded.read()), num_rounds=3))
         yield flooded
 

@@ -1,6 +1,6 @@
 """Carries out one attack of `floods.py` on a host on loopback, at a low priority.
 
-    python -m tests.support.flooder ATTACK INVITE RUN_DIR FOLDER MAX_SECONDS [--same-invite]
+    python -m tests.support.flooder ATTACK INVITE RUN_DIR FOLDER MAX_SECONDS KEYS [--same-invite]
 
 Its first line is JSON with the ids of its keys; the attack has begun then. SIGUSR2 asks for a line
 with the outcomes of its calls so far. SIGUSR1 then says that it has been revoked. It begins no more
@@ -61,8 +61,8 @@ from tests.support.recorder import Recorder
 
 # A real attacker has a machine of its own. At 19 it would hardly run beside other tests.
 NICENESS = 7
-NUM_KEYS = 4  # enough to use up the budget of an invite, and not only that of one holder
-NUM_CONNECTIONS = 8
+MIN_CONNECTIONS = 8
+CONNECTIONS_PER_KEY = 2
 CALLS_PER_CONNECTION = 32
 NUM_P2P_STREAMS = 16  # with more than the host allows, each would evict an earlier one
 NUM_SHORT_P2P_STREAMS = 48
@@ -115,7 +115,9 @@ class Flooder:
             for caller in members:
                 self._repeat(self._send_messages, caller)
         else:
-            for number, caller in zip(range(NUM_CONNECTIONS), itertools.cycle(callers)):
+            num_connections = max(MIN_CONNECTIONS, CONNECTIONS_PER_KEY * len(callers))
+            for number in range(num_connections):
+                caller = callers[number * len(callers) // num_connections]
                 self._repeat(self._use_connection, caller, number % 2 == 1)
         if all(kind.method != "Connect" for kind in self.attack.kinds):
             for caller in members:
@@ -373,10 +375,10 @@ async def _run_all(coroutines: Sequence[Coroutine[Any, Any, None]]) -> None:
 
 
 async def join(attack: Attack, invite: Invite, args: argparse.Namespace) -> list[Caller]:
-    """Returns the hostile keys. On the invite of honest peers it has one, and an observer."""
-    roles = [attack.role] * NUM_KEYS
-    if args.same_invite:
-        roles = [attack.role, Role.OBSERVER] if attack.role in MEMBER_ROLES else [attack.role]
+    """Returns the hostile keys. On the invite of honest peers they have an observer beside them."""
+    roles = [attack.role] * args.num_keys
+    if args.same_invite and attack.role in MEMBER_ROLES:
+        roles.append(Role.OBSERVER)
     run = RunDir(args.run_dir)
     manifest = run.manifest()
     fragment = max(run.layout(manifest).fragments, key=lambda each: each.num_elements)
@@ -452,6 +454,7 @@ def main() -> None:
     parser.add_argument("run_dir", type=Path)
     parser.add_argument("folder", type=Path, help="for its keys")
     parser.add_argument("max_seconds", type=float)
+    parser.add_argument("num_keys", type=int)
     parser.add_argument("--same-invite", action="store_true", help="honest peers have it too")
     args = parser.parse_args()
     args.folder.mkdir(parents=True, exist_ok=True)

@@ -12,8 +12,10 @@ first entry on begins with them, and follows by the same rule.
 from __future__ import annotations
 
 import asyncio
+import io
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from typing import BinaryIO
 
 from decentra.deltas.fragments.vectors import FLOAT_BYTES
 from decentra.errors import IntegrityError, RejectedPayload
@@ -147,10 +149,11 @@ class Replica:
             is_pending = any(change.digest == request.digest for change in pending)
         return is_pending and self.fetcher.payload_of(request) is None
 
-    async def read(self, request: GetBlob) -> bytes | None:
-        """Returns a blob, or None if this peer does not have it."""
-        payload = self.fetcher.payload_of(request)
-        return payload or await self.weights.read(request.fragment, request.digest)
+    async def open_blob(self, request: GetBlob) -> BinaryIO | None:
+        """Returns a blob as a file for the caller to close. None if this peer does not have it."""
+        if payload := self.fetcher.payload_of(request):
+            return io.BytesIO(payload)
+        return await self.weights.open_blob(request.fragment, request.digest)
 
     async def restore(self, index: RoundIndex) -> None:
         """Stores the weights of an earlier round for `read`. Raises like `WeightTable.restore`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from typing import BinaryIO
 
 from torch import Tensor
 
@@ -155,6 +156,14 @@ class WeightTable(Mapping[FragmentId, FragmentStore]):
                 if blob := await self._replay_in_turn(way):
                     return blob
         return None
+
+    async def open_blob(self, fragment: FragmentId, digest: Digest) -> BinaryIO | None:
+        """Like `read`, but returns a file for the caller to close."""
+        blobs = self._ports.blobs
+        file: BinaryIO | None = await self._ports.compute(blobs.open, digest)
+        if file is None and (blob := await self.read(fragment, digest)) is not None:
+            file = await self._ports.compute(blobs.spool, blob)
+        return file
 
     async def restore(self, files: FragmentFiles) -> None:
         """Computes the weights that some files lead to, and syncs them to disk without a pin.

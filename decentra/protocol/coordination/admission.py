@@ -8,9 +8,17 @@ from __future__ import annotations
 import shlex
 from dataclasses import dataclass
 
-from decentra.errors import ConfigError, DuplicateProcess, NotAdmitted, Refused, Revoked, RunOver
+from decentra.errors import (
+    ConfigError,
+    DuplicateProcess,
+    HostBusy,
+    NotAdmitted,
+    Refused,
+    Revoked,
+    RunOver,
+)
 from decentra.ids import PeerId, short
-from decentra.protocol import log, names, placement, timing
+from decentra.protocol import log, names, placement
 from decentra.protocol.coordination.ending import describe_over
 from decentra.protocol.coordination.membership import Membership
 from decentra.protocol.messages import Hello, Role
@@ -78,7 +86,8 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
         _check_role(former, applicant.role)
         return log.Admitted(applicant.peer, former.role, former.name, rights, former.peer)
     _check_is_new_person(membership, applicant)
-    _check_not_full(membership, now)
+    if not _has_room(membership, applicant.peer, now):
+        raise Refused(_describe_full(state))
     return log.Admitted(applicant.peer, applicant.role, _free_name(state, applicant), rights)
 
 
@@ -105,6 +114,7 @@ def check_hello(membership: Membership, hello: Hello, now: float) -> None:
 
     Raises:
         Refused: It may not.
+        HostBusy: Others have all places, so it has to wait.
     """
     state = membership.state
     member = state.members.get(hello.peer)
@@ -121,6 +131,8 @@ def check_hello(membership: Membership, hello: Hello, now: float) -> None:
             raise Refused(str(error)) from None
     if hello.role is Role.TRAINER:
         _check_share(state, member, hello)
+    if not _has_room(membership, hello.peer, now):
+        raise HostBusy(f"{_describe_full(state)}; this peer gets in when another one leaves")
 
 
 def _check_share(state: RunState, member: log.Member, hello: Hello) -> None:
@@ -186,16 +198,21 @@ def _advise_to_replace(name: str) -> str:
     )
 
 
-def _check_not_full(membership: Membership, now: float) -> None:
+def _has_room(membership: Membership, peer: PeerId, now: float) -> bool:
+    """The host needs no place. A sync run keeps one for each peer that its rounds wait for."""
     state = membership.state
-    num_places = 0
-    for record in membership.peers.values():
-        keeps_place = record.is_live or now - record.last_seen_at < timing.EXPIRY_S
-        if keeps_place and record.peer not in state.revoked:
-            num_places += 1
-    max_peers = state.manifest.admission.max_peers
-    if num_places >= max_peers:
-        raise Refused(f"the run is full: {max_peers} peers")
+    if peer == state.host or membership.has_place(peer, now):
+        return True
+    holders = {other for other in membership.peers if membership.has_place(other, now)}
+    for name, participant in state.participants.items():
+        member = state.member_named(name)
+        if member is not None and not participant.is_excused:
+            holders.add(member.peer)
+    return len(holders - {state.host, peer}) < state.manifest.admission.max_peers
+
+
+def _describe_full(state: RunState) -> str:
+    return f"the run is full: {state.manifest.admission.max_peers} peers (admission.max_peers)"
 
 
 def _check_role(member: log.Member, role: Role) -> None:

@@ -27,6 +27,7 @@ class PeerRecord(PeerView):
         has_left: It has said goodbye, and not because of a crash.
         chose_experts: It asked for certain experts or a number of them, and gets no others.
         max_held_experts: See `Hello`.
+        expected_until: It has just joined, and keeps a place for its first hello until this time.
         last_seen_at: When its newest message arrived.
         failed_peers: See `Heartbeat`.
         stuck_weights: See `Heartbeat`.
@@ -39,6 +40,7 @@ class PeerRecord(PeerView):
     has_left: bool = False
     chose_experts: bool = False
     max_held_experts: int | None = None
+    expected_until: float = -math.inf
     last_seen_at: float = -math.inf
     failed_peers: frozenset[PeerId] = frozenset()
     stuck_weights: tuple[tuple[FragmentId, Digest], ...] = ()
@@ -96,7 +98,8 @@ class Membership:
             case log.Admitted():
                 if self.peers.pop(entry.replaces, None) is not None:
                     self.to_announce.add(entry.replaces)
-                self._put(replace(self._record_of(entry.peer), last_seen_at=now))
+                record = self._record_of(entry.peer)
+                self._put(replace(record, last_seen_at=now, expected_until=now + timing.EXPIRY_S))
             case log.Placed():
                 self._put(self._record_of(entry.peer))
             case log.Revocation():
@@ -117,6 +120,7 @@ class Membership:
             has_left=False,
             chose_experts=hello.experts is not None or hello.num_experts is not None,
             max_held_experts=hello.max_held_experts,
+            expected_until=-math.inf,
             last_seen_at=now,
             stuck_weights=(),
             delivered=(),
@@ -127,6 +131,17 @@ class Membership:
     def has_stream(self, peer: PeerId) -> bool:
         """Returns whether the peer has said hello, and its stream has not ended since."""
         return peer in self.peers and self.peers[peer].has_stream
+
+    def is_expected(self, peer: PeerId, now: float) -> bool:
+        """Returns whether the peer has just joined, and has yet to say hello."""
+        return peer in self.peers and now < self.peers[peer].expected_until
+
+    def has_place(self, peer: PeerId, now: float) -> bool:
+        """Returns whether the peer is connected, or is about to be."""
+        record = self.peers.get(peer)
+        if record is None or peer in self.state.revoked:
+            return False
+        return record.is_live or record.has_stream or self.is_expected(peer, now)
 
     def renew_lease(self, peer: PeerId, now: float) -> None:
         """Notes a message of a peer that has a stream. A silent peer is present again."""
@@ -183,7 +198,8 @@ class Membership:
         absent = [record for record in self.peers.values() if not record.is_live]
         absent.sort(key=lambda record: record.last_seen_at)
         for record in absent[:-MAX_ABSENT]:
-            if not record.has_stream and record.peer != self.state.host:
+            is_kept = record.has_stream or self.is_expected(record.peer, now)
+            if not is_kept and record.peer != self.state.host:
                 del self.peers[record.peer]
                 self.to_announce.add(record.peer)
 

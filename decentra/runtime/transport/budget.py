@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-import math
 from collections import Counter
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
@@ -14,19 +13,17 @@ Item = TypeVar("Item", bound=Hashable)
 
 IPV6_PREFIX_BITS = 64  # one subscriber gets a whole network of this size
 
-_Key = tuple[str, str]  # a group, and a holder in it
-
 
 @dataclass(slots=True)
 class _Slot:
-    key: _Key
+    holder: str
     size: int
     added_at_s: float
     timer: asyncio.TimerHandle | None
 
 
 class Budget(Generic[Item]):
-    """Limits items in total, per group of holders and per holder, and gives each a deadline.
+    """Limits items in total and per holder, and gives each a deadline.
 
     A full budget makes room by evicting the oldest item of the largest holder. So a holder
     that fills it loses its own items first, and cannot keep a newcomer out by holding on to them.
@@ -36,7 +33,6 @@ class Budget(Generic[Item]):
         evict: Ends an item that has lost its place.
         max_items: The limit for all holders together.
         max_per_holder: The limit for one holder, such as an address or a peer.
-        max_per_group: The limit for the holders of one group, such as an invite.
         deadline_s: An item is evicted after this time. None: never.
         grace_s: A younger item only makes room for a holder that has fewer. This gives an honest
             caller time to show credentials, and bounds how fast a stranger can replace items.
@@ -48,20 +44,17 @@ class Budget(Generic[Item]):
         *,
         max_items: int,
         max_per_holder: int,
-        max_per_group: float = math.inf,
         deadline_s: float | None = None,
         grace_s: float = 0.0,
     ) -> None:
         self._on_evict = evict
         self._max_items = max_items
         self._max_per_holder = max_per_holder
-        self._max_per_group = max_per_group
         self._deadline_s = deadline_s
         self._grace_s = grace_s
         self._slots: dict[Item, _Slot] = {}
-        self._held: dict[_Key, dict[Item, None]] = {}  # oldest first
-        self._holder_sizes = Counter[_Key]()
-        self._group_sizes = Counter[str]()
+        self._held: dict[str, dict[Item, None]] = {}  # oldest first
+        self._holder_sizes = Counter[str]()
         self._total_size = 0
 
     def __len__(self) -> int:
@@ -70,18 +63,17 @@ class Budget(Generic[Item]):
     def __contains__(self, item: Item) -> bool:
         return item in self._slots
 
-    def add(self, item: Item, holder: str, *, group: str = "", size: int = 1) -> bool:
+    def add(self, item: Item, holder: str, *, size: int = 1) -> bool:
         """Gives `item` a place as the newest of its holder, or moves it to another holder.
 
         Returns:
             False if there is no room, because the items that would have to go are too young.
         """
         loop = asyncio.get_running_loop()
-        key = (group, holder)
-        while (crowded := self._find_crowded(key, size, self._slots.get(item))) is not None:
+        while (crowded := self._find_crowded(holder, size, self._slots.get(item))) is not None:
             oldest = next(iter(self._held[crowded]))
             is_young = loop.time() < self._slots[oldest].added_at_s + self._grace_s
-            if is_young and self._holder_sizes[crowded] <= self._holder_sizes[key] + size:
+            if is_young and self._holder_sizes[crowded] <= self._holder_sizes[holder] + size:
                 return False
             self._evict(oldest)
             if oldest == item:
@@ -90,27 +82,24 @@ class Budget(Generic[Item]):
         timer = None
         if self._deadline_s is not None:
             timer = loop.call_later(self._deadline_s, self._evict, item)
-        self._slots[item] = _Slot(key, size, loop.time(), timer)
-        self._held.setdefault(key, {})[item] = None
-        self._count(key, size)
+        self._slots[item] = _Slot(holder, size, loop.time(), timer)
+        self._held.setdefault(holder, {})[item] = None
+        self._count(holder, size)
         return True
 
     def renew(self, item: Item) -> bool:
         """Restarts the deadline of `item`. Returns False if it has no place."""
         slot = self._slots.get(item)
-        if slot is None:
-            return False
-        group, holder = slot.key
-        return self.add(item, holder, group=group, size=slot.size)
+        return slot is not None and self.add(item, slot.holder, size=slot.size)
 
     def resize(self, item: Item, size: int) -> None:
         """Changes the size of `item`, if it has a place. That may evict any item, also this one."""
         slot = self._slots.get(item)
         if slot is None:
             return
-        self._count(slot.key, size - slot.size)
+        self._count(slot.holder, size - slot.size)
         slot.size = size
-        while (crowded := self._find_crowded(slot.key, 0, None)) is not None:
+        while (crowded := self._find_crowded(slot.holder, 0, None)) is not None:
             self._evict(next(iter(self._held[crowded])))
 
     def discard(self, item: Item) -> None:
@@ -120,40 +109,31 @@ class Budget(Generic[Item]):
             return
         if slot.timer is not None:
             slot.timer.cancel()
-        self._count(slot.key, -slot.size)
-        del self._held[slot.key][item]
-        if not self._held[slot.key]:
-            del self._held[slot.key]
+        self._count(slot.holder, -slot.size)
+        del self._held[slot.holder][item]
+        if not self._held[slot.holder]:
+            del self._held[slot.holder]
 
     def evict_all(self, where: Callable[[Item], bool] = lambda _item: True) -> None:
         """Ends every item, or those for which `where` holds."""
         for item in list(filter(where, self._slots)):
             self._evict(item)
 
-    def _count(self, key: _Key, size: int) -> None:
-        group, _ = key
+    def _count(self, holder: str, size: int) -> None:
         self._total_size += size
-        self._holder_sizes[key] += size
-        self._group_sizes[group] += size
-        if not self._holder_sizes[key]:
-            del self._holder_sizes[key]
-        if not self._group_sizes[group]:
-            del self._group_sizes[group]
+        self._holder_sizes[holder] += size
+        if not self._holder_sizes[holder]:
+            del self._holder_sizes[holder]
 
-    def _find_crowded(self, key: _Key, size: int, former: _Slot | None) -> _Key | None:
+    def _find_crowded(self, holder: str, size: int, former: _Slot | None) -> str | None:
         """Returns the holder that has to make room for an item, which leaves its `former` slot."""
-        group, _ = key
         freed = 0 if former is None else former.size
-        freed_in_group = freed if former is not None and former.key[0] == group else 0
-        freed_of_holder = freed if former is not None and former.key == key else 0
-        if self._holder_sizes[key] + size - freed_of_holder > self._max_per_holder:
-            return key if key in self._held else None
-        if self._group_sizes[group] + size - freed_in_group <= self._max_per_group:
-            if self._total_size + size - freed <= self._max_items:
-                return None
-            group = max(self._group_sizes, key=self._group_sizes.__getitem__, default=group)
-        holders = (other for other in self._held if other[0] == group)
-        return max(holders, key=self._holder_sizes.__getitem__, default=None)
+        freed_of_holder = freed if former is not None and former.holder == holder else 0
+        if self._holder_sizes[holder] + size - freed_of_holder > self._max_per_holder:
+            return holder if holder in self._held else None
+        if self._total_size + size - freed <= self._max_items:
+            return None
+        return max(self._held, key=self._holder_sizes.__getitem__, default=None)
 
     def _evict(self, item: Item) -> None:
         self.discard(item)

@@ -25,7 +25,7 @@ UNADMITTED_S = 30.0
 GRACE_S = 2.0  # for a handshake and the first call on a slow link
 CLOSE_S = GRACE_S / 10  # to deliver a server's last bytes when the listener closes
 MAX_UNADMITTED_BYTES = 64 << 10
-MAX_PER_OWNER = 64
+MAX_PER_ADDRESS = 64  # connections that are not admitted
 # Accepting is paced. A stranger that reconnects at once then waits in the kernel's queue like
 # any other caller, and cannot take all of the event loop's time.
 ACCEPTS_PER_BATCH = 64
@@ -84,11 +84,9 @@ class Connection:
     def is_aborted(self) -> bool:
         return self._is_aborted
 
-    def pause(self, duration_s: float) -> None:
-        """Reads nothing from the caller for a while, unless it is paused already."""
-        if duration_s and not self._caller.is_paused:
-            self._caller.set_paused(True)
-            asyncio.get_running_loop().call_later(duration_s, self._caller.set_paused, False)
+    def set_paused(self, is_paused: bool) -> None:
+        """Stops reading from the caller, or begins again. TCP holds the caller back meanwhile."""
+        self._caller.set_paused(is_paused)
 
     def abort(self) -> None:
         """Ends the connection at once."""
@@ -202,7 +200,7 @@ class _Side(asyncio.Protocol):
             self.transport.write(data)
 
     def _pause_or_resume(self) -> None:
-        if self.transport.is_closing():
+        if self.transport is None or self.transport.is_closing():
             return
         if self._held_back or self.other._is_full or self.is_paused:
             self.transport.pause_reading()
@@ -216,7 +214,8 @@ class Listener:
     Args:
         sockets: Listening sockets, which `close` closes.
         server_port: Where the server listens on loopback.
-        max_strangers: The limit on connections that are not admitted. One address gets half.
+        max_strangers: The limit on connections that are not admitted. One address gets half,
+            and at most `MAX_PER_ADDRESS`.
     """
 
     def __init__(
@@ -238,15 +237,14 @@ class Listener:
         self._strangers = Budget[Connection](
             Connection.abort,
             max_items=max_strangers,
-            max_per_holder=max_strangers // 2,
+            max_per_holder=min(MAX_PER_ADDRESS, max_strangers // 2),
             deadline_s=UNADMITTED_S,
             grace_s=GRACE_S,
         )
         self._admitted = Budget[Connection](
             Connection.abort,
             max_items=max_files // 6,
-            max_per_group=max_files // 8,
-            max_per_holder=MAX_PER_OWNER,
+            max_per_holder=max_files // 8,
             grace_s=GRACE_S,
         )
         for listening in sockets:
@@ -269,17 +267,16 @@ class Listener:
         """Returns the connection that the server sees coming from this port of loopback."""
         return self._by_port.get(port)
 
-    def admit(self, connection: Connection, owner: str, group: str = "") -> None:
+    def admit(self, connection: Connection, owner: str) -> None:
         """Exempts a connection from the limits for strangers.
 
         Args:
             connection: Its caller has shown credentials to the server.
             owner: Whose credentials they are.
-            group: The invite of that owner, if it has one.
         """
         if connection.is_aborted:
             return
-        has_room = self._admitted.add(connection, owner, group=group)
+        has_room = self._admitted.add(connection, owner)
         if not has_room:
             return
         self._strangers.discard(connection)

@@ -6,16 +6,18 @@ from collections.abc import Iterable
 from itertools import product
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from decentra.config import AdmissionSpec
-from decentra.errors import Refused, Revoked
+from decentra.errors import HostBusy, Refused, Revoked
 from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.effects import Effect
 from decentra.protocol.coordination.membership import MAX_ABSENT
 from decentra.protocol.messages import Goodbye
-from decentra.protocol.timing import RECONNECT_S
+from decentra.protocol.timing import EXPIRY_S, RECONNECT_S
 from tests.support.coordinating import (
     ANNA,
     BEN,
@@ -66,7 +68,7 @@ def test_a_peer_whose_stream_ends_has_only_a_moment_to_come_back() -> None:
 
 
 def test_peers_that_do_not_come_back_after_a_restart_keep_no_place() -> None:
-    rules = manifest(max_peers=3)  # the host has one of the places
+    rules = manifest(max_peers=2)
     disk = Disk()
     _, effects = started(rules, ANNA, BEN)
     disk.store(effects)
@@ -76,7 +78,45 @@ def test_peers_that_do_not_come_back_after_a_restart_keep_no_place() -> None:
     greet(coordinator, CLEO, 7.0)
     with pytest.raises(Refused, match="full"):
         greet(coordinator, DORA, 8.0)
-    greet(coordinator, BEN, 9.0)
+    with pytest.raises(HostBusy, match="full"):
+        greet(coordinator, BEN, 9.0)
+    coordinator.handle(CLEO, Goodbye("done"), 10.0)
+    greet(coordinator, BEN, 11.0)
+
+
+def test_a_crowd_keeps_its_places_between_joining_and_connecting() -> None:
+    crowd = visitors(2 * MAX_ABSENT)
+    coordinator, _ = started(manifest(max_peers=len(crowd)))
+    for peer in crowd:
+        admit(coordinator, peer)
+    coordinator.tick(1.0)
+    with pytest.raises(Refused, match="full"):
+        greet(coordinator, ANNA, 1.0)
+    assert all(coordinator.membership.has_place(peer, 1.0) for peer in crowd)
+    assert not any(coordinator.membership.has_place(peer, EXPIRY_S) for peer in crowd)
+
+
+@given(st.lists(st.tuples(st.sampled_from(["join", "greet", "leave", "wait"]), st.integers(0, 4))))
+def test_no_history_connects_more_than_max_peers(events: list[tuple[str, int]]) -> None:
+    peers = visitors(5)
+    coordinator, _ = started(manifest(max_peers=2, lease_s=1e6))
+    now = 0.0
+    for event, number in events:
+        peer = peers[number]
+        had_place = coordinator.membership.has_place(peer, now)
+        try:
+            if event == "join":
+                admit(coordinator, peer, now)
+            elif event == "greet":
+                greet(coordinator, peer, now)
+            elif event == "leave" and coordinator.membership.has_stream(peer):
+                coordinator.handle(peer, Goodbye("done"), now)
+            elif event == "wait":
+                now += EXPIRY_S / 2
+        except (Refused, HostBusy):
+            assert not had_place
+            assert sum(coordinator.membership.has_place(each, now) for each in peers) == 2
+        assert sum(coordinator.membership.has_place(each, now) for each in peers) <= 2
 
 
 # ---------------------------------------------------------------- eviction

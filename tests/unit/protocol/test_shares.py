@@ -13,7 +13,7 @@ from decentra.ids import FragmentId, PeerId
 from decentra.protocol import log
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.effects import Effect
-from decentra.protocol.messages import Counters, DeltaId, Heartbeat, IncludedDelta
+from decentra.protocol.messages import Counters, DeltaId, Goodbye, Heartbeat, IncludedDelta
 from decentra.protocol.validation import num_parts
 from tests.support.coordinating import (
     ANNA,
@@ -90,13 +90,12 @@ def test_a_peer_without_experts_is_refused() -> None:
 
 
 def test_owners_are_bounded_also_when_they_have_left() -> None:
-    coordinator, _ = started(with_shares(8, 2, max_peers=3), ANNA, BEN)
-    coordinator.tick(1e3)
-    greet(coordinator, DORA, 1e3)
-    coordinator.tick(1e4)
+    coordinator, _ = started(with_shares(8, 2, max_peers=3), ANNA, BEN, DORA)
+    for peer in (ANNA, BEN, DORA):
+        coordinator.handle(peer, Goodbye("done"), 1.0)
     with pytest.raises(Refused, match="3 peers own experts"):
-        greet(coordinator, CLEO, 1e4)
-    greet(coordinator, ANNA, 1e4)
+        greet(coordinator, CLEO, 2.0)
+    greet(coordinator, ANNA, 2.0)
 
 
 @pytest.mark.parametrize("request_", [{"num_experts": 8}, {"experts": (0, 2)}, {"experts": (0,)}])

@@ -1,9 +1,10 @@
-"""An invite's budgets are capped however many keys use it, and its holders share them fairly."""
+"""Each holder's budget is bounded, and a holder that stays within it waits for no other."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from functools import partial
 
 import pytest
 from hypothesis import given
@@ -11,23 +12,21 @@ from hypothesis import strategies as st
 
 from decentra.errors import Unreachable
 from decentra.ids import Party, PeerId
-from decentra.runtime.transport.allowance import HOLDER_TIME_S, Allowance, LoopTime
+from decentra.runtime.transport.allowance import FREE_TIME_S, Allowance, LoopTime, fair_share
 from decentra.runtime.transport.budget import Budget
-from decentra.runtime.transport.fair_queue import (
-    MAX_INVITE_BYTES,
-    MIN_INVITE_TURNS,
-    PIECE_BYTES,
-    FairQueue,
-)
+from decentra.runtime.transport.turn_queue import PIECE_BYTES, TurnQueue
 from tests.sim.clock import now, run
 
 ALLOWED_S = 10.0
-ANNA = Party(PeerId("anna"), "friends")
-MALLORY = Party(PeerId("mallory"), "public")
+ANNA = "anna"
+MALLORY = "mallory"
 
 
-def public(name: object, *, is_observer: bool = False) -> Party:
-    return Party(PeerId(str(name)), MALLORY.invite, is_observer)
+def test_further_keys_get_a_budget_only_with_a_place() -> None:
+    keys = [PeerId(f"key{number}") for number in range(10)]
+    assert len({Party(key, "public").holder for key in keys}) == 1
+    assert len({Party(key, "public", has_place=True).holder for key in keys}) == len(keys)
+    assert Party(PeerId(""), "public").holder != Party(keys[0], "public").holder
 
 
 # ---------------------------------------------------------------- memory
@@ -36,8 +35,7 @@ CHANGES = st.lists(
     st.tuples(
         st.sampled_from(["add", "resize", "discard"]),
         st.integers(0, 12),
-        st.sampled_from("abc"),
-        st.sampled_from("xyz"),
+        st.sampled_from("uvwxyz"),
         st.integers(0, 10),
     ),
     max_size=60,
@@ -45,42 +43,44 @@ CHANGES = st.lists(
 
 
 @given(CHANGES)
-def test_no_history_exceeds_a_limit(changes: list[tuple[str, int, str, str, int]]) -> None:
+def test_no_history_exceeds_a_limit(changes: list[tuple[str, int, str, int]]) -> None:
     async def scenario() -> None:
-        held: dict[int, tuple[str, str, int]] = {}
-        budget = Budget[int](held.pop, max_items=40, max_per_group=20, max_per_holder=10)
-        for change, item, group, holder, size in changes:
-            if change == "add" and budget.add(item, holder, group=group, size=size):
-                held[item] = (group, holder, size)
+        held: dict[int, tuple[str, int]] = {}
+        budget = Budget[int](held.pop, max_items=30, max_per_holder=10)
+        for change, item, holder, size in changes:
+            if change == "add" and budget.add(item, holder, size=size):
+                held[item] = (holder, size)
             elif change == "resize" and item in held:
-                held[item] = (*held[item][:2], size)
+                held[item] = (held[item][0], size)
                 budget.resize(item, size)
             elif change == "discard":
                 held.pop(item, None)
                 budget.discard(item)
 
-            of_groups = Counter[str]()
-            of_holders = Counter[tuple[str, str]]()
-            for its_group, its_holder, its_size in held.values():
-                of_groups[its_group] += its_size
-                of_holders[its_group, its_holder] += its_size
+            of_holders = Counter[str]()
+            for its_holder, its_size in held.values():
+                of_holders[its_holder] += its_size
             assert len(budget) == len(held)
-            assert of_groups.total() <= 40
-            assert max(of_groups.values(), default=0) <= 20
+            assert of_holders.total() <= 30
             assert max(of_holders.values(), default=0) <= 10
 
     run(scenario())
 
 
-def test_the_keys_of_one_invite_evict_only_each_other() -> None:
+@given(CHANGES)
+def test_a_holder_below_an_equal_share_loses_nothing(
+    changes: list[tuple[str, int, str, int]],
+) -> None:
     async def scenario() -> None:
-        evicted: list[str] = []
-        budget = Budget[str](evicted.append, max_items=5, max_per_group=4, max_per_holder=4)
-        for item in ("anna 1", "anna 2"):
-            budget.add(item, "anna", group="friends")
-        for number in range(100):
-            budget.add(f"key {number}", f"key {number}", group="public")
-        assert evicted == [f"key {number}" for number in range(97)]
+        evicted: list[int] = []
+        budget = Budget[int](evicted.append, max_items=40, max_per_holder=30)
+        budget.add(-1, ANNA, size=4)
+        for change, item, holder, size in changes:
+            if change == "add":
+                budget.add(item, holder, size=size)
+            else:
+                budget.resize(item, size)
+        assert -1 not in evicted
 
     run(scenario())
 
@@ -88,51 +88,42 @@ def test_the_keys_of_one_invite_evict_only_each_other() -> None:
 # ---------------------------------------------------------------- turns
 
 
-async def hold(turns: FairQueue, party: Party, num_bytes: int, duration_s: float) -> float:
+async def hold(turns: TurnQueue, holder: str, duration_s: float) -> float:
     """Keeps a turn for a time, and returns when it began."""
-    async with turns.take(party, num_bytes):
+    async with turns.take(holder):
         began_s = now()
         await asyncio.sleep(duration_s)
     return began_s
 
 
-def test_a_holder_waits_for_one_turn_of_each_other_however_many_they_queue() -> None:
+def test_a_holder_has_one_turn_at_a_time_and_waits_for_no_other() -> None:
     async def scenario() -> None:
-        turns = FairQueue(lambda _size: ALLOWED_S, max_turns=1)
-        observers = [public(number, is_observer=True) for number in range(40)]
-        queued = asyncio.gather(*(hold(turns, each, 1, 1.0) for each in observers + [MALLORY] * 40))
-        await asyncio.sleep(0.5)
-        assert await hold(turns, ANNA, 1, 1.0) <= 2.0
-        await queued
+        turns = TurnQueue(lambda _size: ALLOWED_S)
+        holders = [MALLORY] * 40 + [f"peer {number}" for number in range(500)]
+        starts_s = await asyncio.gather(*(hold(turns, holder, 1.0) for holder in holders))
+        assert list(starts_s) == [*range(40)] + [0.0] * 500
 
     run(scenario())
 
 
-@pytest.mark.parametrize(
-    ("num_bytes", "num_at_once"),
-    [(MAX_INVITE_BYTES // 8, 8), (100 * MAX_INVITE_BYTES, MIN_INVITE_TURNS)],
-)
-def test_an_invite_has_as_many_turns_as_fit_and_others_do_not_wait(
-    num_bytes: int, num_at_once: int
-) -> None:
+def test_spare_turns_are_bounded_and_not_needed() -> None:
     async def scenario() -> None:
-        turns = FairQueue(lambda _size: ALLOWED_S)
-        parties = [*map(public, range(30)), ANNA]
-        starts = await asyncio.gather(*(hold(turns, each, num_bytes, 1.0) for each in parties))
-        assert starts[:-1].count(0.0) == num_at_once
-        assert starts[-1] == 0.0
+        turns = TurnQueue(lambda _size: ALLOWED_S, num_spare=2)
+        holders = [MALLORY] * 5 + [ANNA] * 2
+        starts_s = await asyncio.gather(*(hold(turns, holder, 1.0) for holder in holders))
+        assert list(starts_s) == [0, 0, 0, 1, 2, 0, 1]
 
     run(scenario())
 
 
 def test_a_slow_turn_ends_only_if_it_keeps_another_waiting() -> None:
     async def scenario() -> None:
-        turns = FairQueue(lambda _size: ALLOWED_S, max_turns=1)
-        slow = asyncio.create_task(hold(turns, MALLORY, 1, 1e6))
+        turns = TurnQueue(lambda _size: ALLOWED_S)
+        slow = asyncio.create_task(hold(turns, MALLORY, 1e6))
         await asyncio.sleep(100 * ALLOWED_S)
         assert not slow.done()
         arrival_s = now()
-        assert await hold(turns, ANNA, 1, 1.0) <= arrival_s + 1.0
+        assert await hold(turns, MALLORY, 1.0) <= arrival_s + 1.0
         with pytest.raises(Unreachable, match="others wait"):
             await slow
 
@@ -147,13 +138,13 @@ def test_a_turn_is_judged_by_its_progress_and_not_by_its_size(
         await asyncio.sleep(piece_s)
         return bytes(num_bytes)
 
-    async def upload(turns: FairQueue) -> None:
-        async with turns.take(MALLORY, 40 * PIECE_BYTES) as turn:
-            await turn.receive(read, turn.num_bytes)
+    async def upload(turns: TurnQueue) -> None:
+        async with turns.take(MALLORY) as turn:
+            await turn.receive(read, 40 * PIECE_BYTES)
 
     async def scenario() -> None:
-        turns = FairQueue(lambda size: ALLOWED_S + 2 * size / PIECE_BYTES, max_turns=1)
-        waiting = hold(turns, ANNA, 1, 1.0)
+        turns = TurnQueue(lambda size: ALLOWED_S + 2 * size / PIECE_BYTES)
+        waiting = hold(turns, MALLORY, 1.0)
         outcome, began_s = await asyncio.gather(upload(turns), waiting, return_exceptions=True)
         assert isinstance(outcome, Unreachable) == is_ended
         assert began_s <= 40.0
@@ -164,16 +155,16 @@ def test_a_turn_is_judged_by_its_progress_and_not_by_its_size(
 @given(st.lists(st.tuples(st.integers(0, 5), st.floats(0, 4)), max_size=12))
 def test_cancelled_requests_leave_nothing_behind(requests: list[tuple[int, float]]) -> None:
     async def scenario() -> None:
-        turns = FairQueue(lambda _size: ALLOWED_S, max_turns=2)
+        turns = TurnQueue(lambda _size: ALLOWED_S)
         await asyncio.gather(
             *(
-                asyncio.wait_for(hold(turns, public(key), MAX_INVITE_BYTES, 1.0), patience_s)
+                asyncio.wait_for(hold(turns, str(key), 1.0), patience_s)
                 for key, patience_s in requests
             ),
             return_exceptions=True,
         )
         arrival_s = now()
-        starts = await asyncio.gather(hold(turns, public(0), 1, 1.0), hold(turns, ANNA, 1, 1.0))
+        starts = await asyncio.gather(hold(turns, "0", 1.0), hold(turns, "1", 1.0))
         assert list(starts) == [arrival_s, arrival_s]
 
     run(scenario())
@@ -182,37 +173,69 @@ def test_cancelled_requests_leave_nothing_behind(requests: list[tuple[int, float
 # ---------------------------------------------------------------- time, and bytes of the log
 
 
-@pytest.mark.slow_variants
-@pytest.mark.parametrize(("num_keys", "rate"), [(1, 4.0), (2, 8.0), (50, 10.0)])
-def test_more_keys_do_not_raise_an_invites_rate(num_keys: int, rate: float) -> None:
-    allowance = Allowance(invite_rate=10.0, holder_rate=4.0, free_debt=1.0)
-    duration_s = 1000
+@given(st.floats(0, 100), st.lists(st.floats(0, 100), max_size=20))
+def test_fair_shares_and_the_one_held_back_use_up_the_amount(
+    amount: float, demands: list[float]
+) -> None:
+    share = fair_share(amount, demands)
+    assert share + sum(min(share, demand) for demand in demands) == pytest.approx(amount, abs=1e-9)
+
+
+@pytest.mark.parametrize(("num_holders", "rate"), [(1, 5.0), (4, 8.0), (49, 9.8)])
+def test_more_holders_never_get_more_than_the_rate(num_holders: int, rate: float) -> None:
+    allowance = Allowance(rate=10.0, free_debt=1.0)
+    duration_s = 500
     num_used = 0
     for tick in range(10 * duration_s):
-        for party in map(public, range(num_keys)):
-            if not allowance.wait_s(party, tick / 10):
-                allowance.charge(party, 1.0, tick / 10)
+        for holder in map(str, range(num_holders)):
+            if not allowance.must_wait(holder, tick / 10):
+                allowance.charge(holder, 1.0, tick / 10)
                 num_used += 1
-    assert num_used == pytest.approx(rate * duration_s, rel=0.02)
-    assert not allowance.wait_s(ANNA, duration_s)
+    assert num_used == pytest.approx(rate * duration_s, rel=0.03)
+    assert not allowance.must_wait(ANNA, duration_s)
 
 
 def test_calls_that_wait_together_do_not_pass_together() -> None:
     async def scenario() -> None:
-        time = LoopTime(0)
+        time = LoopTime()
 
         async def call() -> None:
             await time.wait(MALLORY)
             time.charge(MALLORY, 0.01)
 
-        time.charge(MALLORY, 1.0)
         await asyncio.gather(*(call() for _ in range(1000)))
-        assert now() > 10.0 / HOLDER_TIME_S
+        assert now() > 2 * (10.0 - FREE_TIME_S)
 
     run(scenario())
 
 
-def test_a_party_pays_for_the_time_in_which_it_runs_and_not_for_its_waits() -> None:
+def test_small_debts_of_a_crowd_do_not_prolong_a_wait() -> None:
+    async def scenario() -> None:
+        time = LoopTime()
+        time.charge("newcomers", 2 * FREE_TIME_S)
+        for number in range(64):
+            time.charge(str(number), 1e-3)
+        await time.wait("newcomers")
+        assert 0 < now() < 3.2 * FREE_TIME_S
+
+    run(scenario())
+
+
+def test_a_light_caller_never_waits_beside_many_heavy_ones() -> None:
+    async def scenario() -> None:
+        time = LoopTime()
+        for number in range(64):
+            time.charge(str(number), 100.0)
+        for _ in range(100):
+            await asyncio.sleep(0.1)
+            time.charge(ANNA, 1e-3)
+            assert time.must_wait("0")
+            assert not time.must_wait(ANNA)
+
+    run(scenario())
+
+
+def test_a_holder_pays_for_the_time_in_which_it_runs_and_not_for_its_waits() -> None:
     cpu_s = 0.0
 
     async def work(spent_s: float) -> None:
@@ -222,9 +245,12 @@ def test_a_party_pays_for_the_time_in_which_it_runs_and_not_for_its_waits() -> N
         await asyncio.sleep(0)
 
     async def scenario() -> None:
-        time = LoopTime(0, lambda: cpu_s)
-        await asyncio.gather(time.run(ANNA, work(0.01)), time.run(MALLORY, work(10.0)))
-        assert not time.wait_s(ANNA)
-        assert time.wait_s(MALLORY) > 10.0
+        time = LoopTime(lambda: cpu_s)
+        await asyncio.gather(
+            time.run(work(0.01), partial(time.charge, ANNA)),
+            time.run(work(10.0), partial(time.charge, MALLORY)),
+        )
+        assert not time.must_wait(ANNA)
+        assert time.must_wait(MALLORY)
 
     run(scenario())
