@@ -58,19 +58,19 @@ class Party:
         invite: The id of its invite. Empty if it came without one.
         is_observer: It only reads.
         lender: The peer whose credentials it has borrowed, if any.
-        has_place: It has one of the run's `admission.max_peers` places.
+        has_budget: It has a budget of its own, which depends on whom it calls.
     """
 
     peer: PeerId
     invite: str = ""
     is_observer: bool = False
     lender: str = ""
-    has_place: bool = False
+    has_budget: bool = False
 
     @property
     def holder(self) -> str:
-        """The name of its budget. Keys cost nothing, so only a peer with a place has its own."""
-        if self.has_place:
+        """The name of its budget. Keys cost nothing, so not each key has its own."""
+        if self.has_budget:
             return self.peer
         return f"observers of {self.invite}" if self.peer else f"newcomers of {self.invite}"
 

@@ -38,7 +38,7 @@ class AccessControl:
         listener: The service's public port.
         host: The storage peer beside the service. Like the organiser, it has no budget.
         manifest: The run's rules.
-        has_place: Returns whether a peer has one of the run's places now.
+        has_budget: Returns whether a peer has a budget of its own now.
     """
 
     def __init__(
@@ -48,14 +48,14 @@ class AccessControl:
         listener: Listener,
         host: PeerId,
         manifest: Manifest,
-        has_place: Callable[[PeerId], bool],
+        has_budget: Callable[[PeerId], bool],
     ) -> None:
         self.is_open = manifest.admission.mode == "open"
         self._trust = trust
         self._wall = wall
         self._listener = listener
         self._host = host
-        self._has_place = has_place
+        self._has_budget = has_budget
         self._budgets = CallBudgets(manifest.admission.max_peers)
         self._check_ownership = lru_cache(NUM_CACHED_ADMISSIONS)(partial(trust.verify, Ownership))
 
@@ -95,13 +95,13 @@ class AccessControl:
             return
         if not party.invite:  # in an open run, an address stands in for the invite
             party = replace(party, invite=f"at {call.connection.address}")
-        call.party = replace(party, has_place=self._has_place(party.peer))
+        call.party = replace(party, has_budget=self._has_budget(party.peer))
         self._listener.admit(call.connection, call.party.holder)
         self._budgets.admit(call.connection, call.party)
 
     def give_place(self, call: Call, party: Party) -> None:
         """Like `admit`, for a peer that may just have got the place of another."""
-        self._budgets.take_back(self._has_place)
+        self._budgets.take_back(self._has_budget)
         self.admit(call, party)
 
     def exempt(self, call: Call, owner: str) -> None:

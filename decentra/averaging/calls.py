@@ -5,7 +5,7 @@ Handlers see a call only as a `Call`, so none of them has to remember either.
 A connection's memory is what it has sent and no handler has read, what its handlers hold for it,
 and a fixed amount for itself and for each open call. A caller that is ahead of its handlers is held
 back by TCP, so one that waits holds little. If a holder or all together have too much nevertheless,
-the oldest connection of the largest holder is closed.
+the largest connection of the largest holder is closed.
 """
 
 from __future__ import annotations
@@ -53,7 +53,6 @@ class _Usage:
         party: That of its newest call.
         calls: Those that are open.
         unread_bytes: What it has sent and no handler has read.
-        held_bytes: What its handlers hold for it.
         has_room: Is set while it is within `READ_AHEAD_BYTES`.
         resuming: Waits until it may be read from again. None if it is not paused.
     """
@@ -61,14 +60,13 @@ class _Usage:
     party: Party
     calls: set[Call] = field(default_factory=set)
     unread_bytes: float = 0.0
-    held_bytes: int = 0
     has_room: asyncio.Event = field(default_factory=asyncio.Event)
     resuming: asyncio.Task[None] | None = None
 
     @property
     def num_bytes(self) -> int:
-        fixed_bytes = CONNECTION_BYTES + CALL_BYTES * len(self.calls)
-        return fixed_bytes + int(self.unread_bytes) + self.held_bytes
+        call_bytes = sum(CALL_BYTES + call.held_bytes for call in self.calls)
+        return CONNECTION_BYTES + call_bytes + int(self.unread_bytes)
 
 
 class CallBudgets:
@@ -114,18 +112,18 @@ class CallBudgets:
             usage.resuming.cancel()
             connection.set_paused(False)
 
-    def take_back(self, has_place: Callable[[PeerId], bool]) -> None:
+    def take_back(self, has_budget: Callable[[PeerId], bool]) -> None:
         """Moves the connections of peers that have lost their places to the observers' budget."""
 
         def is_outdated(party: Party) -> bool:
-            return party.has_place and not has_place(party.peer)
+            return party.has_budget and not has_budget(party.peer)
 
         for connection, usage in list(self._usage.items()):
             for call in usage.calls:
                 if call.party is not None and is_outdated(call.party):
-                    call.party = replace(call.party, has_place=False)
+                    call.party = replace(call.party, has_budget=False)
             if is_outdated(usage.party):
-                self.admit(connection, replace(usage.party, has_place=False))
+                self.admit(connection, replace(usage.party, has_budget=False))
 
     def end_revoked(self, revoked: Collection[str]) -> None:
         """Closes each connection of a revoked party, once its stream has had time to say why.
@@ -146,27 +144,21 @@ class CallBudgets:
             return
         call.charge(CALL_S)
         usage.calls.add(call)
-        self._update(call.connection)
+        self.update(call.connection)
         try:
             yield
         finally:
             usage.calls.remove(call)
             if not usage.calls:
                 usage.unread_bytes = 0  # gRPC has dropped what no handler has read
-            self._update(call.connection)
+            self.update(call.connection)
 
     def note_read(self, connection: Connection, num_bytes: int) -> None:
         """Notes a message that a handler has taken from gRPC."""
         if usage := self._usage.get(connection):
             consumed_bytes = num_bytes * (1 + OVERHEAD_FRACTION) + OVERHEAD_BYTES
             usage.unread_bytes = max(0.0, usage.unread_bytes - consumed_bytes)
-            self._update(connection)
-
-    def note_held(self, connection: Connection, num_bytes: int) -> None:
-        """Notes memory that a handler takes for a connection; with a negative size, frees."""
-        if usage := self._usage.get(connection):
-            usage.held_bytes = max(0, usage.held_bytes + num_bytes)
-            self.note_read(connection, 0)
+            self.update(connection)
 
     def _receive(self, connection: Connection, num_bytes: int) -> None:
         """A party that has to wait is not read from, since even a call that it cancels costs."""
@@ -174,7 +166,7 @@ class CallBudgets:
         if usage is None:
             return
         usage.unread_bytes += num_bytes
-        self._update(connection)
+        self.update(connection)
         self.time.charge(usage.party.holder, PIECE_S + BYTE_S * num_bytes)
         may_go_on = usage.has_room.is_set() and not self.time.must_wait(usage.party.holder)
         if not may_go_on and usage.resuming is None:
@@ -191,7 +183,8 @@ class CallBudgets:
         usage.resuming = None
         connection.set_paused(False)
 
-    def _update(self, connection: Connection) -> None:
+    def update(self, connection: Connection) -> None:
+        """Counts a connection's memory anew."""
         usage = self._usage.get(connection)
         if usage is None:
             return
@@ -212,6 +205,7 @@ class Call:
         connection: The connection that carries it.
         party: Pays for it. None for a stranger, the organiser and the host's own peer.
         budgets: Those of all parties.
+        held_bytes: What its handler keeps in memory for it.
     """
 
     context: Any
@@ -219,6 +213,7 @@ class Call:
     connection: Connection
     party: Party | None
     budgets: CallBudgets
+    held_bytes: int = 0
 
     async def timed(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Awaits a part of the call's handler, at the cost of its party."""
@@ -229,14 +224,10 @@ class Call:
         if self.party is not None:
             self.budgets.time.charge(self.party.holder, spent_s)
 
-    @contextmanager
-    def holding(self, num_bytes: int) -> Iterator[None]:
-        """Counts memory for the call's connection during a block."""
-        self.budgets.note_held(self.connection, num_bytes)
-        try:
-            yield
-        finally:
-            self.budgets.note_held(self.connection, -num_bytes)
+    def hold(self, num_bytes: int) -> None:
+        """Counts memory until the call ends."""
+        self.held_bytes += num_bytes
+        self.budgets.update(self.connection)
 
     async def read(self, timeout_s: float | None = None) -> bytes | None:
         """Returns the caller's next message, or None after its last.
@@ -256,10 +247,12 @@ class Call:
 
     async def write(self, data: bytes) -> None:
         """Sends a message to the caller."""
-        with self.holding(len(data)):
-            await self._wait_for_time()
-            self.charge(BYTE_S * len(data))
-            await self.context.write(data)
+        self.hold(len(data))
+        await self._wait_for_time()
+        self.charge(BYTE_S * len(data))
+        await self.context.write(data)
+        self.held_bytes -= len(data)
+        self.budgets.note_read(self.connection, 0)
 
     async def _wait_for_time(self) -> None:
         if self.party is not None:

@@ -174,7 +174,7 @@ class AveragingServer:
             self._listener,
             self.service.host,
             self.service.manifest,
-            self.service.has_place,
+            self.service.has_budget,
         )
         self.service.on_revoked = self._access.end_revoked
         self.service.events.emit(
@@ -223,7 +223,7 @@ class AveragingServer:
         async def answer(call: Call) -> None:
             self._access.check_reader(call.metadata)
             request = await _read_only_request(call)
-            async with self._reader_turns.take(self._party_of(call).holder) as turn:
+            async with self._reader_turns.take(self._party_of(call)) as turn:
                 async for messages in handler(request):
                     for frame in pack_frames(messages):
                         turn.num_moved_bytes += len(frame)
@@ -243,7 +243,7 @@ class AveragingServer:
         return serve
 
     def _party_of(self, call: Call) -> Party:
-        return call.party or Party(self.service.host, has_place=True)
+        return call.party or Party(self.service.host, has_budget=True)
 
     async def _unknown_method(self, _call: Call) -> None:
         raise Refused("the averaging service has no such method")
@@ -337,6 +337,7 @@ class AveragingServer:
     async def _get_blob(self, call: Call) -> None:
         admission = self._access.check_peer(call.metadata)
         data = await _read_only_request(call)
+        await asyncio.wait([self.service.host_peer], timeout=timing.CALL_S)
         await self._transfer(call, _parse_request(data, admission, {GetBlob.TAG: GetBlob}))
 
     async def _upload(self, call: Call) -> bytes:
@@ -367,7 +368,6 @@ class AveragingServer:
         if isinstance(request, PutLog):
             await self._take_log(call, party, request)
             return
-        await asyncio.wait([self.service.host_peer], timeout=timing.CALL_S)
         if not self.service.host_peer.done():
             raise HostBusy("the host has just started, and still loads its weights")
         host_peer = self.service.host_peer.result()
@@ -379,10 +379,9 @@ class AveragingServer:
         if sum(request.sizes) > MAX_BATCH_BYTES:
             raise RejectedPayload("size", f"expected a log of at most {MAX_BATCH_BYTES} bytes")
         read = partial(_read_packet, call)
-        async with self._log_turns.take(party.holder) as turn:
-            with call.holding(sum(request.sizes)):
-                entries = [await turn.receive(read, size) for size in request.sizes]
-                await self.service.take_log(entries)
+        async with self._log_turns.take(party) as turn:
+            call.hold(sum(request.sizes))
+            await self.service.take_log([await turn.receive(read, size) for size in request.sizes])
 
     # ---------------------------------------------------------------- calls that read the run
 
@@ -506,6 +505,7 @@ async def _read_request(call: Call, timeout_s: float = timing.CALL_S) -> bytes:
 async def _read_only_request(call: Call) -> bytes:
     """Like `_read_request`, for a call with one message. Further ones would stay in memory."""
     request = await _read_request(call)
+    call.hold(len(request))
     with suppress(TimeoutError):
         if await call.read(timing.CALL_S) is None:
             return request

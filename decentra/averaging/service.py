@@ -61,8 +61,8 @@ from decentra.storage.round_history import read_history
 # A counted delta clears its peer's debt, and a join is paid for by a use of its invite.
 LOG_BYTES_PER_S = 100.0
 FREE_LOG_BYTES = 2048.0  # for each peer; in an open run, also for the joins of each place
+JOIN_BYTES = 1024.0  # about what a peer adds with its admission and its first share
 ENTRY_OVERHEAD_BYTES = 200  # its signature, and its link to the entry before
-UNINVITED = "all peers without an invite"  # they pay for their joins together, and by address
 # Entries that deal shards have a share of their own. A reader may need hundreds for one delta.
 DEAL_BYTES_PER_S = 40.0
 FREE_DEAL_BYTES = 256e3
@@ -93,7 +93,7 @@ class _Job:
     Attributes:
         call: Takes the time, and returns the effects.
         answer: Runs once the effects are carried out, before any later job.
-        payers: Each is charged for the entries of `call`.
+        payer: Pays for the entries of `call`.
         charge: Pays for its time.
         spent_s: The CPU time of `call`.
         result: Gets the return value of `answer`, or the refusal. None if no caller waits.
@@ -102,7 +102,7 @@ class _Job:
 
     call: Callable[[float], list[Effect]]
     answer: Callable[[], Any] = lambda: None
-    payers: tuple[str, ...] = ()
+    payer: PeerId | None = None
     charge: Charge = _no_charge
     spent_s: float = 0.0
     result: asyncio.Future[Any] | None = None
@@ -162,6 +162,7 @@ class Service:
     on_revoked: Callable[[], None] = field(init=False, default_factory=lambda: lambda: None)
     _log_allowance: Allowance = field(init=False)
     _deal_allowance: Allowance = field(init=False)
+    _join_allowance: Allowance = field(init=False)
     _addresses: dict[PeerId, str] = field(init=False, default_factory=dict)  # of uninvited peers
     _barrier: TermBarrier = field(init=False)
     _has_begun: asyncio.Event = field(init=False, default_factory=asyncio.Event)
@@ -186,6 +187,8 @@ class Service:
         self.coordinator = Coordinator(self.manifest, now)
         self._barrier = TermBarrier(self.host)
         self._log_allowance = Allowance(LOG_BYTES_PER_S, FREE_LOG_BYTES)
+        all_join_bytes = FREE_LOG_BYTES * self.manifest.admission.max_peers
+        self._join_allowance = Allowance(LOG_BYTES_PER_S, total_free_debt=all_join_bytes)
         all_deal_bytes = FREE_DEAL_BYTES * (self.manifest.admission.max_peers + 1)
         self._deal_allowance = Allowance(DEAL_BYTES_PER_S, FREE_DEAL_BYTES, all_deal_bytes)
         self.kept = KeptRounds(self.blobs, read_history(self.manifest, self.store))
@@ -302,8 +305,8 @@ class Service:
                 job.refusal = error
             else:
                 effects += job_effects
-                for payer in job.payers:
-                    self._charge_entries(payer, job_effects, now)
+                if job.payer is not None:
+                    self._charge_entries(job.payer, job_effects, now)
             job.spent_s = time.thread_time() - began_s
         return effects + self.coordinator.commit(now)
 
@@ -389,9 +392,9 @@ class Service:
 
     # ------------------------------------------------------------ peers
 
-    def has_place(self, peer: PeerId) -> bool:
-        """See `Membership.has_place`."""
-        return self.coordinator.membership.has_place(peer, _now())
+    def has_budget(self, peer: PeerId) -> bool:
+        """See `Membership.has_budget`."""
+        return self.coordinator.membership.has_budget(peer, _now())
 
     def check_join(self, applicant: Applicant) -> None:
         """Raises `Refused` if a peer may not join now. It changes nothing."""
@@ -416,28 +419,25 @@ class Service:
                 raise Refused(f"the run is full: its log has no room beyond {len(members)} members")
             job = _Job(partial(self.coordinator.admit, applicant))
             if address and not applicant.rights.invite:
-                call = partial(self._admit_uninvited, applicant, address)
-                job = _Job(call, payers=(UNINVITED, address))
+                job = _Job(partial(self._admit_uninvited, applicant, address))
             await self._submit_for_caller(job)
         member = self.coordinator.state.members.get(applicant.peer)
         return applicant.rights if member is None else member.rights
 
     def _admit_uninvited(self, applicant: Applicant, address: str, now: float) -> list[Effect]:
-        """No invite bounds these joins, so they pay for their entries. An address may owe half."""
-        max_debt = FREE_LOG_BYTES * self.manifest.admission.max_peers
-        debt_of = partial(self._log_allowance.debt_of, now_s=now)
-        if debt_of(UNINVITED) > max_debt or debt_of(address) > max_debt / 2:
+        """No invite bounds these joins, so their address pays for them."""
+        joins = self._join_allowance
+        if joins.must_wait(address, now) or joins.total_debt > 2 * joins.total_free_debt:
             raise HostBusy("very many peers have just come without an invite; try again")
-        self._claim_place_for(address, applicant.peer)
-        return self.coordinator.admit(applicant, now)
+        self._claim_place_for(address, applicant.peer, now)
+        effects = self.coordinator.admit(applicant, now)
+        joins.charge(address, JOIN_BYTES, now)
+        return effects
 
-    def _claim_place_for(self, address: str, peer: PeerId) -> None:
+    def _claim_place_for(self, address: str, peer: PeerId, now: float) -> None:
         """Without invites, the peers of one address get at most half of the places."""
-        self._addresses = {
-            other: its_address
-            for other, its_address in self._addresses.items()
-            if other != peer and self.has_place(other)
-        }
+        others = self.coordinator.membership.occupants(now, with_expected=True) - {peer}
+        self._addresses = {each: self._addresses[each] for each in others & self._addresses.keys()}
         num_taken = list(self._addresses.values()).count(address)
         if 2 * num_taken >= self.manifest.admission.max_peers:
             raise HostBusy(
@@ -483,7 +483,7 @@ class Service:
         self._close_mailbox(hello.peer, "")  # the new stream takes over
         job = _Job(partial(self._greet, hello, address), partial(self._welcome, hello))
         if not self.coordinator.membership.is_expected(hello.peer, _now()):
-            job.payers = (hello.peer,)  # a newcomer's first share is a part of its join
+            job.payer = hello.peer  # a newcomer's first share is a part of its join
         job.charge = charge
         mailbox: Mailbox = await self._submit(job)
         return mailbox
@@ -491,8 +491,8 @@ class Service:
     def _greet(self, hello: Hello, address: str, now: float) -> list[Effect]:
         self._check_log_share(hello.peer, now)  # other hellos of the peer may have been queued
         is_invited = bool(self.coordinator.state.members[hello.peer].rights.invite)
-        if address and not is_invited and not self.has_place(hello.peer):
-            self._claim_place_for(address, hello.peer)
+        if address and not is_invited and hello.peer != self.host:
+            self._claim_place_for(address, hello.peer, now)
         return self.coordinator.handle(hello.peer, hello, now)
 
     def _check_log_share(self, peer: PeerId, now: float) -> None:
@@ -514,7 +514,7 @@ class Service:
                     effects += self.coordinator.handle(mailbox.peer, message, now)
             return effects
 
-        job = _Job(handle, payers=(mailbox.peer,), charge=charge)
+        job = _Job(handle, payer=mailbox.peer, charge=charge)
         job.result = asyncio.get_running_loop().create_future()
         job.result.add_done_callback(lambda _result: mailbox.places.release())
         self._queue.put_nowait(job)

@@ -127,23 +127,18 @@ class _ServedStream:
 class StreamServer:
     """Answers other peers within their budgets, until they are revoked.
 
+    A peer cannot know who is connected while the host is away. So each trainer and storage peer
+    has a budget here, and only their total depends on the run's places.
+
     Args:
         local: Answers the requests.
         time: Charges each caller for its time in the event loop.
-        is_present: Returns whether a peer is present in the run, and so has a budget of its own.
         max_peers: The places of the run.
     """
 
-    def __init__(
-        self,
-        local: LocalPeer,
-        time: LoopTime,
-        is_present: Callable[[PeerId], bool],
-        max_peers: int,
-    ) -> None:
+    def __init__(self, local: LocalPeer, time: LoopTime, max_peers: int) -> None:
         self._local = local
         self._time = time
-        self._is_present = is_present
         self._streams = Budget[_ServedStream](
             _ServedStream.end,
             max_items=MAX_HOLDER_STREAMS + STREAMS_PER_PLACE * max_peers,
@@ -165,12 +160,13 @@ class StreamServer:
         try:
             first = await receive_message(stream, INTRODUCTIONS, max_bytes=MAX_INTRODUCTION_BYTES)
             party = check(caller, first.credentials)
+            party = replace(party, has_budget=not party.is_observer)
             async with asyncio.timeout(None) as deadline:
                 served = _ServedStream(party, deadline)
-                self._count(served)
+                self._streams.add(served, party.holder)
                 try:
-                    answering = self._answer_all(served, stream)
-                    await self._time.run(answering, partial(self._charge, served))
+                    charge = partial(self._time.charge, party.holder)
+                    await self._time.run(self._answer_all(served, stream), charge)
                 finally:
                     self._streams.discard(served)
         except DecentraError as error:
@@ -182,33 +178,26 @@ class StreamServer:
         finally:
             stream.abort()
 
-    def _count(self, served: _ServedStream) -> None:
-        """Makes a stream the newest of its present holder, so that idle ones are evicted first."""
-        served.party = replace(served.party, has_place=self._is_present(served.party.peer))
-        self._streams.add(served, served.party.holder)
-
-    def _charge(self, served: _ServedStream, spent_s: float) -> None:
-        self._time.charge(served.party.holder, spent_s)
-
     async def _answer_all(self, served: _ServedStream, stream: PeerStream) -> None:
         """A request that is refused has been read whole, unless its caller may not upload."""
+        party = served.party
 
         async def read(num_bytes: int) -> bytes:
             packet = await receive_bytes(stream, num_bytes)
-            self._charge(served, BYTE_S * num_bytes)
+            self._time.charge(party.holder, BYTE_S * num_bytes)
             return packet
 
         async def send(chunk: Buffer) -> None:
             await send_message(stream, Chunk(len(chunk)), chunk)
-            self._charge(served, BYTE_S * len(chunk))
+            self._time.charge(party.holder, BYTE_S * len(chunk))
 
         while True:
-            await self._time.wait(served.party.holder)
+            await self._time.wait(party.holder)
             request = await receive_message(stream, REQUESTS, timeout_s=None)
-            self._count(served)
+            self._streams.renew(served)  # idle streams are evicted first
             reply = Reply()
             try:
-                await self._local.answer(served.party, request, read, send)
+                await self._local.answer(party, request, read, send)
             except Refused as refusal:
                 reply = Reply(str(refusal))
             await send_message(stream, reply)

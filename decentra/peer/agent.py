@@ -165,12 +165,8 @@ class Agent:
             traffic=self.links.traffic,
             describe_self=partial(self.heartbeats.describe, hello),
         )
-        self._stream_server = StreamServer(
-            self.handler,
-            LoopTime(ports.cpu_s),
-            is_present=lambda peer: self.view.peer(peer).is_live,
-            max_peers=self.manifest.admission.max_peers,
-        )
+        max_peers = self.manifest.admission.max_peers
+        self._stream_server = StreamServer(self.handler, LoopTime(ports.cpu_s), max_peers)
 
     def _build_inboxes(self) -> Inboxes:
         if self.manifest.is_sync:

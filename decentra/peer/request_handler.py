@@ -67,6 +67,7 @@ class RequestHandler:
     _downloads: TurnQueue = field(
         default_factory=partial(TurnQueue, timing.transfer_s, NUM_SPARE_DOWNLOADS)
     )
+    _openings: TurnQueue = field(default_factory=partial(TurnQueue, timing.transfer_s))
     _uploads: TurnQueue = field(default_factory=partial(TurnQueue, timing.transfer_s))
     _reports: TurnQueue = field(default_factory=partial(TurnQueue, timing.transfer_s))
 
@@ -112,8 +113,9 @@ class RequestHandler:
 
     async def _send_blob(self, caller: Party, request: GetBlob, send: SendChunk) -> None:
         """A blob is sent from a file, so a slow link holds one chunk and delays nobody."""
-        async with self._downloads.take(caller.holder) as turn:
-            file = await self.replica.open_blob(request)
+        async with self._downloads.take(caller) as turn:
+            async with self._openings.take(caller):  # which is work for the one worker thread
+                file = await self.replica.open_blob(request)
             if file is None:
                 raise Refused(f"{short(self.view.me)} does not have it")
             with file:
@@ -125,7 +127,7 @@ class RequestHandler:
 
     async def _send_log(self, caller: Party, request: GetLog, send: SendChunk) -> None:
         signed_log = self.view.signed_log
-        async with self._reports.take(caller.holder) as turn:
+        async with self._reports.take(caller) as turn:
             if request.position > signed_log.position:
                 self.neighbours.add_lead(caller.peer, request.position)
                 raise Refused(f"{short(self.view.me)} has an earlier log")
@@ -136,7 +138,7 @@ class RequestHandler:
                 await send(signed)
 
     async def _send_swarm(self, caller: Party, send: SendChunk) -> None:
-        async with self._reports.take(caller.holder):
+        async with self._reports.take(caller):
             swarm = replace(self.view.swarm, peers=tuple(self.view.peers.values()))
             await send(serialization.to_bytes(SwarmReport(self.describe_self(), swarm)))
 
@@ -148,7 +150,7 @@ class RequestHandler:
             raise Refused("only trainers that are present in the run send deltas")
         self._check_packets(request.deltas)
         refusal = ""
-        async with self._uploads.take(sender.holder) as turn:
+        async with self._uploads.take(sender) as turn:
             for header in request.deltas:
                 reason = self._why_no_delta(sender.peer, header.fragment)
                 if reason:
@@ -182,7 +184,7 @@ class RequestHandler:
             raise Refused("only trusted peers send updates, and only to the host")
         self._check_packets(request.updates)
         updates = []
-        async with self._uploads.take(sender.holder) as turn:
+        async with self._uploads.take(sender) as turn:
             for report in request.updates:
                 packet = await self._read_packet(turn, report.num_bytes, read)
                 updates.append((replace(report, reducer=sender.peer), packet))

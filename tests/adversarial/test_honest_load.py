@@ -97,7 +97,7 @@ def test_an_invite_covers_a_join_for_each_use_however_fast_they_come(tmp_path: P
             for number in range(12):
                 guest = await host.enter(invite, f"pc{number}")
                 await guest.session.send(Goodbye("done"))
-                await until(lambda key=guest.key: not host.running.service.has_place(key.peer_id))
+                await until(lambda key=guest.key: not host.running.service.has_budget(key.peer_id))
 
     run_scenario(scenario())
 
@@ -115,7 +115,7 @@ def test_in_an_open_run_one_address_gets_half_of_the_places(tmp_path: Path) -> N
             service = host.running.service
             first = await enter(host, "lab")
             await service.deliver(await service.connect(first, address="lab"), [Goodbye("done")])
-            await until(lambda: not service.has_place(first.peer))
+            await until(lambda: not service.has_budget(first.peer))
             for _ in range(3):
                 await enter(host, "lab")
             with pytest.raises(HostBusy, match="half of the run's places"):
@@ -135,7 +135,7 @@ def test_in_an_open_run_one_address_cannot_fill_the_log_with_joins(tmp_path: Pat
         await service.join(Applicant(peer, Role.TRAINER, "p", peer[-8:]), address)
         mailbox = await service.connect(Hello(peer, "p", Role.TRAINER, peer[-8:]), address=address)
         await service.deliver(mailbox, [Goodbye("done")])
-        await until(lambda: not service.has_place(peer))
+        await until(lambda: not service.has_budget(peer))
 
     async def churn(host: Hosted) -> None:
         for _ in range(1000):
@@ -208,10 +208,10 @@ def test_a_peer_that_loses_its_place_loses_its_budget() -> None:
             assert peer.waiting[0].holder == ALICE.peer_id
 
             await session.send(Goodbye("done"))
-            await until(lambda: not host.service.has_place(ALICE.peer_id))
+            await until(lambda: not host.service.has_budget(ALICE.peer_id))
             await host.trainer(BOB)
             usages = host.server._access._budgets._usage.values()
-            assert {usage.party.peer for usage in usages if usage.party.has_place} == {BOB.peer_id}
+            assert {usage.party.peer for usage in usages if usage.party.has_budget} == {BOB.peer_id}
             peer.may_go_on.set()
             await downloading
             assert blob == BLOB
@@ -238,7 +238,7 @@ def test_stalled_downloads_hold_up_nobody_and_go_on_later(tmp_path: Path) -> Non
                     await may_go_on.wait()
                     sizes.append(len(chunk))
 
-                party = Party(PeerId(f"slow{number}"), "public", has_place=True)
+                party = Party(PeerId(f"slow{number}"), "public", has_budget=True)
                 await host.storage_peer.handler.answer(party, weights, pytest.fail, send)
                 return sum(sizes)
 

@@ -139,7 +139,7 @@ def _check_caller(callee: Agent, caller: PeerId, _credentials: bytes) -> Party:
         raise Revoked(f"the organiser revoked {caller}")
     member = callee.view.state.members.get(caller)
     invite = "" if member is None else member.rights.invite
-    return Party(caller, invite, has_place=callee.view.peer(caller).is_live)
+    return Party(caller, invite, has_budget=True)
 
 
 class _ServiceStream:

@@ -86,7 +86,7 @@ def admit(membership: Membership, applicant: Applicant, now: float) -> log.Admit
         _check_role(former, applicant.role)
         return log.Admitted(applicant.peer, former.role, former.name, rights, former.peer)
     _check_is_new_person(membership, applicant)
-    if not _has_room(membership, applicant.peer, now):
+    if len(membership.occupants(now, with_expected=True)) >= state.manifest.admission.max_peers:
         raise Refused(_describe_full(state))
     return log.Admitted(applicant.peer, applicant.role, _free_name(state, applicant), rights)
 
@@ -131,7 +131,8 @@ def check_hello(membership: Membership, hello: Hello, now: float) -> None:
             raise Refused(str(error)) from None
     if hello.role is Role.TRAINER:
         _check_share(state, member, hello)
-    if not _has_room(membership, hello.peer, now):
+    others = membership.occupants(now, with_expected=False) - {hello.peer}
+    if len(others) >= state.manifest.admission.max_peers and hello.peer != state.host:
         raise HostBusy(f"{_describe_full(state)}; this peer gets in when another one leaves")
 
 
@@ -196,19 +197,6 @@ def _advise_to_replace(name: str) -> str:
         f"If you are {name} and have lost your state directory, ask the organiser for an invite "
         f"that gives you your place back: {command}"
     )
-
-
-def _has_room(membership: Membership, peer: PeerId, now: float) -> bool:
-    """The host needs no place. A sync run keeps one for each peer that its rounds wait for."""
-    state = membership.state
-    if peer == state.host or membership.has_place(peer, now):
-        return True
-    holders = {other for other in membership.peers if membership.has_place(other, now)}
-    for name, participant in state.participants.items():
-        member = state.member_named(name)
-        if member is not None and not participant.is_excused:
-            holders.add(member.peer)
-    return len(holders - {state.host, peer}) < state.manifest.admission.max_peers
 
 
 def _describe_full(state: RunState) -> str:

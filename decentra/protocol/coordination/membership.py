@@ -89,7 +89,8 @@ class Membership:
         def recency(member: log.Member) -> tuple[bool, int]:
             return member.peer == self.state.host, member.contributed
 
-        recent = heapq.nlargest(MAX_ABSENT, self.state.members.values(), key=recency)
+        num_recent = max(MAX_ABSENT, self.state.manifest.admission.max_peers + 1)
+        recent = heapq.nlargest(num_recent, self.state.members.values(), key=recency)
         self.peers = {member.peer: self._record_of(member.peer) for member in recent}
 
     def on_entry(self, entry: log.Entry, now: float) -> None:
@@ -98,8 +99,11 @@ class Membership:
             case log.Admitted():
                 if self.peers.pop(entry.replaces, None) is not None:
                     self.to_announce.add(entry.replaces)
-                record = self._record_of(entry.peer)
-                self._put(replace(record, last_seen_at=now, expected_until=now + timing.EXPIRY_S))
+                record = replace(self._record_of(entry.peer), last_seen_at=now)
+                has_shown_further_invite = bool(self.state.members[entry.peer].earlier_rights)
+                if not has_shown_further_invite:
+                    record = replace(record, expected_until=now + timing.EXPIRY_S)
+                self._put(record)
             case log.Placed():
                 self._put(self._record_of(entry.peer))
             case log.Revocation():
@@ -136,12 +140,31 @@ class Membership:
         """Returns whether the peer has just joined, and has yet to say hello."""
         return peer in self.peers and now < self.peers[peer].expected_until
 
-    def has_place(self, peer: PeerId, now: float) -> bool:
-        """Returns whether the peer is connected, or is about to be."""
+    def occupants(self, now: float, *, with_expected: bool) -> set[PeerId]:
+        """Returns the peers that take the run's places. The host needs none.
+
+        They are those that are connected, those that a sync run waits for, and newcomers if asked.
+        """
+        state = self.state
+        occupants = set()
+        for peer, record in self.peers.items():
+            is_coming = with_expected and now < record.expected_until
+            if record.is_live or record.has_stream or is_coming:
+                occupants.add(peer)
+        for name, participant in state.participants.items():
+            member = state.member_named(name)
+            if member is not None and not participant.is_excused:
+                occupants.add(member.peer)
+        return {peer for peer in occupants if peer not in state.revoked and peer != state.host}
+
+    def has_budget(self, peer: PeerId, now: float) -> bool:
+        """Returns whether the peer is connected, or is about to be after a join or a new term."""
         record = self.peers.get(peer)
-        if record is None or peer in self.state.revoked:
+        if record is None:
             return False
-        return record.is_live or record.has_stream or self.is_expected(peer, now)
+        is_from_last_term = record.last_seen_at == -math.inf
+        is_connected = record.is_live or record.has_stream
+        return is_connected or is_from_last_term or self.is_expected(peer, now)
 
     def renew_lease(self, peer: PeerId, now: float) -> None:
         """Notes a message of a peer that has a stream. A silent peer is present again."""

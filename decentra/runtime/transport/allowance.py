@@ -71,6 +71,11 @@ class Allowance:
             self._pay(now_s)
         return self._debts.get(holder, 0.0)
 
+    @property
+    def total_debt(self) -> float:
+        """What all holders owe, as of the last call."""
+        return sum(self._debts.values())
+
     def _pay(self, now_s: float) -> None:
         payment = fair_share(self.rate * (now_s - self._paid_at_s), self._debts.values())
         self._paid_at_s = now_s

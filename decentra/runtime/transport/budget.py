@@ -25,8 +25,8 @@ class _Slot:
 class Budget(Generic[Item]):
     """Limits items in total and per holder, and gives each a deadline.
 
-    A full budget makes room by evicting the oldest item of the largest holder. So a holder
-    that fills it loses its own items first, and cannot keep a newcomer out by holding on to them.
+    A full budget evicts the largest item of the largest holder, and of equal ones the oldest. So a
+    holder that fills it loses its own items first, and cannot keep a newcomer out with them.
     An item counts as one, or as its size.
 
     Args:
@@ -71,12 +71,12 @@ class Budget(Generic[Item]):
         """
         loop = asyncio.get_running_loop()
         while (crowded := self._find_crowded(holder, size, self._slots.get(item))) is not None:
-            oldest = next(iter(self._held[crowded]))
-            is_young = loop.time() < self._slots[oldest].added_at_s + self._grace_s
+            victim = self._victim_of(crowded)
+            is_young = loop.time() < self._slots[victim].added_at_s + self._grace_s
             if is_young and self._holder_sizes[crowded] <= self._holder_sizes[holder] + size:
                 return False
-            self._evict(oldest)
-            if oldest == item:
+            self._evict(victim)
+            if victim == item:
                 return False
         self.discard(item)
         timer = None
@@ -100,7 +100,7 @@ class Budget(Generic[Item]):
         self._count(slot.holder, size - slot.size)
         slot.size = size
         while (crowded := self._find_crowded(slot.holder, 0, None)) is not None:
-            self._evict(next(iter(self._held[crowded])))
+            self._evict(self._victim_of(crowded))
 
     def discard(self, item: Item) -> None:
         """Frees the place of `item`, if it has one, without ending the item."""
@@ -134,6 +134,9 @@ class Budget(Generic[Item]):
         if self._total_size + size - freed <= self._max_items:
             return None
         return max(self._held, key=self._holder_sizes.__getitem__, default=None)
+
+    def _victim_of(self, holder: str) -> Item:
+        return max(self._held[holder], key=lambda item: self._slots[item].size)
 
     def _evict(self, item: Item) -> None:
         self.discard(item)

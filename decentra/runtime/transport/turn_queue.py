@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
 from decentra.errors import Unreachable
+from decentra.ids import Party
 
 PIECE_BYTES = 256 << 10  # a sender's chunks end at each multiple of this
 RECHECK_S = 1.0  # how soon a turn that is overdue ends once another request waits
@@ -40,6 +41,7 @@ class TurnQueue:
 
     Args:
         allowed_s: Returns how long a turn that has moved this many bytes may keep others waiting.
+            A peer with its own budget delays only itself, so its turns have no deadline.
         num_spare: So many further requests of any holders need not wait.
     """
 
@@ -49,21 +51,22 @@ class TurnQueue:
         self._queues = WeakValueDictionary[str, _HolderQueue]()
 
     @asynccontextmanager
-    async def take(self, holder: str) -> AsyncIterator[Turn]:
+    async def take(self, party: Party) -> AsyncIterator[Turn]:
         """Waits for a turn, and keeps it for a block.
 
         Raises:
             Unreachable: The block has kept others waiting for too long.
         """
-        queue = self._queues.setdefault(holder, _HolderQueue())
+        queue = self._queues.setdefault(party.holder, _HolderQueue())
         turn = Turn()
         if queue.num_requests and not self._spare_turns.locked():
             async with self._spare_turns:
                 yield turn
             return
         queue.num_requests += 1
+        deadline = nullcontext() if party.has_budget else self._until_overdue(turn, queue)
         try:
-            async with queue.lock, self._until_overdue(turn, queue):
+            async with queue.lock, deadline:
                 yield turn
         finally:
             queue.num_requests -= 1

@@ -55,7 +55,7 @@ class Peer:
     trust: TrustChain = field(default_factory=lambda: TrustChain(RUN, RUN_KEY.public))
 
     def __post_init__(self) -> None:
-        self.server = StreamServer(self.local, LoopTime(), lambda _peer: True, max_peers=8)
+        self.server = StreamServer(self.local, LoopTime(), max_peers=8)
 
     @property
     def id(self) -> PeerId:

@@ -74,6 +74,7 @@ def test_peers_that_do_not_come_back_after_a_restart_keep_no_place() -> None:
     disk.store(effects)
 
     coordinator = disk.restart(rules, 5.0)
+    assert coordinator.membership.has_budget(BEN, 5.0)
     greet(coordinator, ANNA, 6.0)
     greet(coordinator, CLEO, 7.0)
     with pytest.raises(Refused, match="full"):
@@ -92,18 +93,19 @@ def test_a_crowd_keeps_its_places_between_joining_and_connecting() -> None:
     coordinator.tick(1.0)
     with pytest.raises(Refused, match="full"):
         greet(coordinator, ANNA, 1.0)
-    assert all(coordinator.membership.has_place(peer, 1.0) for peer in crowd)
-    assert not any(coordinator.membership.has_place(peer, EXPIRY_S) for peer in crowd)
+    assert all(coordinator.membership.has_budget(peer, 1.0) for peer in crowd)
+    assert not any(coordinator.membership.has_budget(peer, EXPIRY_S) for peer in crowd)
 
 
 @given(st.lists(st.tuples(st.sampled_from(["join", "greet", "leave", "wait"]), st.integers(0, 4))))
 def test_no_history_connects_more_than_max_peers(events: list[tuple[str, int]]) -> None:
     peers = visitors(5)
     coordinator, _ = started(manifest(max_peers=2, lease_s=1e6))
+    membership = coordinator.membership
     now = 0.0
     for event, number in events:
         peer = peers[number]
-        had_place = coordinator.membership.has_place(peer, now)
+        was_connected = membership.has_stream(peer)
         try:
             if event == "join":
                 admit(coordinator, peer, now)
@@ -114,9 +116,10 @@ def test_no_history_connects_more_than_max_peers(events: list[tuple[str, int]]) 
             elif event == "wait":
                 now += EXPIRY_S / 2
         except (Refused, HostBusy):
-            assert not had_place
-            assert sum(coordinator.membership.has_place(each, now) for each in peers) == 2
-        assert sum(coordinator.membership.has_place(each, now) for each in peers) <= 2
+            assert not was_connected
+            assert len(membership.occupants(now, with_expected=True) - {peer}) >= 2
+        assert sum(map(membership.has_stream, peers)) <= 2
+        assert sum(membership.has_budget(each, now) for each in peers) <= 4
 
 
 # ---------------------------------------------------------------- eviction

@@ -25,7 +25,7 @@ MALLORY = "mallory"
 def test_further_keys_get_a_budget_only_with_a_place() -> None:
     keys = [PeerId(f"key{number}") for number in range(10)]
     assert len({Party(key, "public").holder for key in keys}) == 1
-    assert len({Party(key, "public", has_place=True).holder for key in keys}) == len(keys)
+    assert len({Party(key, "public", has_budget=True).holder for key in keys}) == len(keys)
     assert Party(PeerId(""), "public").holder != Party(keys[0], "public").holder
 
 
@@ -88,9 +88,9 @@ def test_a_holder_below_an_equal_share_loses_nothing(
 # ---------------------------------------------------------------- turns
 
 
-async def hold(turns: TurnQueue, holder: str, duration_s: float) -> float:
-    """Keeps a turn for a time, and returns when it began."""
-    async with turns.take(holder):
+async def hold(turns: TurnQueue, invite: str, duration_s: float) -> float:
+    """Keeps a turn of an invite's observers for a time, and returns when it began."""
+    async with turns.take(Party(PeerId("observer"), invite)):
         began_s = now()
         await asyncio.sleep(duration_s)
     return began_s
@@ -112,6 +112,19 @@ def test_spare_turns_are_bounded_and_not_needed() -> None:
         holders = [MALLORY] * 5 + [ANNA] * 2
         starts_s = await asyncio.gather(*(hold(turns, holder, 1.0) for holder in holders))
         assert list(starts_s) == [0, 0, 0, 1, 2, 0, 1]
+
+    run(scenario())
+
+
+def test_a_slow_link_of_a_peer_is_no_offence() -> None:
+    turns = TurnQueue(lambda _size: ALLOWED_S)
+
+    async def transfer() -> None:
+        async with turns.take(Party(PeerId(ANNA), has_budget=True)):
+            await asyncio.sleep(100 * ALLOWED_S)
+
+    async def scenario() -> None:
+        await asyncio.gather(transfer(), transfer())
 
     run(scenario())
 
@@ -139,7 +152,7 @@ def test_a_turn_is_judged_by_its_progress_and_not_by_its_size(
         return bytes(num_bytes)
 
     async def upload(turns: TurnQueue) -> None:
-        async with turns.take(MALLORY) as turn:
+        async with turns.take(Party(PeerId("observer"), MALLORY)) as turn:
             await turn.receive(read, 40 * PIECE_BYTES)
 
     async def scenario() -> None:

@@ -11,6 +11,22 @@ from decentra.ids import Digest, digest_of
 from decentra.storage.files import WRITE_BUFFER_BYTES, BlobStore
 
 
+def test_an_open_blob_outlasts_its_deletion_and_a_damaged_one_does_not_open(tmp_path: Path) -> None:
+    blobs = BlobStore(tmp_path)
+    data = bytes(range(256)) * 8192
+    digest = digest_of(data)
+    blobs.put(digest, data)
+    with blobs.open(digest) as stored, blobs.spool(data) as spooled:
+        blobs.sweep(frozenset())
+        assert not list(tmp_path.iterdir())
+        for file in (stored, spooled):
+            file.seek(0)
+            assert file.read() == data
+    assert blobs.open(digest) is None
+    (tmp_path / digest).write_bytes(data[1:])
+    assert blobs.open(digest) is None
+
+
 def test_a_blob_that_cannot_be_written_is_written_later(tmp_path: Path) -> None:
     folder = tmp_path / "blobs"
     blobs = BlobStore(folder)
