@@ -427,7 +427,7 @@ class Service:
     def _admit_uninvited(self, applicant: Applicant, address: str, now: float) -> list[Effect]:
         """No invite bounds these joins, so their address pays for them."""
         joins = self._join_allowance
-        if joins.must_wait(address, now) or joins.total_debt > 2 * joins.total_free_debt:
+        if joins.must_wait(address, now) or joins.total_debt(now) > 2 * joins.total_free_debt:
             raise HostBusy("very many peers have just come without an invite; try again")
         self._claim_place_for(address, applicant.peer, now)
         effects = self.coordinator.admit(applicant, now)

@@ -47,7 +47,7 @@ from tests.support.local_service import (
 from tests.support.volunteers import Volunteer, packets_of, weights_of
 
 NUM_VOLUNTEERS = 20
-NUM_NEWCOMERS = 100  # more than one address may have as strangers
+NUM_NEWCOMERS = 100
 WIDTH = 4096
 TRIAL_S = 600
 

@@ -67,16 +67,17 @@ class Allowance:
 
     def debt_of(self, holder: str, now_s: float) -> float:
         """Returns what a holder owes."""
-        if now_s >= self._paid_at_s + PAYMENT_INTERVAL_S:
-            self._pay(now_s)
+        self._pay(now_s)
         return self._debts.get(holder, 0.0)
 
-    @property
-    def total_debt(self) -> float:
-        """What all holders owe, as of the last call."""
+    def total_debt(self, now_s: float) -> float:
+        """Returns what all holders owe."""
+        self._pay(now_s)
         return sum(self._debts.values())
 
     def _pay(self, now_s: float) -> None:
+        if now_s < self._paid_at_s + PAYMENT_INTERVAL_S:
+            return
         payment = fair_share(self.rate * (now_s - self._paid_at_s), self._debts.values())
         self._paid_at_s = now_s
         debts = self._debts.items()
@@ -95,6 +96,8 @@ class LoopTime:
         self._cpu_s = cpu_s
         self._allowance = Allowance(rate=1.0, total_free_debt=FREE_TIME_S)
         self._queues = WeakValueDictionary[str, asyncio.Lock]()
+        self._clock_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
 
     async def run(self, coroutine: Coroutine[Any, Any, T], charge: Callable[[float], None]) -> T:
         """Awaits a coroutine, and calls `charge` with the seconds of each stretch that it runs."""
@@ -102,11 +105,13 @@ class LoopTime:
 
     def charge(self, holder: str, spent_s: float) -> None:
         """Charges a holder for time that was spent on its behalf."""
-        self._allowance.charge(holder, spent_s, _now_s())
+        self._allowance.charge(holder, spent_s, self._clock_s)
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(PAYMENT_INTERVAL_S, self._tick)
 
     def must_wait(self, holder: str) -> bool:
         """Returns whether a holder has had more than its share."""
-        return self._allowance.must_wait(holder, _now_s())
+        return self._allowance.must_wait(holder, self._clock_s)
 
     async def wait(self, holder: str) -> None:
         """Waits until a holder may go on. Its calls pass one by one, so each pays before the next.
@@ -116,6 +121,16 @@ class LoopTime:
         async with self._queues.setdefault(holder, asyncio.Lock()):
             while self.must_wait(holder):  # noqa: ASYNC110 - only time ends it
                 await asyncio.sleep(PAYMENT_INTERVAL_S)
+
+    def _tick(self) -> None:
+        """Pays for one interval, however late it comes.
+
+        If a stall paid debts, many callers could cause one after the other, each within its share.
+        """
+        self._clock_s += PAYMENT_INTERVAL_S
+        self._timer = None
+        if self._allowance.total_debt(self._clock_s):
+            self._timer = asyncio.get_running_loop().call_later(PAYMENT_INTERVAL_S, self._tick)
 
 
 @dataclass(frozen=True)
@@ -147,7 +162,3 @@ class _Timed(Generic[T]):
             except BaseException as error:  # such as a cancellation, which is the coroutine's
                 value = error
                 resume = self.coroutine.throw
-
-
-def _now_s() -> float:
-    return asyncio.get_running_loop().time()

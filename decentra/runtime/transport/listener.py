@@ -25,7 +25,6 @@ UNADMITTED_S = 30.0
 GRACE_S = 2.0  # for a handshake and the first call on a slow link
 CLOSE_S = GRACE_S / 10  # to deliver a server's last bytes when the listener closes
 MAX_UNADMITTED_BYTES = 64 << 10
-MAX_PER_ADDRESS = 64  # connections that are not admitted
 # Accepting is paced. A stranger that reconnects at once then waits in the kernel's queue like
 # any other caller, and cannot take all of the event loop's time.
 ACCEPTS_PER_BATCH = 64
@@ -214,8 +213,7 @@ class Listener:
     Args:
         sockets: Listening sockets, which `close` closes.
         server_port: Where the server listens on loopback.
-        max_strangers: The limit on connections that are not admitted. One address gets half,
-            and at most `MAX_PER_ADDRESS`.
+        max_strangers: The limit on connections that are not admitted. One address gets half.
     """
 
     def __init__(
@@ -237,7 +235,7 @@ class Listener:
         self._strangers = Budget[Connection](
             Connection.abort,
             max_items=max_strangers,
-            max_per_holder=min(MAX_PER_ADDRESS, max_strangers // 2),
+            max_per_holder=max_strangers // 2,
             deadline_s=UNADMITTED_S,
             grace_s=GRACE_S,
         )
