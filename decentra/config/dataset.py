@@ -2,7 +2,8 @@
 
 Its rows are numbered in the order of reading, and `DatasetSpec.stored_row` finds each in the files.
 The last numbers are held out, and the others are cut into shards. Shard numbers never end: each
-pass has `num_shards` of them, in an order of its own.
+pass has `num_shards` of them, in an order of its own. `DatasetSpec.seed` decides all orders, but
+not which rows are held out.
 """
 
 from __future__ import annotations
@@ -10,8 +11,9 @@ from __future__ import annotations
 import math
 import re
 from bisect import bisect_right
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Annotated
+from urllib.parse import quote, unquote
 
 from pydantic import Field, model_validator
 
@@ -23,13 +25,16 @@ MAX_FILES = 4096
 MAX_FILE_BYTES = 1 << 40
 MAX_FILE_ROWS = 1 << 36
 MAX_HELD_OUT_ROWS = 64
+MAX_PATH_CHARS = 150
+NUM_SEEDS = 1 << 32
+NUM_STRATA = 16
 
 _PINNED_HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}@[0-9a-f]{40}", re.ASCII)
 # No user name, query or escape can hide the host, and no second URL can follow.
 _HOST = r"(?:[A-Za-z0-9][A-Za-z0-9.-]{0,252}|\[[0-9A-Fa-f:]{2,39}\])(?::[0-9]{1,5})?"
-_SEGMENT = r"[\w~][\w.~=+-]*"
-_FOLDER_URL = re.compile(rf"https?://{_HOST}/(?:{_SEGMENT}/)*", re.ASCII)
-_FILE_NAME = re.compile(rf"(?:{_SEGMENT}/)*{_SEGMENT}\.parquet", re.ASCII)
+_FOLDER_URL = re.compile(rf"https?://{_HOST}/((?:[\w.~=+%-]+/)*)", re.ASCII)
+_SERVER = re.compile(r"([^/]*//[^/]*)?(.*)", re.DOTALL)
+_DRIVE = re.compile(r"[A-Za-z]:")
 
 _Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.+=-]{0,99}$")]
 
@@ -41,18 +46,45 @@ def is_pinned_hub_name(text: str) -> bool:
 
 def is_folder_url(text: str) -> bool:
     """Returns whether a text is a plain http(s) URL that ends with a slash."""
-    return _FOLDER_URL.fullmatch(text) is not None
+    match = _FOLDER_URL.fullmatch(text)
+    return match is not None and all(map(_is_plain_name, unquote(match[1]).split("/")[:-1]))
 
 
 def is_parquet_name(text: str) -> bool:
-    """Returns whether a text is the plain path of a Parquet file, which stays in its folder."""
-    return _FILE_NAME.fullmatch(text) is not None
+    """Returns whether a text is the path of a Parquet file that stays in its folder."""
+    is_parquet = text.lower().endswith(".parquet") and len(text) <= MAX_PATH_CHARS
+    return is_parquet and all(map(_is_plain_name, text.split("/")))
+
+
+def _is_plain_name(name: str) -> bool:
+    """A server may take off escapes twice, and Windows drops dots and spaces at the end."""
+    unescaped = unquote(name)
+    has_separator = "/" in unescaped or "\\" in unescaped or _DRIVE.match(unescaped)
+    is_decoded = name.isprintable() and "\N{REPLACEMENT CHARACTER}" not in name
+    return is_decoded and not has_separator and bool(unescaped.strip(". "))
+
+
+def is_plain_text(columns: tuple[str, ...], column_map: ColumnMap | None) -> bool:
+    """Returns whether rows with these columns are documents."""
+    return columns == ("text",) if column_map is None else column_map.text is not None
+
+
+def quote_path(path: str) -> str:
+    """Returns the path of a dataset's file as a part of a URL."""
+    return quote(path, safe="/=")
+
+
+def quote_url(url: str) -> str:
+    """Returns a URL that somebody has typed, with escapes for spaces and accents in its path."""
+    match = _SERVER.fullmatch(url)
+    assert match is not None
+    return (match[1] or "") + quote(match[2], safe="/=+%?#", errors="replace")
 
 
 class DatasetFile(FrozenConfig):
     """One Parquet file. A peer refuses a file with another size or number of rows."""
 
-    name: str = Field(max_length=150)
+    name: str = Field(max_length=MAX_PATH_CHARS)
     num_bytes: int = Field(ge=1, le=MAX_FILE_BYTES)
     num_rows: int = Field(ge=1, le=MAX_FILE_ROWS)
 
@@ -64,7 +96,7 @@ class DatasetFile(FrozenConfig):
 
 
 class DatasetSpec(FrozenConfig):
-    """A public dataset. `decentra init --dataset` computes all fields."""
+    """A public dataset. `decentra init --dataset` computes all fields, and draws the seed."""
 
     source: str = Field(
         max_length=400,
@@ -74,6 +106,7 @@ class DatasetSpec(FrozenConfig):
     split: _Name | None = Field(None, description="the split that chose the files")
     columns: tuple[ColumnName, ...] = Field(min_length=1, max_length=32)
     column_map: ColumnMap | None = Field(None, description="what they mean, from --columns")
+    seed: int = Field(0, ge=0, lt=NUM_SEEDS, description="of the order of reading; default: drawn")
     is_shuffled: bool = Field(False, description="peers keep all rows in memory, and mix them")
     num_held_out_rows: int = Field(0, ge=0, le=MAX_HELD_OUT_ROWS)
     num_held_out_places: int = Field(1, ge=1, le=MAX_HELD_OUT_ROWS)
@@ -99,9 +132,7 @@ class DatasetSpec(FrozenConfig):
     @property
     def is_plain_text(self) -> bool:
         """Whether its rows are documents, and not chats or questions with answers."""
-        if self.column_map is not None:
-            return self.column_map.text is not None
-        return self.columns == ("text",)
+        return is_plain_text(self.columns, self.column_map)
 
     @cached_property
     def num_rows(self) -> int:
@@ -123,7 +154,8 @@ class DatasetSpec(FrozenConfig):
             index = number - self.num_training_rows
             return gaps[index] + index
         if self.is_shuffled:
-            number = number * _even_stride(self.num_training_rows) % self.num_training_rows
+            number *= _even_stride(self.num_training_rows)
+        number = (number + _draw(f"{self.seed} rows")) % self.num_training_rows
         return number + bisect_right(gaps, number)
 
     @cached_property
@@ -144,10 +176,14 @@ class DatasetSpec(FrozenConfig):
         """Returns the rows of a shard, of which there is at least one.
 
         Files are often sorted by date or topic, so a pass goes through them in long strides.
+        Each of `NUM_STRATA` stretches is also rotated, or else two runs could have the same steps.
         """
         pass_number, position = divmod(number, self.num_shards)
-        first = _draw(f"pass {pass_number}")
-        index = (first + position * _even_stride(self.num_shards)) % self.num_shards
+        purpose = f"{self.seed} pass {pass_number}"
+        index = (_draw(purpose) + position * _even_stride(self.num_shards)) % self.num_shards
+        stratum_size = math.ceil(self.num_shards / NUM_STRATA)
+        stratum = range(self.num_shards)[index - index % stratum_size :][:stratum_size]
+        index = stratum[(index + _draw(f"{purpose} from {stratum.start}")) % len(stratum)]
         num_rows = self.num_training_rows
         return range(index * num_rows // self.num_shards, (index + 1) * num_rows // self.num_shards)
 
@@ -159,6 +195,7 @@ class DatasetSpec(FrozenConfig):
         return f"{names}: {self.num_rows:,} rows in {size}, {self.num_held_out_rows} held out"
 
 
+@lru_cache(maxsize=256)
 def _draw(purpose: str) -> int:
     return int(digest_of(purpose.encode()), 16)
 

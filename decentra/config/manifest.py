@@ -70,7 +70,7 @@ class RunKind(StrEnum):
 class Manifest(FrozenConfig):
     """The frozen rules of a run. Their digest is the run's id."""
 
-    format: Literal[10] = 10
+    format: Literal[11] = 11
     nonce: int = Field(
         0,
         ge=0,

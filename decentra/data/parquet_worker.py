@@ -23,7 +23,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from decentra.config import DatasetFile, DatasetSpec
-from decentra.config.dataset import is_folder_url
+from decentra.config.dataset import is_folder_url, quote_path
 from decentra.data.readers import decode_table
 from decentra.data.remote_file import RemoteFile
 from decentra.errors import DataError
@@ -32,8 +32,9 @@ MAX_GROUP_BYTES = 1 << 30  # a row group, decoded
 CACHE_BYTES = 256 << 20  # the cache holds decoded row groups
 MAX_CACHED_GROUPS = 1024
 MAX_OPEN_FILES = 16
-MAX_ROW_CHARS = 4 << 20  # as JSON
-BLOCK_CHARS = 8 << 20
+MAX_ROW_CHARS = 4 << 20  # of a chat, as JSON
+PIECE_BYTES = 64 << 10  # a longer document is read in pieces
+BLOCK_CHARS = 512 << 10
 BLOCK_ROWS = 1024
 NOTICE_PREFIX = "the dataset: "  # lines of stderr that begin with it are for the user
 PARENT_INTERVAL_S = 0.5
@@ -54,17 +55,73 @@ class WorkerSetup(BaseModel):
 
 
 class BlockRequest(BaseModel):
-    """Asks for the first rows of a range."""
+    """Asks for the first rows of a range, without the first `offset_bytes` of the first one."""
 
     start: int
     stop: int
+    offset_bytes: int = 0
+
+
+class StoredPiece(BaseModel):
+    """A row, or a part of a document.
+
+    Attributes:
+        content: The text of a document, or else the row as JSON.
+        skip_reason: Why the rest of the row cannot be read.
+        next_offset_bytes: Where the next part of the document begins; 0 if this is its last.
+    """
+
+    content: str = ""
+    skip_reason: str | None = None
+    next_offset_bytes: int = 0
 
 
 class Block(BaseModel):
-    """At least one row, or an error. A row is JSON, or None if it is too long."""
+    """At least one piece, or an error."""
 
-    rows: list[str | None] = []
+    pieces: list[StoredPiece] = []
     error: str = ""
+
+
+def check_text_type(file: str, column: Any) -> None:
+    """Raises DataError unless a field of Arrow holds strings or bytes."""
+    from pyarrow import types
+
+    kind = column.type.value_type if types.is_dictionary(column.type) else column.type
+    strings = (types.is_string, types.is_large_string, types.is_string_view, types.is_null)
+    binaries = (types.is_binary, types.is_large_binary, types.is_binary_view)
+    if not any(check(kind) for check in (*strings, *binaries, types.is_fixed_size_binary)):
+        raise DataError(
+            f"{file}: expected strings, or bytes in UTF-8, in the column {column.name!r:.100}, "
+            f"got {kind!s:.100}; name another one with --columns text=NAME"
+        )
+
+
+def _piece_of_document(cell: Any, offset_bytes: int) -> StoredPiece:
+    """A piece ends before a line break or a space if it can, and never inside a character."""
+    cell = getattr(cell, "value", cell) if cell.is_valid else cell  # that of a dictionary
+    document = memoryview(cell.as_buffer() if cell.is_valid else b"")
+    window = bytes(document[offset_bytes : offset_bytes + PIECE_BYTES + 1])
+    end = len(window)
+    if end > PIECE_BYTES:
+        end = max(window.rfind(b"\n"), window.rfind(b" "))
+        if end < PIECE_BYTES // 2:
+            starts = (index for index in range(PIECE_BYTES, 0, -1) if window[index] >> 6 != 0b10)
+            end = next(starts, PIECE_BYTES)
+    try:
+        text = window[:end].decode()
+    except UnicodeDecodeError:
+        return StoredPiece(skip_reason="its text is not UTF-8")
+    is_last = end == len(window)
+    return StoredPiece(content=text, next_offset_bytes=0 if is_last else offset_bytes + end)
+
+
+def _piece_of_chat(table: Any) -> StoredPiece:
+    (row,) = decode_table(table)
+    text = json.dumps(row, default=str, ensure_ascii=False)
+    if len(text) > MAX_ROW_CHARS:
+        return StoredPiece(skip_reason=f"longer than {MAX_ROW_CHARS} characters")
+    return StoredPiece(content=text.encode(errors="backslashreplace").decode())
 
 
 @dataclass(frozen=True)
@@ -83,25 +140,38 @@ class _BlockDecoder:
         self._has_answered = False  # a dataset that has never answered is reported at once
 
     def read(self, request: BlockRequest) -> Block:
+        block = Block()
+        num_chars = 0
+        for piece in self._pieces(request):
+            block.pieces.append(piece)
+            num_chars += len(piece.content)
+            if num_chars >= BLOCK_CHARS:
+                break
+        return block
+
+    def _pieces(self, request: BlockRequest) -> Iterator[StoredPiece]:
+        """Yields those that need at most one further download."""
         dataset = self._setup.dataset
         numbers = range(request.start, request.stop)[:BLOCK_ROWS]
         if dataset.is_shuffled:
             groups = self._all_groups
         else:
             groups = [self._group_with(dataset.stored_row(request.start))]
-        block = Block()
-        num_chars = 0
+        offset_bytes = request.offset_bytes
         for index in map(dataset.stored_row, numbers):
             group = groups[bisect_right(groups, index, key=lambda group: group.rows.start) - 1]
             if index not in group.rows:
-                break
-            (row,) = decode_table(group.table.slice(index - group.rows.start, 1))
-            text = json.dumps(row, default=str)
-            block.rows.append(text if len(text) <= MAX_ROW_CHARS else None)
-            num_chars += len(text)
-            if num_chars >= BLOCK_CHARS:
-                break
-        return block
+                return
+            if not dataset.is_plain_text:
+                yield _piece_of_chat(group.table.slice(index - group.rows.start, 1))
+                continue
+            cell = group.table.column(0)[index - group.rows.start]
+            while True:
+                piece = _piece_of_document(cell, offset_bytes)
+                yield piece
+                offset_bytes = piece.next_offset_bytes
+                if not offset_bytes:
+                    break
 
     @cached_property
     def _all_groups(self) -> list[_RowGroup]:
@@ -156,6 +226,9 @@ class _BlockDecoder:
                 f"{file.name} has {parquet.metadata.num_rows} rows, and the run announces "
                 f"{file.num_rows}; the dataset has changed since the run began"
             )
+        dataset = self._setup.dataset
+        if dataset.is_plain_text:
+            check_text_type(file.name, parquet.schema_arrow.field(dataset.columns[0]))
         self._files[file.name] = parquet
         return parquet
 
@@ -163,7 +236,7 @@ class _BlockDecoder:
         location = self._setup.location
         if is_folder_url(location):
             on_outage = _report_outage if self._has_answered else None
-            remote = RemoteFile(location + file.name, file.num_bytes, on_outage)
+            remote = RemoteFile(location + quote_path(file.name), file.num_bytes, on_outage)
             remote.on_outage = _report_outage
             self._has_answered = True
             return remote
@@ -187,7 +260,7 @@ def _end_with_parent(parent: int) -> None:
 
 def main() -> None:
     """Answers requests until its input ends."""
-    setup = WorkerSetup.model_validate_json(sys.stdin.readline())
+    setup = WorkerSetup.model_validate_json(sys.stdin.buffer.readline())
     threading.Thread(target=_end_with_parent, args=(setup.parent,), daemon=True).start()
     decoder = _BlockDecoder(setup)
     for line in sys.stdin:
@@ -197,7 +270,8 @@ def main() -> None:
             block = Block(error=str(error))
         except Exception as error:  # pyarrow raises errors of many classes
             block = Block(error=f"a file cannot be read as Parquet: {error!r:.300}")
-        print(block.model_dump_json(), flush=True)
+        sys.stdout.buffer.write(f"{block.model_dump_json()}\n".encode())
+        sys.stdout.buffer.flush()
 
 
 if __name__ == "__main__":

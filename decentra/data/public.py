@@ -10,20 +10,20 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
 
 from decentra.config import DatasetSpec
-from decentra.config.dataset import is_folder_url
+from decentra.config.dataset import is_folder_url, quote_url
 from decentra.data.normalize import DataRow, normalize_row
 from decentra.data.parquet_worker import (
-    MAX_ROW_CHARS,
     NOTICE_PREFIX,
     Block,
     BlockRequest,
+    StoredPiece,
     WorkerSetup,
 )
 from decentra.errors import ConfigError, DataError, without_escapes
@@ -69,9 +69,9 @@ def locate(dataset: DatasetSpec, own_choice: str | None) -> str:
         )
     if own_choice is None:
         return hub_folder_url(dataset.source)
-    if dataset.is_url and own_choice.startswith(dataset.source):
+    url = quote_url(own_choice.removesuffix("/") + "/")
+    if dataset.is_url and url.startswith(dataset.source):
         return dataset.source
-    url = own_choice.removesuffix("/") + "/"
     if is_folder_url(url):
         return url
     folder = Path(own_choice).expanduser()
@@ -110,22 +110,14 @@ class _WorkerProcess:
             self._process.stdin.write(f"{line}\n".encode())
             self._process.stdin.flush()
 
-    def has_answer(self, wait_s: float = 0.0) -> bool:
-        """Returns whether `receive` would return at once."""
-        assert self._process.stdout is not None
-        poll = select.poll()
-        poll.register(self._process.stdout, select.POLLIN)
-        if poll.poll(1000 * wait_s):
-            return True
-        if self._cpu_s() > self._max_cpu_s:
-            self._process.kill()
-        return False
-
     def receive(self) -> bytes:
         """Returns a line, which lacks its end if the worker has exceeded a limit."""
         assert self._process.stdout is not None
-        while not self.has_answer(WATCH_INTERVAL_S):
-            continue
+        poll = select.poll()
+        poll.register(self._process.stdout, select.POLLIN)
+        while not poll.poll(1000 * WATCH_INTERVAL_S):
+            if self._cpu_s() > self._max_cpu_s:
+                self._process.kill()
         return self._process.stdout.readline()
 
     def _cpu_s(self) -> float:
@@ -156,59 +148,54 @@ def _end_worker(worker: subprocess.Popen[bytes]) -> None:
         worker.kill()
 
 
+@dataclass(frozen=True)
+class ReadBlock:
+    """Some rows of a dataset.
+
+    Attributes:
+        rows: At least one. A long document is several, as `DataRow.ends_document` tells.
+        next_offset_bytes: Where the last one's document goes on; 0 if it has ended.
+    """
+
+    rows: list[DataRow]
+    next_offset_bytes: int
+
+    @property
+    def num_finished(self) -> int:
+        """The rows of the dataset that end in this block."""
+        return sum(row.ends_document for row in self.rows)
+
+
 class DatasetReader:
-    """Reads blocks of rows. Its worker can fetch the next block while the caller trains.
+    """Reads blocks of rows. Its methods block, and only one thread may call them at a time.
 
     Args:
         dataset: The run's dataset.
-        location: From `locate`. None on a rank that gets its rows from another one.
-        share: Takes the first rank's bytes, and returns them on all ranks.
+        location: From `locate`.
         max_memory_bytes: The most that the worker may take.
     """
 
     def __init__(
-        self,
-        dataset: DatasetSpec,
-        location: str | None,
-        share: Callable[[bytes], bytes] = bytes,
-        max_memory_bytes: int = MAX_MEMORY_BYTES,
+        self, dataset: DatasetSpec, location: str, max_memory_bytes: int = MAX_MEMORY_BYTES
     ) -> None:
         self.dataset = dataset
-        self._share = share
         self._max_memory_bytes = max_memory_bytes
-        self._requested: range | None = None
-        self._worker: _WorkerProcess | None = None
-        if location is not None:
-            setup = WorkerSetup(dataset=dataset, location=location, parent=os.getpid())
-            self._worker = _WorkerProcess(setup, max_memory_bytes)
+        setup = WorkerSetup(dataset=dataset, location=location, parent=os.getpid())
+        self._worker = _WorkerProcess(setup, max_memory_bytes)
 
-    def prefetch(self, rows: range) -> None:
-        """Begins to fetch what `read` will return for these rows, unless the worker is busy."""
-        if self._requested is None and self._worker is not None:
-            self._requested = rows
-            self._worker.send(BlockRequest(start=rows.start, stop=rows.stop).model_dump_json())
+    def read(self, rows: range, offset_bytes: int = 0) -> ReadBlock:
+        """Returns the beginning of these rows.
 
-    def is_ready(self, rows: range) -> bool:
-        """Has these rows fetched. Returns, alike on all ranks, whether `read` need not wait."""
-        is_ready = False
-        if self._worker is not None:
-            if self._requested not in (None, rows) and self._worker.has_answer():
-                self._receive()
-            self.prefetch(rows)
-            is_ready = self._requested == rows and self._worker.has_answer()
-        return self._share(bytes([is_ready])) == bytes([True])
-
-    @activity.step(DOWNLOADING)
-    def read(self, rows: range) -> list[DataRow]:
-        """Returns the first of these rows, at least one.
+        Args:
+            rows: Their numbers.
+            offset_bytes: `next_offset_bytes` of the block before.
 
         Raises:
             DataError: They cannot be fetched, or their file is not what the run announces.
         """
-        if self._requested not in (None, rows):
-            self._receive()
-        self.prefetch(rows)
-        answer = self._share(self._receive())
+        request = BlockRequest(start=rows.start, stop=rows.stop, offset_bytes=offset_bytes)
+        self._worker.send(request.model_dump_json())
+        answer = self._worker.receive()
         if not answer.endswith(b"\n"):
             raise DataError(
                 f"row {rows.start} of the dataset takes more than {self._max_memory_bytes >> 20} "
@@ -217,26 +204,34 @@ class DatasetReader:
         block = Block.model_validate_json(answer)
         if block.error:
             raise DataError(f"the run's dataset: {without_escapes(block.error)}")
-        numbered = zip(map(self.dataset.stored_row, rows), block.rows, strict=False)
-        return [self._normalize(text, f"row {number}") for number, text in numbered]
+        result = []
+        number = rows.start
+        for piece in block.pieces:
+            origin = f"row {self.dataset.stored_row(number)}"
+            result.append(self._normalize(piece, origin, is_first=not offset_bytes))
+            offset_bytes = piece.next_offset_bytes
+            number += not offset_bytes
+        return ReadBlock(result, offset_bytes)
 
     def read_all(self, rows: range) -> list[DataRow]:
-        """Like `read`, but returns all rows. Use it for a few."""
+        """Returns each of a few rows. Of a long document, it returns only the first piece."""
         result: list[DataRow] = []
         while len(result) < len(rows):
-            result += self.read(rows[len(result) :])
+            result += [row for row in self.read(rows[len(result) :]).rows if row.starts_document]
         return result
 
     def close(self) -> None:
         """Ends the worker. That also happens when this object or its process goes away."""
-        if self._worker is not None:
-            self._worker.close()
+        self._worker.close()
 
-    def _normalize(self, text: str | None, origin: str) -> DataRow:
-        if text is None:
-            return DataRow(origin, skip_reason=f"longer than {MAX_ROW_CHARS} characters")
-        return normalize_row(json.loads(text), origin, self.dataset.column_map)
-
-    def _receive(self) -> bytes:
-        self._requested = None
-        return b"" if self._worker is None else self._worker.receive()
+    def _normalize(self, piece: StoredPiece, origin: str, *, is_first: bool) -> DataRow:
+        dataset = self.dataset
+        is_last = not piece.next_offset_bytes
+        if piece.skip_reason is not None:
+            return DataRow(origin, skip_reason=piece.skip_reason, starts_document=is_first)
+        if not dataset.is_plain_text:
+            return normalize_row(json.loads(piece.content), origin, dataset.column_map)
+        if is_first and is_last:
+            return normalize_row({dataset.columns[0]: piece.content}, origin, dataset.column_map)
+        values = {"text": piece.content}
+        return DataRow(origin, values, starts_document=is_first, ends_document=is_last)

@@ -1,4 +1,7 @@
-"""Times a training step of a mixture beside transformers' own, for `decentra doctor --train`.
+"""Times a training step of a mixture, for `decentra doctor --train`.
+
+It compares the step with transformers' own, with a plain product of matrices, and with itself in
+each way to multiply experts.
 
 Shapes: B rows, T tokens.
 """
@@ -6,10 +9,13 @@ Shapes: B rows, T tokens.
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from copy import deepcopy
+from functools import partial
 
 import torch
 from torch import Tensor
+from torch.utils.flop_counter import FlopCounterMode
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
 
 from decentra.devices.forecast import USUAL_NUM_PEERS
@@ -17,18 +23,22 @@ from decentra.doctor.finding import Finding, Level
 from decentra.models.adapters import add_adapters, make_lora_config
 from decentra.models.building import replace_experts
 from decentra.models.hf.architecture import embedding_of
-from decentra.models.moe.experts import named_projections
+from decentra.models.moe.experts import expert_layers, named_projections
 from decentra.models.moe.frozen import FrozenStorage
+from decentra.models.moe.grouped import Grouped, Grouping, Loop, Tiles
 from decentra.runs.creating.defaults import LORA_RANK
+from decentra.runtime.devices import has_grouped_kernel
 
 NUM_EXPERTS = 128
 NUM_STEPS = 3  # the fastest one counts
 GPU_TYPES = ("cuda", "xpu", "mps")
 GPU_WIDTH = 768  # the two models then take about 1 GB
 CPU_WIDTH = 64
+BATCH_ROWS = (2, 8)  # on a GPU, one for each side of the rule in `best_grouping`
+PRODUCT_WIDTHS = 5  # the sides of the plain product, in widths of the model
 
 
-def time_mixture(device: torch.device, dtype: torch.dtype) -> Finding:
+def time_mixture(device: torch.device, dtype: torch.dtype) -> list[Finding]:
     """Returns the times of a step of two layers with random weights.
 
     Ours trains adapters on a share of the experts. That of transformers trains no expert at all.
@@ -54,22 +64,64 @@ def time_mixture(device: torch.device, dtype: torch.dtype) -> Finding:
     for projection in named_projections(ours).values():
         projection.lora.B.requires_grad_(projection.copy.number < NUM_EXPERTS // USUAL_NUM_PEERS)
 
-    tokens_BT = torch.randint(config.vocab_size, (2, width)).to(device)
-    our_ms, their_ms = (1000 * _step_s(model, tokens_BT) for model in (ours, theirs))
-    detail = (
-        f"a step of {tokens_BT.numel()} tokens through 2 layers of {NUM_EXPERTS} experts takes "
+    batches = [torch.randint(config.vocab_size, (rows, width)).to(device) for rows in BATCH_ROWS]
+    our_ms, their_ms = (
+        1000 * _least_s(partial(_step, each, batches[0])) for each in (ours, theirs)
+    )
+    beside_transformers = (
+        f"a step of {batches[0].numel()} tokens through 2 layers of {NUM_EXPERTS} experts takes "
         f"{our_ms:.0f} ms with adapters, and {their_ms:.0f} ms in transformers without any"
     )
-    return Finding("experts", Level.OK, detail)
+    has_kernel = dtype == torch.bfloat16 and has_grouped_kernel(device)
+    ways: list[type[Grouping]] = [Loop, Tiles, Grouped] if has_kernel else [Loop, Tiles]
+    by_way = "; ".join(_time_ways(ours, tokens_BT, ways) for tokens_BT in batches)
+    matrix = torch.ones((PRODUCT_WIDTHS * width,) * 2, device=device, dtype=dtype)
+    return [
+        Finding("experts", Level.OK, beside_transformers),
+        Finding("ways", Level.OK, by_way),
+        Finding("speed", Level.OK, _compare_with_product(ours, batches[-1], matrix)),
+    ]
 
 
-def _step_s(model: PreTrainedModel, tokens_BT: Tensor) -> float:
+def _time_ways(model: PreTrainedModel, tokens_BT: Tensor, ways: list[type[Grouping]]) -> str:
+    times = []
+    for way in (*ways, None):
+        _choose_way(model, way)
+        name = "as chosen" if way is None else f"with {way.__name__}"
+        times.append(f"{1000 * _least_s(partial(_step, model, tokens_BT)):.0f} ms {name}")
+    return f"{tokens_BT.numel()} tokens take {', '.join(times)}"
+
+
+def _compare_with_product(model: PreTrainedModel, tokens_BT: Tensor, matrix: Tensor) -> str:
+    """Only the needed operations count, which are those of `Loop`."""
+    _choose_way(model, Loop)
+    with FlopCounterMode(display=False) as counter:
+        _step(model, tokens_BT)
+    _choose_way(model, None)
+    step_tflops = 1e-12 * counter.get_total_flops() / _least_s(partial(_step, model, tokens_BT))
+    product_tflops = 1e-12 * 2 * len(matrix) ** 3 / _least_s(lambda: (matrix @ matrix)[0, 0].item())
+    return (
+        f"a step of {tokens_BT.numel()} tokens makes {step_tflops:.3g} TFLOP/s, "
+        f"and a plain product of matrices {product_tflops:.3g}"
+    )
+
+
+def _choose_way(model: PreTrainedModel, way: type[Grouping] | None) -> None:
+    for layer in expert_layers(model).values():
+        layer.grouping_type = way
+
+
+def _step(model: PreTrainedModel, tokens_BT: Tensor) -> None:
     embeddings = embedding_of(model).requires_grad_()
+    model(tokens_BT, labels=tokens_BT, use_cache=False).loss.backward()
+    assert embeddings.grad is not None
+    embeddings.grad[0, 0].item()  # waits for the device
+
+
+def _least_s(job: Callable[[], object]) -> float:
     durations_s = []
     for _ in range(NUM_STEPS):
         start_s = time.perf_counter()
-        model(tokens_BT, labels=tokens_BT, use_cache=False).loss.backward()
-        assert embeddings.grad is not None
-        embeddings.grad[0, 0].item()  # waits for the device
+        job()
         durations_s.append(time.perf_counter() - start_s)
     return min(durations_s)

@@ -97,7 +97,7 @@ async def check_training(device: str) -> list[Finding]:
                 shutil.rmtree(run_state_dir(manifest.run_id()), ignore_errors=True)
     if all(finding.level is not Level.FAIL for finding in findings):
         with activity.step("timing a mixture"):
-            findings.append(_time_mixture(plan))
+            findings += _time_mixture(plan)
     return findings
 
 
@@ -113,11 +113,12 @@ def _create_run(root: Path, values: Mapping[str, Any]) -> Manifest:
     return create_run(root / "run", str(base), sharing=Sharing(num_peers=2), settings=settings)
 
 
-def _time_mixture(plan: DevicePlan) -> Finding:
+def _time_mixture(plan: DevicePlan) -> list[Finding]:
     try:
         return time_mixture(own_device(plan), DTYPES[plan.precision])
     except RuntimeError as error:
-        return Finding("experts", Level.WARN, f"a mixture could not be timed: {error!s:.300}", _FIX)
+        detail = f"a mixture could not be timed: {error!s:.300}"
+        return [Finding("experts", Level.WARN, detail, _FIX)]
 
 
 def _describe_software() -> Finding:

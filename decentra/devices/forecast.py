@@ -12,7 +12,13 @@ from decentra.config import CodecSpec, Manifest, ModelSize, RunKind, bytes_per_s
 from decentra.config.sections import MAX_COUNT
 from decentra.deltas.compression.codec import CODECS, SPARSE_CODECS
 from decentra.deltas.compression.packet import max_packet_bytes
-from decentra.deltas.fragments.layout import LARGE_MODEL_ELEMENTS, Fragment, Layout
+from decentra.deltas.fragments.layout import (
+    LARGE_MODEL_ELEMENTS,
+    MAX_ELEMENTS,
+    MAX_FRAGMENTS,
+    Fragment,
+    Layout,
+)
 from decentra.deltas.outer.encoding import DENSE_CODEC, FINE_CODEC, codec_of_deltas
 from decentra.deltas.outer.optimizers import BUILT_IN
 from decentra.ids import BUFFERS, DENSE, ModuleId, expert_module, experts_of
@@ -42,7 +48,11 @@ PEER_PROCESS_BYTES = 0.9e9  # the trainer with transformers and TRL, and its sid
 HOST_PROCESS_BYTES = 0.5e9
 RANK_PROCESS_BYTES = 0.6e9  # a further trainer, which has no sidecar; not measured
 DEVICE_CONTEXT_BYTES = 0.5e9  # an accelerator's runtime; not measured
+# The host works on one fragment at a time for each so many weights, if it has the cores.
+WEIGHTS_PER_HOST_THREAD = 8 * MAX_ELEMENTS
+MAX_HOST_THREADS = 8
 # These count fp32 copies of the values concerned.
+HOST_THREAD_COPIES = 12.0  # of a fragment; `python -m tests.bench.host_round` measures it
 TRAINER_COPIES = 4.0  # the weights, their gradient and two moments
 SIDECAR_COPIES = 2.0  # the committed weights and the vectors that the trainer copies into
 DISK_COPIES = 5.0  # two checkpoints, the updates since, and one being written; measured 4.7
@@ -465,6 +475,8 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
     num_trainable = size.trainable_dense + size.trainable_experts
     num_mapped = size.trainable_experts if is_large(size) else 0
     num_in_host_memory = SIDECAR_COPIES * (num_trainable - num_mapped) + num_mapped
+    fragment_size = max(MAX_ELEMENTS, num_trainable / MAX_FRAGMENTS)
+    num_in_host_memory += (max_host_threads(manifest) - 1) * HOST_THREAD_COPIES * fragment_size
     host_copies = HOST_DISK_COPIES + COPIES_PER_CHECKPOINT * max_checkpoints(manifest)
     host_copies += max_states(manifest) * _num_state_vectors(manifest)
     num_on_host_disk = host_copies * num_trainable + num_mapped
@@ -532,8 +544,15 @@ def newcomer_download_s(manifest: Manifest) -> float:
     return newcomer_bytes(manifest) / bytes_per_s(manifest.rounds.up)
 
 
+def max_host_threads(manifest: Manifest) -> int:
+    """Returns on how many fragments a host works at once, at most. Its forecast counts all."""
+    size = manifest.model.size
+    num_threads = (size.trainable_dense + size.trainable_experts) // WEIGHTS_PER_HOST_THREAD
+    return max(1, min(num_threads, MAX_HOST_THREADS))
+
+
 def host_cpu_s(manifest: Manifest) -> float:
-    """Returns the seconds in which the host merges, checks and applies a round of all peers."""
+    """Returns the seconds in which one core merges, checks and applies a round of all peers."""
     size = manifest.model.size
 
     def delta_s(module: ModuleId, num_values: int, num_bytes: int) -> float:

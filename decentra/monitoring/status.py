@@ -9,11 +9,11 @@ import itertools
 import math
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from statistics import median, median_low
-from typing import TypedDict
+from typing import Any, TypedDict
 
 from decentra.config import Manifest
 from decentra.config.manifest import Mode
@@ -33,7 +33,7 @@ from decentra.ids import (
 from decentra.monitoring.evaluations import count_unit, loss_unit, summarise_evaluations
 from decentra.protocol import log, results
 from decentra.protocol.coordination.views import RunStatus
-from decentra.protocol.evaluation import PeerEvaluation, Work
+from decentra.protocol.evaluation import PeerEvaluation, TimeSpent, Work
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import NO_PEER, PeerView, Role, Route, Share, SwarmView
 from decentra.protocol.run_state import RunState
@@ -50,6 +50,8 @@ from decentra.runtime.units import format_some, pluralise
 SCHEMA_VERSION = 8
 NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it
 MAX_NAMED_PEERS = 16  # in one sentence
+MANY_LEFT_OUT_FRACTION = 0.1
+MIN_JUDGED_ROWS = 100
 OFTEN_CLIPPED_FRACTION = 0.5  # honest peers are clipped now and then, but less often
 
 
@@ -81,6 +83,8 @@ class PeerReport(TypedDict):
     num_rows: int | None  # the rows that it trains on
     num_held_out_rows: int | None
     num_frozen_bits: int | None
+    time_spent: dict[str, float]  # see `TimeSpent.fractions`
+    left_out: dict[str, Any] | None  # the fields of `LeftOutRows`
     metrics: dict[str, float]  # see `PeerEvaluation.metrics`
     held_out_round: int | None  # the round of the weights that it evaluated last
 
@@ -157,6 +161,7 @@ class RunReport(TypedDict):
     headline: str  # see `headline`
     clipping: str  # see `describe_clipping`
     mixed_bits: str  # see `describe_mixed_bits`
+    left_out_warning: str  # see `warn_of_left_out_rows`
     round_length: str  # see `describe_round_length`
     coverage_warnings: list[str]  # whose rows the model lacks or will lack, and what to do
     term: list[int]  # the generation and the start of the host's term; a later one is greater
@@ -239,6 +244,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         headline="",
         clipping=with_folder(describe_clipping(peers, state), run_dir),
         mixed_bits=describe_mixed_bits(peers),
+        left_out_warning=warn_of_left_out_rows(peers),
         round_length="" if swarm.is_stopping else describe_round_length(live, manifest),
         coverage_warnings=[with_folder(warning, run_dir) for warning in warnings],
         term=[state.term.generation, state.term.start],
@@ -352,6 +358,8 @@ def _peer_report(
         num_rows=newest.stats.num_rows,
         num_held_out_rows=newest.stats.num_held_out_rows,
         num_frozen_bits=newest.stats.num_frozen_bits,
+        time_spent=(newest.stats.time_spent or TimeSpent()).fractions(),
+        left_out=None if newest.stats.left_out is None else asdict(newest.stats.left_out),
         metrics=newest.metrics,
         held_out_round=None if evaluation is None else evaluation.round,
     )
@@ -453,7 +461,7 @@ def headline(status: RunReport) -> str:
 def warnings_of(status: RunReport) -> list[str]:
     """Returns all warnings of a report."""
     warnings = [status["clipping"], status["round_length"], *status["coverage_warnings"]]
-    warnings += [status["mixed_bits"], status["divergence"]]
+    warnings += [status["mixed_bits"], status["left_out_warning"], status["divergence"]]
     return list(filter(None, warnings))
 
 
@@ -517,6 +525,24 @@ def describe_clipping(peers: Sequence[PeerReport], state: RunState) -> str:
         f"Recent deltas were clipped: {', '.join(shares[:MAX_NAMED_PEERS])}. "
         "Such a peer trains much more than the others, pulls against them, or sends false deltas. "
         f"{advice}"
+    )
+
+
+def warn_of_left_out_rows(peers: Sequence[PeerReport]) -> str:
+    """Returns a warning if peers cannot use many rows of the run's dataset, or else ""."""
+    reports = {peer["name"]: peer["left_out"] for peer in peers if peer["left_out"]}
+    fractions = {
+        name: report["num_rows"] / max(report["num_read"], MIN_JUDGED_ROWS)
+        for name, report in reports.items()
+    }
+    worst = max(fractions, key=fractions.__getitem__, default=None)
+    if worst is None or fractions[worst] < MANY_LEFT_OUT_FRACTION:
+        return ""
+    report = reports[worst]
+    return (
+        f"{worst} has left out {report['num_rows']:,} of {report['num_read']:,} rows of the "
+        f"dataset, mostly for this reason: {report['reason']}. The model does not learn such "
+        "rows; the output of that peer names some"
     )
 
 

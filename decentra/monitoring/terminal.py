@@ -27,7 +27,14 @@ from decentra.runtime.units import format_bytes, format_count
 
 # Together they would not fit 80 characters.
 WORK_COLUMNS = ("state", "experts", "rows", "steps", "steps/round")
-LINK_COLUMNS = ("route", "sent", "received")
+LINK_COLUMNS = ("route", "sent", "received", "rows left out")
+TIME_COLUMNS = {
+    "time in steps": "steps",
+    "for rows": "rows",
+    "in updates": "updates",
+    "evaluating": "evaluation",
+    "for peers": "peers",
+}
 TEXT_COLUMNS = {"state", "experts", "route"}
 METRICS_CHARS = 68  # the width that a line has left after the peer's name
 VALUE_CHARS = 7
@@ -41,6 +48,8 @@ def render_status(status: RunReport, *, with_modules: bool = False) -> Renderabl
         sections += [Text(), Text(describe_result(status["result"]))]
     for columns in ((*WORK_COLUMNS, _speed_title(status)), LINK_COLUMNS):
         sections += [Text(), _peers_table(status, columns)]
+    if any(peer["time_spent"] for peer in status["peers"]):
+        sections += [Text(), _peers_table(status, list(TIME_COLUMNS))]
     for table in _metric_tables(status["peers"]):
         sections += [Text(), table]
     if with_modules:
@@ -113,6 +122,7 @@ def _peers_table(status: RunReport, columns: Sequence[str]) -> Table:
 def _peer_cells(peer: PeerReport, status: RunReport) -> dict[str, RenderableType]:
     is_trainer = peer["role"] == "trainer"
     is_live = peer["is_live"]
+    spent = peer["time_spent"]
     state = (peer["state"] or "connecting") if is_live else peer["absence"]
     return {
         "peer": Text(peer["name"] or short(peer["peer"]), "bold" if is_live else "dim"),
@@ -125,6 +135,8 @@ def _peer_cells(peer: PeerReport, status: RunReport) -> dict[str, RenderableType
         "rows": "" if peer["num_rows"] is None else format_count(peer["num_rows"]),
         "sent": format_bytes(peer["sent_bytes"]),
         "received": format_bytes(peer["received_bytes"]),
+        "rows left out": format_count(peer["left_out"]["num_rows"]) if peer["left_out"] else "",
+        **{title: f"{spent[key]:.0%}" if spent else "" for title, key in TIME_COLUMNS.items()},
     }
 
 

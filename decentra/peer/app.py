@@ -10,7 +10,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from decentra.config import PeerConfig, bytes_per_s
+from decentra.devices.forecast import max_host_threads
 from decentra.devices.memory import available_bytes
 from decentra.errors import ConfigError, ExitCode, TrainingError, Unreachable
 from decentra.ids import Party, PeerId, peer_seed
@@ -46,7 +49,7 @@ from decentra.runtime import job
 from decentra.runtime.event_loop import StopRequest, locked_dir, run_optional_task, run_while
 from decentra.runtime.libraries import naming_differences
 from decentra.runtime.logs import LogEvents
-from decentra.runtime.system import EventSink, Worker
+from decentra.runtime.system import EventSink, Worker, count_cores
 from decentra.storage.files import BlobStore, Folder
 from decentra.storage.slices import SLICES_DIR
 
@@ -159,6 +162,9 @@ async def open_peer(
     gossip = await _open_gossip(stack, access, config, root, events)
     worker = Worker(is_large=access.layout.is_large)
     stack.callback(worker.close)
+    num_threads = min(count_cores(), max_host_threads(access.manifest)) if is_host else 1
+    if num_threads > 1:
+        torch.set_num_threads(1)  # whole fragments keep cores busier than parts of one product
     routes = RouteWatch(partial(_connections, gossip))
     ports = Ports(
         service=access.client,
@@ -168,6 +174,7 @@ async def open_peer(
         disk=Folder(root),
         compute=worker,
         events=events,
+        num_threads=num_threads,
     )
     agent = Agent(
         access.manifest,

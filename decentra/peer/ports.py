@@ -71,6 +71,7 @@ class Ports:
         compute: The worker thread.
         events: Receives what the user should know.
         cpu_s: Returns the CPU time of the event loop's thread, by which callers are paced.
+        num_threads: A job of `compute` may work on so many fragments at once.
     """
 
     service: AveragingService
@@ -81,3 +82,4 @@ class Ports:
     compute: Compute
     events: EventSink
     cpu_s: Callable[[], float] = time.thread_time
+    num_threads: int = 1

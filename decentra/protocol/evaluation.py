@@ -6,7 +6,7 @@ Every view shows `PeerEvaluation.metrics`, so a new metric needs only a call of 
 from __future__ import annotations
 
 import operator
-from dataclasses import astuple, dataclass, field
+from dataclasses import asdict, astuple, dataclass, field
 from typing import ClassVar
 
 from decentra.config.prompt_format import PromptFormat
@@ -39,6 +39,46 @@ class Work:
 
 
 @dataclass(frozen=True, slots=True)
+class TimeSpent:
+    """The seconds of a trainer's present process, from its first step to its last.
+
+    Attributes:
+        steps_s: In its steps, and whatever else its loop does.
+        rows_s: Waiting for rows.
+        updates_s: Applying updates and handing out deltas.
+        evaluation_s: Evaluating the run's weights.
+        peers_s: Waiting for other peers.
+    """
+
+    steps_s: Seconds = 0.0
+    rows_s: Seconds = 0.0
+    updates_s: Seconds = 0.0
+    evaluation_s: Seconds = 0.0
+    peers_s: Seconds = 0.0
+
+    def fractions(self) -> dict[str, float]:
+        """Returns each part of the whole, by a name such as "steps". Empty without any time."""
+        total_s = sum(astuple(self))
+        parts = asdict(self).items() if total_s else ()
+        return {name.removesuffix("_s"): round(part_s / total_s, 4) for name, part_s in parts}
+
+
+@dataclass(frozen=True, slots=True)
+class LeftOutRows:
+    """The rows of a public dataset that a trainer's present process could not use.
+
+    Attributes:
+        num_rows: Their number.
+        num_read: All that it has read.
+        reason: The most frequent one.
+    """
+
+    num_rows: Count
+    num_read: Count
+    reason: Label
+
+
+@dataclass(frozen=True, slots=True)
 class TrainingStats:
     """The figures that help people to judge a trainer's held-out loss. None stands for unknown.
 
@@ -54,6 +94,8 @@ class TrainingStats:
         num_idle_experts: The experts of all layers to which the router has lately sent hardly any
             of its tokens.
         num_frozen_bits: The precision to which it has rounded its frozen weights.
+        time_spent: Where its time goes.
+        left_out: Set once it has left out a row of the run's dataset.
     """
 
     num_rows: Count | None = None
@@ -66,6 +108,8 @@ class TrainingStats:
     prompt_format: PromptFormat | None = None
     num_idle_experts: Count | None = None
     num_frozen_bits: Count | None = None
+    time_spent: TimeSpent | None = None
+    left_out: LeftOutRows | None = None
 
     @property
     def forgetting(self) -> float | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Annotated, ClassVar
 
 from pydantic import Field
@@ -112,14 +113,15 @@ class ShardCursor:
         positions = [ShardPosition(number, count) for number, count in self.num_read.items()]
         return ShardReport(tuple(positions))
 
-    def unread(self) -> list[range]:
+    def unread(self) -> dict[int, range]:
         """Returns the rows that are left in each unfinished shard, in the order of reading."""
-        ranges = [unread_rows(self.dataset, position) for position in self.report().positions]
-        return [rows for rows in ranges if rows]
+        unread = {}
+        for number, num_read in self.num_read.items():
+            if rows := self.dataset.rows_of_shard(number)[num_read:]:
+                unread[number] = rows
+        return unread
 
     def advance(self) -> None:
         """Counts the first row of `unread` as read."""
-        for position in self.report().positions:
-            if unread_rows(self.dataset, position):
-                self.num_read[position.number] += 1
-                return
+        for number in islice(self.unread(), 1):
+            self.num_read[number] += 1

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-PROTOCOL_VERSION = 52
+PROTOCOL_VERSION = 53
 
 
 def describe_version_mismatch(theirs: int, owner: str) -> str:

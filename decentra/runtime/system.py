@@ -11,13 +11,16 @@ import resource
 import shlex
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 PRIVATE_DIR_MODE = 0o700
+T = TypeVar("T")
+Result = TypeVar("Result")
+
 NUM_OPEN_FILES = 1 << 15  # every connection and every stream between peers is a socket
 
 # Smaller blocks are reused. A usual fragment's vector has 16 MiB, and new pages for it cost more
@@ -127,6 +130,21 @@ class Worker:
             if time.monotonic() > self._trimmed_at + self._trim_interval_s:
                 trim_memory()
                 self._trimmed_at = time.monotonic()
+
+
+def map_in_threads(
+    job: Callable[[T], Result], items: Sequence[T], num_threads: int
+) -> list[Result]:
+    """Returns `job` of each item, of which so many run at once. None outlasts this call."""
+    if min(num_threads, len(items)) <= 1:
+        return [job(item) for item in items]
+    with ThreadPoolExecutor(num_threads, thread_name_prefix="fragments") as pool:
+        return list(pool.map(job, items))
+
+
+def count_cores() -> int:
+    """Returns the number of cores that this process may use."""
+    return len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 
 
 def trim_memory() -> None:

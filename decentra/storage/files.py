@@ -109,7 +109,7 @@ class BlobStore:
             _write_atomically(path, (data,))
             return
         self._buffered[digest] = bytes(data)
-        if sum(map(len, self._buffered.values())) >= WRITE_BUFFER_BYTES:
+        if sum(map(len, self._buffered.copy().values())) >= WRITE_BUFFER_BYTES:
             self.flush()
 
     def flush(self, only: Container[Digest] | None = None) -> None:

@@ -124,7 +124,7 @@ class BatchCursor:
                 f"this peer goes on at batch {num_batches} of a {type(self._loader).__name__}. If "
                 "that shuffles anew in each process, rows are lost; give swarm.batches the "
                 "DataLoader itself, and wrap its result",
-                stacklevel=4,
+                stacklevel=5,
             )
         if is_in_earlier_pass:
             length = self.num_earlier // self.epoch

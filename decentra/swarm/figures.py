@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, SupportsFloat
 
+from decentra.data.report import RowReport
 from decentra.ids import MAX_NAME_CHARS
 from decentra.protocol.bounds import (
     MAX_METRICS,
@@ -15,7 +16,7 @@ from decentra.protocol.bounds import (
     clamp_rate,
     loss_or_none,
 )
-from decentra.protocol.evaluation import TrainingStats
+from decentra.protocol.evaluation import LeftOutRows, TimeSpent, TrainingStats
 from decentra.protocol.loss_trend import LossTrend
 
 
@@ -28,11 +29,13 @@ class PeerFigures:
         expert_tokens: The total tokens that were routed to each expert. If it is empty, every
             expert counts all tokens.
         stats: The rows, epochs, logged metrics and losses on general text.
+        public_rows: Counts the rows that it reads of the run's dataset.
     """
 
     loss: float | None = None
     expert_tokens: Mapping[int, int] = field(default_factory=dict)
     stats: TrainingStats = field(default_factory=TrainingStats)
+    public_rows: RowReport = field(default_factory=RowReport)
     _training: LossTrend = field(default_factory=LossTrend)
     _held_out: LossTrend = field(default_factory=LossTrend)
 
@@ -55,6 +58,15 @@ class PeerFigures:
         self._held_out.add_evaluation(loss, round_number)
         self._report_rise()
 
+    def stats_with(self, time_spent: TimeSpent) -> TrainingStats:
+        """Returns `stats` with the figures that change all the time."""
+        rows = self.public_rows
+        left_out = None
+        if rows.left_out:
+            reason = max(rows.left_out, key=lambda each: rows.left_out[each].num_rows)
+            left_out = LeftOutRows(rows.num_left_out, rows.num_read, _as_label(reason))
+        return replace(self.stats, time_spent=time_spent, left_out=left_out)
+
     def _report_rise(self) -> None:
         self.stats = replace(self.stats, loss_rise=self._held_out.rise or self._training.rise)
 
@@ -63,7 +75,7 @@ def with_metrics(logged: NamedValues, metrics: Mapping[str, SupportsFloat]) -> N
     """Returns the newest value of each metric. See `Swarm.log`."""
     newest = dict(logged)
     for given_name, given_value in metrics.items():
-        name = "".join(filter(str.isprintable, given_name))[:MAX_NAME_CHARS]
+        name = _as_label(given_name)
         value = loss_or_none(float(given_value))
         if value is None:
             newest.pop(name, None)
@@ -74,6 +86,10 @@ def with_metrics(logged: NamedValues, metrics: Mapping[str, SupportsFloat]) -> N
                 f"a run shows only the first {MAX_METRICS} metrics that a peer logs", stacklevel=1
             )
     return tuple(newest.items())
+
+
+def _as_label(text: str) -> str:
+    return "".join(filter(str.isprintable, text))[:MAX_NAME_CHARS]
 
 
 def _bounded(name: str, value: float | None) -> float | None:

@@ -25,6 +25,7 @@ from decentra.runtime import activity
 from decentra.runtime.system import trim_memory
 from decentra.swarm.model import TrainerModel
 from decentra.swarm.spare_memory import spare_memory_bytes
+from decentra.swarm.time_sheet import TimeSheet
 
 REPORT_INTERVAL_S = 0.02
 MEMORY_INTERVAL_S = 5.0
@@ -75,6 +76,7 @@ class SidecarSession:
         metrics: From the newest `RunMetrics`.
         evaluated_round: The round of the weights that `run_weights` swapped in last.
         evaluated_weights: Their digest.
+        time_sheet: Splits the time of the training by its purpose.
         cursor: The place in the run's dataset, if the trainer reads it.
         stop_request: Set from any thread or signal handler to end the training.
         stop: The request to stop, once all ranks know it.
@@ -95,6 +97,7 @@ class SidecarSession:
         self.metrics: dict[str, float] = {}
         self.evaluated_round = 0
         self.evaluated_weights = NO_DIGEST
+        self.time_sheet = TimeSheet()
         self.cursor: ShardCursor | None = None
         self.stop_request: messages.StopCalled | None = None
         self.stop: messages.StopCalled | None = None
@@ -164,19 +167,22 @@ class SidecarSession:
             if must_wait and not has_reported:
                 has_reported = True
                 self._send_report()
-            event = self._receive(POLL_S if must_wait else 0.0)
+            with self.time_sheet.spending_on("peers_s" if must_wait else "updates_s"):
+                event = self._receive(POLL_S if must_wait else 0.0)
             if event is not None:
-                self._dispatch(event)
-                self._wait()
+                self._serve(event)
             elif not must_wait:
                 break
+        if self.ending is None and not self._is_finishing:
+            self.time_sheet.start()  # the wait for the first step does not count
 
     @contextmanager
     def run_weights(self) -> Iterator[bool]:
         """Swaps the run's weights into the model for the block. Yields whether that succeeded."""
         self._wants_evaluation = True
         self.channel.send(messages.EvaluationWanted())
-        self._wait(until=lambda: self._conversation.evaluation is not None)
+        with self.time_sheet.spending_on("evaluation_s"):
+            self._wait(until=lambda: self._conversation.evaluation is not None)
         self._wants_evaluation = False
         request = self._conversation.evaluation
         self._conversation.evaluation = None
@@ -186,7 +192,8 @@ class SidecarSession:
         self.evaluated_round = request.round
         self.evaluated_weights = request.weights
         try:
-            with activity.step("evaluating the shared model"):
+            evaluating = self.time_sheet.spending_on("evaluation_s")
+            with activity.step("evaluating the shared model"), evaluating:
                 yield bool(request.fragments)
         finally:
             self._model.end_evaluation(request.fragments, self.channel.ranks)
@@ -200,12 +207,12 @@ class SidecarSession:
             self._send_report()
             event = self._receive(CONDITION_POLL_S)
             if event is not None:
-                self._dispatch(event)
-                self._wait()
+                self._serve(event)
         return True
 
     def finish(self, wait_for_others: bool) -> None:
         """Tells the sidecar that no step follows, and serves its requests until it has ended."""
+        self.time_sheet.stop()
         self._send_report()
         self._announce(messages.TrainerFinished(wait_for_others and self.stop is None))
         self._wait(until=lambda: self.ending is not None)
@@ -218,10 +225,16 @@ class SidecarSession:
         """Ends the session, and waits for the sidecar as `SidecarProcess.close` does."""
         if self.ending is None:
             self.ending = messages.SidecarEnded(reason="")
+        self.time_sheet.stop()
         self._model.release()
         self.channel.close(timeout_s)
 
     # Receiving.
+
+    def _serve(self, event: messages.TrainerEvent) -> None:
+        with self.time_sheet.spending_on("updates_s"):
+            self._dispatch(event)
+            self._wait()
 
     def _wait(self, until: Callable[[], bool] = lambda: True) -> None:
         """Handles events until the condition holds and steps are allowed.

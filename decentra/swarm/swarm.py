@@ -442,7 +442,8 @@ class Swarm:
         repeats = min(max_steps, end_of_budget) < math.inf
 
         watch = StepWatch(batches_per_step)
-        for batch in self._follow_run(loader, batches_per_step, repeats=repeats):
+        batches = self._follow_run(loader, batches_per_step, repeats=repeats)
+        for batch in self._session.time_sheet.waiting_for(batches):
             steps_before = self.num_steps
             with self._batch.opened():
                 yield batch
@@ -711,6 +712,6 @@ class Swarm:
             initial_held_out_loss=self._evaluations.initial_loss,
             held_out_round=self._evaluations.round,
             held_out_weights=self._evaluations.weights,
-            stats=self._figures.stats,
+            stats=self._figures.stats_with(self._session.time_sheet.total()),
             shards=None if cursor is None else cursor.report(),
         )

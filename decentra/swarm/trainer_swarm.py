@@ -13,6 +13,7 @@ from decentra.protocol.evaluation import TrainingStats
 from decentra.protocol.shards import ShardCursor
 from decentra.runtime import activity
 from decentra.swarm.swarm import Swarm
+from decentra.swarm.time_sheet import TimeSheet
 
 
 class TrainerSwarm(Swarm):
@@ -74,6 +75,11 @@ class TrainerSwarm(Swarm):
         """This peer's state directory, on the machine of its first rank. Known after `join`."""
         return Path(self._session.state_dir)
 
+    @property
+    def time_sheet(self) -> TimeSheet:
+        """Splits the time of the training by its purpose."""
+        return self._session.time_sheet
+
     def report_epochs(self, steps_per_epoch: float) -> None:
         """Reports the epochs that this peer has trained in a sync run."""
         self.figures.update(epochs=self._num_trained_steps / steps_per_epoch)
@@ -87,19 +93,20 @@ class TrainerSwarm(Swarm):
         clock = self._session.pace.clock
         return format_bar(clock.progress, clock.time_left_s)
 
-    def wait_for_shard(self, cursor: ShardCursor) -> bool:
+    def wait_for_shard(self, cursor: ShardCursor) -> dict[int, range]:
         """Keeps a cursor supplied with shards of the run's public dataset, from this call on.
 
         Call it before each row, on every rank.
 
         Returns:
-            Whether the cursor has unread rows. It has none only if the training is over.
+            `ShardCursor.unread`, which is empty only if the training is over.
         """
         self._session.cursor = cursor
-        if not cursor.unread():
-            with activity.step("waiting for the host to assign a shard of the dataset"):
-                self.wait_until(lambda: bool(cursor.unread()))
-        return bool(cursor.unread())
+        if unread := cursor.unread():
+            return unread
+        with activity.step("waiting for the host to assign a shard of the dataset"):
+            self.wait_until(lambda: bool(cursor.unread()))
+        return cursor.unread()
 
     def wait_until(self, condition: Callable[[], bool]) -> bool:
         """Waits between two steps, as for data. Exchanges go on, and `stop` is noticed.

@@ -188,7 +188,8 @@ class SwarmTrainer(SFTTrainer):
     def get_train_dataloader(self) -> Iterator[dict[str, Tensor]]:  # type: ignore[override]
         """Yields this rank's batches. The first is asked for when the peer has joined."""
         self.lr_scheduler.refresh()  # only now is the run's progress known
-        yield from self.collate(self._stream_rows(), self.args.per_device_train_batch_size)
+        batches = self.collate(self._stream_rows(), self.args.per_device_train_batch_size)
+        yield from batches if self.swarm is None else self.swarm.time_sheet.waiting_for(batches)
         self.control.should_training_stop = True  # a stream ends with the run
 
     def collate(self, rows: Iterator[Row], micro_batch_size: int) -> Iterator[dict[str, Tensor]]:

@@ -6,6 +6,7 @@ import os
 import pty
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
@@ -49,7 +50,12 @@ NOT_FILE_NAMES = [
     "a/../../b.parquet",
     "/etc/a.parquet",
     "a.py",
-    "*.parquet",
+    "..\\a.parquet",
+    "C:a.parquet",
+    ".. /a.parquet",
+    "%2e%2e/a.parquet",
+    "a%2f..%2f..%2fb.parquet",
+    "a\n.parquet",
     "a::file://b.parquet",
     "//other.example/a.parquet",
     "a" * 200 + ".parquet",
@@ -165,15 +171,18 @@ def test_a_small_file_that_decodes_to_gigabytes_ends_only_the_worker(server: Fil
 def test_a_row_that_grows_in_python_ends_the_worker_early(server: FileServer) -> None:
     """The table is small. Its row becomes 2 GB in one call of pyarrow, which holds the GIL."""
     texts = pyarrow.DictionaryArray.from_arrays([0] * 2000, ["x" * 1_000_000])
-    table = pyarrow.table({"text": pyarrow.ListArray.from_arrays([0, len(texts)], texts)})
+    table = pyarrow.table({"messages": pyarrow.ListArray.from_arrays([0, len(texts)], texts)})
     pyarrow.parquet.write_table(table, server.folder / "train-0.parquet")
     others = psutil.Process().children()
-    with closing(DatasetReader(listed(server), server.url, max_memory_bytes=200 << 20)) as reader:
+    dataset = list_dataset([server.url], None, None, needs_text=False)
+    reader = DatasetReader(dataset, server.url, max_memory_bytes=200 << 20)
+    with closing(reader), ThreadPoolExecutor() as pool:
         (worker,) = set(psutil.Process().children()) - set(others)
+        reading = pool.submit(reader.read, range(1))
         peak_bytes = 0
-        while not reader.is_ready(range(1)):
+        while not reading.done():
             with suppress(psutil.NoSuchProcess):
                 peak_bytes = max(peak_bytes, worker.memory_info().rss)
         with pytest.raises(DataError, match="more than 200 MiB"):
-            reader.read(range(1))
+            reading.result()
     assert peak_bytes < 1 << 30

@@ -1,18 +1,24 @@
 """Counts what one layer of a mixture asks of a GPU in a training step. No GPU is needed.
 
 The model has the 128 experts of Qwen3-30B-A3B, in 4 bits, with adapters on a quarter of them and
-activation checkpointing. It is narrow, since no count depends on the width. It takes the path of a
-gaming GPU, on which each tensor operation that is no view is about one kernel launch.
+activation checkpointing. It is narrow, and takes the path of a gaming GPU for small products, on
+which no count depends on the width. Each tensor operation that is no view is about one launch.
+
+`arithmetic` is that of the experts of `peers/fineweb-edu.toml` over the needed, in the way that
+`best_grouping` chooses for a GPU without the grouped kernel.
 """
 
 from __future__ import annotations
 
+import tomllib
 from collections import Counter
+from itertools import product
 from typing import Any
 
 import torch
 import transformers
 from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.flop_counter import FlopCounterMode
 
 from decentra.devices.forecast import USUAL_NUM_PEERS, offloaded_bytes
 from decentra.devices.plan import Machine, PlanRequest, plan_device
@@ -21,11 +27,13 @@ from decentra.models.building import CPU, META, build_empty
 from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.moe.experts import expert_layers, named_projections
 from decentra.models.moe.frozen import FrozenStorage
-from decentra.models.moe.grouped import Tiles
+from decentra.models.moe.grouped import Stack, Tiles, best_grouping
 from decentra.runs.creating.defaults import LORA_RANK
 from decentra.runtime.devices import Accelerator
 from tests.bench.experts_needs import adapter_run
+from tests.support.command_line import REPOSITORY
 
+RECIPE_BATCH_TOKENS = 8 * 1024  # the micro-batch that `init` gives that recipe
 WITHOUT_KERNEL = ("empty", "_unsafe_view", "detach", "split", "lift_fresh")
 GAMING_PC = Machine(30 << 30, (Accelerator("cuda:0", "12 GB", 11 << 30),))  # what is free of both
 
@@ -96,6 +104,33 @@ def count_layer(num_experts: int, device: torch.device) -> Counter[str]:
     return count_step(two_layers) - count_step(one_layer)
 
 
+def count_arithmetic(*, num_own: int, is_skewed: bool) -> float:
+    """Returns the operations of both projections, forward and backward, over the needed."""
+    recipe = tomllib.loads((REPOSITORY / "peers/fineweb-edu.toml").read_text())["model"]["config"]
+    num_experts, width = recipe["num_experts"], recipe["hidden_size"]
+    inner_width = recipe["moe_intermediate_size"]
+    shapes = [(2 * inner_width, width), (width, inner_width)]
+    num_rows = RECIPE_BATCH_TOKENS * recipe["num_experts_per_tok"]
+    weights_E = 1 / torch.arange(1, num_experts + 1) if is_skewed else torch.ones(num_experts)
+    generator = torch.Generator().manual_seed(0)
+    expert_S = torch.multinomial(weights_E, num_rows, True, generator=generator).sort().values
+    on_gpu_SI = torch.empty(num_rows, width, device=META)
+    grouping = best_grouping(on_gpu_SI, num_experts, shapes)(expert_S, num_experts)
+
+    with FlopCounterMode(display=False) as counter:
+        for shape in shapes:
+            exact = {
+                each: torch.zeros(shape, requires_grad=each < num_own)
+                for each in range(num_experts)
+            }
+            x_SI = torch.zeros(num_rows, shape[1], requires_grad=True)
+            grouping.linear(x_SI, Stack(num_experts, exact)).sum().backward()
+    num_products = 2 * num_rows + int((expert_S < num_own).sum())
+    return counter.get_total_flops() / (
+        2 * num_products * sum(rows * columns for rows, columns in shapes)
+    )
+
+
 def measure() -> dict[str, Any]:
     manifest = adapter_run("Qwen3-30B-A3B")
     plan = plan_device(GAMING_PC, manifest, PlanRequest())
@@ -103,6 +138,10 @@ def measure() -> dict[str, Any]:
         "ops_per_layer": count_layer(128, CPU)["ops"],
         "ops_per_layer_16": count_layer(16, CPU)["ops"],
         "syncs_per_layer": count_layer(128, META)["waits"],
+        "arithmetic": max(
+            count_arithmetic(num_own=num_own, is_skewed=is_skewed)
+            for num_own, is_skewed in product((4, 16), (False, True))
+        ),
         "offload_gb": offloaded_bytes(manifest, plan.workload) / 1e9,
         "offload_plan": plan.reasons,
     }

@@ -24,7 +24,13 @@ NAMES = ("anna", "ben", "cleo", "dora")
 NUM_ROWS = 12_000
 NUM_QUICK_ROWS = 3000
 PAD_S = 0.15  # so that a peer reads about 50 rows a second, and four fit on a small machine
-SETTINGS = (*TINY, "rounds.straggler_timeout_s=8", "rounds.inner_steps=20")
+SETTINGS = (
+    *TINY,
+    "rounds.straggler_timeout_s=8",
+    "rounds.inner_steps=20",
+    "seed=0",
+    "dataset.seed=0",
+)
 DEADLINE_S = 900.0
 
 

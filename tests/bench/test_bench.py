@@ -22,6 +22,7 @@ QUICK_BENCHMARKS = (
     "federated",
     "floods",
     "flower",
+    "host_round",
     "invite",
     "leakage",
     "own_loops",

@@ -63,8 +63,25 @@ def test_a_peer_that_joins_again_goes_on_where_it_was(tmp_path: Path) -> None:
 
     assert_passes(rows_trained(tmp_path / "record"), 180)  # a tenth is held out
     assert result["held_out_loss"] < result["initial_held_out_loss"]
+    assert sum(result["time_spent"].values()) == pytest.approx(1, abs=0.01)
+    assert min(result["time_spent"][part] for part in ("steps", "rows")) > 0
     assert "Pass 2 over the dataset: " in status["headline"]
     assert status["num_passes"] == pytest.approx(240 / 180, abs=0.02)
+
+
+def test_status_warns_of_many_rows_that_are_left_out(tmp_path: Path) -> None:
+    texts = [numbered_text(row) if row % 2 else "" for row in range(400)]
+    write_parquet(tmp_path / "files", [{"text": text} for text in texts])
+    with serve_files(tmp_path / "files") as server, LocalCluster(tmp_path) as cluster:
+        invite = host_run(cluster, server.url, *repeat_option("--set", SCRATCH))
+        options = ["--dataset", server.url, "--max-steps", "15", "--through-host"]
+        cluster.peer("join", invite, "anna", *options).start().wait_for_success(DEADLINE_S)
+        status = cluster.status(invite)
+
+    (anna,) = (peer for peer in status["peers"] if peer["name"] == "anna")
+    assert anna["left_out"]["num_rows"] == pytest.approx(anna["left_out"]["num_read"] / 2, rel=0.4)
+    assert "anna has left out" in status["left_out_warning"]
+    assert anna["time_spent"]["steps"] > 0
 
 
 def test_ctrl_c_ends_a_peer_whose_server_is_down(tmp_path: Path) -> None:

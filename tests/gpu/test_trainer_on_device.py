@@ -147,7 +147,7 @@ def test_own_and_frozen_experts_in_16_bits(storage: FrozenStorage, device: torch
 def test_an_expert_without_rows_has_a_gradient_of_zero(device: torch.device) -> None:
     x_SI = torch.ones(16, 8, dtype=torch.bfloat16, device=device)
     exact = {number: torch.ones(8, 8, device=device, requires_grad=True) for number in range(3)}
-    grouping = best_grouping(x_SI, 3, [8])(torch.tensor([0] * 5 + [2] * 11).to(device), 3)
+    grouping = best_grouping(x_SI, 3, [(8, 8)])(torch.tensor([0] * 5 + [2] * 11).to(device), 3)
     grouping.linear(x_SI, Stack(3, exact)).sum().backward()
     assert [matrix.grad.cpu().unique().tolist() for matrix in exact.values()] == [[5], [0], [11]]
 

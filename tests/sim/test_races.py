@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
@@ -23,10 +24,10 @@ async def run_with_jumps_during_jobs() -> None:
     replacements = world.machines[CLEO].worker.replacements
     loop = asyncio.get_running_loop()
 
-    def apply_and_jump(jobs: list[ApplyJob], is_sync: bool) -> BatchResult:
+    def apply_and_jump(jobs: list[ApplyJob], *options: Any) -> BatchResult:
         if any(job.change.update for job in jobs):
             loop.call_soon(lambda: replica.follow(Continuation(is_jump=True)))
-        return apply_batch(jobs, is_sync)
+        return apply_batch(jobs, *options)
 
     replacements[apply_batch] = apply_and_jump
     await world.until_all_move(4, 60)
@@ -68,10 +69,10 @@ def test_a_peer_that_is_cancelled_during_a_job_ends_with_consistent_weights() ->
         agent = world.agent(BEN)
         applied = []
 
-        def apply_and_cancel(jobs: list[ApplyJob], is_sync: bool) -> BatchResult:
+        def apply_and_cancel(jobs: list[ApplyJob], *options: Any) -> BatchResult:
             applied.extend(jobs)
             machine.task.cancel()
-            return apply_batch(jobs, is_sync)
+            return apply_batch(jobs, *options)
 
         machine.worker.replacements[apply_batch] = apply_and_cancel
         await world.until(lambda: machine.agent is None, 60)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
-from urllib.parse import parse_qs, unquote, urlsplit
+from urllib.parse import parse_qs, quote, unquote, urlsplit
 
 import pyarrow
 import pyarrow.parquet
@@ -76,7 +76,8 @@ class FileServer:
         in_repository = _RESOLVE.fullmatch(url_path)
         path = self.folder / (url_path[1:] if in_repository is None else in_repository[1])
         if path.is_dir():
-            links = [f'<a href="{file.name}">{file.name}</a>' for file in path.iterdir()]
+            names = [file.name + "/" * file.is_dir() for file in path.iterdir()]
+            links = [f'<a href="{quote(name)}">a file</a>' for name in ["../", *names]]
             return 200, {}, "\n".join(links).encode()
         if not path.is_file():
             return 404, {"X-Error-Code": "EntryNotFound"}, b""

@@ -228,6 +228,7 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
     outcome = result.outcome
     swarm = outcome.swarm
     reason = outcome.signal_name or swarm.reason or "all its steps are done"
+    spent = swarm.time_sheet.total().fractions()
     if as_json:
         summary = {
             "ok": True,
@@ -235,6 +236,7 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
             "num_steps": outcome.num_steps,
             "losses": outcome.losses,
             "seconds": seconds,
+            "time_spent": spent,
             "model": result.model,
             "own_rows_loss": outcome.own_rows_loss,
             "result": result.summary.get("result"),
@@ -243,6 +245,12 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
         }
         print_json(swarm.result | summary | swarm.metrics())
         return
+    if spent:
+        activity.print_line(
+            f"time: {spent['steps']:.0%} in steps, {spent['rows']:.0%} waiting for rows, "
+            f"{spent['updates']:.0%} applying updates, {spent['evaluation']:.0%} evaluating, "
+            f"{spent['peers']:.0%} waiting for peers"
+        )
     if swarm.result.get("is_trial"):
         activity.print_line(
             f"the trial made {outcome.num_steps} steps in {seconds:.0f} s, and sent no delta. "

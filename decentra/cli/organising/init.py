@@ -277,7 +277,7 @@ def _dataset_settings(
     dataset = list_dataset(
         names, config, split, parse_columns(columns), needs_text=not is_finetuning
     )
-    return {"dataset": dataset.model_dump(mode="json")}
+    return {"dataset": dataset.model_dump(mode="json", exclude={"seed"})}
 
 
 def parse_lora(rank: int | None, targets: str | None) -> Lora | None:

@@ -199,7 +199,7 @@ class ExpertStacks(nn.Module):
         token_S = order_S // experts_TK.shape[1]
         x_SD = x_TD.to(_compute_dtype(x_TD)).index_select(0, token_S)
         up, down = self.projections.values()
-        best_type = best_grouping(x_SD, self.num_experts, up.widths + down.widths)
+        best_type = best_grouping(x_SD, self.num_experts, (up.widths, down.widths))
         grouping = (self.grouping_type or best_type)(expert_S, self.num_experts)
 
         hidden_SF = self._activate(up(x_SD, grouping))

@@ -4,8 +4,8 @@ The rows are sorted by expert. There are three ways, which give the same result 
 
 | | where | products | waits for the device |
 |---|---|---|---|
-| `Loop` | a CPU | one for each expert | |
-| `Tiles` | most GPUs | four batched ones, on at most twice the rows | never |
+| `Loop` | a CPU; large products on most GPUs | one for each expert | once in a layer |
+| `Tiles` | small products on most GPUs | four batched ones, on at most twice the rows | never |
 | `Grouped` | GPUs with a kernel for it | one | never |
 
 Shapes: S rows, E experts, O outputs, I inputs, G tiles, g some of them, C rows of a tile,
@@ -15,10 +15,11 @@ N experts with exact matrices or with a gradient.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from math import ceil
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -28,8 +29,9 @@ from torch import Tensor
 from decentra.models.moe.frozen import PackedStack
 from decentra.runtime import devices
 
-NUM_SLICES = 4  # `Tiles` unpacks the matrices of a quarter of its tiles at a time
-# `Loop` unpacks small matrices together, since a call costs as much as 50,000 values.
+NUM_SLICES = 4  # a GPU unpacks a quarter of the matrices at a time
+MIN_LOOP_FLOPS = 1.6e8  # see `best_grouping`
+# On a CPU, `Loop` unpacks small matrices together: a call costs as much as 50,000 values.
 UNPACKED_VALUES = 1 << 18  # few enough to stay in a CPU's cache
 GROUPED_ALIGNMENT = 8  # the grouped kernel takes rows of whole 16 bytes
 
@@ -56,6 +58,7 @@ class _Matrices:
         self._stack = stack
         self._packed = None if stack.frozen is None else stack.frozen(like.device)
         self._dtype = like.dtype
+        self._is_on_cpu = like.is_cpu
         self._is_transposed = is_transposed
 
     def __getitem__(self, experts: slice | Tensor) -> Tensor:
@@ -71,11 +74,15 @@ class _Matrices:
                 continue
             assert self._packed is not None
             if number not in unpacked:
-                matrix_values = self._packed.values_EOW.shape[1] * self._packed.num_inputs
-                unpacked = range(number, number + max(1, UNPACKED_VALUES // matrix_values))
+                unpacked = range(number, number + self._num_unpacked_together(self._packed))
                 frozen_gOI = self._packed.unpack(slice(number, unpacked.stop), self._dtype)
                 oriented = self._orient(frozen_gOI)
             yield oriented[number - unpacked.start]
+
+    def _num_unpacked_together(self, packed: PackedStack) -> int:
+        if not self._is_on_cpu:
+            return ceil(self._stack.num_experts / NUM_SLICES)
+        return max(1, UNPACKED_VALUES // (packed.values_EOW.shape[1] * packed.num_inputs))
 
     def _orient(self, matrices: Tensor) -> Tensor:
         return matrices.mT if self._is_transposed else matrices
@@ -233,15 +240,31 @@ class Grouped(Grouping):
         return self.ends_E.int()
 
 
-def best_grouping(x_SI: Tensor, num_experts: int, widths: Iterable[int]) -> type[Grouping]:
-    """Returns the fastest way for these rows, and for matrices whose sides have these lengths."""
+def best_grouping(
+    x_SI: Tensor, num_experts: int, widths: Sequence[tuple[int, ...]]
+) -> type[Grouping]:
+    """Returns the way that should be fastest for these rows, and for matrices of these widths.
+
+    Without the grouped kernel, `Tiles` computes about twice the needed products, and `Loop` pays a
+    call for each. A call takes about 8 us, in which a gaming GPU of 20 TFLOP/s makes 1.6e8
+    operations. So `Loop` is chosen if an expert's mean product, of 2 (S / E) O I operations, has at
+    least so many: the GPU then computes one product while the next is being launched. Both figures
+    are assumed; `decentra doctor --train` measures them.
+
+    Args:
+        x_SI: The rows, on their device.
+        num_experts: E.
+        widths: Of each projection: O, I, and the rank of its adapter if it has one.
+    """
     if x_SI.is_cpu:
         return Loop
     if len(x_SI) < num_experts:  # as in generation: only the chosen experts are then unpacked
         return Tiles
-    is_aligned = all(width % GROUPED_ALIGNMENT == 0 for width in widths)
-    has_kernel = x_SI.dtype == torch.bfloat16 and devices.has_grouped_kernel(x_SI.device)
-    return Grouped if has_kernel and is_aligned else Tiles
+    is_aligned = all(width % GROUPED_ALIGNMENT == 0 for each in widths for width in each)
+    if is_aligned and x_SI.dtype == torch.bfloat16 and devices.has_grouped_kernel(x_SI.device):
+        return Grouped
+    product_flops = 2 * len(x_SI) / num_experts * fmean(each[0] * each[1] for each in widths)
+    return Loop if product_flops >= MIN_LOOP_FLOPS else Tiles
 
 
 class _GroupedLinear(torch.autograd.Function):

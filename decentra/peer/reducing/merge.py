@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from statistics import fmean
 
 import torch
@@ -19,6 +20,7 @@ from decentra.ids import Digest, PeerId, digest_of
 from decentra.protocol.messages import NO_DIGEST, IncludedDelta, UpdateReport
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.validation import MAX_DELTA_TOKENS
+from decentra.runtime.system import map_in_threads
 from decentra.storage.files import BlobStore
 
 # A delta may move a value by this much: far more than training does, and its square is finite.
@@ -68,14 +70,16 @@ class MergeResult:
     optimizer_state: Digest = NO_DIGEST
 
 
-def merge_all(jobs: Sequence[MergeJob], blobs: BlobStore) -> list[MergeResult]:
-    """Merges several fragments, and stores the updates and their residuals. Blocks.
+def merge_all(
+    jobs: Sequence[MergeJob], blobs: BlobStore, num_threads: int = 1
+) -> list[MergeResult]:
+    """Merges different fragments, and stores the updates and their residuals. Blocks.
 
     Raises:
         OSError: The disk is full.
         TrainingError: An outer step is not finite.
     """
-    results = [_merge(job, blobs) for job in jobs]
+    results = map_in_threads(partial(_merge, blobs=blobs), jobs, num_threads)
     residuals = [result.report.residual for result in results if result.report is not None]
     states = [result.optimizer_state for result in results]
     blobs.sync(*filter(None, residuals + states))

@@ -33,6 +33,7 @@ from decentra.protocol.requests import GetBlob, PutUpdates
 from decentra.storage.files import BlobStore
 
 MAX_BATCH_ELEMENTS = 1 << 22  # fragments are merged together up to this size
+BATCHES_PER_THREAD = 3  # several threads get so many each, so that they end at about the same time
 
 
 @dataclass(frozen=True)
@@ -148,11 +149,13 @@ class Reducer:
         return validation.update_counts(view.state, view.peers, proposal.report)
 
     def _first_batch(self, due: Sequence[FragmentId]) -> list[FragmentId]:
+        num_threads = self._ports.num_threads
+        num_batches = 1 if num_threads == 1 else BATCHES_PER_THREAD * num_threads
         batch: list[FragmentId] = []
         num_elements = 0
         for fragment in due:
             num_elements += self._replica.weights.layout[fragment].num_elements
-            if batch and num_elements > MAX_BATCH_ELEMENTS:
+            if len(batch) >= num_threads and num_elements > num_batches * MAX_BATCH_ELEMENTS:
                 break
             batch.append(fragment)
         return batch
@@ -232,9 +235,10 @@ class Reducer:
         return MergeJob(current, fragment_state.entry, view.me, selected.deltas)
 
     async def _merge(self, jobs: Sequence[MergeJob]) -> list[MergeResult]:
+        ports = self._ports
         damaged: list[Sequence[PeerId]] = [()] * len(jobs)
         try:
-            results = await self._ports.compute(merge_all, jobs, self._ports.blobs)
+            results = await ports.compute(merge_all, jobs, ports.blobs, ports.num_threads)
             damaged = [result.damaged for result in results]
         finally:
             for job, senders in zip(jobs, damaged, strict=True):

@@ -15,6 +15,7 @@ from decentra.peer.weights.replica import Replica
 from decentra.peer.weights.weight_table import WeightTable
 from decentra.protocol import validation
 from decentra.protocol.messages import UpdateReport
+from decentra.runtime.system import map_in_threads
 from decentra.storage.files import BlobStore
 from decentra.storage.fragment_store import CheckedUpdate, FragmentStore
 from decentra.storage.optimizer_states import NUM_RECENT_STATES, OptimizerStates
@@ -66,7 +67,8 @@ class UpdateChecker:
                 store = weights.get(report.fragment)
                 if store is not None and store.entry == report.start and store.digest:
                     jobs.append(_CheckJob(store, report, packet))
-            results = await self._ports.compute(_check_and_store, jobs, self._ports.blobs)
+            ports = self._ports
+            results = await ports.compute(_check_and_store, jobs, ports.blobs, ports.num_threads)
             for report, checked in results:
                 weights.remember_check(report.fragment, checked)
                 if digest := states.get(report.fragment):
@@ -115,15 +117,17 @@ def _weights_with_states(weights: WeightTable, fragment: FragmentId) -> frozense
 
 
 def _check_and_store(
-    jobs: Sequence[_CheckJob], blobs: BlobStore
+    jobs: Sequence[_CheckJob], blobs: BlobStore, num_threads: int = 1
 ) -> list[tuple[UpdateReport, CheckedUpdate]]:
     """Measures each update, computes the weights after it, and syncs it to disk. Blocks."""
-    results = []
-    for job in jobs:
+
+    def check(job: _CheckJob) -> tuple[UpdateReport, CheckedUpdate]:
         update_N = decode_packet(job.packet, job.store.fragment).dense()
         magnitude = magnitude_of(update_N, job.store.fragment)
         checked = job.store.check(job.report.update, update_N)
         blobs.put(job.report.update, job.packet)
-        results.append((replace(job.report, magnitude=magnitude, weights=checked.weights), checked))
+        return replace(job.report, magnitude=magnitude, weights=checked.weights), checked
+
+    results = map_in_threads(check, jobs, num_threads)
     blobs.sync(*(job.report.update for job in jobs))
     return results

@@ -19,6 +19,7 @@ from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.models.moe.packing import pack_fragment
 from decentra.peer.sending.delta_tracker import DeltaTracker
 from decentra.protocol import log
+from decentra.runtime.system import map_in_threads
 from decentra.storage.fragment_files import AppliedUpdate
 from decentra.storage.fragment_store import ROUNDS_PER_CHECKPOINT, FragmentStore, decode_weights
 from decentra.storage.replica_state import PendingChange
@@ -99,20 +100,31 @@ class BatchResult:
     disk_error: OSError | None = None
 
 
-def apply_batch(jobs: Sequence[ApplyJob], is_sync: bool = False) -> BatchResult:
+def apply_batch(
+    jobs: Sequence[ApplyJob], is_sync: bool = False, num_threads: int = 1
+) -> BatchResult:
     """Applies one change to each of some fragments, and writes the due checkpoints. Blocks.
 
-    Errors are returned and not raised, because the stores before them have changed already.
+    Errors are returned and not raised, because other stores have changed already.
     """
     result = BatchResult()
-    for job in jobs:
+
+    def apply(job: ApplyJob) -> AppliedChange | None:
         try:
-            result.applied.append(_apply(job))
+            return None if result.disk_error else _apply(job)
         except RejectedPayload as error:
             result.unreadable[job.change.fragment] = str(error)
         except OSError as error:
             result.disk_error = error
-            return result
+        return None
+
+    # Whole weights delete files, which another fragment may have too.
+    may_overlap = all(job.change.update is not None and job.live is None for job in jobs)
+    result.applied = list(
+        filter(None, map_in_threads(apply, jobs, num_threads if may_overlap else 1))
+    )
+    if result.disk_error is not None:
+        return result
     result.applied = [_checkpoint_if_due(applied, is_sync) for applied in result.applied]
     return result
 

@@ -331,7 +331,8 @@ class Replica:
         async with self.weights.lock:
             # The backlog may have changed during the wait for the trainer and the lock.
             jobs = [self._job_for(item) for item in batch if self.backlog.is_next(item.change)]
-            result = await self._ports.compute(apply_batch, jobs, self._state.manifest.is_sync)
+            is_sync = self._state.manifest.is_sync
+            result = await self._ports.compute(apply_batch, jobs, is_sync, self._ports.num_threads)
             for applied in result.applied:
                 self._accept(applied)
             if self._trainer_sync is not None:

@@ -6,22 +6,19 @@ list, so nothing that a repository says about itself is interpreted on their mac
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
-from http.client import HTTPException
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote
 
 from decentra.config import ColumnMap, DatasetSpec, parse_config
 from decentra.config.dataset import (
     MAX_FILES,
-    is_folder_url,
     is_parquet_name,
+    is_plain_text,
+    quote_path,
 )
 from decentra.data import preferences
 from decentra.data.columns import check_columns
@@ -32,15 +29,17 @@ from decentra.data.normalize import (
     find_format,
     find_non_votes,
 )
-from decentra.data.parquet_worker import CACHE_BYTES, MAX_GROUP_BYTES
+from decentra.data.parquet_worker import CACHE_BYTES, MAX_GROUP_BYTES, check_text_type
 from decentra.data.public import hub_folder_url
 from decentra.data.readers import decode_table
-from decentra.data.remote_file import RemoteFile, open_url
+from decentra.data.remote_file import RemoteFile
+from decentra.data.report import MAX_PRINTED_FILES, Tally, add_to_tally
 from decentra.data.rows import NUM_SAMPLE_ROWS
-from decentra.data.splits import count_held_out_rows, find_evaluation_files
-from decentra.errors import ConfigError, DataError
+from decentra.data.splits import count_held_out_rows
+from decentra.errors import ConfigError, DataError, without_escapes
 from decentra.hub.download import LISTING_TIMEOUT_S
 from decentra.hub.error_mapping import map_hub_errors
+from decentra.runs.creating.dataset_index import list_urls
 from decentra.runtime import activity
 
 # Short shards keep the end of a pass short, and long ones save messages and downloads.
@@ -48,26 +47,22 @@ USUAL_NUM_SHARDS = 512
 MIN_NUM_SHARDS = 64
 MIN_SHARD_ROWS = 16
 MAX_SHARD_ROWS = 8192
-MAX_INDEX_BYTES = 4 << 20
+FEW_HELD_OUT_PLACES = 8  # with fewer, whole topics of a sorted dataset are missing
 NUM_DOWNLOADS = 8
 
 _HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(@[\w./-]+)?", re.ASCII)
-_LINK = re.compile(r'href="(?:\./)?([^"]+)"')
-_HOW_TO_NAME = (
-    "expected owner/name on the Hugging Face Hub, or the plain http(s) URL of a Parquet file or "
-    "of a folder with such files. Peers train on local files with 'decentra join --data'"
-)
 
 
 @dataclass(frozen=True)
 class _Listing:
-    """The manifest's `source`, `config` and `split`, with the URL and the names of the files."""
+    """The manifest's `source`, `config` and `split`, and the fields of a `UrlListing`."""
 
     source: str
     config: str | None
     split: str | None
     folder_url: str
     names: list[str]
+    unread: dict[str, Tally]
 
 
 @dataclass(frozen=True)
@@ -102,9 +97,10 @@ def list_dataset(
 
     Args:
         names: One `owner/name` on the Hub, with an optional `@revision`. Or http(s) URLs of
-            Parquet files, of folders with an index page, or with a `*` in their last part.
+            Parquet files, of folders with an index page and their subfolders, or with a `*` in
+            their last part.
         config: The configuration; default: the dataset's own. Below a URL, it is a subfolder.
-        split: The split; default: "train". Below a URL, only files with this word in their names.
+        split: The split; default: "train". Below a URL, only files with this word in their paths.
         columns: What its columns mean, unless they have a known format.
         needs_text: The run pretrains, so it cannot use chats.
 
@@ -117,13 +113,18 @@ def list_dataset(
     if has_hub_name and not Path(names[0]).exists():
         listing = _list_hub(names[0], config, split)
     else:
-        listing = _list_urls(names, config, split)
+        found = list_urls(names, config, split)
+        url = found.folder_url
+        listing = _Listing(url, config, split, url, found.names, found.unread)
+    _print_unread(listing.unread)
     if not 1 <= len(listing.names) <= MAX_FILES:
         raise ConfigError(
             f"--dataset {names[0]}: expected 1 to {MAX_FILES} Parquet files, "
             f"got {len(listing.names)}; choose another --dataset-config or --dataset-split"
         )
     footers = _read_footers(listing, columns, needs_text=needs_text)
+    taken = Tally(len(footers), [footer.name for footer in footers])
+    activity.print_line(f"--dataset: read: {taken.describe(MAX_PRINTED_FILES)}")
     non_votes = _read_non_votes(listing.folder_url, footers[0])
     for name in sorted(non_votes):
         for warning in preferences.describe_ignored_feedback(name):
@@ -138,6 +139,13 @@ def list_dataset(
         )
     num_rows = sum(footer.num_rows for footer in footers)
     num_held_out_rows = count_held_out_rows(num_rows)
+    num_places = _num_held_out_places(footers, num_held_out_rows)
+    if num_places < min(FEW_HELD_OUT_PLACES, num_held_out_rows):
+        activity.print_line(
+            f"--dataset: the held-out rows come from few places ({num_places}), since each costs a "
+            "large download. If it is sorted, the held-out loss shows only those topics; publish "
+            "a shuffled copy, or one with smaller row groups"
+        )
     fields = {
         "source": listing.source,
         "config": listing.config,
@@ -146,7 +154,7 @@ def list_dataset(
         "column_map": footers[0].column_map,
         "is_shuffled": _fits_memory(footers),
         "num_held_out_rows": num_held_out_rows,
-        "num_held_out_places": _num_held_out_places(footers, num_held_out_rows),
+        "num_held_out_places": num_places,
         "num_shards": _num_shards(footers, num_rows - num_held_out_rows),
         "files": [
             {"name": footer.name, "num_bytes": footer.num_bytes, "num_rows": footer.num_rows}
@@ -176,56 +184,19 @@ def _list_hub(name_and_revision: str, config: str | None, split: str | None) -> 
     for file_name in names:
         if not is_parquet_name(file_name):
             raise ConfigError(
-                f"--dataset {name}: expected Parquet files with plain names in that repository, "
+                f"--dataset {name}: expected Parquet files in that repository, "
                 f"got {file_name!r:.100}. 'push_to_hub' of the datasets library writes such a copy"
             )
-    return _Listing(source, builder.config.name, split, hub_folder_url(source), names)
+    unread: dict[str, Tally] = {}
+    for other in sorted(files_by_split.keys() - {split}):
+        add_to_tally(unread, "another split", other)
+    return _Listing(source, builder.config.name, split, hub_folder_url(source), names, unread)
 
 
-def _list_urls(patterns: Sequence[str], config: str | None, split: str | None) -> _Listing:
-    urls: list[str] = []
-    for pattern in patterns:
-        matches = _expand_url(pattern, config)
-        if split is None and len(matches) > 1:
-            for url in sorted(find_evaluation_files(matches)):
-                activity.print_line(f"--dataset: not read, as a test or validation split: {url}")
-                matches.remove(url)
-        urls += matches
-    if split is not None:
-        word = re.compile(rf"(?<![A-Za-z]){re.escape(split)}(?![A-Za-z])")
-        urls = [url for url in urls if word.search(url.rpartition("/")[2])]
-    urls = list(dict.fromkeys(urls))
-    common_start = os.path.commonprefix(urls)  # noqa: RUF071  # it is cut at a slash
-    folder_url = common_start.rpartition("/")[0] + "/"
-    if urls and not is_folder_url(folder_url):
-        raise ConfigError("--dataset: all files of a dataset have to be on one server")
-    names = [url.removeprefix(folder_url) for url in urls]
-    return _Listing(folder_url, config, split, folder_url, names)
-
-
-def _expand_url(pattern: str, config: str | None) -> list[str]:
-    is_file_pattern = pattern.endswith((".parquet", "*"))
-    if not is_file_pattern:
-        pattern = pattern.removesuffix("/") + ("/*" if config is None else f"/{config}/*")
-    elif config is not None:
-        raise ConfigError("--dataset-config names a subfolder, so give --dataset a folder's URL")
-    folder, _, name = pattern.rpartition("/")
-    folder_url = f"{folder}/"
-    if not is_folder_url(folder_url) or not ("*" in name or is_parquet_name(name)):
-        raise ConfigError(f"--dataset {pattern.removesuffix('/*')!r:.200}: {_HOW_TO_NAME}")
-    if "*" not in name:
-        return [pattern]
-    try:
-        with open_url(folder_url) as answer:
-            page = answer.read(MAX_INDEX_BYTES).decode(errors="replace")
-    except (OSError, HTTPException) as error:
-        raise DataError(
-            f"--dataset {folder_url}: no list of files ({error!s:.200}); "
-            "check the URL, or give --dataset once for each file"
-        ) from None
-    links = sorted(unquote(link) for link in _LINK.findall(page))
-    names = [link for link in links if is_parquet_name(link) and fnmatchcase(link, name)]
-    return [folder_url + link for link in names]
+def _print_unread(unread: dict[str, Tally]) -> None:
+    for reason, tally in unread.items():
+        line = f"--dataset: left out, {reason}: {tally.describe(MAX_PRINTED_FILES)}"
+        activity.print_line(without_escapes(line))
 
 
 def _read_footers(
@@ -238,9 +209,12 @@ def _read_footers(
             pool.submit(_read_footer, listing.folder_url, name, chosen, needs_text=needs_text)
             for name in listing.names
         ]
-        footers = [job.result() for job in jobs if job.result().num_rows]
+        all_footers = [job.result() for job in jobs]
     finally:
         pool.shutdown(wait=False, cancel_futures=True)
+    footers = [footer for footer in all_footers if footer.num_rows]
+    if empty_names := [footer.name for footer in all_footers if not footer.num_rows]:
+        _print_unread({"no rows": Tally(len(empty_names), empty_names)})
     if not footers:
         raise DataError(f"--dataset {listing.source}: its files have no rows")
     for footer in footers:
@@ -258,7 +232,7 @@ def _read_footer(
     from pyarrow import ArrowException
     from pyarrow.parquet import ParquetFile
 
-    url = folder_url + name
+    url = folder_url + quote_path(name)
     with RemoteFile(url, None) as remote:
         try:
             parquet = ParquetFile(remote)
@@ -267,6 +241,8 @@ def _read_footer(
         names = parquet.schema_arrow.names
         column_map = chosen or _text_column(names, needs_text=needs_text)
         columns = _choose_columns(url, names, column_map)
+        if is_plain_text(columns, column_map):
+            check_text_type(url, parquet.schema_arrow.field(columns[0]))
         metadata = parquet.metadata
     groups = [metadata.row_group(index) for index in range(metadata.num_row_groups)]
     sizes = [_decoded_bytes(group, columns) for group in groups]
@@ -323,7 +299,7 @@ def _read_non_votes(folder_url: str, footer: _Footer) -> set[str]:
     feedback = _feedback_columns(footer.columns, footer.column_map)
     if not feedback:
         return set()
-    url = folder_url + footer.name
+    url = folder_url + quote_path(footer.name)
     with RemoteFile(url, None) as remote:
         try:
             batches = ParquetFile(remote, pre_buffer=False).iter_batches(

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import json
 import math
+import secrets
 import warnings
 from collections.abc import Mapping
 from contextlib import ExitStack
@@ -25,6 +26,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settings, parse_config
+from decentra.config.dataset import NUM_SEEDS
 from decentra.config.sections import DEFAULT_SLICES, PlacementSpec
 from decentra.config.sft import SFT_MAX_LENGTH
 from decentra.devices.forecast import FLOAT_BYTES, USUAL_NUM_PEERS, round_s, with_round_defaults
@@ -246,6 +248,8 @@ def create_run(
             usual["sft"]["learning_rate"] /= max(1.0, trained.relative_scale)
         if early.is_sync and is_adapter and trained is None:
             usual = merge_settings(usual, {"inner": {"replay": True}})
+        if dataset is not None:
+            usual = merge_settings(usual, {"dataset": {"seed": secrets.randbelow(NUM_SEEDS)}})
         merged = merge_settings(usual, chosen, computed)
         if early.is_sync:
             merged["stop"] = {"rounds": DEFAULT_SLICES, **merged["stop"]}

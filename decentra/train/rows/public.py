@@ -1,12 +1,14 @@
 """Streams the shards of a run's public dataset that the service deals to this peer.
 
-In a distributed job the first rank downloads. All ranks then go through the same rows in step, and
-each trains on its part of a batch.
+In a distributed job the first rank downloads and tokenises. All ranks then go through the same rows
+in step, and each trains on its part of a batch.
 """
 
 from __future__ import annotations
 
+import json
 import math
+import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
@@ -17,16 +19,16 @@ from decentra.config.prompt_format import PromptFormat, usual_format
 from decentra.data.normalize import DataRow
 from decentra.data.public import DOWNLOADING, DatasetReader, locate
 from decentra.data.report import RowReport
-from decentra.errors import ConfigError, DataError
+from decentra.errors import ConfigError, DataError, DecentraError
 from decentra.protocol.shards import ShardCursor
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.trainer_swarm import TrainerSwarm
 from decentra.train.rows.encoding import EncodedRow, TokenSequence
 from decentra.train.rows.packing import pack
+from decentra.train.rows.prefetching import EncodedPiece, EncoderProcess, ShardPrefetcher, pieces_of
 from decentra.train.rows.preparation import (
     BOOKKEEPING_COLUMNS,
-    add_to_report,
     encode_rows,
     keep_usable,
     store_sequences,
@@ -34,14 +36,15 @@ from decentra.train.rows.preparation import (
 from decentra.train.rows.prompts import count_formats
 from decentra.train.run import Run
 
-MAX_UNUSABLE_ROWS = 10_000  # in a row
-NUM_SAMPLE_ROWS = 64
-
-RowsEncoder = Callable[[list[DataRow]], Iterable[EncodedRow]]
+NUM_SAMPLE_ROWS = 32  # of a shard
+MAX_SAMPLED_SHARDS = 512  # if none of them begins with a usable row, the dataset has none
+READY_POLL_S = 0.05  # between two such waits for rows, the trainer serves its sidecar
 
 
 class PublicRows:
     """The rows of a peer without data of its own, encoded and packed as by `Run.prepare_rows`.
+
+    Create it before the model, since it forks.
 
     Args:
         run: A run with a public dataset.
@@ -62,19 +65,19 @@ class PublicRows:
         if run.manifest.dataset is None:
             raise ConfigError(f"run '{run.manifest.name}' has no public dataset: give your rows")
         self.dataset = run.manifest.dataset
-        ranks = Ranks.connect()
-        source = locate(self.dataset, location) if ranks.is_first else None
-        self._reader = DatasetReader(self.dataset, source, ranks.broadcast_bytes)
+        self._ranks = Ranks.connect()
         self._encoder = run.row_encoder(overrides)
         self._folder = run.folder
         self._formats: Counter[PromptFormat] = Counter()
+        if self._ranks.is_first:
+            source = locate(self.dataset, location)
+            encoder_process = EncoderProcess(self._encoder, self._folder)
+            self._reader = DatasetReader(self.dataset, source)
+            self._prefetcher = ShardPrefetcher(self._reader, encoder_process)
+            weakref.finalize(self, self._prefetcher.close)
 
         self.held_out = self._prepare(self.dataset.held_out_rows, RowReport())
-        last_rows = range(self.dataset.num_training_rows)[-NUM_SAMPLE_ROWS:]
-        report = RowReport()
-        self.sample = self._prepare(last_rows, report)
-        if self.sample is None:
-            raise DataError(f"no row can be trained on; {report}")
+        self.sample = self._find_sample() if self.held_out is None else self.held_out
         self.prompt_format = usual_format(self._formats)
 
     def stream(self, swarm: TrainerSwarm) -> Iterator[TokenSequence]:
@@ -86,15 +89,69 @@ class PublicRows:
         Raises:
             DataError: The rows cannot be fetched, or none of them can be used.
         """
-        rows = _read_shards(self._reader, swarm, self._encode)
-        return pack(_report_rows(rows, self.dataset.num_training_rows), self._encoder)
+        pieces = self._read_shards(swarm)
+        return pack(_report_rows(pieces, self.dataset.num_training_rows, swarm), self._encoder)
 
-    def _encode(self, rows: list[DataRow]) -> Iterator[EncodedRow]:
-        return (encoded for _, encoded in encode_rows(rows, self._encoder, self._folder))
+    def _read_shards(self, swarm: TrainerSwarm) -> Iterator[EncodedPiece]:
+        """Yields the pieces of all rows. A row counts as read once its last piece is taken."""
+        cursor = ShardCursor(self.dataset)
+        pieces: Iterator[EncodedPiece] = iter(())
+        place = None  # the shard and the row with which `pieces` go on
+        while unread := swarm.wait_for_shard(cursor):
+            if self._ranks.is_first:
+                self._prefetcher.follow(unread)
+            number, rows = next(iter(unread.items()))
+            piece = next(pieces, None) if place == (number, rows.start) else None
+            if piece is None:
+                with activity.step(DOWNLOADING):
+                    if not swarm.wait_until(partial(self._is_ready, number, rows)):
+                        return
+                # The shard may go to another peer meanwhile, which the next pass sees.
+                pieces = pieces_of(self._from_first_rank(partial(self._take, number)))
+                place = (number, rows.start)
+                continue
+            if piece.ends_row:
+                cursor.advance()
+                place = (number, rows.start + 1)
+            yield piece
+
+    def _is_ready(self, number: int, rows: range) -> bool:
+        is_ready = self._ranks.is_first and self._prefetcher.is_ready(number, rows, READY_POLL_S)
+        return self._ranks.is_true_on_any(is_ready)
+
+    def _take(self, number: int) -> bytes:
+        return self._prefetcher.take(number)
+
+    def _from_first_rank(self, job: Callable[[], bytes]) -> bytes:
+        """Returns on all ranks what a job returns on the first. Its error ends them all."""
+        try:
+            result = job() if self._ranks.is_first else b""
+        except DecentraError:
+            self._ranks.broadcast_bytes(b"")
+            raise
+        if not (result := self._ranks.broadcast_bytes(result)):
+            raise DataError("the first rank cannot read the run's dataset; its output says why")
+        return result
+
+    def _find_sample(self) -> Any:
+        """A sorted dataset has its unusable rows in one place, so it looks at many."""
+        report = RowReport()
+        for number in range(min(MAX_SAMPLED_SHARDS, self.dataset.num_shards)):
+            sample = self._prepare(self.dataset.rows_of_shard(number)[:NUM_SAMPLE_ROWS], report)
+            if sample is not None:
+                return sample
+        raise DataError(f"no row can be trained on; {report}")
+
+    @activity.step(DOWNLOADING)
+    def _read_all(self, numbers: range) -> list[DataRow]:
+        def read() -> bytes:
+            return json.dumps([vars(row) for row in self._reader.read_all(numbers)]).encode()
+
+        return [DataRow(**fields) for fields in json.loads(self._from_first_rank(read))]
 
     def _prepare(self, numbers: range, report: RowReport) -> Any:
         """Returns None if no row is usable. Of long texts it keeps a few windows."""
-        rows = encode_rows(self._reader.read_all(numbers), self._encoder, self._folder)
+        rows = encode_rows(self._read_all(numbers), self._encoder, self._folder)
         rows = count_formats(rows, self._formats)
         sequences = store_sequences(pack(keep_usable(rows, report), self._encoder), self._folder)
         if len(sequences) == 0:
@@ -105,49 +162,30 @@ class PublicRows:
         )
 
 
-def _report_rows(rows: Iterable[tuple[str, EncodedRow]], num_rows: int) -> Iterator[EncodedRow]:
-    """Reports on stderr the rows that are left out, cut or changed, less and less often."""
-    report = RowReport()
+def _report_rows(
+    pieces: Iterable[EncodedPiece], num_rows: int, swarm: TrainerSwarm
+) -> Iterator[EncodedRow]:
+    """Counts the rows for `status`, and reports all changes on stderr, less and less often."""
+    report = swarm.figures.public_rows = RowReport()
     num_affected = 0
     next_report_at = 1
-    num_unusable = 0
-    for origin, row in rows:
-        add_to_report(report, origin, row)
-        if row.skip_reason or row.cut_reason or row.notes:
-            num_affected += 1
+    num_unusable = 0  # in a row
+    skip_reason = None  # of any piece of the present row
+    for piece in pieces:
+        row = piece.encoded
+        skip_reason = skip_reason or row.skip_reason
+        if row.sequences:
+            num_unusable = 0
+        if piece.ends_row:
+            report.add(
+                piece.origin, skip_reason=skip_reason, cut_reason=row.cut_reason, notes=row.notes
+            )
+            num_affected += bool(skip_reason or row.cut_reason or row.notes)
+            num_unusable += not row.sequences
+            skip_reason = None
         if num_affected >= next_report_at:
             activity.print_line(str(report))
             next_report_at *= 10
-        num_unusable = 0 if row.sequences else num_unusable + 1
-        if num_unusable >= min(MAX_UNUSABLE_ROWS, num_rows):
+        if num_unusable >= 2 * num_rows:  # so many have a whole pass in them
             raise DataError(f"the run's dataset has nothing to learn from; {report}")
         yield row
-
-
-def _read_shards(
-    reader: DatasetReader, swarm: TrainerSwarm, encode: RowsEncoder
-) -> Iterator[tuple[str, EncodedRow]]:
-    """Yields each row with its origin. From then on the row counts as read."""
-    cursor = ShardCursor(reader.dataset)
-    block: Iterator[tuple[DataRow, EncodedRow]] = iter(())
-    block_rows = range(0)  # those that are left in `block`
-    while swarm.wait_for_shard(cursor):
-        current, *later = cursor.unread()
-        if not block_rows or block_rows.start != current.start:
-            with activity.step(DOWNLOADING):
-                if not swarm.wait_until(partial(reader.is_ready, current)):
-                    return
-            if cursor.unread()[:1] != [current]:  # the shard went to another peer meanwhile
-                continue
-            rows = reader.read(current)
-            block = zip(rows, encode(rows), strict=True)
-            block_rows = current[: len(rows)]
-        if len(block_rows) < len(current):
-            reader.prefetch(current[len(block_rows) :])
-        elif later:
-            reader.prefetch(later[0])
-
-        row, encoded = next(block)
-        block_rows = block_rows[1:]
-        cursor.advance()
-        yield row.origin, encoded

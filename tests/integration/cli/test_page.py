@@ -53,6 +53,7 @@ STATUS: dict[str, Any] = {
     "time_left_s": 600.0,
     "clipping": "Recent deltas were clipped.",
     "mixed_bits": "",
+    "left_out_warning": "",
     "round_length": "",
     "coverage_warnings": [],
     "result": {

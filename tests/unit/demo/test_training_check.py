@@ -32,5 +32,8 @@ def test_a_device_is_judged_by_the_cpu(differences: dict[str, Any], failed: list
 
 
 def test_a_mixture_is_timed_beside_that_of_transformers() -> None:
-    finding = time_mixture(torch.device("cpu"), torch.float32)
-    assert "ms with adapters" in finding.detail
+    beside, ways, speed = time_mixture(torch.device("cpu"), torch.float32)
+    assert "ms with adapters" in beside.detail
+    assert "ms with Loop" in ways.detail
+    assert "ms with Tiles" in ways.detail
+    assert "TFLOP/s, and a plain product" in speed.detail

@@ -136,3 +136,15 @@ def test_without_slices_a_late_delta_is_clipped_after_the_others_have_left(tmp_p
     late = replace(job_with([1000 * delta_of(0)], rounds=9), round=first.round)
     _, result = merge_all([first, late], BlobStore(tmp_path))
     assert decode_packet(result.packet, FRAGMENT).dense().norm() < 5 * delta_of(0).norm()
+
+
+def test_fragments_that_are_merged_at_once_keep_their_bits(tmp_path: Path) -> None:
+    def merge_with(num_threads: int) -> list[bytes]:
+        generator = torch.Generator().manual_seed(0)
+        deltas = LR * torch.randn(8, 3, FRAGMENT.num_elements, generator=generator)
+        jobs = [job_with(list(each), rounds=9) for each in deltas]
+        blobs = BlobStore(tmp_path / str(num_threads))
+        results = merge_all(jobs, blobs, num_threads)
+        return [blobs.read(result.report.update) for result in results]
+
+    assert merge_with(4) == merge_with(1)

@@ -75,7 +75,6 @@ def hub(server: FileServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 def read_texts(dataset: DatasetSpec, own_choice: str | None) -> list[str]:
     with closing(DatasetReader(dataset, locate(dataset, own_choice))) as reader:
-        reader.prefetch(range(7, 9))  # a block that is not needed after all
         return sorted(row.values["text"] for row in reader.read_all(range(dataset.num_rows)))
 
 

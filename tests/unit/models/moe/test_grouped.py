@@ -12,9 +12,15 @@ from decentra.devices.plan import PlanRequest, plan_device
 from decentra.models.building import CPU, META
 from decentra.models.moe.experts import expert_layers
 from decentra.models.moe.frozen import FrozenExperts, FrozenMatrix, FrozenStorage
-from decentra.models.moe.grouped import Grouped, Grouping, Loop, Stack, Tiles
+from decentra.models.moe.grouped import Grouped, Grouping, Loop, Stack, Tiles, best_grouping
 from decentra.models.moe.offloading import Prefetcher
-from tests.bench.experts_counts import GAMING_PC, count_layer, count_step, narrow_mixture
+from tests.bench.experts_counts import (
+    GAMING_PC,
+    count_arithmetic,
+    count_layer,
+    count_step,
+    narrow_mixture,
+)
 from tests.bench.experts_needs import adapter_run
 
 NUM_EXPERTS = 6
@@ -110,3 +116,17 @@ def test_qwen3_30b_on_a_gaming_card_is_offloaded_in_4_bits() -> None:
     plan = plan_device(GAMING_PC, manifest, PlanRequest())
     assert (plan.workload.bits, plan.workload.place) == (4, "host")
     assert any("each step fetches up to 130.5 GB" in reason for reason in plan.reasons)
+
+
+@pytest.mark.parametrize(("num_rows", "expected"), [(8, Tiles), (1024, Tiles), (16384, Loop)])
+def test_a_gpu_without_the_kernel_loops_over_large_products(
+    num_rows: int, expected: type[Grouping]
+) -> None:
+    x_SI = torch.empty(num_rows, 512, device=META)
+    assert best_grouping(x_SI, 16, [(512, 512), (512, 256)]) is expected
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize(("num_own", "is_skewed"), [(4, True), (16, False)])
+def test_the_recipe_computes_only_what_it_needs(num_own: int, is_skewed: bool) -> None:
+    assert count_arithmetic(num_own=num_own, is_skewed=is_skewed) == 1

@@ -1,0 +1,159 @@
+"""Finds the Parquet files below a URL, and says which entries it leaves out and why."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from html.parser import HTMLParser
+from http.client import HTTPException
+from urllib.parse import unquote, urljoin
+
+from decentra.config.dataset import MAX_FILES, is_folder_url, is_parquet_name, quote_path, quote_url
+from decentra.data.remote_file import open_url
+from decentra.data.report import Tally, add_to_tally
+from decentra.data.splits import find_evaluation_files
+from decentra.errors import ConfigError, DataError
+
+MAX_INDEX_BYTES = 4 << 20
+_HOW_TO_NAME = (
+    "expected owner/name on the Hugging Face Hub, or the plain http(s) URL of a Parquet file or "
+    "of a folder with such files. Peers train on local files with 'decentra join --data'"
+)
+
+
+@dataclass
+class UrlListing:
+    """The files of a dataset on a server.
+
+    Attributes:
+        folder_url: The folder that has them all.
+        names: Their paths in it, without escapes.
+        unread: The other entries, by reason.
+    """
+
+    folder_url: str
+    names: list[str]
+    unread: dict[str, Tally]
+
+
+def list_urls(patterns: Sequence[str], config: str | None, split: str | None) -> UrlListing:
+    """Returns the files that the arguments of `list_dataset` name.
+
+    Raises:
+        ConfigError: A pattern is no plain URL, or the files are on several servers.
+        DataError: A folder has no readable index page.
+    """
+    unread: dict[str, Tally] = {}
+    urls: list[str] = []
+    for pattern in patterns:
+        folder_url, wanted = _split_pattern(pattern, config)
+        is_one_file = wanted is not None and "*" not in wanted
+        names = [str(wanted)] if is_one_file else list(_walk(folder_url, wanted, unread))
+        evaluation_files = find_evaluation_files(names) if len(names) > 1 else set()
+        for name in names:
+            if reason := _why_unread(name, wanted, split, evaluation_files):
+                add_to_tally(unread, reason, name)
+            else:
+                urls.append(folder_url + quote_path(name))
+
+    urls = list(dict.fromkeys(urls))
+    common_start = os.path.commonprefix(urls)  # noqa: RUF071  # it is cut at a slash
+    folder_url = common_start.rpartition("/")[0] + "/"
+    if urls and not is_folder_url(folder_url):
+        raise ConfigError("--dataset: all files of a dataset have to be on one server")
+    return UrlListing(folder_url, [unquote(url.removeprefix(folder_url)) for url in urls], unread)
+
+
+def _split_pattern(pattern: str, config: str | None) -> tuple[str, str | None]:
+    """Returns a folder's URL, and the name or pattern of its files. None stands for all."""
+    wanted = None
+    if pattern.lower().endswith((".parquet", "*")):
+        if config is not None:
+            raise ConfigError(
+                "--dataset-config names a subfolder, so give --dataset a folder's URL"
+            )
+        folder, _, last_part = pattern.rpartition("/")
+        wanted = unquote(last_part)
+    else:
+        folder = pattern.removesuffix("/") + ("" if config is None else f"/{config}")
+    folder_url = quote_url(f"{folder}/")
+    if not is_folder_url(folder_url):
+        raise ConfigError(f"--dataset {pattern!r:.200}: {_HOW_TO_NAME}")
+    return folder_url, wanted
+
+
+def _why_unread(
+    name: str, wanted: str | None, split: str | None, evaluation_files: set[str]
+) -> str:
+    if not name.lower().endswith(".parquet"):
+        return "not Parquet"
+    if not is_parquet_name(name):
+        return "a name that is too long, or has a backslash or an unprintable character"
+    if wanted not in (None, name) and not fnmatchcase(name, str(wanted)):
+        return f"does not match {wanted}"
+    if split is None:
+        return "a test or validation split" if name in evaluation_files else ""
+    has_word = re.search(rf"(?<![A-Za-z]){re.escape(split)}(?![A-Za-z])", name)
+    return "" if has_word else f"not of the split {split}"
+
+
+def _walk(root_url: str, wanted: str | None, unread: dict[str, Tally]) -> Iterator[str]:
+    """Yields the paths of all files below a folder. A pattern stands for that folder alone."""
+    folders = deque([""])
+    for _ in range(MAX_FILES):
+        if not folders:
+            return
+        folder = folders.popleft()
+        for entry in _entries_of(root_url + quote_path(folder)):
+            path = folder + entry
+            if entry.startswith(".") or entry == "_temporary/":  # Spark's unfinished files
+                add_to_tally(unread, "hidden or unfinished", path)
+            elif not entry.endswith("/"):
+                yield path
+            elif wanted is not None:
+                add_to_tally(unread, f"a folder, which {wanted} does not enter", path)
+            elif is_parquet_name(f"{path}a.parquet"):
+                folders.append(path)
+            else:
+                add_to_tally(unread, "a folder whose name is too long or unprintable", path)
+    raise ConfigError(f"--dataset {root_url}: it has more than {MAX_FILES} folders; name one")
+
+
+def _entries_of(folder_url: str) -> list[str]:
+    """Returns the names to which an index page links. Those of folders end with a slash."""
+    try:
+        with open_url(folder_url) as answer:
+            page = answer.read(MAX_INDEX_BYTES + 1)
+        if len(page) > MAX_INDEX_BYTES:
+            raise OSError(f"the page has more than {MAX_INDEX_BYTES >> 20} MiB")
+    except (OSError, HTTPException) as error:
+        raise DataError(
+            f"--dataset {folder_url}: no list of files ({error!s:.200}); "
+            "check the URL, or give --dataset once for each file"
+        ) from None
+    parser = _LinkParser(folder_url)
+    parser.feed(page.decode(errors="replace"))
+    prefix = unquote(folder_url)
+    targets = map(unquote, parser.urls)
+    entries = {target.removeprefix(prefix) for target in targets if target.startswith(prefix)}
+    return sorted(entries - {""})
+
+
+class _LinkParser(HTMLParser):
+    """Collects the links of a page, without those that only sort it or move within it."""
+
+    def __init__(self, page_url: str) -> None:
+        super().__init__()
+        self.urls: list[str] = []
+        self._page_url = page_url
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        link = re.split(r"[?#]", dict(attrs).get("href") or "")[0]
+        if tag == "a" and link:
+            with suppress(ValueError):  # it is no URL
+                self.urls.append(urljoin(self._page_url, link))
