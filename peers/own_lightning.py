@@ -43,6 +43,9 @@ class LightningSwarmCallback(lightning.Callback):
         self.swarm = decentra.Swarm(self.invite, pl_module, optimizer, **options)
         self.batches_per_step = trainer.accumulate_grad_batches
         self.swarm.join()
+        if self.swarm.is_sync:  # the run says where to go on, and not a checkpoint
+            trainer.fit_loop.epoch_progress.current.reset()
+            trainer.fit_loop.epoch_loop.batch_progress.current.reset()
 
     def on_train_batch_start(self, trainer: lightning.Trainer, *_: Any) -> None:
         was_interrupted = self.swarm.next_step != self.swarm.num_steps
@@ -53,6 +56,8 @@ class LightningSwarmCallback(lightning.Callback):
             )
 
     def on_train_batch_end(self, trainer: lightning.Trainer, *_: Any) -> None:
+        if trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs:
+            self.swarm.finish()  # before Lightning validates and saves the model
         trainer.should_stop |= self.swarm.is_over
 
     def on_train_end(self, *_: Any) -> None:

@@ -190,6 +190,7 @@ class RunLayout:
     TAG: ClassVar[str] = "layout"
     fragments: tuple[Fragment, ...]
     unshared: UnsharedTensors = field(default_factory=UnsharedTensors)
+    meaning: tuple[tuple[str, str], ...] = ()
 
 
 @dataclass(frozen=True)

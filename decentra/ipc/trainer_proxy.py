@@ -220,7 +220,7 @@ class TrainerProxy:
         self.memory = SharedMemory(self._memory_fd, layout)
         self.holds_steps = layout.is_large
         self._choose_kept_vectors()
-        self._channel.send(messages.RunLayout(layout.fragments, layout.unshared))
+        self._channel.send(messages.RunLayout(layout.fragments, layout.unshared, layout.meaning))
 
     async def provide_frozen(self, fetch: Callable[[], Awaitable[Path]]) -> None:
         """Waits until the trainer has compared its frozen tensors with those that the run stores.

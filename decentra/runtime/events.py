@@ -42,6 +42,7 @@ EVENTS = {
     "disk-full": EventKind(),
     "disk-state": EventKind(trainer=REASON, is_always_news=True),
     "fetching-model": EventKind(),
+    "identical-deltas": EventKind(trainer=REASON, host=REASON),
     "leaving": EventKind(is_routine=True),
     "log-forked": EventKind(trainer=REASON),
     "log-lost": EventKind(trainer=REASON),

@@ -6,6 +6,7 @@ seeded or restored for it: with differential privacy, noise that is used twice c
 
 from __future__ import annotations
 
+import math
 import threading
 import warnings
 from collections import deque
@@ -23,7 +24,7 @@ from decentra.swarm.counting import length_of
 Item = TypeVar("Item")
 
 NUM_SEEDS = 1 << 64  # that torch accepts
-MAX_BATCHES_PER_STEP = 2048  # more than a loop accumulates
+MAX_BATCHES_PER_STEP = 2048  # more than a loop accumulates, but not than a warm-up has
 NUM_COMPARED_STEPS = 4  # overflows also add batches to a step, but not to each alike
 
 
@@ -78,6 +79,19 @@ def shuffling_seed(loader: object, peer_seed: int, rank: int) -> int:
     return hash((peer_seed, rank))
 
 
+def batches_before(step: int, total_steps: int, loader: object, batches_per_step: int) -> int:
+    """Returns the batches that a loop with a call for each epoch takes before a step.
+
+    Its total shows whether it also steps on the rest of each epoch.
+    """
+    num_batches = length_of(loader) or batches_per_step
+    epoch_steps = math.ceil(num_batches / batches_per_step)
+    if total_steps % epoch_steps:
+        return step * batches_per_step
+    num_epochs, num_steps = divmod(step, epoch_steps)
+    return num_epochs * num_batches + num_steps * batches_per_step
+
+
 class BatchCursor:
     """A place in the passes of a loop, each of which may have a loader of its own.
 
@@ -96,6 +110,11 @@ class BatchCursor:
         self._loader: Iterable[Any] = ()
         self._num_loaders = 0
         self._num_read = 0  # in the present pass
+
+    @property
+    def pass_batches(self) -> int | None:
+        """The length of a pass, if the loader says it or one has ended."""
+        return length_of(self._loader) or (self.num_earlier // self.epoch if self.epoch else None)
 
     def open(self, loader: Iterable[Any]) -> None:
         """Goes on in the same loader, or begins a pass through another one."""
@@ -124,7 +143,7 @@ class BatchCursor:
                 f"this peer goes on at batch {num_batches} of a {type(self._loader).__name__}. If "
                 "that shuffles anew in each process, rows are lost; give swarm.batches the "
                 "DataLoader itself, and wrap its result",
-                stacklevel=5,
+                stacklevel=6,
             )
         if is_in_earlier_pass:
             length = self.num_earlier // self.epoch
@@ -205,13 +224,15 @@ class StepWatch:
             self._recent_counts.append(self._num_batches)
             self._num_batches = 0
 
-    def check_progress(self) -> None:
-        """Raises TrainingError if the loop makes no steps, so that it would never end."""
-        if self._num_batches > self._declared + MAX_BATCHES_PER_STEP:
+    def check_progress(self, pass_batches: int | None) -> None:
+        """Raises TrainingError if whole passes of this length have no step, so none ever will."""
+        if pass_batches and self._num_batches > max(
+            pass_batches, self._declared + MAX_BATCHES_PER_STEP
+        ):
             raise TrainingError(
-                f"{self._num_batches} batches led to no optimizer step. If gradients overflow in "
-                "fp16, train in bf16 or fp32. Otherwise give Swarm the optimizer, or call "
-                "swarm.step()"
+                f"{self._num_batches} batches, more than a whole pass, led to no optimizer step. "
+                "Do so long a warm-up before the loop. If gradients overflow in fp16, train in "
+                "bf16 or fp32. Otherwise give Swarm the optimizer, or call swarm.step()"
             )
 
     def check_accumulation(self, *, has_skipped_batches: bool) -> None:

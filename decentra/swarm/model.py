@@ -11,6 +11,7 @@ from torch.optim import LBFGS
 from decentra.deltas.fragments.layout import Layout, Transfer
 from decentra.ids import FragmentId
 from decentra.ipc.model_check import ModelDescription, describe_tensors
+from decentra.models.sharing.layer_settings import settings_of_layers, warn_of_other_layers
 from decentra.models.sharing.roles import Roles
 from decentra.models.sharing.shared import SharedModel
 from decentra.runtime.ranks import Ranks
@@ -67,6 +68,8 @@ class TrainerModel(SharedModel):
         if ranks.is_first:
             self._tensors.announce_buffers()
             self._tensors.warn_of_unsaved_buffers()
+            personal = [entry.tensor for entry in self._tensors.roles.personal.values()]
+            warn_of_other_layers(settings_of_layers(self.model, personal), layout.meaning)
         self._tensors.compare_stored(ranks)
 
     def load_stored(self, path: Path, ranks: Ranks) -> None:

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch import Tensor, nn
@@ -48,6 +48,7 @@ class OptimizerWatch:
         given: The optimizer that the user has named, if any.
         before_step: Is called before such a step.
         after_step: Gets the optimizer after it. A step within that of a wrapper is not reported.
+        on_found: Gets each optimizer of this process before its first step.
 
     Attributes:
         has_stepped: There was such a step.
@@ -62,12 +63,15 @@ class OptimizerWatch:
         given: Optimizer | None,
         before_step: Callable[[], None],
         after_step: Callable[[Optimizer], None],
+        on_found: Callable[[Optimizer], None],
     ) -> None:
         self.given = given
         self.has_stepped = False
         self._model = model
         self._before_step = before_step
         self._after_step = after_step
+        self._on_found = on_found
+        self._found: WeakSet[Optimizer] = WeakSet()
         self._held: WeakKeyDictionary[Optimizer, _Held] = WeakKeyDictionary()
         self._trained_ids: set[int] = set()  # these had a gradient at a step
         self._stepping: Optimizer | None = None
@@ -105,6 +109,9 @@ class OptimizerWatch:
     def begin_step(self, optimizer: Optimizer) -> None:
         """Is called before the step of any optimizer in this process."""
         held = self._held_by(optimizer)
+        if optimizer not in self._found:
+            self._found.add(optimizer)
+            self._on_found(optimizer)
         if not held.ids and optimizer is not self.given:
             return
         if held.idle:

@@ -314,7 +314,8 @@ class SidecarSession:
 
     def _attach(self, layout: messages.RunLayout) -> None:
         vectors = self.channel.map_vectors(layout.fragments)
-        self._model.join(Layout(layout.fragments, unshared=layout.unshared), self.channel.ranks)
+        run_layout = Layout(layout.fragments, meaning=layout.meaning, unshared=layout.unshared)
+        self._model.join(run_layout, self.channel.ranks)
         self._model.attach(layout.fragments, vectors)
         self.channel.send(messages.FrozenCompared(self._model.needs_stored))
 

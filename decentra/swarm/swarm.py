@@ -26,14 +26,16 @@ from decentra.models.optimizer import has_overflowed
 from decentra.models.sharing.roles import Personal, assign_roles
 from decentra.models.sharing.sharding import is_sharded
 from decentra.runtime import activity
-from decentra.swarm.batches import BatchCursor, OpenBatch, StepWatch, shuffling_seed
+from decentra.swarm.batches import BatchCursor, OpenBatch, StepWatch, batches_before, shuffling_seed
 from decentra.swarm.counting import StepCounter, length_of
 from decentra.swarm.evaluation import HeldOutLosses
 from decentra.swarm.figures import PeerFigures
 from decentra.swarm.hooks import hidden_hooks
+from decentra.swarm.last_step import TOTAL_ADVICE, LastStepWatch
 from decentra.swarm.model import TrainerModel
 from decentra.swarm.optimizers import OptimizerWatch
 from decentra.swarm.session import SidecarSession
+from decentra.swarm.weight_copies import WeightCopyWatch
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -44,6 +46,10 @@ DEFAULT_STOP_REASON = "it was asked to stop"
 UNCOUNTED_STEPS = (
     "the loop has changed the weights, but Swarm has counted no step. Write "
     "Swarm(invite, model, optimizer), or call swarm.step() once all weights of a step are updated"
+)
+EPOCHS_ADVICE = (
+    "swarm.batches skips the epochs that the run has already. So count them from 0, also after "
+    "loading a checkpoint: for epoch in range(EPOCHS)"
 )
 NO_BATCHES_ADVICE = "If its loader is empty, give it rows, or a smaller batch, or drop_last=False"
 
@@ -70,6 +76,10 @@ class Swarm:
     loop goes on meanwhile; in a sync run it waits for each round. At the end of the block all peers
     have the same model, apart from its personal tensors. After an exception the peer leaves at
     once, and the weights stay as they are.
+
+    In a sync run, the run says where this peer is in its data. `batches` follows that, and any
+    other loop reads `next_step`. Skipped steps are announced, as are those that the loop owes at
+    its end or makes after the run's.
 
     Whatever the loop writes into a shared tensor is its training. Only a checkpoint that it loads
     with `load_state_dict` is taken back. With DDP or FSDP2, make a `Swarm` on every rank and call
@@ -125,7 +135,11 @@ class Swarm:
         expected_batch_size = getattr(optimizer, "expected_batch_size", None)
         optimizer = getattr(optimizer, "original_optimizer", optimizer)
         self._optimizers = OptimizerWatch(
-            model, optimizer, self._before_optimizer_step, self._after_optimizer_step
+            model,
+            optimizer,
+            self._before_optimizer_step,
+            self._after_optimizer_step,
+            self._check_masters,
         )
         is_private = expected_batch_size is not None
         if optimizer is None and any(hasattr(each, "grad_sample") for each in model.parameters()):
@@ -137,6 +151,7 @@ class Swarm:
         keep_differentiable(model)
         roles = assign_roles(model, parameters, personal)
         self._model = TrainerModel(model, roles, self._optimizers, is_private=is_private)
+        self._copies = WeightCopyWatch(roles.shared)
         self._counter = StepCounter(expected_batch_size)
         self._open_step: _OpenStep | None = None
         self._batch = OpenBatch()
@@ -150,6 +165,10 @@ class Swarm:
         self._evaluations = HeldOutLosses(self._session, self._figures, self._wait_for_slice)
         self._hooks = ExitStack()
         self._batch_cursor = BatchCursor()
+        self._last_step = LastStepWatch({}, channel.ranks)
+        self._first_round = 0
+        self._followed_offset: int | None = 0  # None: the loop follows the run by itself
+        self._epoch_steps: int | None = None  # if the loop calls `batches` in each epoch
 
     @staticmethod
     def create(
@@ -224,6 +243,11 @@ class Swarm:
         return session.ending is not None or session.stop is not None or bool(session.end_reason)
 
     @property
+    def is_sync(self) -> bool:
+        """Whether each round takes a slice of every peer's steps. Known after `join`."""
+        return self._session.is_sync
+
+    @property
     def reason(self) -> str:
         """Why the training is over. Empty until then."""
         return self._session.reason
@@ -251,7 +275,8 @@ class Swarm:
         In a sync run it follows from the round. So a restarted peer does not begin at 0,
         and after a rollback it goes back.
         """
-        return self._session.pace.step_offset + self.num_steps
+        self._followed_offset = None
+        return self._next_step
 
     @property
     def num_rounds(self) -> int:
@@ -268,7 +293,7 @@ class Swarm:
         if self._sliced_steps is None:
             return pace.clock.progress or 0.0
         num_spent_budgets = (pace.slice_start or 0) // self._sliced_steps  # before a `resume`
-        return min(1.0, self.next_step / self._sliced_steps - num_spent_budgets)
+        return min(1.0, self._next_step / self._sliced_steps - num_spent_budgets)
 
     @property
     def lr_factor(self) -> float:
@@ -343,6 +368,10 @@ class Swarm:
             error = self._session.make_error()
             self.leave()
             raise error
+        self._last_step = LastStepWatch(
+            self._model.tensors.roles.shared, self._session.channel.ranks
+        )
+        self._first_round = self.num_rounds
         self._register_hooks()
         self._hooks.enter_context(activity.step("training"))
         return self
@@ -359,6 +388,10 @@ class Swarm:
         """Makes the last exchange and leaves, as the end of the block does.
 
         The model then holds the run's last weights. If it does not, a warning says why.
+
+        Raises:
+            ConfigError: The loop has made no step, or has skipped its epochs twice after a restart.
+                A sync run then waits for this peer.
         """
         session = self._session
         if not session.channel.is_open:
@@ -366,6 +399,9 @@ class Swarm:
         try:
             self._complete_step()
             self._check_has_trained()
+            self._check_owed_steps()
+            self._model.checkpoints.undo_checkpoints()
+            self._last_step.warn_of_lost_writes()
             has_missed_steps = (
                 not self._counter.num_skipped_steps and self._has_uncounted_training()
             )
@@ -412,11 +448,13 @@ class Swarm:
 
         Each batch after which any optimizer has stepped is one step, however many have. Weights are
         exchanged between two batches, or in `evaluate`. Batches without a step, as in a warm-up,
-        are made up for in a further pass.
+        are made up for in a further pass. In a sync run, the last step ends at once, so the model
+        has the last round's weights after it; unless the loop writes to them after its steps.
 
         In a synchronous run they are those of `next_step`, also after a restart, an excuse or a
         rollback. For that, a shuffling `DataLoader` takes its orders from `seed`, or from the seed
-        of its own generator. Any other loader has to repeat its orders by itself.
+        of its own generator. Any other loader has to repeat its orders by itself. With a call for
+        each epoch, count the epochs from 0 after a restart: those that the run has yield nothing.
 
         Args:
             loader: Any iterable. `set_epoch` of a `DistributedSampler` is called for you.
@@ -438,25 +476,28 @@ class Swarm:
         max_steps = math.inf if num_steps is None else self.num_steps + num_steps
         end_of_budget = math.inf
         if self._total_steps is None and self._sliced_steps is not None:
-            end_of_budget = (self.next_step // self._sliced_steps + 1) * self._sliced_steps
+            end_of_budget = (self._next_step // self._sliced_steps + 1) * self._sliced_steps
         repeats = min(max_steps, end_of_budget) < math.inf
+        self._followed_offset = None
+        self._epoch_steps = None if repeats else (length_of(loader) or 0) // batches_per_step
 
         watch = StepWatch(batches_per_step)
-        batches = self._follow_run(loader, batches_per_step, repeats=repeats)
+        cursor = self._batch_cursor if self._session.is_sync else BatchCursor()
+        batches = self._follow_run(cursor, loader, batches_per_step, repeats=repeats)
         for batch in self._session.time_sheet.waiting_for(batches):
             steps_before = self.num_steps
             with self._batch.opened():
                 yield batch
             self._complete_step()
-            if self.num_steps >= max_steps or self.next_step >= end_of_budget:
+            if self.num_steps >= max_steps or self._next_step >= end_of_budget:
                 return
             watch.count_batch(has_stepped=self.num_steps > steps_before)
             if watch.is_step_due:
                 self._check_no_updates_by_hand()
             if repeats:
-                watch.check_progress()
+                watch.check_progress(cursor.pass_batches)
             if self._session.is_sync and not self.is_over:
-                watch.check_accumulation(has_skipped_batches=self.next_step != self.num_steps)
+                watch.check_accumulation(has_skipped_batches=self._next_step != self.num_steps)
 
     def step(self, num_tokens: int | None = None) -> None:
         """Counts a step and exchanges weights, if `Swarm` was given no optimizer.
@@ -512,6 +553,16 @@ class Swarm:
     # Internals.
 
     @property
+    def _next_step(self) -> int:
+        return self._session.pace.step_offset + self.num_steps
+
+    @property
+    def _has_made_all_steps(self) -> bool:
+        """Whether the newest step was the last of a sync run's budget."""
+        total = self._sliced_steps
+        return bool(self.num_steps) and total is not None and self._next_step % total == 0
+
+    @property
     def _sliced_steps(self) -> int | None:
         """The steps that a sync run cuts into slices; None in others, or if unknown."""
         epochs = self._session.pace.budget_epochs
@@ -524,7 +575,7 @@ class Swarm:
     @property
     def _num_trained_steps(self) -> int:
         """In a sync run, it includes the steps of this peer's earlier processes."""
-        return self.next_step - self._session.pace.num_missed_steps
+        return self._next_step - self._session.pace.num_missed_steps
 
     @property
     def _lacks_total(self) -> bool:
@@ -539,14 +590,15 @@ class Swarm:
             raise ConfigError(f"expected num_steps from 1 on, got {num_steps}")
         if not self.is_over or not self.num_steps:
             return
-        has_used_budget = self._sliced_steps is not None and self.next_step >= self._sliced_steps
+        has_used_budget = self._sliced_steps is not None and self._next_step >= self._sliced_steps
         if has_used_budget and not self._is_total_given:
             raise ConfigError(
                 f"the run has spent all its rounds on the {self._sliced_steps} steps of the first "
                 "call of swarm.batches. For a loop over epochs, write "
                 "Swarm(..., total_steps=epochs * len(loader)), and create the run again"
             )
-        warnings.warn(f"no further batches are trained on: {self.reason}", stacklevel=3)
+        if not self._last_step.has_warned:
+            warnings.warn(f"no further batches are trained on: {self.reason}", stacklevel=3)
 
     def _declare_loader(self, loader: object, num_steps: int | None, batches_per_step: int) -> None:
         self._total_steps = self._total_steps or num_steps or None
@@ -557,10 +609,9 @@ class Swarm:
         self._figures.update(num_rows=self._figures.stats.num_rows or num_rows)
 
     def _follow_run(
-        self, loader: Iterable[Batch], batches_per_step: int, *, repeats: bool
+        self, cursor: BatchCursor, loader: Iterable[Batch], batches_per_step: int, *, repeats: bool
     ) -> Iterator[Batch]:
         """Yields the batches of `next_step` until the training is over, or else for one pass."""
-        cursor = self._batch_cursor if self._session.is_sync else BatchCursor()
         cursor.open(loader)
         seed = None
         is_private = self._counter.expected_batch_size is not None  # Opacus' batches are secret
@@ -571,10 +622,8 @@ class Swarm:
         while not self.is_over:
             if cursor.step_offset != self._session.pace.step_offset:
                 cursor.step_offset = self._session.pace.step_offset
-                step = self.next_step
-                if self._sliced_steps and not repeats:  # its own passes make up one budget
-                    step %= self._sliced_steps
-                cursor.seek(step * batches_per_step)
+                self._seek(cursor, loader, batches_per_step, repeats=repeats)
+            self._announce_further_pass(cursor)
             epoch = cursor.epoch
             for batch in cursor.rest_of_pass(seed):
                 if num_batches and self._session.is_sync:
@@ -583,6 +632,9 @@ class Swarm:
                 elif num_batches:
                     self._figures.update(epochs=cursor.epoch + cursor.index / num_batches)
                 yield batch
+                num_left = (num_batches or 0) - cursor.index
+                if self.is_over and self._has_made_all_steps and num_left > 0 and not repeats:
+                    self._last_step.warn_of_lost_batches(num_left, self._sliced_steps or 0)
                 if self.is_over or cursor.step_offset != self._session.pace.step_offset:
                     break
             else:
@@ -591,6 +643,35 @@ class Swarm:
                     raise ConfigError(f"the loop has no batches. {NO_BATCHES_ADVICE}")
                 if is_empty or not repeats:
                     return
+
+    def _seek(
+        self, cursor: BatchCursor, loader: object, batches_per_step: int, *, repeats: bool
+    ) -> None:
+        total = self._sliced_steps
+        num_batches = self._next_step * batches_per_step
+        advice = ""
+        if total and not repeats:  # its own passes make up one budget
+            num_batches = batches_before(self._next_step % total, total, loader, batches_per_step)
+            advice = f". {EPOCHS_ADVICE}"
+        cursor.seek(num_batches)
+        self._tell(
+            f"the run goes on at this peer's step {self._next_step}, "
+            f"so the loop skips to its batch {num_batches}{advice}"
+        )
+
+    def _announce_further_pass(self, cursor: BatchCursor) -> None:
+        epochs = self._session.pace.budget_epochs
+        if epochs is None or self._total_steps is not None or self._sliced_steps is None:
+            return
+        if cursor.epoch >= math.ceil(epochs) and self._next_step < self._sliced_steps:
+            self._tell(
+                "some batches had no step, so swarm.batches begins a further pass. To prevent "
+                "that, give it the number of optimizer steps as num_steps"
+            )
+
+    def _tell(self, notice: str) -> None:
+        if self._session.channel.ranks.is_first:
+            activity.print_line(f"decentra: {notice}")
 
     def _wait_for_step(self) -> None:
         """A loop that has not said its total yet may still do so in `batches`."""
@@ -609,10 +690,18 @@ class Swarm:
         self._hooks.enter_context(self._optimizers.watching())
         self._model.checkpoints.register(self._hooks)
 
+    def _check_masters(self, optimizer: Optimizer) -> None:
+        if self._copies.is_watching:
+            self._copies.check_masters(optimizer, is_named=optimizer is self._optimizers.given)
+
     def _before_optimizer_step(self) -> None:
         self._model.checkpoints.undo_checkpoints()
+        self._copies.before_step()
+        if not self._batch.is_open and self._open_step is None:
+            self._last_step.look_for_writes()
 
     def _after_optimizer_step(self, optimizer: Optimizer) -> None:
+        self._copies.after_step(self._optimizers)
         if not self._batch.is_open and not self._optimizers.is_given_or_successor(optimizer):
             self._model.checkpoints.remember_weights()
         elif has_overflowed(optimizer):
@@ -627,18 +716,31 @@ class Swarm:
         Until then another optimizer may follow, whose backward pass needs the weights as they are.
         """
         self._model.checkpoints.remember_weights()
-        if self._session.ending is not None:
+        session = self._session
+        if session.stop is None and (session.ending is not None or session.end_reason):
+            declared_steps = self._sliced_steps if self._has_made_all_steps else None
+            self._last_step.warn_of_lost_step(self.reason, declared_steps)
+        if session.ending is not None:
             return
+        if self._followed_offset not in (None, session.pace.step_offset):
+            self._followed_offset = session.pace.step_offset
+            self._tell(
+                f"the run goes on at this peer's step {self._next_step} of {self._sliced_steps}. "
+                "If the loop counts its own steps, begin at swarm.next_step, with that step's rows"
+            )
         if not (self._batch.is_open and self._batch.has_stepped):
             self._complete_step()  # that of a batch which the loop has left with `break`
             self._open_step = _OpenStep()
             self._batch.has_stepped = True
         if self._open_step is not None and num_tokens is not None:
             self._open_step.num_tokens = num_tokens
+        self._last_step.note_update()
         if not self._batch.is_open:
+            self._complete_step(has_had_time_to_write=False)
+        elif self._has_made_all_steps and self._last_step.is_step_whole:
             self._complete_step()
 
-    def _complete_step(self) -> None:
+    def _complete_step(self, *, has_had_time_to_write: bool = True) -> None:
         """Counts the open step, if there is one, and serves the sidecar."""
         step = self._open_step
         self._open_step = None
@@ -649,12 +751,16 @@ class Swarm:
                 "this run cuts each peer's steps into slices, so it needs their number: write "
                 "Swarm(..., total_steps=N), or loop over swarm.batches(loader, num_steps=N)"
             )
+        if has_had_time_to_write:
+            self._last_step.look_for_writes()
         self._counter.count_step(self._session.channel.ranks.num_ranks, step.num_tokens)
         if self._steps_per_epoch is not None:
             self._figures.update(epochs=self._num_trained_steps / self._steps_per_epoch)
         if self._session.channel.is_open:
             with activity.step("waiting for the round"):
                 self._session.after_step(self._counter.num_steps)
+        self._copies.is_watching &= self.num_rounds == self._first_round
+        self._last_step.end_step(has_run_ended=self._session.ending is not None)
 
     def _has_uncounted_training(self) -> bool:
         """Returns whether the loop has changed the weights, although no step was ever counted."""
@@ -678,8 +784,30 @@ class Swarm:
             return
         if self._has_uncounted_training():
             raise ConfigError(UNCOUNTED_STEPS)
-        if not self.next_step and self._sliced_steps is not None:
+        if not self._next_step and self._sliced_steps is not None:
             raise ConfigError(f"the loop has ended without a step. {NO_BATCHES_ADVICE}")
+
+    def _check_owed_steps(self) -> None:
+        """The rounds go on with empty slices of a loop that has ended, which is final."""
+        total = self._sliced_steps
+        pace = self._session.pace
+        if total is None or self.is_over or not self._waits_for_others:
+            return
+        num_owed = ((pace.slice_start or 0) // total + 1) * total - self._next_step
+        if num_owed <= 0:
+            return
+        owed = (
+            f"the loop has ended before the last {num_owed} of the {total} steps that it declared"
+        )
+        if pace.step_offset and self._epoch_steps and num_owed >= self._epoch_steps:
+            raise ConfigError(
+                f"{owed}. {EPOCHS_ADVICE}. Then start the script again; the run waits for this peer"
+            )
+        warnings.warn(
+            f"{owed}, so the run goes on without them. {TOTAL_ADVICE}. After a restart, count "
+            "epochs from 0 around swarm.batches, or else steps from swarm.next_step",
+            stacklevel=3,
+        )
 
     def _exchange_last_steps(self) -> None:
         try:

@@ -56,11 +56,6 @@ class TrainerSwarm(Swarm):
         self._max_held_experts = max_held_experts
 
     @property
-    def is_sync(self) -> bool:
-        """Whether each round takes a slice of every peer's steps. Known after `join`."""
-        return self._session.is_sync
-
-    @property
     def has_last_weights(self) -> bool:
         """Whether the training has ended by itself, and the model holds the run's weights."""
         return self._session.has_last_weights
@@ -119,4 +114,5 @@ class TrainerSwarm(Swarm):
         """
         has_held = self._session.serve_until(condition)
         self._wait_for_slice()
+        self._last_step.has_warned |= self.is_over  # a Trainer still steps on the rows that it has
         return has_held

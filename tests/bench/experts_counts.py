@@ -33,7 +33,8 @@ from decentra.runtime.devices import Accelerator
 from tests.bench.experts_needs import adapter_run
 from tests.support.command_line import REPOSITORY
 
-RECIPE_BATCH_TOKENS = 8 * 1024  # the micro-batch that `init` gives that recipe
+# That recipe's batch has 64 rows. A small GPU takes it in parts; larger parts go the same way.
+RECIPE_BATCH_TOKENS = 4 * 1024
 WITHOUT_KERNEL = ("empty", "_unsafe_view", "detach", "split", "lift_fresh")
 GAMING_PC = Machine(30 << 30, (Accelerator("cuda:0", "12 GB", 11 << 30),))  # what is free of both
 

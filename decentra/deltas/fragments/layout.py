@@ -147,7 +147,7 @@ class Layout:
         frozen: The names and samples of some matrices that are not trained, by which the sidecar
             recognises the base model. See `models.sharing.shared.frozen_samples`.
         meaning: The settings that decide what the weights mean, each as its key and its value. See
-            `models.hf.meaning.meaning_of_weights`.
+            `models.hf.meaning` and `models.sharing.layer_settings`.
         unshared: In a run of own loops, the model's other tensors.
     """
 

@@ -64,7 +64,7 @@ class ChangeWatch:
         if tensor is None:  # the loop has removed it
             return torch.empty(0)
         values = sharding.local_part(entry.tensor).detach()
-        return _take_sample(values, self._count_values(values))
+        return take_sample(values, self._count_values(values))
 
 
 def some_of_each_row(tensor: Tensor) -> int:
@@ -75,7 +75,7 @@ def some_of_each_row(tensor: Tensor) -> int:
 
 def portable_sample(tensor: Tensor) -> tuple[float, ...]:
     """Returns a few finite values of a tensor, for `is_rounding_of` on another machine."""
-    sample_K = _take_sample(tensor.detach(), NUM_COMPARED_VALUES).flatten().cpu().double()
+    sample_K = take_sample(tensor.detach(), NUM_COMPARED_VALUES).flatten().cpu().double()
     return tuple(sample_K.nan_to_num().clamp(-MAX_COMPARED_VALUE, MAX_COMPARED_VALUE).tolist())
 
 
@@ -93,7 +93,8 @@ def has_equal_values(first: Tensor, second: Tensor) -> bool:
     return bool(((first == second) | (first.isnan() & second.isnan())).all())
 
 
-def _take_sample(values: Tensor, size: int) -> Tensor:
+def take_sample(values: Tensor, size: int) -> Tensor:
+    """Returns a copy of at most so many values. Their places depend only on their number."""
     if values.numel() <= size:
         return values.clone()
     return values.take(_positions(values.numel(), size, values.device))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import combinations
 from statistics import fmean
 
 import torch
@@ -16,7 +17,7 @@ from decentra.deltas.outer.clipping import (
 )
 from decentra.deltas.outer.round import Round, reduce_round
 from decentra.errors import RejectedPayload
-from decentra.ids import Digest, PeerId, digest_of
+from decentra.ids import DENSE, Digest, PeerId, digest_of
 from decentra.protocol.messages import NO_DIGEST, IncludedDelta, UpdateReport
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.validation import MAX_DELTA_TOKENS
@@ -62,12 +63,14 @@ class MergeResult:
         report: Describes the new update, if there is one.
         packet: That update.
         optimizer_state: Names the blob of the outer optimizer's state after it, if it has any.
+        twins: Two senders whose deltas are equal and not zero, if there are any.
     """
 
     damaged: Sequence[PeerId]
     report: UpdateReport | None = None
     packet: bytes = b""
     optimizer_state: Digest = NO_DIGEST
+    twins: Sequence[PeerId] = ()
 
 
 def merge_all(
@@ -128,7 +131,16 @@ def _merge(job: MergeJob, blobs: BlobStore) -> MergeResult:
         step_fraction=update.step_fraction,
     )
     state = _store(blobs, result.state_SN.numpy().tobytes())
-    return MergeResult(damaged, report, update.packet, state)
+    # Weight decay moves idle experts alike at all peers, and so may a rule for a buffer.
+    twins = _find_twins(deltas) if fragment.module == DENSE else ()
+    return MergeResult(damaged, report, update.packet, state, twins)
+
+
+def _find_twins(deltas: Mapping[PeerId, WeightedDelta]) -> Sequence[PeerId]:
+    for (peer, delta), (other, others_delta) in combinations(deltas.items(), 2):
+        if delta.packet and delta.packet == others_delta.packet and delta.delta.max_abs():
+            return peer, other
+    return ()
 
 
 def _store(blobs: BlobStore, blob: bytes) -> Digest:

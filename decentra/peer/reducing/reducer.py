@@ -17,7 +17,7 @@ from decentra.deltas.outer.encoding import FINE_CODEC
 from decentra.deltas.outer.optimizers import OuterOptimizer, outer_optimizer_of
 from decentra.deltas.outer.round import Round
 from decentra.errors import DecentraError
-from decentra.ids import Digest, FragmentId, PeerId
+from decentra.ids import Digest, FragmentId, PeerId, short
 from decentra.peer.network.links import Links
 from decentra.peer.ports import Ports
 from decentra.peer.reducing.inboxes import Inboxes
@@ -71,6 +71,7 @@ class Reducer:
         self._proposals: dict[FragmentId, _Proposal] = {}
         self._pinned_residuals: set[Digest] = set()
         self._has_pinned_states = False
+        self._has_named_twins = False
         self._is_working = asyncio.Lock()
 
     async def step(self) -> bool:
@@ -118,8 +119,22 @@ class Reducer:
         for start, residual, state_SN in zip(starts, residuals, states, strict=True):
             if start == self._view.state.fragment_states[start.fragment]:
                 jobs.append(await self._job_for(start.fragment, residual, state_SN))
-        await self._propose(await self._merge(jobs))
+        results = await self._merge(jobs)
+        self._name_twins(results)
+        await self._propose(results)
         return True
+
+    def _name_twins(self, results: Sequence[MergeResult]) -> None:
+        """Warns once of two peers that do the same work."""
+        twins = next((result.twins for result in results if result.twins), ())
+        if twins and not self._has_named_twins:
+            self._has_named_twins = True
+            names = " and ".join(self._view.peer(peer).name or short(peer) for peer in twins)
+            reason = (
+                f"{names} have sent identical deltas, so one of them adds nothing. If they have "
+                "the same data and seed, write torch.manual_seed(swarm.seed) inside the block"
+            )
+            self._ports.events.emit("identical-deltas", reason=reason)
 
     @cached_property
     def _optimizer(self) -> OuterOptimizer:

@@ -28,6 +28,7 @@ from decentra.models.hf.export import check_base_is_loaded, list_saved_tensors, 
 from decentra.models.hf.meaning import meaning_of_weights
 from decentra.models.hf.pretrained import count_parameters
 from decentra.models.sharing.changes import portable_sample
+from decentra.models.sharing.layer_settings import settings_of_layers
 from decentra.models.sharing.roles import (
     Personal,
     Roles,
@@ -87,7 +88,7 @@ def create_custom_run(
         vector=partial(flatten, tensors),
         frozen_samples=frozen_samples(model, not_frozen),
         others=others,
-        meaning=meaning_of_weights(model, left_out),
+        meaning=meaning_of_weights(model, left_out) | settings_of_layers(model, left_out),
         unshared=_list_unshared(model, roles, others),
     )
     num_trained = sum(prod(entry.shape) for entry in roles.parameters.values())

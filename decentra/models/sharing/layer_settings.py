@@ -1,0 +1,87 @@
+"""Lists the classes and a few settings of a model's layers from `torch.nn`. No I/O.
+
+Two such models may have equal shapes and compute something else, as with other attention heads.
+Nothing is read from a user's class, nor from transformers' models, which have a configuration.
+"""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Collection, Iterable, Iterator
+
+from torch import Tensor, nn
+
+from decentra.deltas.fragments.layout import unwrapped_name
+from decentra.errors import without_escapes
+from decentra.models.hf.classes import is_transformers_model
+from decentra.runtime.units import format_some
+
+SETTINGS = ("num_heads", "activation", "norm_first", "eps", "stride", "padding")
+MAX_NAMED_SETTINGS = 5
+MAX_VALUE_CHARS = 60
+# Containers compute nothing, and dropout adds only noise to the training.
+_FREE_CLASS = re.compile(r"Sequential|(Module|Parameter)(List|Dict)|Module|.*Dropout.*")
+_BATCH_NORM = re.compile(r"(Sync)?BatchNorm(\dd)?")
+
+
+def settings_of_layers(model: nn.Module, personal: Collection[Tensor] = ()) -> dict[str, str]:
+    """Returns each value as text, by a key such as "the num_heads of encoder.self_attn".
+
+    Args:
+        model: Any model.
+        personal: Tensors of which each peer has its own. A layer that has no others is left out.
+    """
+    personal_ids = set(map(id, personal))
+    settings = {}
+    for path, layer in _layers_of(model, ""):
+        kind = type(layer)
+        is_torch = kind.__module__.startswith("torch.nn.modules.")
+        are_personal = [id(parameter) in personal_ids for parameter in layer.parameters()]
+        if (
+            not is_torch
+            or _FREE_CLASS.fullmatch(kind.__name__)
+            or (are_personal and all(are_personal))
+        ):
+            continue
+        name = unwrapped_name(path).removesuffix(".") or "the model"
+        settings[f"the class of {name}"] = _BATCH_NORM.sub("BatchNorm", kind.__name__)
+        for key in SETTINGS:
+            if (text := _describe(vars(layer).get(key))) is not None:
+                settings[f"the {key} of {name}"] = text
+    return settings
+
+
+def warn_of_other_layers(ours: dict[str, str], theirs: Iterable[tuple[str, str]]) -> None:
+    """Warns of the settings that both a model and its run have, with different values."""
+    differences = [
+        f"{key} is {ours[key]} here and {value:.{MAX_VALUE_CHARS}} in the run"
+        for key, value in theirs
+        if ours.get(key, value) != value
+    ]
+    if differences:
+        listed = without_escapes(format_some(differences, MAX_NAMED_SETTINGS, "; "))
+        warnings.warn(
+            f"your model gives the run's weights another meaning: {listed}. So it computes "
+            "something else than the others' models. Build it as the organiser did",
+            stacklevel=2,
+        )
+
+
+def _layers_of(module: nn.Module, path: str) -> Iterator[tuple[str, nn.Module]]:
+    if not is_transformers_model(module):
+        yield path, module
+        for name, child in module.named_children():
+            yield from _layers_of(child, f"{path}{name}.")
+
+
+def _describe(value: object) -> str | None:
+    """Returns None for a value that may differ in name alone, such as a user's function."""
+    if isinstance(value, tuple | list) and len(set(map(repr, value))) == 1:
+        value = value[0]  # a stride of (2, 2) is one of 2
+    if isinstance(value, int | float | str | tuple | list):
+        return str(list(value) if isinstance(value, tuple) else value)
+    is_torch_function = callable(value) and str(getattr(value, "__module__", "")).startswith(
+        "torch"
+    )
+    return getattr(value, "__name__", None) if is_torch_function else None

@@ -1,0 +1,127 @@
+"""Warns of an optimizer that keeps its own copy of the weights, which no exchange moves.
+
+It compares samples of a few parameters with the tensors that the optimizer has for them. So it
+misses a copy that is scaled, shifted, quantised or joined with others, one that a wrapper keeps
+outside `state` and `param_groups`, and one that is first made after the watched steps.
+
+Shapes: K sampled values.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterable, Iterator, Mapping
+from math import ceil
+
+import torch
+from torch import Tensor
+from torch.optim import ASGD, Optimizer
+
+from decentra.ids import DENSE
+from decentra.models.sharing import sharding
+from decentra.models.sharing.changes import take_sample
+from decentra.models.sharing.shared import SharedTensor
+
+NUM_SAMPLED_PARAMETERS = 4
+NUM_SAMPLED_VALUES = 64
+MAX_WATCHED_STEPS = 32  # of the first round; Lookahead makes its copy after five or six
+
+
+class WeightCopyWatch:
+    """Compares optimizers with the weights before and after their first steps.
+
+    Args:
+        shared: The model's shared tensors, before it gets the run's values.
+
+    Attributes:
+        is_watching: Clear it at the end of the first round.
+    """
+
+    def __init__(self, shared: Mapping[str, SharedTensor]) -> None:
+        self.is_watching = True
+        self._own_ids = {id(entry.tensor) for entry in shared.values()}
+        trained = [
+            each for each in shared.values() if each.module == DENSE and each.tensor.requires_grad
+        ]
+        matrices = [entry for entry in trained if entry.tensor.ndim > 1] or trained
+        self._sampled = matrices[:: ceil(len(matrices) / NUM_SAMPLED_PARAMETERS) or 1]
+        self._at_creation = self._sample_all()
+        self._before_step = self._at_creation
+        self._num_steps = 0
+        self._has_warned = False
+
+    def before_step(self) -> None:
+        """Call it before each step of an optimizer of the model."""
+        if self.is_watching:
+            self._before_step = self._sample_all()
+
+    def after_step(self, optimizers: Iterable[Optimizer]) -> None:
+        """Looks at the state of the model's optimizers."""
+        if not self.is_watching:
+            return
+        self._num_steps += 1
+        self.is_watching = self._num_steps < MAX_WATCHED_STEPS
+        for optimizer in optimizers:
+            if isinstance(optimizer, ASGD):  # it only keeps an average, which no step reads
+                continue
+            for index, entry in enumerate(self._sampled):
+                self._compare(optimizer, index, _tensors_in(optimizer.state.get(entry.tensor)))
+
+    def check_masters(self, optimizer: Optimizer, *, is_named: bool) -> None:
+        """Looks at what an optimizer trains beside the model, before its first step.
+
+        Args:
+            optimizer: Any optimizer of this process.
+            is_named: It was given to `Swarm`. Any other may train a model of its own, which began
+                as a copy; so there, only a copy in another dtype counts.
+        """
+        others = [
+            each for each in _tensors_in(optimizer.param_groups) if id(each) not in self._own_ids
+        ]
+        has_own = any(id(each) in self._own_ids for each in _tensors_in(optimizer.param_groups))
+        for index, entry in enumerate(self._sampled):
+            dtype = entry.tensor.dtype
+            masters = [each for each in others if (is_named and not has_own) or each.dtype != dtype]
+            self._compare(optimizer, index, masters)
+
+    def _compare(self, optimizer: Optimizer, index: int, candidates: Iterable[Tensor]) -> None:
+        parameter = self._sampled[index].tensor
+        for candidate in candidates:
+            if candidate.numel() != parameter.numel() or not candidate.is_floating_point():
+                continue
+            copy_K = _sample(candidate).to(parameter.dtype)
+            known = (self._at_creation[index], self._before_step[index], _sample(parameter))
+            if copy_K.any() and any(
+                torch.equal(copy_K, weights_K.to(copy_K)) for weights_K in known
+            ):
+                self._warn(optimizer)
+
+    def _warn(self, optimizer: Optimizer) -> None:
+        if not self._has_warned:
+            warnings.warn(
+                f"{type(optimizer).__name__} keeps its own copy of the weights, which the run does "
+                "not move. If it computes the weights from that copy, its steps undo each round. "
+                "Use an optimizer that updates the model's weights in place, such as AdamW or SGD; "
+                "for 16 bits, keep the weights in fp32 and use torch.autocast",
+                stacklevel=2,
+            )
+        self.is_watching = False
+        self._has_warned = True
+
+    def _sample_all(self) -> list[Tensor]:
+        return [_sample(entry.tensor) for entry in self._sampled]
+
+
+def _sample(tensor: Tensor) -> Tensor:
+    return take_sample(sharding.local_part(tensor).detach(), NUM_SAMPLED_VALUES).flatten()
+
+
+def _tensors_in(value: object) -> Iterator[Tensor]:
+    if isinstance(value, Tensor):
+        if not value.is_sparse:
+            yield value
+    elif isinstance(value, Mapping):
+        yield from _tensors_in(list(value.values()))
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _tensors_in(item)
