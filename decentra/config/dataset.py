@@ -34,6 +34,7 @@ _PINNED_HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}@[0-9a-f]{40}", re.
 _HOST = r"(?:[A-Za-z0-9][A-Za-z0-9.-]{0,252}|\[[0-9A-Fa-f:]{2,39}\])(?::[0-9]{1,5})?"
 _FOLDER_URL = re.compile(rf"https?://{_HOST}/((?:[\w.~=+%-]+/)*)", re.ASCII)
 _SERVER = re.compile(r"([^/]*//[^/]*)?(.*)", re.DOTALL)
+_SPACES_AND_JOINERS = re.compile("[\xa0\u2000-\u200d\u202f\u3000]")  # ordinary in many scripts
 _DRIVE = re.compile(r"[A-Za-z]:")
 
 _Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.+=-]{0,99}$")]
@@ -60,7 +61,8 @@ def _is_plain_name(name: str) -> bool:
     """A server may take off escapes twice, and Windows drops dots and spaces at the end."""
     unescaped = unquote(name)
     has_separator = "/" in unescaped or "\\" in unescaped or _DRIVE.match(unescaped)
-    is_decoded = name.isprintable() and "\N{REPLACEMENT CHARACTER}" not in name
+    is_printable = _SPACES_AND_JOINERS.sub("", name).isprintable()
+    is_decoded = is_printable and "\N{REPLACEMENT CHARACTER}" not in name
     return is_decoded and not has_separator and bool(unescaped.strip(". "))
 
 

@@ -7,6 +7,7 @@ of JSON: first a `WorkerSetup`, then a `BlockRequest` for each `Block` that it a
 
 from __future__ import annotations
 
+import codecs
 import json
 import os
 import sys
@@ -67,7 +68,7 @@ class StoredPiece(BaseModel):
 
     Attributes:
         content: The text of a document, or else the row as JSON.
-        skip_reason: Why the rest of the row cannot be read.
+        skip_reason: Why the row cannot be read.
         next_offset_bytes: Where the next part of the document begins; 0 if this is its last.
     """
 
@@ -101,6 +102,8 @@ def _piece_of_document(cell: Any, offset_bytes: int) -> StoredPiece:
     """A piece ends before a line break or a space if it can, and never inside a character."""
     cell = getattr(cell, "value", cell) if cell.is_valid else cell  # that of a dictionary
     document = memoryview(cell.as_buffer() if cell.is_valid else b"")
+    if offset_bytes == 0 and not _is_utf8(document):
+        return StoredPiece(skip_reason="its text is not UTF-8")
     window = bytes(document[offset_bytes : offset_bytes + PIECE_BYTES + 1])
     end = len(window)
     if end > PIECE_BYTES:
@@ -108,12 +111,20 @@ def _piece_of_document(cell: Any, offset_bytes: int) -> StoredPiece:
         if end < PIECE_BYTES // 2:
             starts = (index for index in range(PIECE_BYTES, 0, -1) if window[index] >> 6 != 0b10)
             end = next(starts, PIECE_BYTES)
-    try:
-        text = window[:end].decode()
-    except UnicodeDecodeError:
-        return StoredPiece(skip_reason="its text is not UTF-8")
+    text = window[:end].decode()
     is_last = end == len(window)
     return StoredPiece(content=text, next_offset_bytes=0 if is_last else offset_bytes + end)
+
+
+def _is_utf8(document: memoryview) -> bool:
+    starts = range(0, len(document), PIECE_BYTES)
+    parts = (bytes(document[start : start + PIECE_BYTES]) for start in starts)
+    try:
+        for _ in codecs.iterdecode(parts, "utf-8"):
+            pass
+    except UnicodeDecodeError:
+        return False
+    return True
 
 
 def _piece_of_chat(table: Any) -> StoredPiece:

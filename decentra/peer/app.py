@@ -163,8 +163,8 @@ async def open_peer(
     worker = Worker(is_large=access.layout.is_large)
     stack.callback(worker.close)
     num_threads = min(count_cores(), max_host_threads(access.manifest)) if is_host else 1
-    if num_threads > 1:
-        torch.set_num_threads(1)  # whole fragments keep cores busier than parts of one product
+    # Whole fragments keep cores busier than parts of one product, so they get theirs first.
+    torch.set_num_threads(max(1, torch.get_num_threads() // num_threads))
     routes = RouteWatch(partial(_connections, gossip))
     ports = Ports(
         service=access.client,

@@ -80,7 +80,7 @@ class FragmentRounds:
         merge_job = MergeJob(self._round, self._store.entry, "host", self._deltas)
         (merged,) = merge_all([merge_job], self._blobs)
         check_job = _CheckJob(self._store, merged.report, merged.packet)
-        ((report, _),) = _check_and_store([check_job], self._blobs)
+        ((report, _),) = _check_and_store([check_job], self._blobs, num_threads=1)
         step = AppliedUpdate(self._store.entry + 1, report.update, report.weights)
         self._store = self._store.apply(step, merged.packet)
 

@@ -117,7 +117,7 @@ def _weights_with_states(weights: WeightTable, fragment: FragmentId) -> frozense
 
 
 def _check_and_store(
-    jobs: Sequence[_CheckJob], blobs: BlobStore, num_threads: int = 1
+    jobs: Sequence[_CheckJob], blobs: BlobStore, num_threads: int
 ) -> list[tuple[UpdateReport, CheckedUpdate]]:
     """Measures each update, computes the weights after it, and syncs it to disk. Blocks."""
 

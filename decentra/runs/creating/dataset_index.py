@@ -8,7 +8,6 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
 from html.parser import HTMLParser
 from http.client import HTTPException
 from urllib.parse import unquote, urljoin
@@ -20,6 +19,7 @@ from decentra.data.splits import find_evaluation_files
 from decentra.errors import ConfigError, DataError
 
 MAX_INDEX_BYTES = 4 << 20
+_BOOKKEEPING_FOLDERS = ("_temporary/", "_delta_log/")  # of Spark and of Delta Lake
 _HOW_TO_NAME = (
     "expected owner/name on the Hugging Face Hub, or the plain http(s) URL of a Parquet file or "
     "of a folder with such files. Peers train on local files with 'decentra join --data'"
@@ -46,7 +46,7 @@ def list_urls(patterns: Sequence[str], config: str | None, split: str | None) ->
 
     Raises:
         ConfigError: A pattern is no plain URL, or the files are on several servers.
-        DataError: A folder has no readable index page.
+        DataError: A named folder has no readable index page.
     """
     unread: dict[str, Tally] = {}
     urls: list[str] = []
@@ -54,14 +54,15 @@ def list_urls(patterns: Sequence[str], config: str | None, split: str | None) ->
         folder_url, wanted = _split_pattern(pattern, config)
         is_one_file = wanted is not None and "*" not in wanted
         names = [str(wanted)] if is_one_file else list(_walk(folder_url, wanted, unread))
-        evaluation_files = find_evaluation_files(names) if len(names) > 1 else set()
+        matches = [name for name in names if _matches(name, wanted)]
+        evaluation_files = find_evaluation_files(matches) if len(matches) > 1 else set()
         for name in names:
             if reason := _why_unread(name, wanted, split, evaluation_files):
                 add_to_tally(unread, reason, name)
             else:
                 urls.append(folder_url + quote_path(name))
 
-    urls = list(dict.fromkeys(urls))
+    urls = sorted(set(urls))  # the held-out rows do not depend on the order of the arguments
     common_start = os.path.commonprefix(urls)  # noqa: RUF071  # it is cut at a slash
     folder_url = common_start.rpartition("/")[0] + "/"
     if urls and not is_folder_url(folder_url):
@@ -87,6 +88,12 @@ def _split_pattern(pattern: str, config: str | None) -> tuple[str, str | None]:
     return folder_url, wanted
 
 
+def _matches(name: str, wanted: str | None) -> bool:
+    """Only `*` is special in a pattern."""
+    parts = (wanted or "*").split("*")
+    return re.fullmatch(".*".join(map(re.escape, parts)), name, re.DOTALL) is not None
+
+
 def _why_unread(
     name: str, wanted: str | None, split: str | None, evaluation_files: set[str]
 ) -> str:
@@ -94,7 +101,7 @@ def _why_unread(
         return "not Parquet"
     if not is_parquet_name(name):
         return "a name that is too long, or has a backslash or an unprintable character"
-    if wanted not in (None, name) and not fnmatchcase(name, str(wanted)):
+    if not _matches(name, wanted):
         return f"does not match {wanted}"
     if split is None:
         return "a test or validation split" if name in evaluation_files else ""
@@ -109,10 +116,17 @@ def _walk(root_url: str, wanted: str | None, unread: dict[str, Tally]) -> Iterat
         if not folders:
             return
         folder = folders.popleft()
-        for entry in _entries_of(root_url + quote_path(folder)):
+        try:
+            entries = _entries_of(root_url + quote_path(folder))
+        except DataError:
+            if not folder:
+                raise
+            add_to_tally(unread, "a folder without a readable list of files", folder)
+            continue
+        for entry in entries:
             path = folder + entry
-            if entry.startswith(".") or entry == "_temporary/":  # Spark's unfinished files
-                add_to_tally(unread, "hidden or unfinished", path)
+            if entry.startswith(".") or entry in _BOOKKEEPING_FOLDERS:
+                add_to_tally(unread, "hidden, or a tool's own", path)
             elif not entry.endswith("/"):
                 yield path
             elif wanted is not None:

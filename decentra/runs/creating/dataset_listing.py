@@ -6,6 +6,7 @@ list, so nothing that a repository says about itself is interpreted on their mac
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -29,13 +30,13 @@ from decentra.data.normalize import (
     find_format,
     find_non_votes,
 )
-from decentra.data.parquet_worker import CACHE_BYTES, MAX_GROUP_BYTES, check_text_type
+from decentra.data.parquet_worker import CACHE_BYTES, MAX_GROUP_BYTES, PIECE_BYTES, check_text_type
 from decentra.data.public import hub_folder_url
 from decentra.data.readers import decode_table
 from decentra.data.remote_file import RemoteFile
 from decentra.data.report import MAX_PRINTED_FILES, Tally, add_to_tally
 from decentra.data.rows import NUM_SAMPLE_ROWS
-from decentra.data.splits import count_held_out_rows
+from decentra.data.splits import count_held_out_rows, mentions_evaluation
 from decentra.errors import ConfigError, DataError, without_escapes
 from decentra.hub.download import LISTING_TIMEOUT_S
 from decentra.hub.error_mapping import map_hub_errors
@@ -45,7 +46,7 @@ from decentra.runtime import activity
 # Short shards keep the end of a pass short, and long ones save messages and downloads.
 USUAL_NUM_SHARDS = 512
 MIN_NUM_SHARDS = 64
-MIN_SHARD_ROWS = 16
+MIN_SHARD_ROWS = 16  # unless fewer have as many bytes as so many pieces of a long document
 MAX_SHARD_ROWS = 8192
 FEW_HELD_OUT_PLACES = 8  # with fewer, whole topics of a sorted dataset are missing
 NUM_DOWNLOADS = 8
@@ -125,6 +126,11 @@ def list_dataset(
     footers = _read_footers(listing, columns, needs_text=needs_text)
     taken = Tally(len(footers), [footer.name for footer in footers])
     activity.print_line(f"--dataset: read: {taken.describe(MAX_PRINTED_FILES)}")
+    if doubtful := [footer.name for footer in footers if mentions_evaluation(footer.name)]:
+        activity.print_line(
+            "--dataset: peers also train on files whose names suggest a test split: "
+            f"{Tally(len(doubtful), doubtful).describe(MAX_PRINTED_FILES)}"
+        )
     non_votes = _read_non_votes(listing.folder_url, footers[0])
     for name in sorted(non_votes):
         for warning in preferences.describe_ignored_feedback(name):
@@ -331,7 +337,9 @@ def _num_held_out_places(footers: Sequence[_Footer], num_held_out_rows: int) -> 
 
 
 def _num_shards(footers: Sequence[_Footer], num_rows: int) -> int:
-    shard_rows = min(MAX_SHARD_ROWS, max(MIN_SHARD_ROWS, num_rows // USUAL_NUM_SHARDS))
+    row_bytes = sum(footer.decoded_bytes for footer in footers) / num_rows
+    min_rows = math.ceil(MIN_SHARD_ROWS * PIECE_BYTES / max(PIECE_BYTES, row_bytes))
+    shard_rows = min(MAX_SHARD_ROWS, max(min_rows, num_rows // USUAL_NUM_SHARDS))
     if not _fits_memory(footers):
         # Otherwise a peer would download a large piece for each small shard.
         piece_rows = max(footer.piece_rows for footer in footers)

@@ -76,7 +76,7 @@ class PublicRows:
             self._prefetcher = ShardPrefetcher(self._reader, encoder_process)
             weakref.finalize(self, self._prefetcher.close)
 
-        self.held_out = self._prepare(self.dataset.held_out_rows, RowReport())
+        self.held_out = self._prepare_held_out()
         self.sample = self._find_sample() if self.held_out is None else self.held_out
         self.prompt_format = usual_format(self._formats)
 
@@ -132,6 +132,14 @@ class PublicRows:
         if not (result := self._ranks.broadcast_bytes(result)):
             raise DataError("the first rank cannot read the run's dataset; its output says why")
         return result
+
+    def _prepare_held_out(self) -> Any:
+        report = RowReport()
+        held_out = self._prepare(self.dataset.held_out_rows, report)
+        if report.num_left_out and self._ranks.is_first:
+            effect = "; so the run has no held-out loss" if held_out is None else ""
+            activity.print_line(f"the held-out rows: {report}{effect}")
+        return held_out
 
     def _find_sample(self) -> Any:
         """A sorted dataset has its unusable rows in one place, so it looks at many."""

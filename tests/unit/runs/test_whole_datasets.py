@@ -23,7 +23,7 @@ from decentra.data.normalize import DataRow
 from decentra.data.parquet_worker import BLOCK_CHARS, PIECE_BYTES
 from decentra.data.public import DatasetReader, locate
 from decentra.errors import DataError
-from decentra.runs.creating.dataset_listing import list_dataset
+from decentra.runs.creating.dataset_listing import MIN_SHARD_ROWS, list_dataset
 from decentra.runs.run_dir import RunDir
 from decentra.train import Run
 from decentra.train.rows.prefetching import EncoderProcess, ShardPrefetcher, pieces_of
@@ -34,12 +34,13 @@ from tests.support.public_data import FileServer, numbered_text, serve_files, wr
 from tests.support.without_host import fetch, finetuning_run
 
 FOLDERS = ("", "year=1900/", "a b/c,d/", "100%/", ".hidden/", "back\\slash/")
-STEMS = ("news", "novels 1900", "laws,old", "po\xe9sie", "#1?", "a+b&c", "\u65b0\u95fb", "x" * 160)
+STEMS = ("news", "novels 1900", "laws,old", "po\xe9sie", "#1?", "a+b&c", "\u65b0\u3000\u95fb")
+STEMS += ("x" * 160,)
 SUFFIXES = (".parquet", ".parquet", ".PARQUET", ".csv")
 TYPES = (pyarrow.string(), pyarrow.large_string(), pyarrow.binary(), "dictionary")
 WORDS = ("word ", "\u0441\u043b\u043e\u0432\u043e\n", "\U0001f600", " " * 50_000 + "a")
 SIZES_BYTES = (1, 100, PIECE_BYTES, PIECE_BYTES + 1, 2 * BLOCK_CHARS + 7)
-NOT_UTF8 = b"\xff\xfe"
+NOT_UTF8 = (b"\xff\xfe", b"a " * PIECE_BYTES + b"\xff", b"a\xd0")
 
 Cell = bytes | None
 
@@ -64,7 +65,7 @@ def document(word: str, num_bytes: int) -> bytes:
 
 
 DOCUMENTS = st.builds(document, st.sampled_from(WORDS), st.sampled_from(SIZES_BYTES))
-CELLS = st.lists(DOCUMENTS | st.sampled_from([None, b"", b" ", NOT_UTF8]), max_size=4)
+CELLS = st.lists(DOCUMENTS | st.sampled_from([None, b"", b" ", *NOT_UTF8]), max_size=4)
 PATHS = st.tuples(*map(st.sampled_from, (FOLDERS, STEMS, SUFFIXES))).map("".join)
 FILES = st.dictionaries(PATHS, st.builds(StoredFile, CELLS, st.sampled_from(TYPES)), max_size=6)
 
@@ -116,7 +117,7 @@ def test_each_file_and_row_is_read_or_named(
         assert (name in taken) == (is_plain and not name.endswith(".csv") and bool(file.cells))
         assert name in taken or name in left_out or f"{name.partition('/')[0]}/" in left_out
     cells = [cell for name in taken for cell in files[name].cells]
-    expected = [cell if cell and cell != NOT_UTF8 else None for cell in cells]
+    expected = [cell if cell and cell not in NOT_UTF8 else None for cell in cells]
     assert documents == Counter(expected)
 
 
@@ -133,6 +134,28 @@ def test_a_column_of_another_type_is_refused(server: FileServer, value: object) 
         DataError, match="expected strings, or bytes in UTF-8, in the column 'text'"
     ):
         list_dataset([server.url], None, None, needs_text=True)
+
+
+def names_taken(*urls: str) -> list[str]:
+    return [file.name for file in list_dataset(urls, None, None, needs_text=True).files]
+
+
+def test_a_pattern_takes_what_it_names_in_one_order(
+    server: FileServer, capfd: pytest.CaptureFixture[str]
+) -> None:
+    for name in ("train-0", "test-0", "test-1", "a[1]-0", "a1-0"):
+        StoredFile([b"a row"], pyarrow.string()).write(server.folder / f"{name}.parquet")
+    assert names_taken(f"{server.url}a[1]-*") == ["a[1]-0.parquet"]
+    assert names_taken(f"{server.url}train*", f"{server.url}a1*")[0] == "a1-0.parquet"
+    assert "test split" not in capfd.readouterr().err
+    assert names_taken(f"{server.url}test-*") == ["test-0.parquet", "test-1.parquet"]
+    assert "suggest a test split: test-0" in capfd.readouterr().err
+
+
+def test_each_of_a_few_long_documents_is_a_shard(server: FileServer) -> None:
+    book = "a" * (MIN_SHARD_ROWS * PIECE_BYTES)
+    write_parquet(server.folder, [{"text": f"{number}{book}"} for number in range(12)])
+    assert list_dataset([server.url], None, None, needs_text=True).num_shards == 12
 
 
 def test_few_held_out_places_are_announced(
@@ -216,6 +239,19 @@ def test_a_peer_finds_the_few_usable_rows_of_a_sorted_dataset(
     write_parquet(server.folder, [{"text": "some text"}] * 40 + [{"text": ""}] * 160)
     run = run_on(server, tmp_path, is_shuffled=False, num_held_out_rows=0)
     assert len(PublicRows(run, {}, server.url).sample)
+
+
+@pytest.mark.slow
+def test_unusable_held_out_rows_are_named(
+    server: FileServer, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    write_parquet(server.folder, [{"text": "some text"}] * 100)
+    run = run_on(server, tmp_path, is_shuffled=False)
+    dataset = run.manifest.dataset
+    held_out = set(map(dataset.stored_row, dataset.held_out_rows))
+    write_parquet(server.folder, [{"text": "" if row in held_out else "a"} for row in range(100)])
+    assert PublicRows(run_on(server, tmp_path / "second", is_shuffled=False), {}, server.url)
+    assert "so the run has no held-out loss" in capfd.readouterr().err
 
 
 def test_blocks_follow_the_trainer_wherever_it_goes_on(server: FileServer, tmp_path: Path) -> None:
