@@ -20,7 +20,7 @@ from decentra.train.rows.prompts import render_prompt, run_if_affordable
 
 MODELFILE = "Modelfile"
 GGUF_FILE = "model.gguf"
-# The values of `model_type` that were tried, see docs/limits.md.
+# The values of `model_type` that were tried, see docs/using-the-model.md.
 IMPORTED_BY_OLLAMA = ("llama", "qwen2")
 CONVERTED_BY_LLAMA_CPP = ("granitemoe", "olmoe", "qwen3", "qwen3_moe")
 

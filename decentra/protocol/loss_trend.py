@@ -2,6 +2,9 @@
 
 Each trainer follows its own losses, because only it sees them all. `status`, `pull` and
 `simulate` warn if at least half of the peers see a rise.
+
+A trainer that restarts forgets its best loss, and a `Trainer` reports one only every
+`logging_steps`.
 """
 
 from __future__ import annotations

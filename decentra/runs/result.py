@@ -1,6 +1,9 @@
 """Says what each peer of a sync run has gained from the weights of one round. No I/O.
 
 `status`, the page, `join`, `pull` and the model card all show `result_table`.
+
+A peer with fewer steps than the run has rounds may miss a validated round, which then cannot be
+chosen.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""`decentra.SwarmCallback`: lets a `Trainer` of transformers or TRL take part in a run."""
+"""`decentra.SwarmCallback`: lets a `Trainer` of transformers or TRL take part in a run.
+
+A `Trainer` misses validated rounds if it chooses its own best checkpoint, has several
+`eval_dataset`s, or has one step in a round. It cannot resume inside a stream, nor load its own
+checkpoints into an MoE from `fetch_run`; joining again brings the run's weights.
+"""
 
 from __future__ import annotations
 

@@ -9,6 +9,8 @@ lost, and these go unnoticed:
 |---|---|
 | loads an average, evaluates, and returns to its own weights | nothing differs in the end |
 | loads its network into a target network | that one gets no gradients |
+
+Until the next step, a load takes host memory for a copy of the layers that it overwrites.
 """
 
 from __future__ import annotations

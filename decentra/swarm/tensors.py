@@ -2,6 +2,11 @@
 
 The promise is that the pulled model computes what this model computes, apart from its personal
 tensors. Where a tensor prevents that, the user hears of it in that round, with a remedy.
+
+Only the state dict has roles: nothing checks plain attributes, or a single int64 that is no
+counter. A frozen tensor is watched by samples, so a change to a few scattered values may go
+unnoticed, and quantised ones are not watched. Shared buffers travel as fp32. A peer that keeps one
+for itself counts as one that has not changed it, so the others' changes arrive more slowly.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ from typing import Any
 import psutil
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
@@ -18,6 +19,7 @@ from decentra import Swarm, SwarmCallback
 from decentra.errors import ConfigError
 from decentra.runs.run_dir import RunDir
 from tests.support.command_line import REPOSITORY
+from tests.support.in_process import decentra
 from tests.support.processes import LocalCluster
 
 pytestmark = [pytest.mark.trial, pytest.mark.timeout(400)]
@@ -79,33 +81,69 @@ def test_a_trainer_is_refused_when_the_run_moves_and_the_advised_line_follows_it
     assert list(callback.swarm.result["coverage"].values()) == [1]
 
 
-def test_the_lightning_example_goes_on_with_its_rows(invite: str) -> None:
-    lightning = pytest.importorskip("lightning")
-    example = runpy.run_path(str(REPOSITORY / "peers" / "own_lightning.py"))
-    callback = example["LightningSwarmCallback"](invite)
-    rows_by_step: dict[int, int] = {}
+class LightningScript:
+    """Uses the callback and the loader of the example, and notes the row of each step."""
 
-    class Module(Line, lightning.LightningModule):
-        def training_step(self, batch: Tensor) -> Tensor:
-            return self(batch)["loss"]
+    def __init__(self, invite: str, folder: Path) -> None:
+        self.lightning = pytest.importorskip("lightning")
+        example = runpy.run_path(str(REPOSITORY / "peers" / "own_lightning.py"))
+        self.folder = folder
+        self.callback = example["LightningSwarmCallback"](invite)
+        self.plain_loader = DataLoader(range(NUM_ROWS), shuffle=True)
+        self.loader = example["SwarmLoader"](self.callback, self.plain_loader)
+        self.rows_by_step: dict[int, int] = {}
 
-        def configure_optimizers(self) -> torch.optim.Optimizer:
-            return torch.optim.SGD(self.parameters(), lr=0.01)
+    def fit(self, loader: Any, fatal_step: int | None = None, **options: Any) -> None:
+        class Module(Line, self.lightning.LightningModule):
+            def training_step(self, batch: Tensor) -> Tensor:
+                return self(batch)["loss"]
 
-    def fit(loader: Any, fatal_step: int | None = None) -> None:
+            def configure_optimizers(self) -> torch.optim.Optimizer:
+                return torch.optim.SGD(self.parameters(), lr=0.01)
+
         def on_row(row: int) -> None:
-            assert rows_by_step.setdefault(callback.swarm.next_step, row) == row
-            if callback.swarm.next_step == fatal_step:
+            step = self.callback.swarm.next_step
+            assert self.rows_by_step.setdefault(step, row) == row
+            if step == fatal_step:
                 raise InterruptedError
 
-        options = {"accelerator": "cpu", "logger": False, "enable_checkpointing": False}
-        lightning.Trainer(max_epochs=2, callbacks=[callback], **options).fit(Module(on_row), loader)
+        trainer = self.lightning.Trainer(
+            max_epochs=2,
+            callbacks=[self.callback],
+            accelerator="cpu",
+            logger=False,
+            default_root_dir=self.folder,
+        )
+        trainer.fit(Module(on_row), loader, **options)
 
-    loader = DataLoader(range(NUM_ROWS), shuffle=True)
+    def newest_checkpoint(self) -> Path:
+        return max(self.folder.glob("checkpoints/*.ckpt"))
+
+
+def test_the_lightning_example_goes_on_with_its_rows(invite: str, tmp_path: Path) -> None:
+    script = LightningScript(invite, tmp_path)
     with pytest.raises(InterruptedError):
-        fit(example["SwarmLoader"](callback, loader), fatal_step=6)
+        script.fit(script.loader, fatal_step=6)
     with pytest.raises(ConfigError, match="SwarmLoader"):
-        fit(loader)
-    fit(example["SwarmLoader"](callback, loader))
-    assert sorted(rows_by_step.values()) == BOTH_EPOCHS
-    assert list(callback.swarm.result["coverage"].values()) == [1]
+        script.fit(script.plain_loader)
+    script.fit(script.loader)
+    assert sorted(script.rows_by_step.values()) == BOTH_EPOCHS
+    assert list(script.callback.swarm.result["coverage"].values()) == [1]
+
+
+@pytest.mark.parametrize("fatal_step", [13, 18])
+def test_lightning_resumes_from_its_checkpoint_and_saves_the_last_weights(
+    invite: str, tmp_path: Path, fatal_step: int
+) -> None:
+    script = LightningScript(invite, tmp_path)
+    with pytest.raises(InterruptedError):
+        script.fit(script.loader, fatal_step)
+    script.fit(script.loader, ckpt_path=script.newest_checkpoint())
+    assert sorted(script.rows_by_step.values()) == BOTH_EPOCHS
+
+    assert decentra("pull", tmp_path / "run", tmp_path / "result").code == 0
+    saved = Line()
+    plugin = script.lightning.pytorch.plugins.TorchCheckpointIO()
+    saved.load_state_dict(plugin.load_checkpoint(script.newest_checkpoint())["state_dict"])
+    pulled = load_file(tmp_path / "result" / "model.safetensors")
+    torch.testing.assert_close(saved.state_dict(), pulled, rtol=0, atol=0)

@@ -3,6 +3,8 @@
 `add_adapter` of transformers and of sentence-transformers puts an adapter's layers into the model
 itself. A run stores all tensors of such a model, so its export has the base model in a folder below
 the adapter.
+
+The pulled `adapter_config.json` names its base by an absolute path, which a move makes wrong.
 """
 
 from __future__ import annotations

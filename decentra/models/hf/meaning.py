@@ -5,6 +5,8 @@ into other heads. A run records these settings, and `ipc.model_check` compares a
 
 Every setting counts that transformers reads, unless it is listed here. A wrong refusal names its
 key and is easy to resolve, whereas a missed difference spoils the run in silence.
+
+Only keys that both sides have are compared.
 """
 
 from __future__ import annotations

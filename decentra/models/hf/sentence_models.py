@@ -2,6 +2,8 @@
 
 Such a model is a sequence of modules. The first holds a model of transformers, which is saved at
 the top of the folder. Each of the others has a folder of its own. The library is never imported.
+
+It was tested only with version 6.3 of sentence-transformers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Gives a peer's model the frozen tensors that its run stores. All ranks make each call."""
+"""Gives a peer's model the frozen tensors that its run stores. All ranks make each call.
+
+A peer that differs in any of them, or in its dtype, downloads them all, once for each machine.
+"""
 
 from __future__ import annotations
 

@@ -10,6 +10,9 @@
    or make the others skip a large dataset in a moment.
 
 No peer waits for the last rows of a pass. Once all are dealt, the next pass begins.
+
+Each change is an entry of the log, which a peer's budget limits. So a peer that reads more than 500
+shards for one delta then gets at most one every 25 s.
 """
 
 from __future__ import annotations

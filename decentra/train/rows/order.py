@@ -4,6 +4,9 @@ A row's place follows from its *key*, a hash of its contents, and not from its p
 a peer that adds, removes or reorders rows between two starts finds the others nearly where they
 were.
 
+A peer that changes between an invite with a name and one without gets another order. In the open
+epoch, some rows then come twice and others never.
+
 Shapes: R rows.
 """
 

@@ -2,8 +2,6 @@
 
 The trainers are real. The test plays their sidecars and the host of a sync run with a plain mean.
 `tests/e2e/test_any_loop_with_processes.py` has the same checks with real processes.
-
-Shapes: N elements of a fragment.
 """
 
 from __future__ import annotations
@@ -13,9 +11,8 @@ import tempfile
 import threading
 import warnings
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Collection, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 
@@ -24,18 +21,10 @@ import torch
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 from safetensors.torch import load_file
-from torch import Tensor
 
-from decentra import Swarm
-from decentra.deltas.fragments.layout import Layout
 from decentra.errors import ConfigError
-from decentra.ids import FragmentId
-from decentra.ipc.messages import Pace
-from decentra.ipc.trainer_proxy import TrainerProxy
 from decentra.runs.exporting.weight_average import to_state_dict
 from decentra.runs.run_dir import RunDir
-from decentra.storage.fragment_store import decode_weights
-from tests.support.digests import fake_digest
 from tests.support.drawn_loops import SOURCES, UPDATES, DrawnLoop, LoopPlan, assert_all_steps_count
 from tests.support.drawn_models import (
     LAYERS,
@@ -48,18 +37,12 @@ from tests.support.drawn_models import (
     assert_computes_the_same,
 )
 from tests.support.in_process_swarm import (
-    DEADLINE_S,
     InProcessSwarm,
-    connect,
     idle_step,
     in_event_loop,
-    in_thread,
-    layout_of,
     one_weight,
-    snapshot_of,
-    start_training,
-    wait_until,
 )
+from tests.support.played_run import PlayedRun, run_alone
 from tests.support.without_host import export
 
 MODELS = st.builds(
@@ -83,85 +66,6 @@ LOOPS = st.builds(
 )
 
 
-@dataclass
-class PlayedRun:
-    """The state of a run whose rounds the test plays."""
-
-    layout: Layout
-    weights: dict[FragmentId, Tensor]
-    num_rounds: int = 0
-
-    @classmethod
-    def create(cls, folder: Path, model: torch.nn.Module, **options: object) -> PlayedRun:
-        layout = layout_of(model, folder, mode="sync", **options)
-        run_dir = RunDir(folder)
-        digests = run_dir.manifest().initial_checkpoint
-        weights = {
-            fragment.id: decode_weights(fragment, run_dir.read_initial_blob(digests[fragment.id]))
-            for fragment in layout.fragments
-        }
-        return cls(layout, weights)
-
-    @asynccontextmanager
-    async def peer(self, swarm: Swarm, script: Callable[[], None]) -> AsyncIterator[TrainerProxy]:
-        """Runs a script up to its first step, and raises its error at the end of the block."""
-        assert isinstance(swarm, InProcessSwarm)
-        training = in_thread(script)
-        proxy = await connect(swarm)
-        evaluating = asyncio.create_task(self._serve_evaluations(proxy))
-        try:
-            async with asyncio.timeout(DEADLINE_S):
-                self.open_slice(proxy, 0, 0)
-                await start_training(proxy, self.layout, self.weights)
-                yield proxy
-        finally:
-            evaluating.cancel()
-            await proxy.stop(None, {"reason": "the test is over"})
-            await asyncio.gather(training, evaluating, return_exceptions=True)
-            await proxy.close()
-            training.result()
-
-    def open_slice(self, proxy: TrainerProxy, start: int, end: int) -> None:
-        pace = Pace(
-            budget_epochs=1.0,
-            slice_start=start,
-            num_rounds=self.num_rounds,
-            weights_to_validate=fake_digest(str(self.num_rounds)),
-        )
-        proxy.set_pace(pace)
-        proxy.set_step_limit(end)
-
-    async def play_round(self, proxies: list[TrainerProxy], start: int, end: int) -> None:
-        """Lets all peers make the steps from `start` to `end`, and moves them to their mean."""
-        for proxy in proxies:
-            self.open_slice(proxy, start, end)
-        for proxy in proxies:
-            await wait_until(partial(has_stopped_at, proxy, end))
-        for fragment in self.weights:
-            snapshots = [await snapshot_of(proxy, fragment) for proxy in proxies]
-            assert [snapshot.taken.num_steps for snapshot in snapshots] == [end] * len(proxies)
-            mean_N = torch.stack([snapshot.live_N for snapshot in snapshots]).mean(dim=0)
-            self.weights[fragment] = mean_N
-            for proxy, snapshot in zip(proxies, snapshots, strict=True):
-                proxy.memory.put("shift", fragment, mean_N - snapshot.live_N)
-                await proxy.wait_until_applied()
-        self.num_rounds += 1
-
-    async def _serve_evaluations(self, proxy: TrainerProxy) -> None:
-        async def fill(fragments: Collection[FragmentId]) -> tuple[int, str]:
-            for fragment in fragments:
-                proxy.memory.fill(fragment, self.weights[fragment])
-            return self.num_rounds, fake_digest(str(self.num_rounds))
-
-        while await proxy.evaluation_wanted.wait():
-            proxy.evaluation_wanted.clear()
-            await proxy.serve_evaluation(fill)
-
-
-def has_stopped_at(proxy: TrainerProxy, num_steps: int) -> bool:
-    return proxy.totals.num_steps >= num_steps or proxy.is_finished or proxy.has_crashed
-
-
 async def train_together(run: PlayedRun, loops: list[DrawnLoop], num_rounds: int) -> list[Outcome]:
     messages_by_thread: dict[int, list[str]] = defaultdict(list)
     outcomes = {}
@@ -182,7 +86,7 @@ async def train_together(run: PlayedRun, loops: list[DrawnLoop], num_rounds: int
             proxies = [await stack.enter_async_context(peer) for peer in peers]
             for number in range(num_rounds):
                 start, end = (total_steps * each // num_rounds for each in (number, number + 1))
-                await run.play_round(proxies, start, end)
+                assert await run.play_round(proxies, start, end) == {end}
             for proxy in proxies:
                 assert proxy.totals.total_steps == total_steps
                 await proxy.stop(run.weights, {"reason": "the run is over"})
@@ -219,29 +123,6 @@ def test_all_steps_count_and_the_pulled_model_computes_what_the_peers_do(
 
 
 # Loops that cannot train on all their batches get an error.
-
-
-async def run_alone(
-    folder: Path,
-    model: torch.nn.Module,
-    swarm: Swarm,
-    train: Callable[[], object],
-    num_steps: int = 0,
-) -> None:
-    """Runs a loop in a sync run whose only round takes `num_steps`. With 0 it has no round."""
-
-    def script() -> None:
-        with swarm:
-            train()
-
-    run = PlayedRun.create(folder, model)
-    async with run.peer(swarm, script) as proxy:
-        if num_steps:
-            await run.play_round([proxy], 0, num_steps)
-            await proxy.stop(run.weights, {"reason": "the run is over"})
-        else:
-            run.open_slice(proxy, 0, 1)
-            await wait_until(partial(has_stopped_at, proxy, 1))
 
 
 @pytest.mark.parametrize("wrap", [list, iter])

@@ -148,3 +148,18 @@ def test_fragments_that_are_merged_at_once_keep_their_bits(tmp_path: Path) -> No
         return [blobs.read(result.report.update) for result in results]
 
     assert merge_with(4) == merge_with(1)
+
+
+@pytest.mark.parametrize(
+    ("deltas", "twins"),
+    [
+        ([delta_of(0), delta_of(1), delta_of(0)], ("0", "2")),
+        ([delta_of(0), delta_of(1)], ()),
+        ([delta_of(0), delta_of(1, num_steps=0), delta_of(2, num_steps=0)], ()),
+    ],
+)
+def test_equal_deltas_are_named_unless_they_are_zero(
+    tmp_path: Path, deltas: list[torch.Tensor], twins: tuple[str, ...]
+) -> None:
+    (result,) = merge_all([job_with(deltas)], BlobStore(tmp_path))
+    assert result.twins == twins
