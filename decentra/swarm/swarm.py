@@ -797,7 +797,8 @@ class Swarm:
         if num_owed <= 0:
             return
         owed = (
-            f"the loop has ended before the last {num_owed} of the {total} steps that it declared"
+            f"the loop has ended before the last {num_owed} of the {total} steps "
+            "that it has declared"
         )
         if pace.step_offset and self._epoch_steps and num_owed >= self._epoch_steps:
             raise ConfigError(
