@@ -54,6 +54,8 @@ class LightningSwarmCallback(lightning.Callback):
                 f"the run goes on at this peer's step {self.swarm.next_step}. To train on its "
                 "rows, write trainer.fit(module, SwarmLoader(callback, loader))"
             )
+        if was_interrupted:
+            self._catch_up_schedulers(trainer)
 
     def on_train_batch_end(self, trainer: lightning.Trainer, *_: Any) -> None:
         if trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs:
@@ -65,6 +67,15 @@ class LightningSwarmCallback(lightning.Callback):
 
     def on_exception(self, *_: Any) -> None:  # also called for Ctrl-C
         self.swarm.leave()
+
+    def _catch_up_schedulers(self, trainer: lightning.Trainer) -> None:
+        """Lightning does not step them for the batches and epochs that the run has already."""
+        positions = {"step": self.swarm.next_step, "epoch": trainer.current_epoch}
+        for config in trainer.lr_scheduler_configs:
+            num_due = positions[config.interval] // config.frequency
+            num_made = getattr(config.scheduler, "last_epoch", num_due)
+            for _ in range(0 if config.reduce_on_plateau else num_due - num_made):
+                config.scheduler.step()
 
 
 class SwarmLoader:

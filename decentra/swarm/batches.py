@@ -26,6 +26,10 @@ Item = TypeVar("Item")
 NUM_SEEDS = 1 << 64  # that torch accepts
 MAX_BATCHES_PER_STEP = 2048  # more than a loop accumulates, but not than a warm-up has
 NUM_COMPARED_STEPS = 4  # overflows also add batches to a step, but not to each alike
+NO_STEP_ADVICE = (
+    "If gradients overflow in fp16, train in bf16 or fp32. Otherwise give Swarm the optimizer, or "
+    "call swarm.step()"
+)
 
 
 def sampler_owner(loader: object) -> Any:
@@ -82,14 +86,15 @@ def shuffling_seed(loader: object, peer_seed: int, rank: int) -> int:
 def batches_before(step: int, total_steps: int, loader: object, batches_per_step: int) -> int:
     """Returns the batches that a loop with a call for each epoch takes before a step.
 
-    Its total shows whether it also steps on the rest of each epoch.
+    Its total shows what it does with the rest of each epoch: it makes a step on it, makes none,
+    or else completes that step in the next epoch.
     """
     num_batches = length_of(loader) or batches_per_step
-    epoch_steps = math.ceil(num_batches / batches_per_step)
-    if total_steps % epoch_steps:
-        return step * batches_per_step
-    num_epochs, num_steps = divmod(step, epoch_steps)
-    return num_epochs * num_batches + num_steps * batches_per_step
+    for epoch_steps in (math.ceil(num_batches / batches_per_step), num_batches // batches_per_step):
+        if epoch_steps and total_steps % epoch_steps == 0:
+            num_epochs, num_steps = divmod(step, epoch_steps)
+            return num_epochs * num_batches + num_steps * batches_per_step
+    return step * batches_per_step
 
 
 class BatchCursor:
@@ -225,14 +230,18 @@ class StepWatch:
             self._num_batches = 0
 
     def check_progress(self, pass_batches: int | None) -> None:
-        """Raises TrainingError if whole passes of this length have no step, so none ever will."""
-        if pass_batches and self._num_batches > max(
-            pass_batches, self._declared + MAX_BATCHES_PER_STEP
-        ):
+        """Raises TrainingError if a whole pass has no step. Warns if its length is unknown."""
+        limit = self._declared + MAX_BATCHES_PER_STEP
+        if pass_batches is None and self._num_batches == limit:
+            warnings.warn(
+                f"{limit} batches have led to no optimizer step. In a warm-up that is normal. "
+                + NO_STEP_ADVICE,
+                stacklevel=3,
+            )
+        if pass_batches and self._num_batches > max(pass_batches, limit):
             raise TrainingError(
                 f"{self._num_batches} batches, more than a whole pass, led to no optimizer step. "
-                "Do so long a warm-up before the loop. If gradients overflow in fp16, train in "
-                "bf16 or fp32. Otherwise give Swarm the optimizer, or call swarm.step()"
+                f"Do so long a warm-up before the loop. {NO_STEP_ADVICE}"
             )
 
     def check_accumulation(self, *, has_skipped_batches: bool) -> None:

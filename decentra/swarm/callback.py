@@ -166,6 +166,7 @@ class SwarmCallback(TrainerCallback):
     ) -> None:
         if self.swarm is not None:
             self._check_step(self.swarm)
+            self.swarm.begin_step()
 
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any

@@ -60,6 +60,7 @@ class StepCounter:
         num_steps: Optimizer steps so far.
         num_tokens: The tokens of these steps.
         num_skipped_steps: The steps that have overflowed since the last one that counted.
+        num_overflows: All steps that have overflowed.
         hook: Counts the tokens of the current step.
         expected_batch_size: Set with Opacus, where the size of a sampled batch is private. Every
             step then counts this size.
@@ -69,6 +70,7 @@ class StepCounter:
         self.num_steps = 0
         self.num_tokens = 0
         self.num_skipped_steps = 0
+        self.num_overflows = 0
         self.hook = TokenCounter()
         self.expected_batch_size = expected_batch_size
 
@@ -91,6 +93,7 @@ class StepCounter:
         """
         self.hook.num_tokens = 0
         self.num_skipped_steps += 1
+        self.num_overflows += 1
         if self.num_skipped_steps >= MAX_SKIPPED_STEPS:
             raise TrainingError(
                 f"the gradients of {self.num_skipped_steps} steps in a row were not finite, so "

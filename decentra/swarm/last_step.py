@@ -3,7 +3,7 @@
 A batch may have several optimizer steps, and writes such as pruning after them. So a step usually
 ends when the loop asks for its next batch. Many loops never do that after their last one: they save
 or test the model first. If the loop's first step had no such writes, its last one ends with as many
-optimizer steps as the one before it had.
+optimizer steps as any earlier one had.
 """
 
 from __future__ import annotations
@@ -40,20 +40,20 @@ class LastStepWatch:
         }
         self._ranks = ranks
         self._num_updates = 0  # in the open step
-        self._usual_updates = 0  # in the step before; 0 during the first
+        self._max_updates = 0  # the most in any earlier step; 0 during the first
         self._writes_after_updates: bool | None = None  # None while that is unknown
         self._after_update: ChangeWatch | None = None
         self._at_end: ChangeWatch | None = None
 
     @property
     def is_step_whole(self) -> bool:
-        """Whether the loop has done all that it usually does to the weights in a step."""
-        return self._writes_after_updates is False and self._num_updates == self._usual_updates
+        """Whether the loop has done all that it ever does to the weights in a step."""
+        return self._writes_after_updates is False and self._num_updates == self._max_updates
 
     def note_update(self) -> None:
         """Call it after each optimizer step or update by hand."""
         self._num_updates += 1
-        if not self._usual_updates:
+        if not self._max_updates:
             self._after_update = self._sample()
 
     def look_for_writes(self) -> None:
@@ -65,9 +65,9 @@ class LastStepWatch:
 
     def end_step(self, *, has_run_ended: bool) -> None:
         """Call it after the exchanges that follow a step."""
-        if self._after_update is not None and not self._usual_updates:
+        if self._after_update is not None and not self._max_updates:
             self._after_update.remember()
-        self._usual_updates = self._num_updates
+        self._max_updates = max(self._max_updates, self._num_updates)
         self._num_updates = 0
         if has_run_ended:
             self._at_end = self._sample()

@@ -167,7 +167,7 @@ class Swarm:
         self._batch_cursor = BatchCursor()
         self._last_step = LastStepWatch({}, channel.ranks)
         self._first_round = 0
-        self._followed_offset: int | None = 0  # None: the loop follows the run by itself
+        self._followed_offset: int | None = 0  # the newest that the loop knows; see `batches`
         self._epoch_steps: int | None = None  # if the loop calls `batches` in each epoch
 
     @staticmethod
@@ -275,7 +275,8 @@ class Swarm:
         In a sync run it follows from the round. So a restarted peer does not begin at 0,
         and after a rollback it goes back.
         """
-        self._followed_offset = None
+        if self._followed_offset is not None:
+            self._followed_offset = self._session.pace.step_offset
         return self._next_step
 
     @property
@@ -478,7 +479,7 @@ class Swarm:
         if self._total_steps is None and self._sliced_steps is not None:
             end_of_budget = (self._next_step // self._sliced_steps + 1) * self._sliced_steps
         repeats = min(max_steps, end_of_budget) < math.inf
-        self._followed_offset = None
+        self._followed_offset = None  # from now on, this method follows the run for the loop
         self._epoch_steps = None if repeats else (length_of(loader) or 0) // batches_per_step
 
         watch = StepWatch(batches_per_step)
@@ -794,19 +795,21 @@ class Swarm:
         if total is None or self.is_over or not self._waits_for_others:
             return
         num_owed = ((pace.slice_start or 0) // total + 1) * total - self._next_step
-        if num_owed <= 0:
+        if num_owed <= self._counter.num_overflows:
             return
         owed = (
             f"the loop has ended before the last {num_owed} of the {total} steps "
             "that it has declared"
         )
-        if pace.step_offset and self._epoch_steps and num_owed >= self._epoch_steps:
+        if pace.step_offset > 0 and self._epoch_steps and num_owed >= self._epoch_steps:
             raise ConfigError(
-                f"{owed}. {EPOCHS_ADVICE}. Then start the script again; the run waits for this peer"
+                f"{owed}. {EPOCHS_ADVICE}. Then start the script again; the run waits for this "
+                "peer. To end early on purpose, call swarm.stop()"
             )
         warnings.warn(
-            f"{owed}, so the run goes on without them. {TOTAL_ADVICE}. After a restart, count "
-            "epochs from 0 around swarm.batches, or else steps from swarm.next_step",
+            f"{owed}, so the run goes on without them. After early stopping or overflows in fp16, "
+            f"that is normal. Otherwise: {TOTAL_ADVICE}. After a restart, see 'Restart a loop' in "
+            "the guide to own loops",
             stacklevel=3,
         )
 

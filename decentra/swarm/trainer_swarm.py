@@ -114,5 +114,8 @@ class TrainerSwarm(Swarm):
         """
         has_held = self._session.serve_until(condition)
         self._wait_for_slice()
-        self._last_step.has_warned |= self.is_over  # a Trainer still steps on the rows that it has
         return has_held
+
+    def begin_step(self) -> None:
+        """A `Trainer` cannot be stopped between two steps, so it may lose one without a warning."""
+        self._last_step.has_warned |= self.is_over

@@ -75,10 +75,9 @@ class WeightCopyWatch:
             is_named: It was given to `Swarm`. Any other may train a model of its own, which began
                 as a copy; so there, only a copy in another dtype counts.
         """
-        others = [
-            each for each in _tensors_in(optimizer.param_groups) if id(each) not in self._own_ids
-        ]
-        has_own = any(id(each) in self._own_ids for each in _tensors_in(optimizer.param_groups))
+        trained = list(_tensors_in(optimizer.param_groups))
+        others = [each for each in trained if id(each) not in self._own_ids]
+        has_own = len(others) < len(trained)
         for index, entry in enumerate(self._sampled):
             dtype = entry.tensor.dtype
             masters = [each for each in others if (is_named and not has_own) or each.dtype != dtype]

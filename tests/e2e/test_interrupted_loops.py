@@ -12,6 +12,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
+from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
 
@@ -98,12 +99,14 @@ class LightningScript:
             def training_step(self, batch: Tensor) -> Tensor:
                 return self(batch)["loss"]
 
-            def configure_optimizers(self) -> torch.optim.Optimizer:
-                return torch.optim.SGD(self.parameters(), lr=0.01)
+            def configure_optimizers(self) -> dict[str, Any]:
+                optimizer = torch.optim.SGD(self.parameters(), lr=0.01)
+                return {"optimizer": optimizer, "lr_scheduler": StepLR(optimizer, 1, gamma=0.5)}
 
         def on_row(row: int) -> None:
             step = self.callback.swarm.next_step
             assert self.rows_by_step.setdefault(step, row) == row
+            assert trainer.optimizers[0].param_groups[0]["lr"] == 0.01 * 0.5 ** (step // NUM_ROWS)
             if step == fatal_step:
                 raise InterruptedError
 

@@ -30,19 +30,13 @@ def settings_of_layers(model: nn.Module, personal: Collection[Tensor] = ()) -> d
 
     Args:
         model: Any model.
-        personal: Tensors of which each peer has its own. A layer that has no others is left out.
+        personal: Tensors of which each peer has its own. A module that has no others is left out.
     """
-    personal_ids = set(map(id, personal))
     settings = {}
-    for path, layer in _layers_of(model, ""):
+    for path, layer in _layers_of(model, "", set(map(id, personal))):
         kind = type(layer)
         is_torch = kind.__module__.startswith("torch.nn.modules.")
-        are_personal = [id(parameter) in personal_ids for parameter in layer.parameters()]
-        if (
-            not is_torch
-            or _FREE_CLASS.fullmatch(kind.__name__)
-            or (are_personal and all(are_personal))
-        ):
+        if not is_torch or _FREE_CLASS.fullmatch(kind.__name__):
             continue
         name = unwrapped_name(path).removesuffix(".") or "the model"
         settings[f"the class of {name}"] = _BATCH_NORM.sub("BatchNorm", kind.__name__)
@@ -68,20 +62,23 @@ def warn_of_other_layers(ours: dict[str, str], theirs: Iterable[tuple[str, str]]
         )
 
 
-def _layers_of(module: nn.Module, path: str) -> Iterator[tuple[str, nn.Module]]:
-    if not is_transformers_model(module):
-        yield path, module
-        for name, child in module.named_children():
-            yield from _layers_of(child, f"{path}{name}.")
+def _layers_of(
+    module: nn.Module, path: str, personal_ids: set[int]
+) -> Iterator[tuple[str, nn.Module]]:
+    ids = set(map(id, module.parameters()))
+    if is_transformers_model(module) or (ids and ids <= personal_ids):
+        return
+    yield path, module
+    for name, child in module.named_children():
+        yield from _layers_of(child, f"{path}{name}.", personal_ids)
 
 
 def _describe(value: object) -> str | None:
-    """Returns None for a value that may differ in name alone, such as a user's function."""
+    """Returns None for a value that may differ in name alone, such as the padding "same"."""
     if isinstance(value, tuple | list) and len(set(map(repr, value))) == 1:
         value = value[0]  # a stride of (2, 2) is one of 2
-    if isinstance(value, int | float | str | tuple | list):
+    if isinstance(value, int | float | tuple | list):
         return str(list(value) if isinstance(value, tuple) else value)
-    is_torch_function = callable(value) and str(getattr(value, "__module__", "")).startswith(
-        "torch"
-    )
+    module_name = str(getattr(value, "__module__", ""))
+    is_torch_function = callable(value) and module_name.startswith("torch")
     return getattr(value, "__name__", None) if is_torch_function else None

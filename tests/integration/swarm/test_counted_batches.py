@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable
 from contextlib import redirect_stderr, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from decentra.errors import ConfigError
+from decentra.swarm.batches import batches_before
 from tests.support.in_process_swarm import (
     DENSE,
     InProcessSwarm,
@@ -276,6 +278,44 @@ async def test_a_long_warm_up_without_steps_is_normal(tmp_path: Path) -> None:
                 step()
 
     assert not await warnings_of(tmp_path, train)
+
+
+@in_event_loop
+async def test_an_endless_stream_without_steps_gets_one_warning(tmp_path: Path) -> None:
+    def train(swarm: InProcessSwarm, _model: nn.Module, step: Callable[[], None]) -> None:
+        for number in swarm.batches(count(), num_steps=3):
+            if number >= 5000:
+                step()
+
+    (message,) = await warnings_of(tmp_path, train)
+    assert "In a warm-up that is normal" in message
+
+
+@in_event_loop
+async def test_a_step_that_has_overflowed_is_not_owed(tmp_path: Path) -> None:
+    def train(swarm: InProcessSwarm, _model: nn.Module, step: Callable[[], None]) -> None:
+        for number in swarm.batches(range(3)):
+            (step if number else swarm.skip_step)()
+
+    assert not await warnings_of(tmp_path, train)
+
+
+@in_event_loop
+async def test_the_last_batch_may_have_more_updates_than_the_one_before(tmp_path: Path) -> None:
+    def train(swarm: InProcessSwarm, _model: nn.Module, step: Callable[[], None]) -> None:
+        for number in swarm.batches(range(3)):
+            step()
+            if number % 2 == 0:  # as for the generator of a WGAN
+                assert not swarm.is_over
+                step()
+        assert swarm.is_over
+
+    assert not await warnings_of(tmp_path, train)
+
+
+@pytest.mark.parametrize(("total_steps", "num_batches"), [(33, 23), (30, 25), (31, 24)])
+def test_the_total_shows_where_an_epoch_ends(total_steps: int, num_batches: int) -> None:
+    assert batches_before(12, total_steps, range(21), batches_per_step=2) == num_batches
 
 
 @in_event_loop

@@ -112,6 +112,7 @@ def encoder(**options: Any) -> nn.Module:
         (lambda: nn.Conv2d(1, 1, 3), lambda: nn.Conv2d(1, 1, 3, 2), "the stride of the model"),
         (lambda: nn.Conv1d(1, 1, 3), lambda: nn.Conv1d(1, 1, 3, 1, 1), "the padding of the model"),
         (encoder, lambda: encoder(dropout=0.5, batch_first=True), None),
+        (lambda: nn.Conv1d(1, 1, 3, 1, "same"), lambda: nn.Conv1d(1, 1, 3, 1, 1), None),
         (lambda: nn.MaxPool2d(2), lambda: nn.MaxPool2d((2, 2)), None),
         (lambda: nn.BatchNorm2d(2), lambda: nn.SyncBatchNorm(2), None),
     ],
@@ -119,8 +120,10 @@ def encoder(**options: Any) -> nn.Module:
 def test_only_settings_that_change_the_meaning_differ(
     first: Callable[[], nn.Module], second: Callable[[], nn.Module], difference: str | None
 ) -> None:
-    differences = settings_of_layers(first()).items() - settings_of_layers(second()).items()
-    assert min(dict(differences), default=None) == difference
+    ours = settings_of_layers(first())
+    theirs = settings_of_layers(second())
+    differences = [key for key in ours.keys() & theirs.keys() if ours[key] != theirs[key]]
+    assert min(differences, default=None) == difference
 
 
 def test_nothing_is_read_from_a_class_of_the_user() -> None:
