@@ -3,7 +3,8 @@
     python -m tests.bench.host_round [--json] [--params 200] [--senders 4] [--cores 1]
 
 The senders upload prepared deltas in `topk512` and then do nothing. The time runs from the order
-to begin until the host has applied an update of each fragment.
+to begin until the host has applied an update of each fragment. It reports that only every few
+seconds, so the end is the last moment before that report at which it was busy.
 
 Figures:
     round_s, cpu_s      That time, and the host's CPU time in it.
@@ -17,6 +18,7 @@ import asyncio
 import os
 import time
 from contextlib import AsyncExitStack
+from itertools import pairwise
 from typing import Any
 
 import torch
@@ -43,6 +45,7 @@ from tests.support.volunteers import Volunteer, packets_of
 
 WIDTH = 2048
 POLL_S = 0.1
+BUSY_CORES = 0.5  # answering the polls takes about a tenth
 RULES = {
     "codec": {"name": "topk512"},
     "outer": {"optimizer": "mean", "lr": defaults.SPARSE_OUTER_LR},
@@ -73,21 +76,27 @@ async def time_round(
             await sender.upload(packets, state.term.id)
 
         await asyncio.to_thread(cluster.run, "excuse", run.root)
-        began_s = time.monotonic()
-        began_cpu_s = sum(cpu_s_by_pid(pid).values())
+        samples = [(time.monotonic(), sum(cpu_s_by_pid(pid).values()))]
         peak_bytes = 0
         while True:
             await asyncio.sleep(POLL_S)
+            samples.append((time.monotonic(), sum(cpu_s_by_pid(pid).values())))
             peak_bytes = max(peak_bytes, anonymous_bytes(pid))
             position, state = await read_position()
             fragments = state.fragment_states.values()
             if all(each.num_updates and each.entry <= position for each in fragments):
-                break
-        return {
-            "round_s": time.monotonic() - began_s,
-            "cpu_s": sum(cpu_s_by_pid(pid).values()) - began_cpu_s,
-            "peak_bytes": peak_bytes,
-        }
+                return busy_span(samples) | {"peak_bytes": peak_bytes}
+
+
+def busy_span(samples: list[tuple[float, float]]) -> dict[str, float]:
+    """Takes pairs of a time and the CPU time until then. Idle ones at the end do not count."""
+    began_s, began_cpu_s = samples[0]
+    ended_s, ended_cpu_s = max(
+        (now_s, cpu_s)
+        for (before_s, before_cpu_s), (now_s, cpu_s) in pairwise(samples)
+        if cpu_s - before_cpu_s > BUSY_CORES * (now_s - before_s)
+    )
+    return {"round_s": ended_s - began_s, "cpu_s": ended_cpu_s - began_cpu_s}
 
 
 def main() -> None:
@@ -107,7 +116,9 @@ def main() -> None:
         del layers
         if args.cores:
             os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[: args.cores])
-        host = cluster.host(run).start()
+        host = cluster.host(run)
+        host.env["OMP_NUM_THREADS"] = str(len(os.sched_getaffinity(0)))  # as outside the tests
+        host.start()
         printed = parse_invite(cluster.invite_of(host))
         addresses = {"bootstrap": printed.bootstrap, "services": printed.services}
         invite = run.make_invite(Token(args.senders, 0), **addresses)
