@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 import time
 from contextlib import AsyncExitStack
 from itertools import pairwise
@@ -118,6 +119,7 @@ def main() -> None:
             os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[: args.cores])
         host = cluster.host(run)
         host.env["OMP_NUM_THREADS"] = str(len(os.sched_getaffinity(0)))  # as outside the tests
+        host.launcher = (sys.executable,)  # a fork would keep the threads of its parent
         host.start()
         printed = parse_invite(cluster.invite_of(host))
         addresses = {"bootstrap": printed.bootstrap, "services": printed.services}
