@@ -47,7 +47,7 @@ PIECE_S = 2e-5  # for each read from a caller's socket
 
 @dataclass(eq=False)
 class _Usage:
-    """What an admitted connection uses.
+    """The resources of an admitted connection.
 
     Attributes:
         party: That of its newest call.

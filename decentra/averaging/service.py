@@ -57,7 +57,7 @@ from decentra.storage.kept_rounds import KeptRounds
 from decentra.storage.log_store import LogStore, entries_before
 from decentra.storage.round_history import read_history
 
-# What all peers together may add to the log. With snapshots and on disk, that is 20 MB a day.
+# The allowance of all peers together in the log. With snapshots and on disk, that is 20 MB a day.
 # A counted delta clears its peer's debt, and a join is paid for by a use of its invite.
 LOG_BYTES_PER_S = 100.0
 FREE_LOG_BYTES = 2048.0  # for each peer; in an open run, also for the joins of each place

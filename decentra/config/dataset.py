@@ -77,7 +77,7 @@ def quote_path(path: str) -> str:
 
 
 def quote_url(url: str) -> str:
-    """Returns a URL that somebody has typed, with escapes for spaces and accents in its path."""
+    """Returns a typed URL, with escapes for spaces and accents in its path."""
     match = _SERVER.fullmatch(url)
     assert match is not None
     return (match[1] or "") + quote(match[2], safe="/=+%?#", errors="replace")

@@ -48,7 +48,7 @@ PEER_PROCESS_BYTES = 0.9e9  # the trainer with transformers and TRL, and its sid
 HOST_PROCESS_BYTES = 0.5e9
 RANK_PROCESS_BYTES = 0.6e9  # a further trainer, which has no sidecar; not measured
 DEVICE_CONTEXT_BYTES = 0.5e9  # an accelerator's runtime; not measured
-# The host works on one fragment at a time for each so many weights, if it has the cores.
+# The host gets one thread for this number of weights, if it has the cores.
 WEIGHTS_PER_HOST_THREAD = 8 * MAX_ELEMENTS
 MAX_HOST_THREADS = 8
 # These count fp32 copies of the values concerned.

@@ -71,7 +71,7 @@ class Ports:
         compute: The worker thread.
         events: Receives what the user should know.
         cpu_s: Returns the CPU time of the event loop's thread, by which callers are paced.
-        num_threads: A job of `compute` may work on so many fragments at once.
+        num_threads: The number of fragments on which a job of `compute` may work at once.
     """
 
     service: AveragingService

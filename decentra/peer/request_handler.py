@@ -112,7 +112,7 @@ class RequestHandler:
             raise Refused(f"{short(self.view.me)} does not have it yet") from None
 
     async def _send_blob(self, caller: Party, request: GetBlob, send: SendChunk) -> None:
-        """A blob is sent from a file, so a slow link holds one chunk and delays nobody."""
+        """A blob is sent from a file, so a slow link holds one chunk and delays no other."""
         async with self._downloads.take(caller) as turn:
             async with self._openings.take(caller):  # which is work for the one worker thread
                 file = await self.replica.open_blob(request)

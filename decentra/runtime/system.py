@@ -135,7 +135,7 @@ class Worker:
 def map_in_threads(
     job: Callable[[T], Result], items: Sequence[T], num_threads: int
 ) -> list[Result]:
-    """Returns `job` of each item, of which so many run at once. None outlasts this call."""
+    """Returns `job` of each item, with `num_threads` at once. None outlasts this call."""
     if min(num_threads, len(items)) <= 1:
         return [job(item) for item in items]
     with ThreadPoolExecutor(num_threads, thread_name_prefix="fragments") as pool:

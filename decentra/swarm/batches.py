@@ -241,7 +241,7 @@ class StepWatch:
         if pass_batches and self._num_batches > max(pass_batches, limit):
             raise TrainingError(
                 f"{self._num_batches} batches, more than a whole pass, led to no optimizer step. "
-                f"Do so long a warm-up before the loop. {NO_STEP_ADVICE}"
+                f"Move such a warm-up before the loop. {NO_STEP_ADVICE}"
             )
 
     def check_accumulation(self, *, has_skipped_batches: bool) -> None:

@@ -94,7 +94,7 @@ def has_equal_values(first: Tensor, second: Tensor) -> bool:
 
 
 def take_sample(values: Tensor, size: int) -> Tensor:
-    """Returns a copy of at most so many values. Their places depend only on their number."""
+    """Returns a copy of at most `size` values. Their places depend only on their number."""
     if values.numel() <= size:
         return values.clone()
     return values.take(_positions(values.numel(), size, values.device))

@@ -33,7 +33,7 @@ from decentra.protocol.requests import GetBlob, PutUpdates
 from decentra.storage.files import BlobStore
 
 MAX_BATCH_ELEMENTS = 1 << 22  # fragments are merged together up to this size
-BATCHES_PER_THREAD = 3  # several threads get so many each, so that they end at about the same time
+BATCHES_PER_THREAD = 3  # with fewer, one thread would often end long before the others
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from its peers, or if its disk is damaged.
 It then waits for `rounds.rollback_timeout_s`. Bytes that arrive earn back the time that they take
 at the least speed. So a source at that speed keeps the wait going, and a slower one cannot.
 
-False bytes cannot be told from true ones before their end. So each source can delay a rollback by
+False bytes are recognised only at their end. So each source can delay a rollback by
 about as long as two copies take at the least speed. If a source is silent for the time of one copy,
 the host may roll back before it asks the next.
 """

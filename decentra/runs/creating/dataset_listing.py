@@ -46,7 +46,7 @@ from decentra.runtime import activity
 # Short shards keep the end of a pass short, and long ones save messages and downloads.
 USUAL_NUM_SHARDS = 512
 MIN_NUM_SHARDS = 64
-MIN_SHARD_ROWS = 16  # unless fewer have as many bytes as so many pieces of a long document
+MIN_SHARD_ROWS = 16  # a long document counts as one row for each of its pieces
 MAX_SHARD_ROWS = 8192
 FEW_HELD_OUT_PLACES = 8  # with fewer, whole topics of a sorted dataset are missing
 NUM_DOWNLOADS = 8

@@ -194,6 +194,6 @@ def _report_rows(
         if num_affected >= next_report_at:
             activity.print_line(str(report))
             next_report_at *= 10
-        if num_unusable >= 2 * num_rows:  # so many have a whole pass in them
+        if num_unusable >= 2 * num_rows:  # these include a whole pass
             raise DataError(f"the run's dataset has nothing to learn from; {report}")
         yield row
