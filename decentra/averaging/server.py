@@ -337,8 +337,9 @@ class AveragingServer:
     async def _get_blob(self, call: Call) -> None:
         admission = self._access.check_peer(call.metadata)
         data = await _read_only_request(call)
+        request = _parse_request(data, admission, {GetBlob.TAG: GetBlob})
         await asyncio.wait([self.service.host_peer], timeout=timing.CALL_S)
-        await self._transfer(call, _parse_request(data, admission, {GetBlob.TAG: GetBlob}))
+        await self._transfer(call, request)
 
     async def _upload(self, call: Call) -> bytes:
         try:

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import random
 from collections.abc import Sequence
+from io import BytesIO
 from typing import Any
 
 import pytest
@@ -218,10 +219,10 @@ def test_a_lying_neighbour_does_no_harm(lie: Lie) -> None:
 
 @pytest.mark.parametrize("is_slow", [False, True], ids=["false", "slow"])
 def test_weights_come_from_another_peer_if_one_sends_them_badly(is_slow: bool) -> None:
-    async def read_badly(_request: GetBlob) -> bytes:
+    async def open_badly(_request: GetBlob) -> BytesIO:
         if is_slow:
             world.machines[CLEO].uplink.bytes_per_s = 0.1
-        return bytes(80)
+        return BytesIO(bytes(80))
 
     async def scenario() -> None:
         world.start_host()
@@ -229,7 +230,7 @@ def test_weights_come_from_another_peer_if_one_sends_them_badly(is_slow: bool) -
         world.start(BEN, Role.STORAGE)
         world.start(CLEO, Role.STORAGE)
         await leave_behind(world, BEN)
-        world.agent(CLEO).replica.read = read_badly
+        world.agent(CLEO).replica.open_blob = open_badly
         world.cut(ANNA, BEN)
         await world.until(lambda: world.events_of(BEN, "caught-up"), DEADLINE_S)
         world.cuts.clear()

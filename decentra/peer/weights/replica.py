@@ -156,7 +156,7 @@ class Replica:
         return await self.weights.open_blob(request.fragment, request.digest)
 
     async def restore(self, index: RoundIndex) -> None:
-        """Stores the weights of an earlier round for `read`. Raises like `WeightTable.restore`."""
+        """Stores the weights of an earlier round to serve. Raises like `WeightTable.restore`."""
         try:
             for num_done, files in enumerate(index.fragments):
                 self._work = FragmentProgress(

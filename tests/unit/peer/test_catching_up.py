@@ -113,10 +113,14 @@ async def test_endless_requests_for_old_weights_do_not_stall_the_host(
     host = world.agent(HOST).replica
     requests = [GetBlob(step.weights, DENSE) for step in host.weights[DENSE].files.steps[-9:-1]]
 
+    async def read(request: GetBlob) -> bytes:
+        with await host.open_blob(request) as file:
+            return file.read()
+
     num_rounds = world.state.num_rounds
-    assert all(await asyncio.gather(*map(host.read, requests)))
+    assert all(await asyncio.gather(*map(read, requests)))
     assert world.state.num_rounds >= num_rounds + len(requests)
 
     asked_at = now()
-    assert await host.read(requests[-1])
+    assert await read(requests[-1])
     assert now() < asked_at + 1, "the newest answer is kept"
