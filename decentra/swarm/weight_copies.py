@@ -91,7 +91,7 @@ class WeightCopyWatch:
             copy_K = _sample(candidate).to(parameter.dtype)
             known = (self._at_creation[index], self._before_step[index], _sample(parameter))
             is_copy = any(torch.equal(copy_K, weights_K.to(copy_K)) for weights_K in known)
-            if is_copy and len(copy_K.unique()) > 1:  # zeros, or a count of steps, match by chance
+            if is_copy and copy_K.diff().any():  # zeros, or a count of steps, match by chance
                 self._warn(optimizer)
 
     def _warn(self, optimizer: Optimizer) -> None:

@@ -18,20 +18,21 @@ from tests.support.in_process_swarm import in_event_loop, in_thread, layout_of, 
 NUM_STEPS = 8
 
 
-class CopyingSgd(torch.optim.SGD):
+class CopyingSgd(Optimizer):
     """Copies the weights at one step, as Lookahead, MADGRAD and schedule-free optimizers do."""
 
     def __init__(self, parameters: Any, copy_step: int, dtype: torch.dtype) -> None:
-        super().__init__(parameters, lr=0.1)
+        super().__init__(parameters, {})
         self._steps_left = copy_step
         self._dtype = dtype
 
-    def step(self, closure: None = None) -> None:
-        if self._steps_left == 0:
-            for parameter in self.param_groups[0]["params"]:
-                self.state[parameter]["slow"] = parameter.detach().to(self._dtype, copy=True)
+    @torch.no_grad()
+    def step(self) -> None:
+        for parameter in self.param_groups[0]["params"]:
+            if self._steps_left == 0:
+                self.state[parameter]["slow"] = parameter.to(self._dtype, copy=True)
+            parameter -= 0.1 * parameter.grad
         self._steps_left -= 1
-        torch.optim.SGD.step.__wrapped__(self)
 
 
 def make_model() -> nn.Module:

@@ -161,6 +161,7 @@ async def test_a_loop_without_a_total_is_refused_in_a_run_with_epochs(tmp_path: 
             await in_thread(pair.step)
 
 
+@pytest.mark.filterwarnings("ignore:.*(are lost|is lost)")
 @in_event_loop
 async def test_a_loop_that_trains_past_the_end_still_gets_the_last_weights(tmp_path: Path) -> None:
     model = one_weight()
@@ -226,6 +227,7 @@ async def test_training_without_counted_steps_is_exchanged_at_the_end(tmp_path: 
         assert model.weight.item() == 7.0
 
 
+@pytest.mark.filterwarnings("ignore:.*further ones are lost")
 @in_event_loop
 async def test_finish_unfreezes_the_model_and_says_why_it_lacks_the_last_weights(
     tmp_path: Path,
