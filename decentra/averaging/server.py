@@ -67,7 +67,7 @@ from decentra.runtime.transport.turn_queue import TurnQueue
 
 MAX_LOGGED_ANSWER_CHARS = 1000
 MAX_MALFORMED_FRAMES = 20  # in one stream, before it is ended
-MAX_UPLOADS = 4  # of one peer: its packets and its log, also on a connection that has just broken
+MAX_UPLOADS = 4  # per peer: packets and log, on its present connection and on a broken one
 # A page of the log ends at either limit.
 ENTRIES_PER_PAGE = 256
 PAGE_BYTES = 512 << 10

@@ -163,7 +163,7 @@ class Service:
     _log_allowance: Allowance = field(init=False)
     _deal_allowance: Allowance = field(init=False)
     _join_allowance: Allowance = field(init=False)
-    _addresses: dict[PeerId, str] = field(init=False, default_factory=dict)  # of uninvited peers
+    _addresses: dict[PeerId, str] = field(init=False, default_factory=dict)  # uninvited peers only
     _barrier: TermBarrier = field(init=False)
     _has_begun: asyncio.Event = field(init=False, default_factory=asyncio.Event)
     _reporter: EntryReporter = field(init=False)

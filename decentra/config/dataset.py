@@ -108,7 +108,7 @@ class DatasetSpec(FrozenConfig):
     split: _Name | None = Field(None, description="the split that chose the files")
     columns: tuple[ColumnName, ...] = Field(min_length=1, max_length=32)
     column_map: ColumnMap | None = Field(None, description="what they mean, from --columns")
-    seed: int = Field(0, ge=0, lt=NUM_SEEDS, description="of the order of reading; default: drawn")
+    seed: int = Field(0, ge=0, lt=NUM_SEEDS, description="sets the row order; default: random")
     is_shuffled: bool = Field(False, description="peers keep all rows in memory, and mix them")
     num_held_out_rows: int = Field(0, ge=0, le=MAX_HELD_OUT_ROWS)
     num_held_out_places: int = Field(1, ge=1, le=MAX_HELD_OUT_ROWS)

@@ -52,7 +52,7 @@ DEVICE_CONTEXT_BYTES = 0.5e9  # an accelerator's runtime; not measured
 WEIGHTS_PER_HOST_THREAD = 8 * MAX_ELEMENTS
 MAX_HOST_THREADS = 8
 # These count fp32 copies of the values concerned.
-HOST_THREAD_COPIES = 12.0  # of a fragment; `python -m tests.bench.host_round` measures it
+HOST_THREAD_COPIES = 12.0  # an estimate for the fragment that one thread works on
 TRAINER_COPIES = 4.0  # the weights, their gradient and two moments
 SIDECAR_COPIES = 2.0  # the committed weights and the vectors that the trainer copies into
 DISK_COPIES = 5.0  # two checkpoints, the updates since, and one being written; measured 4.7
