@@ -346,18 +346,33 @@ PeerMessage = Hello | UpdateReport | Heartbeat | ShardReport | Goodbye
 
 
 @dataclass(frozen=True, slots=True)
+class SlowTrainers:
+    """The trainers that no round waits for, see `pacing`.
+
+    Attributes:
+        trainers: Their ids.
+        delta_tokens: The number of tokens that each of them trains on before it sends a delta.
+    """
+
+    trainers: Many[PeerId] = ()
+    delta_tokens: Count = 0
+
+
+@dataclass(frozen=True, slots=True)
 class Plan:
-    """The current reducers and turns.
+    """The current reducers, and when trainers send their deltas.
 
     Attributes:
         reducers: The fragments that peers reduce, each with its reducer. All others are the host's.
-        current_trainers: The trainers that offer deltas now, if they take turns; else empty.
+        current_trainers: The trainers that send deltas now, if they take turns; else empty.
+        slow: The trainers that send less often. They take no turns.
     """
 
     TAG: ClassVar[str] = "plan"
 
     reducers: PerFragment[tuple[FragmentId, PeerId]] = ()
     current_trainers: Many[PeerId] = ()
+    slow: SlowTrainers = field(default_factory=SlowTrainers)
 
 
 @dataclass(frozen=True, slots=True)

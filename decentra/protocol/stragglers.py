@@ -104,7 +104,7 @@ class StragglerPolicy(Generic[Source]):
             self._stragglers[source] = 0
         for source in self._started_at.keys() - expected:
             del self._started_at[source]
-        for source in arrived:
+        for source in arrived.keys() & self._durations_s.keys():
             self._started_at[source] = now
         self.round_began_at = now
 

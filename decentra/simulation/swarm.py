@@ -1,8 +1,10 @@
 """The rounds of a run without faults, for peers that take turns on one model. No I/O.
 
 Slices, shares, codecs, clipping and the outer step are the code of a real run. In a sync run the
-weights are therefore those of a real run. In an async run all peers are in every round, and its
-update reaches them in the middle of the next one, since packets take half of the uplink.
+weights are therefore those of a real run. In an async run, all rounds take the same time, so a
+peer's number of steps is its speed. At the end of a round, the rules of a real run decide which
+peers send a delta. The update reaches the peers in the middle of the next round, since packets take
+half of the uplink.
 
 Shapes: N elements of a fragment, W words of a packed one, S state vectors of the outer optimizer,
 L layers, E experts.
@@ -35,8 +37,9 @@ from decentra.models.moe.packing import pack_fragment
 from decentra.models.sharing.roles import assign_roles, is_of_norm
 from decentra.models.sharing.shared import SharedModel
 from decentra.peer.sending.delta_tracker import DeltaTracker
-from decentra.protocol import limits, log, placement, roster
-from decentra.protocol.messages import NO_DIGEST, DataSize, DeltaId
+from decentra.protocol import limits, log, pacing, placement, roster
+from decentra.protocol.coordination.turns import Turns, turn_size
+from decentra.protocol.messages import NO_DIGEST, Counters, DataSize, DeltaId, Plan
 from decentra.runs.exporting import weight_average
 from decentra.runtime.ranks import Ranks
 from decentra.swarm.counting import TokenCounter
@@ -53,12 +56,14 @@ class Learner:
         step: Makes the optimizer step with this number, from 0 on. It may return the loss.
         num_steps: Its steps in the whole run.
         forge: For a hostile peer: returns what it sends instead of a delta.
+        claimed_speedup: For a hostile peer: the factor by which it overstates its speed.
         is_allowed: Its deltas are not clipped, as after `decentra allow`.
     """
 
     step: Callable[[int], float | None]
     num_steps: int
     forge: Callable[[Fragment, WeightedDelta], WeightedDelta] | None = None
+    claimed_speedup: float = 1.0
     is_allowed: bool = False
 
 
@@ -176,7 +181,12 @@ class Costs:
 
 @dataclass
 class _Peer:
-    """A trainer and its sidecar. `shifts` has the updates that have not reached it yet."""
+    """A trainer and its sidecar.
+
+    Attributes:
+        shifts: The updates that have not reached it yet.
+        sent: Its counters when it sent its newest delta.
+    """
 
     learner: Learner
     experts: tuple[int, ...]
@@ -187,6 +197,26 @@ class _Peer:
     routed_LE: Tensor | None = None
     steps: range = range(0)
     kept_steps: float = 0.0
+    sent: Counters = field(default_factory=Counters)
+
+    @property
+    def num_tokens(self) -> int:
+        """Its tokens so far, or its steps if the model's inputs cannot be counted."""
+        return max(self.steps.stop, self.counter.num_tokens)
+
+    def report(self, num_rounds: int) -> Counters:
+        """Returns the counters of its heartbeat. A round counts as one second."""
+        return Counters(
+            num_steps=self.steps.stop,
+            num_tokens=self.num_tokens,
+            tokens_per_s=self.learner.claimed_speedup * self.num_tokens / num_rounds,
+            round_steps=self.sent.round_steps,
+        )
+
+    def start_delta(self) -> None:
+        """Records that it sends a delta now."""
+        round_steps = self.steps.stop - self.sent.num_steps
+        self.sent = Counters(self.steps.stop, self.num_tokens, round_steps=round_steps)
 
     def progress_of(self, fragment: Fragment) -> TrainerProgress:
         """Returns the steps and tokens behind a fragment, as a real trainer reports them."""
@@ -194,8 +224,7 @@ class _Peer:
         if experts and self.routed_LE is not None:
             tokens_E = self.routed_LE.sum(dim=0) // len(self.routed_LE)
             return TrainerProgress(self.steps.stop, tuple(tokens_E[experts].tolist()))
-        num_tokens = max(self.steps.stop, self.counter.num_tokens)
-        return TrainerProgress(self.steps.stop, (num_tokens,) * len(fragment.parts))
+        return TrainerProgress(self.steps.stop, (self.num_tokens,) * len(fragment.parts))
 
 
 @dataclass
@@ -241,6 +270,8 @@ class SimulatedSwarm:
         self._previous_weights = weights
         self._manifest = manifest
         self._model = model
+        self._plan = Plan()
+        self._turns = Turns()
         self._allowed = {PeerId(name) for name, each in learners.items() if each.is_allowed}
         self._optimizer = optimizer or outer_optimizer_of(manifest)
         fragments = model.layout.fragments
@@ -274,7 +305,14 @@ class SimulatedSwarm:
         }
 
     def pulled_weights(self) -> Weights:
-        """Returns what `decentra pull` would write now: from scratch, the last rounds' mean."""
+        """Returns the weights that `decentra pull` would write now."""
+        progress = self.num_rounds / self._manifest.stop.num_slices
+        if weight_average.is_averaged(self._manifest, progress):
+            return self.averaged_weights()
+        return self.weights
+
+    def averaged_weights(self) -> Weights:
+        """Returns the mean of the last rounds' weights of a pretraining run."""
         num_undone = weight_average.num_averaged_rounds(self.num_rounds) - 1
         pulled = {}
         for fragment in self._model.layout.fragments:
@@ -305,8 +343,9 @@ class SimulatedSwarm:
         self._previous_weights = dict(self.weights)
         sent_bytes = dict.fromkeys(self._peers, 0)
         update_bytes = 0
+        senders = self._choose_senders()
         for fragment in self._model.layout.fragments:
-            deltas = self._collect_deltas(fragment)
+            deltas = self._collect_deltas(fragment, senders)
             if not deltas:
                 continue
             result = self._reduce(fragment, deltas)
@@ -353,12 +392,41 @@ class SimulatedSwarm:
             new_LE = count_routed_tokens(module) - before_LE
             peer.routed_LE = new_LE if peer.routed_LE is None else peer.routed_LE + new_LE
 
-    def _collect_deltas(self, fragment: Fragment) -> dict[PeerId, WeightedDelta]:
+    def _choose_senders(self) -> list[PeerId]:
+        """Makes the round's plan as the service would, and returns the peers that send a delta."""
+        if self._manifest.is_sync or self.is_over:
+            self._plan = Plan()
+            return list(self._peers)
+        reports = {name: peer.report(self.num_rounds) for name, peer in self._peers.items()}
+        slow = pacing.find_slow_trainers(reports)
+        others = [name for name in reports if name not in slow.trainers]
+        turn = self._turns.draw(others, turn_size(len(self._histories)))
+        self._plan = Plan(current_trainers=turn, slow=slow)
+
+        senders = []
+        for name, peer in self._peers.items():
+            is_due = pacing.is_delta_due(
+                self._plan,
+                self._manifest.rounds,
+                name,
+                num_steps=peer.steps.stop - peer.sent.num_steps,
+                num_tokens=peer.num_tokens - peer.sent.num_tokens,
+            )
+            if is_due:
+                peer.start_delta()
+                senders.append(name)
+        return senders
+
+    def _trainers_of(self, fragment: Fragment) -> list[PeerId]:
+        return [name for name, peer in self._peers.items() if fragment.id in peer.trackers]
+
+    def _collect_deltas(
+        self, fragment: Fragment, senders: Collection[PeerId]
+    ) -> dict[PeerId, WeightedDelta]:
         deltas = {}
-        trainers = {
-            name: peer for name, peer in self._peers.items() if fragment.id in peer.trackers
-        }
-        for name, peer in trainers.items():
+        trainers = self._trainers_of(fragment)
+        for name in [name for name in trainers if name in senders]:
+            peer = self._peers[name]
             tracker = peer.trackers[fragment.id]
             live_N = peer.live[fragment.id]
             weights_N = self.weights[fragment.id]
@@ -389,6 +457,7 @@ class SimulatedSwarm:
             bounds=self._describe_slices() if manifest.is_sync else history.clipper,
             limit=limits.limit_of(manifest, history.logged),
             allowed=self._allowed,
+            active_fraction=pacing.active_fraction(self._plan, deltas, self._trainers_of(fragment)),
             residual=history.residual,
             state_SN=history.state_SN,
         )

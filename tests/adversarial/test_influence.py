@@ -151,3 +151,21 @@ def test_an_update_is_shortened_to_its_limit(codec: str) -> None:
     assert 0.9 < measured.ratio_to(limit) <= 1
     assert measured == update.magnitude
     assert update.step_fraction < 1e-9
+
+
+def test_a_stale_delta_weighs_less_and_is_not_reported_as_clipped() -> None:
+    clipper = Clipper(FRAGMENT)
+    for senders in (HONEST, HONEST[1:], HONEST[1:], HONEST[1:]):
+        clipper.record_round(senders)
+    ages = clipper.record_round(HONEST)
+    deltas = {peer: replace(delta, age=ages[peer]) for peer, delta in honest_deltas().items()}
+    clipped = clipper.clip(deltas)
+    assert [delta.weight(0) for delta in clipped.deltas.values()] == [250, 1000, 1000]
+    assert not any(delta.is_clipped for delta in clipped.deltas.values())
+    assert clipper.clip({HONEST[0]: deltas[HONEST[0]]}).step_fraction == 1
+
+
+def test_stale_deltas_make_no_room_for_a_very_long_one() -> None:
+    deltas = {peer: replace(delta, age=100) for peer, delta in honest_deltas().items()}
+    update_N = update_of(Clipper(FRAGMENT), deltas | {MALLORY: as_delta(1e4 * noise(9))})
+    assert update_N.norm() < 1.1 * MAX_INFLUENCE * (COMMON_N + noise(0)).norm()

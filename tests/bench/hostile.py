@@ -1,19 +1,22 @@
 """Measures what one hostile trainer of four costs a run, and what the defence costs honest runs.
 
-    python -m tests.bench.hostile [--json] [--seeds 3] [--only attacks,honest,fast,several]
+    python -m tests.bench.hostile [--json] [--seeds 3] [--only attacks,crowd,honest,...]
 
 The peers are a `SimulatedSwarm`. The model is small, the other settings are the defaults,
 and all peers train all fragments from the first step on. The model that is scored is the one that
 `pull` writes: the mean of the last rounds.
 
 Each figure is a held-out loss over that of a baseline, minus 1, as the mean over the seeds:
-    worst_over_honest   The worst of `ATTACKS`. The baseline is three honest peers.
+    worst_over_honest   The worst attack beside three honest peers, and beside a slow crowd
+                        in which the attacker claims to be the fastest. The crowd has six slow
+                        peers, with and without two fast ones. The baseline is the honest peers.
     clipping_cost       The worst case of four honest peers: with the same text, with a text each,
                         or with batches of 4, 8, 8 and 16. The baseline is `outer.clipping=false`.
     fast_peer_cost      Four honest peers, one of which makes ten times the steps. The baseline is
                         the same.
     allowed_peer_cost   The same after `decentra allow` for that peer.
     three_over_honest   Three hostile peers of eight. The baseline is the five honest peers.
+    pace_over_honest    The same if the three also claim to be the fastest, and so set the pace.
 """
 
 from __future__ import annotations
@@ -45,15 +48,20 @@ SHAPE = {
 }
 SEQ_LEN = 64
 NUM_ROUNDS = 48
+NUM_CROWD_ROUNDS = 24
 NUM_QUICK_ROUNDS = 2
+CROWD_ATTACKS = ("scaled, false tokens", "reversed, scaled, false tokens")  # the two most harmful
+FALSE_SPEEDUP = 1000
 NUM_WINDOWS = 128  # of each held-out text
 # Maps each group of comparisons to the figure that reports its worst one.
 FIGURES = {
     "attacks": "worst_over_honest",
+    "crowd": "worst_over_honest",
     "honest": "clipping_cost",
     "fast": "fast_peer_cost",
     "allowed": "allowed_peer_cost",
     "several": "three_over_honest",
+    "colluding": "pace_over_honest",
 }
 
 
@@ -63,6 +71,7 @@ class PeerSetting:
     batch_size: int = 8
     speed: int = 1  # multiplies the steps in a round
     attack: Attack | None = None
+    claimed_speedup: float = 1.0
     is_allowed: bool = False
 
 
@@ -89,8 +98,12 @@ def make_learner(run: Pretraining, name: str, peer: PeerSetting) -> Learner:
     domains = DOMAINS if peer.domain is None else [peer.domain]
     texts = [read_embedded_domain(domain).train for domain in domains]
     windows = WindowSampler(texts, SEQ_LEN, run.manifest.seed, name)
-    honest = replace(run.learner(windows, peer.batch_size, peer.speed), is_allowed=peer.is_allowed)
-    return honest if peer.attack is None else replace(honest, forge=peer.attack.forge)
+    return replace(
+        run.learner(windows, peer.batch_size, peer.speed),
+        forge=None if peer.attack is None else peer.attack.forge,
+        claimed_speedup=peer.claimed_speedup,
+        is_allowed=peer.is_allowed,
+    )
 
 
 def held_out_loss(setting: RunSetting, seed: int) -> float:
@@ -121,6 +134,17 @@ def all_comparisons() -> list[Comparison]:
         attacked = RunSetting(3 * honest + (PeerSetting(attack=attack),))
         comparisons.append(Comparison("attacks", name, attacked, RunSetting(3 * honest)))
 
+    crowds = {
+        "six slow": 6 * honest,
+        "six slow, two fast": 6 * honest + 2 * (PeerSetting(speed=5),),
+    }
+    for crowd_name, crowd in crowds.items():
+        baseline = RunSetting(crowd, num_rounds=NUM_CROWD_ROUNDS)
+        for name in CROWD_ATTACKS:
+            attacker = PeerSetting(attack=ATTACKS[name], claimed_speedup=FALSE_SPEEDUP)
+            attacked = replace(baseline, peers=(*crowd, attacker))
+            comparisons.append(Comparison("crowd", f"{crowd_name}; {name}", attacked, baseline))
+
     specialists = tuple(PeerSetting(domain) for domain in DOMAINS)
     honest_swarms = {
         "the same text": 4 * honest,
@@ -141,6 +165,10 @@ def all_comparisons() -> list[Comparison]:
     hostile = (PeerSetting(attack=ATTACKS["reversed, scaled, false tokens"]),)
     attacked = RunSetting(5 * honest + 3 * hostile)
     comparisons.append(Comparison("several", "three of eight", attacked, RunSetting(5 * honest)))
+    colluding = (replace(hostile[0], speed=5, claimed_speedup=FALSE_SPEEDUP),)
+    attacked = RunSetting(5 * honest + 3 * colluding)
+    name = "three of eight, which set the pace"
+    comparisons.append(Comparison("colluding", name, attacked, RunSetting(5 * honest)))
     return comparisons
 
 
@@ -188,8 +216,8 @@ def main() -> None:
     rows = [summarise(comparison, losses) for comparison in comparisons]
 
     result: dict[str, Any] = {}
-    for group, figure in FIGURES.items():
-        excesses = [row["over_baseline"] for row in rows if row["group"] == group]
+    for figure in FIGURES.values():
+        excesses = [row["over_baseline"] for row in rows if FIGURES[row["group"]] == figure]
         result[figure] = max(excesses, default=None)
     result |= {"seeds": num_seeds, "rows": rows, "machine": describe_machine()}
     print_result(result, args.json)

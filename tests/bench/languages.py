@@ -1,4 +1,4 @@
-"""Texts in four languages, for peers whose data differs.
+"""Texts in several languages, for peers whose data differs.
 
 They are the sayings in Debian's fortune packages. Those have licences of their own, so `apt-get`
 downloads them when they are first needed. Nothing is installed.
@@ -12,7 +12,8 @@ from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-PACKAGES = {"en": "fortunes", "de": "fortunes-de", "it": "fortunes-it", "pl": "fortunes-pl"}
+# The defaults of `init` were first chosen with the first set. Russian has another script.
+SETS = {"languages": ("en", "de", "it", "pl"), "other_languages": ("cs", "es", "ru", "en")}
 FOLDER = Path(__file__).parents[2] / ".report" / "languages"
 DOCUMENT_CHARACTERS = 2000
 SEPARATOR = "\n%\n"  # between two sayings in a file
@@ -22,7 +23,8 @@ SEPARATOR = "\n%\n"  # between two sayings in a file
 def read_language(language: str) -> list[str]:
     """Returns documents that each have some sayings. No saying occurs twice."""
     sayings = set()
-    for path in _unpacked(PACKAGES[language]).glob("usr/share/games/fortunes/**/*"):
+    package = "fortunes" if language == "en" else f"fortunes-{language}"
+    for path in _unpacked(package).glob("usr/share/games/fortunes/**/*"):
         is_index = path.suffix == ".dat" or path.is_symlink()
         if path.is_file() and not is_index and "off" not in path.parts:  # "off" is offensive
             text = path.read_bytes().decode(errors="ignore").replace("\0", "")

@@ -3,20 +3,20 @@
     python -m tests.bench.pretraining [--json] [--keep DIR] [--only PART,...]
 
     rounds   four peers with 3,000 steps each, beside DiLoCo with 30 steps a round
-    apart    four peers with a language each and a small model, beside DiLoCo in int8 and pooled
-    parallel AdamW with the batches of the four peers of `rounds`: data parallelism
+    apart    four peers with a language each and a small model, beside DiLoCo in int8 and pooled;
+             for two sets of languages
+    scaling  4, 16 and 32 peers with that small model and 1,000 steps each, and 4 peers with 12 that
+             are a fifth as fast; beside one machine, and DiLoCo and data parallelism on 16
     long     like `rounds`, beside DiLoCo with 100 steps a round
-    short    four peers with 600 steps each, in rounds of 5
-    eight    eight peers with 1,000 steps each, beside DiLoCo with 30 steps a round
     large    four peers with 1,000 steps each, and an MoE of 10 M parameters with a BPE tokenizer
 
 Each peer of the swarm trains half of the experts, and updates arrive half a round late. All else
-is as `decentra init` chooses, and in `apart` the share is too. The rivals train all experts, send
-fp32, and wait for each update. All have the same schedule, and are scored on the mean of their last
-weights, as `pull` writes it.
+is as `decentra init` chooses, and in `apart` and `scaling` the share is too. The swarm is scored on
+what `pull` writes. The rivals have the same schedule, train all experts, and wait for each update.
+They are scored on their last weights or on the mean of their last rounds, whichever is better.
 
-The rivals' results are stored in `rivals/`, and are trained again only if the text differs. Their
-rates were the best of those in LOG.md, 31 December 2026. `rounds` and `long` have:
+The rivals' results are stored in `rivals/`, and are trained again only if the text differs. In
+`rounds` and `long` their rates were the best of those in LOG.md, 31 December 2026. These have:
     loss_over_diloco         the swarm's final loss, as the mean over the seeds, over DiLoCo's
     times_fewer_steps        the steps of one machine with one peer's batch, over the steps of each
                              peer until `pull` gives that machine's final loss
@@ -38,12 +38,14 @@ import torch
 
 from decentra.deltas.compression.packet import encode_packet
 from decentra.ids import experts_of
+from tests.bench import languages
 from tests.bench.commands import scratch_folder
 from tests.bench.measure import describe_machine, make_parser, print_result, stored
 from tests.bench.pretraining_trial import (
     SMALL_CONFIG,
     TOKENIZER_FILE,
     Result,
+    Text,
     Trial,
     run_trial,
     small_model,
@@ -84,11 +86,11 @@ class Rival:
         for rate in self.learning_rates:
             batch = f"--sft per_device_train_batch_size={self.batch_size}"
             options = f"{RIVAL_OPTIONS} {self.options} {batch} --sft learning_rate={rate}"
-            init = f"{options} {swarm.init}".strip()
+            init = f"{swarm.init} {options}".strip()
             trial = replace(swarm, init=init, seed=RIVAL_SEED, has_late_updates=False, num_own=8)
             if self.is_one_machine:  # its rounds only decide which weights are averaged
-                trial = replace(trial, inner_steps=min(ROUND_STEPS), num_peers=1)
-            results.append(result_of(trial, RIVAL_RESULTS))
+                trial = replace(trial, num_peers=1)
+            results.append(rival_result_of(trial))
         by_rate = {result["learning_rate"]: result["loss"] for result in results}
         return min(results, key=lambda result: result["loss"]) | {"loss_by_rate": by_rate}
 
@@ -96,16 +98,34 @@ class Rival:
 NESTEROV = f"{ADAMW} --set outer.optimizer=nesterov"
 DILOCO = Rival(NESTEROV, 4, (DILOCO_RATE,))
 ONE_MACHINE = Rival(NO_OUTER_STEP, 4, (0.0007,), is_one_machine=True)
-DATA_PARALLEL = Rival(f"{ADAMW} {NO_OUTER_STEP}", 16, (0.002,), is_one_machine=True)
 
 APART = Trial(25, small_model(8), num_steps=1500, num_own=None, text="languages")
 APART_DILOCO_RATES = (0.001, 0.002)
 # The defaults until 4 January 2027, with which each peer also trained only half of the experts.
 OLD_CODECS = ("topk512", "topk128")
 
+SCALING = Trial(25, small_model(8), num_steps=1000, num_own=None)
+SCALING_SEEDS_BY_PEERS = {4: SEEDS, 16: SEEDS, 32: SEEDS[:1]}
+SCALING_RIVAL_PEERS = 16
+MIXED = replace(SCALING, num_peers=16, num_slow=12, slowdown=5)
+SCALING_DILOCO = Rival(NESTEROV, 4, (0.001, 0.003))
+DATA_PARALLEL = Rival(NO_OUTER_STEP, 4 * SCALING_RIVAL_PEERS, (0.003,), is_one_machine=True)
+SMALL_ONE_MACHINE = Rival(NO_OUTER_STEP, 4, (0.0012,), is_one_machine=True)
+ONE_MACHINE_STEPS = (1000, 2000, 4000, 8000, 16_000)
+
 
 def result_of(trial: Trial, folder: Path) -> Result:
     return stored(folder / f"{trial.key()}.json", partial(run_trial, trial))
+
+
+def rival_result_of(trial: Trial, folder: Path = RIVAL_RESULTS) -> Result:
+    """Returns a result whose loss is that of the better of the last and the averaged weights."""
+    result = result_of(trial, folder)
+    return result | {"loss": min(result["loss_of_last_weights"], result["loss_of_average"])}
+
+
+def mean_of(results: Sequence[Result], key: str = "loss") -> float:
+    return fmean(result[key] for result in results)
 
 
 def diloco_at(learning_rate: float) -> Rival:
@@ -148,7 +168,7 @@ def compare_rounds(inner_steps: int, keep: Path) -> dict[str, Any]:
     trial = Trial(inner_steps)
     swarms = [result_of(Trial(ROUND_STEPS[inner_steps], seed=seed), keep) for seed in SEEDS]
     diloco = DILOCO.best_result(trial)
-    one_machine = ONE_MACHINE.best_result(trial)
+    one_machine = ONE_MACHINE.best_result(Trial(min(ROUND_STEPS)))
     loss = fmean(swarm["loss"] for swarm in swarms)
     needed_steps = fmean(steps_to_reach(one_machine["loss"], swarm["curve"]) for swarm in swarms)
     num_bytes = max(swarm["num_bytes"] for swarm in swarms)
@@ -162,7 +182,7 @@ def compare_rounds(inner_steps: int, keep: Path) -> dict[str, Any]:
         "times_fewer_bytes_than_diloco": diloco["num_bytes"] / num_bytes,
         "loss": loss,
         "loss_by_seed": [swarm["loss"] for swarm in swarms],
-        "loss_of_last_weights": fmean(swarm["loss_of_last_weights"] for swarm in swarms),
+        "loss_of_average": mean_of(swarms, "loss_of_average"),
         "curve": swarms[0]["curve"],
         "rivals": {
             "DiLoCo": _summary_of(diloco),
@@ -175,41 +195,82 @@ def _summary_of(result: Result) -> Result:
     return {key: result[key] for key in ("loss", "loss_by_rate", "curve")}
 
 
-def compare_apart(keep: Path) -> Result:
+def compare_apart(text: Text, keep: Path) -> Result:
     """Returns the losses when each peer has another language. DiLoCo's better rate counts."""
-
-    def results_of(trial: Trial, folder: Path) -> list[Result]:
-        return [result_of(replace(trial, seed=seed), folder) for seed in SEEDS]
-
-    def mean(results: Sequence[Result], key: str = "loss") -> float:
-        return fmean(result[key] for result in results)
-
-    swarms = results_of(APART, keep)
+    trials = [replace(APART, text=text, seed=seed) for seed in SEEDS]
+    swarms = [result_of(trial, keep) for trial in trials]
     as_published = f"{NESTEROV} --set codec.name=int8 --set outer.clipping=false"
     diloco_by_rate = {}
     for rate in APART_DILOCO_RATES:
         init = f"{APART.init} {as_published} --sft learning_rate={rate}"
-        trial = replace(APART, init=init, has_late_updates=False)
-        diloco_by_rate[rate] = results_of(trial, RIVAL_RESULTS)
-    diloco = min(diloco_by_rate.values(), key=mean)
+        rivals = [replace(trial, init=init, has_late_updates=False) for trial in trials]
+        diloco_by_rate[rate] = list(map(rival_result_of, rivals))
+    diloco = min(diloco_by_rate.values(), key=mean_of)
     one_machine = replace(
-        APART,
+        trials[0],
         init=f"{APART.init} {NO_OUTER_STEP} --set codec.name=fp32 --set outer.clipping=false",
         num_peers=1,
         num_steps=APART.num_peers * APART.num_steps,
         has_late_updates=False,
     )
-    pooled = results_of(one_machine, keep)
-    old_bytes = count_bytes(APART, OLD_CODECS, SMALL_CONFIG)
+    num_bytes = mean_of(swarms, "num_bytes")
+    return {
+        "languages": languages.SETS[text],
+        "seeds": len(SEEDS),
+        "loss": mean_of(swarms),
+        "diloco_loss": mean_of(diloco),
+        "pooled_loss": rival_result_of(one_machine)["loss"],
+        "bytes_over_old_default": num_bytes / count_bytes(APART, OLD_CODECS, SMALL_CONFIG),
+        "times_fewer_bytes_than_diloco": mean_of(diloco, "num_bytes") / num_bytes,
+        "loss_by_seed": [swarm["loss"] for swarm in swarms],
+        "loss_of_average": mean_of(swarms, "loss_of_average"),
+        "diloco_loss_by_rate": {rate: mean_of(each) for rate, each in diloco_by_rate.items()},
+    }
+
+
+def speedup_of(loss: float, one_machine: Mapping[int, float]) -> float:
+    """Returns the steps that one machine needs for a loss, over those of each peer.
+
+    Args:
+        loss: The final loss of a run of `SCALING.num_steps` steps.
+        one_machine: Its final loss by the steps of its run. It is interpolated over their log.
+    """
+    curve = [(math.log(num_steps), final_loss) for num_steps, final_loss in one_machine.items()]
+    return math.exp(steps_to_reach(loss, curve)) / SCALING.num_steps
+
+
+def compare_scaling(keep: Path) -> Result:
+    """Returns the losses by the number of peers, and with a majority of slow peers."""
+    losses_by_peers = {}
+    for num_peers, seeds in SCALING_SEEDS_BY_PEERS.items():
+        trials = [replace(SCALING, num_peers=num_peers, seed=seed) for seed in seeds]
+        losses_by_peers[num_peers] = [result_of(trial, keep)["loss"] for trial in trials]
+    loss_by_peers = {num_peers: fmean(losses) for num_peers, losses in losses_by_peers.items()}
+    mixed = [result_of(replace(MIXED, seed=seed), keep) for seed in SEEDS]
+
+    crowd = replace(SCALING, num_peers=SCALING_RIVAL_PEERS)
+    diloco = SCALING_DILOCO.best_result(crowd)
+    parallel = DATA_PARALLEL.best_result(crowd)
+    one_machine = {}
+    for num_steps in ONE_MACHINE_STEPS:
+        result = SMALL_ONE_MACHINE.best_result(replace(SCALING, num_steps=num_steps))
+        one_machine[num_steps] = result["loss"]
+    speedup = partial(speedup_of, one_machine=one_machine)
     return {
         "seeds": len(SEEDS),
-        "loss": mean(swarms),
-        "diloco_loss": mean(diloco),
-        "pooled_loss": mean(pooled),
-        "bytes_over_old_default": mean(swarms, "num_bytes") / old_bytes,
-        "times_fewer_bytes_than_diloco": mean(diloco, "num_bytes") / mean(swarms, "num_bytes"),
-        "loss_by_seed": [swarm["loss"] for swarm in swarms],
-        "diloco_loss_by_rate": {rate: mean(each) for rate, each in diloco_by_rate.items()},
+        "num_steps": SCALING.num_steps,
+        "loss_by_peers": loss_by_peers,
+        "diloco_loss": diloco["loss"],
+        "mixed_loss": mean_of(mixed),
+        "parallel_loss": parallel["loss"],
+        "speedup_by_peers": {num_peers: speedup(loss) for num_peers, loss in loss_by_peers.items()},
+        "diloco_speedup": speedup(diloco["loss"]),
+        "mixed_speedup": speedup(mean_of(mixed)),
+        "parallel_speedup": speedup(parallel["loss"]),
+        "one_machine_loss_by_steps": one_machine,
+        "loss_by_peers_and_seed": losses_by_peers,
+        "mixed_loss_by_seed": [result["loss"] for result in mixed],
+        "diloco_loss_by_rate": diloco["loss_by_rate"],
     }
 
 
@@ -236,7 +297,7 @@ def compare_once(trial: Trial, keep: Path) -> dict[str, float]:
 
 def main() -> None:
     parser = make_parser(__doc__)
-    parser.add_argument("--only", default="rounds,apart,parallel,long,short,eight,large")
+    parser.add_argument("--only", default="rounds,apart,scaling,long,large")
     parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
     args = parser.parse_args()
     parts = args.only.split(",")
@@ -246,15 +307,11 @@ def main() -> None:
         if "rounds" in parts:
             figures["rows"] = [compare_rounds(30, keep)]
         if "apart" in parts:
-            figures["apart"] = compare_apart(keep)
-        if "parallel" in parts:
-            figures["parallel"] = _summary_of(DATA_PARALLEL.best_result(Trial(30)))
+            figures["apart"] = [compare_apart(text, keep) for text in languages.SETS]
+        if "scaling" in parts:
+            figures["scaling"] = compare_scaling(keep)
         if "long" in parts:
             figures["long"] = compare_rounds(100, keep)
-        if "short" in parts:
-            figures["short"] = {"loss": result_of(Trial(5, num_steps=600), keep)["loss"]}
-        if "eight" in parts:
-            figures["eight"] = compare_once(Trial(30, num_peers=8, num_steps=1000), keep)
         if "large" in parts:
             figures["large"] = compare_once(Trial(30, LARGE_MODEL, num_steps=1000), keep)
     print_result(figures | {"machine": describe_machine()}, args.json)

@@ -14,7 +14,7 @@ import shlex
 import subprocess
 import sys
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import cache
 from importlib.util import find_spec
@@ -24,12 +24,14 @@ from tempfile import TemporaryDirectory
 from typing import Any, Literal
 
 import torch
+from datasets import Dataset
 from tokenizers.implementations import ByteLevelBPETokenizer
 
 from decentra.runs.run_dir import RunDir
 from decentra.simulation import arms, recipe
 from decentra.simulation.report import EVERYBODY
-from decentra.simulation.swarm import Weights
+from decentra.simulation.swarm import Learner, Weights
+from decentra.train.trainer import SwarmTrainer
 from tests.bench import languages
 from tests.bench.measure import make_parser, print_result, report_progress
 from tests.support.chats import write_jsonl
@@ -51,7 +53,7 @@ OPTIONS = recipe.CommonOptions(device="cpu")
 
 Result = dict[str, Any]
 # With "overlapping", every fourth document of a peer is in any of the languages.
-Text = Literal["code", "languages", "overlapping"]
+Text = Literal["code", "languages", "other_languages", "overlapping"]
 
 
 @dataclass(frozen=True)
@@ -67,6 +69,9 @@ class Trial:
         has_late_updates: Peers train on during a round, as in a real run. DiLoCo's peers wait.
         num_own: The experts of each peer. With None, `init` chooses.
         text: What the peers read.
+        num_slow: How many of the peers are slow. Rounds then take a fixed time, as on a real
+            uplink, and `inner_steps` and `num_steps` are those of the fast peers.
+        slowdown: A fast peer's steps for each step of a slow one.
     """
 
     inner_steps: int
@@ -77,15 +82,13 @@ class Trial:
     has_late_updates: bool = True
     num_own: int | None = 4
     text: Text = "code"
+    num_slow: int = 0
+    slowdown: int = 1
 
     def options(self) -> list[str]:
         """Returns the options of `decentra init`, apart from the budget."""
-        options = [
-            "--peers",
-            str(self.num_peers),
-            "--set",
-            f"rounds.inner_steps={self.inner_steps}",
-        ]
+        min_steps = self.inner_steps // self.slowdown
+        options = ["--peers", str(self.num_peers), "--set", f"rounds.inner_steps={min_steps}"]
         if self.num_own is not None:
             options += ["--num-experts", str(self.num_own)]
         return options + shlex.split(self.init)
@@ -137,7 +140,8 @@ def documents_of(text: Text, num_peers: int) -> tuple[list[list[str]], list[str]
         held_out = documents[:NUM_HELD_OUT_DOCUMENTS]
         trained = documents[NUM_HELD_OUT_DOCUMENTS:]
         return [trained[index::num_peers] for index in range(num_peers)], held_out
-    by_language = [languages.read_language(language) for language in languages.PACKAGES]
+    codes = languages.SETS["languages" if text == "overlapping" else text]
+    by_language = list(map(languages.read_language, codes))
     num_held_out = NUM_HELD_OUT_DOCUMENTS // len(by_language)
     held_out = [document for each in by_language for document in each[:num_held_out]]
     own = [each[num_held_out:] for each in by_language]
@@ -229,7 +233,24 @@ def run_trial(trial: Trial, *, num_evaluations: int = NUM_EVALUATIONS) -> Result
             rows = {name: run.prepare_rows([file], {}).train for name, file in files.items()}
             trainer = recipe.make_common_trainer(run, rows, OPTIONS)
             experiment = recipe.make_experiment(run_dir, trainer, rows, {"held out": test_rows})
+            experiment = _speed_up_fast_peers(trial, experiment, trainer, rows)
             return _train(trial, experiment, num_evaluations)
+
+
+def _speed_up_fast_peers(
+    trial: Trial, experiment: arms.Experiment, trainer: SwarmTrainer, rows: Mapping[str, Dataset]
+) -> arms.Experiment:
+    """Gives the fast peers more steps in a round than the run's minimum."""
+    manifest = experiment.manifest
+    fast_rounds = manifest.rounds.model_copy(update={"inner_steps": trial.inner_steps})
+    fast_manifest = manifest.model_copy(update={"rounds": fast_rounds})
+    fast_peers = experiment.peers[: trial.num_peers - trial.num_slow]
+
+    def make_learner(peers: Sequence[str], seed: int) -> Learner:
+        own_manifest = fast_manifest if peers[0] in fast_peers else manifest
+        return recipe.make_learner(trainer, own_manifest, rows, peers, seed)
+
+    return replace(experiment, make_learner=make_learner)
 
 
 def _train(trial: Trial, experiment: arms.Experiment, num_evaluations: int) -> Result:
@@ -253,6 +274,7 @@ def _train(trial: Trial, experiment: arms.Experiment, num_evaluations: int) -> R
         "learning_rate": experiment.manifest.inner_lr,
         "curve": curve,
         "loss": curve[-1][1],
+        "loss_of_average": round(loss_of(swarm.averaged_weights()), 4),
         "loss_of_last_weights": round(loss_of(swarm.weights), 4),
         "num_bytes": swarm.costs.num_bytes,
     }

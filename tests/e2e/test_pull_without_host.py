@@ -44,7 +44,8 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FinishedRun]:
     root = tmp_path_factory.mktemp("finished")
     with LocalCluster(root) as cluster, pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_STATE_HOME", str(root / "state"))  # the peer's cache of the model's files
-        run = cluster.init(f"stop.rounds={NUM_ROUNDS}", "rounds.inner_steps=1")
+        constant_rate = 'sft.lr_scheduler_type="constant"'  # so that `pull` averages
+        run = cluster.init(f"stop.rounds={NUM_ROUNDS}", "rounds.inner_steps=1", constant_rate)
         host = cluster.host(run).start()
         invite = cluster.invite_of(host)
         joined = cluster.peer("join", invite, "anna").start().wait_for_success(200)

@@ -96,7 +96,7 @@ class SliceTrainer(SimTrainer):
         self.record.update((step, fragments) for step in steps)
         for fragment in fragments:
             self.values[fragment] = self.values[fragment] + self._change_of(fragment, steps)
-        await asyncio.sleep(num_steps * self._step_s)
+        await asyncio.sleep(num_steps * self.step_s)
         await self._wait_until_awake()
         self.num_steps += num_steps
         self._on_steps()

@@ -54,6 +54,7 @@ class SimTrainer:
         values: The live weights of each fragment.
         ledgers: What was trained in each fragment.
         keeps_ledgers: Otherwise they stay empty, which saves time and memory with large models.
+        step_s: The duration of its further steps.
         drift: Each step also adds this to every weight.
         expert_tokens_per_step: Less than `TOKENS_PER_STEP` if a router splits the tokens.
     """
@@ -83,7 +84,7 @@ class SimTrainer:
 
         self._layout = layout
         self._rng = rng
-        self._step_s = step_s
+        self.step_s = step_s
         self._max_steps = max_steps
         self._wait_until_awake = wait_until_awake
         self._on_steps: Callable[[], None] = lambda: None
@@ -94,13 +95,17 @@ class SimTrainer:
     async def run(self) -> None:
         """Trains until `max_steps`."""
         while self._max_steps is None or self.num_steps < self._max_steps:
-            await asyncio.sleep(self._step_s)
+            await asyncio.sleep(self.step_s)
             await self._wait_until_awake()
             is_at_limit = self._step_limit is not None and self.num_steps >= self._step_limit
             if not self.is_paused and not is_at_limit:
                 self._step()
         self.is_finished = True
         self._on_steps()
+
+    def finish(self) -> None:
+        """Makes the current step the last one."""
+        self._max_steps = self.num_steps
 
     def _step(self) -> None:
         for fragment in sorted(self.trained - self._awaiting_load):
@@ -116,7 +121,12 @@ class SimTrainer:
 
     @property
     def totals(self) -> TrainerTotals:
-        return TrainerTotals(self.num_steps, TOKENS_PER_STEP * self.num_steps, loss=1.0)
+        return TrainerTotals(
+            num_steps=self.num_steps,
+            num_tokens=TOKENS_PER_STEP * self.num_steps,
+            loss=1.0,
+            tokens_per_s=TOKENS_PER_STEP / self.step_s if self.num_steps else 0.0,
+        )
 
     @property
     def memory(self) -> SimTrainer:
@@ -148,7 +158,7 @@ class SimTrainer:
             self._snapshot = {}
 
     async def settle(self) -> None:
-        await asyncio.sleep(self._step_s / 2)
+        await asyncio.sleep(self.step_s / 2)
 
     def exchanging(self, _arriving: object = ()) -> AbstractAsyncContextManager[None]:
         return nullcontext()

@@ -54,7 +54,8 @@ class Pretraining:
     """A run of so many rounds, at a constant rate. By default, every peer trains all experts."""
 
     def __init__(self, settings: Mapping[str, Any], num_rounds: int = 1) -> None:
-        chosen = merge_settings(settings, {"stop": {"rounds": num_rounds}})
+        constant_rate = {"lr_scheduler_type": "constant_with_warmup"}
+        chosen = merge_settings(settings, {"stop": {"rounds": num_rounds}, "sft": constant_rate})
         self.manifest, layout = describe_run(scratch_manifest(chosen))
         config = make_config(self.manifest.model.config)
         read = partial(read_tensor, build_model(config, self.manifest.seed))

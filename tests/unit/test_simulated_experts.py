@@ -94,3 +94,20 @@ def test_a_peer_computes_with_rounded_copies_of_the_experts_of_others() -> None:
                 rounded = PackedStack(values[None], scales[None], 4, exact.shape[1])
                 expected = exact if fragment is own else rounded.unpack(0, torch.float32)
                 assert torch.equal(projections[slot.name.removesuffix(".weight")].read(), expected)
+
+
+def test_a_slow_peer_sends_less_often_and_in_the_last_round() -> None:
+    run = small_run(experts_per_peer=4, num_rounds=8)
+    sent_in_rounds = []
+
+    def record(fragment: Fragment, delta: WeightedDelta) -> WeightedDelta:
+        if fragment.module == DENSE:
+            sent_in_rounds.append(swarm.num_rounds)
+        return delta
+
+    learners = {name: learner_of(run, name) for name in PEERS}
+    for name in PEERS[:3]:
+        learners[name] = replace(learners[name], num_steps=4 * learners[name].num_steps)
+    swarm = run.swarm(learners | {"dan": replace(learners["dan"], forge=record)})
+    swarm.run()
+    assert sent_in_rounds == [1, 4, 7, 8]

@@ -69,7 +69,8 @@ def pull(
     """Download and verify the model, as a folder that transformers or PEFT can load.
 
     A finished sync run gives its best round, by the peers' held-out losses. Other runs give their
-    newest weights, or in pretraining the mean of their last ones.
+    newest weights. A pretraining run whose learning rate has not decayed yet gives the mean of
+    its last rounds.
     """
     round_number = _parse_round(round_text)
     configure_plain_logging(verbose)

@@ -52,10 +52,11 @@ class WeightedDelta:
     Attributes:
         delta: The peer's live weights minus the run's.
         tokens: The tokens behind the delta, for each of the fragment's parts.
-        weights: The weight of each part in a mean. Default: its tokens.
+        weights: The weight of each part in a mean. Default: its tokens divided by its age.
         fractions: In a round of slices, how much of each part counts.
         is_clipped: Whether it weighs notably less than the peer claims.
         packet: The delta as its peer encoded it.
+        age: The number of rounds since its peer's previous delta, see `Clipper.record_round`.
     """
 
     delta: DecodedPacket
@@ -64,10 +65,11 @@ class WeightedDelta:
     fractions: tuple[float, ...] = ()
     is_clipped: bool = False
     packet: bytes = field(default=b"", repr=False)
+    age: int = 1
 
     def weight(self, part: int) -> float:
         """Returns the weight of the part with this index."""
-        return self.weights[part] if self.weights else self.tokens[part]
+        return self.weights[part] if self.weights else self.tokens[part] / self.age
 
     def kept(self, part: int) -> float:
         """Returns the factor on the part with this index."""
@@ -94,6 +96,7 @@ class _Measured:
 
     num_tokens: int
     norms_T: Tensor
+    age: int
 
     @property
     def norm(self) -> float:
@@ -185,11 +188,28 @@ class Clipper:
     max_weight: float = MAX_INFLUENCE
     # The parts of each trainer's last deltas, newest last.
     _history: dict[PeerId, deque[list[_Measured]]] = field(default_factory=dict)
+    _num_rounds: int = 0
+    _newest_round: dict[PeerId, int] = field(default_factory=dict)  # with a delta of each trainer
 
     def keep_only(self, trainers: Collection[PeerId]) -> None:
         """Forgets all other peers, so that they no longer vote on the median."""
         for peer in self._history.keys() - set(trainers):
             del self._history[peer]
+        for peer in self._newest_round.keys() - set(trainers):
+            del self._newest_round[peer]
+
+    def record_round(self, senders: Collection[PeerId]) -> dict[PeerId, int]:
+        """Counts a round, and returns the age of each sender's delta in rounds, at least 1.
+
+        A delta that spans several rounds is stale: faster trainers have already made much of its
+        progress. Dividing its weight by its age is FedAsync's polynomial discount with an exponent
+        of 1 (arXiv 1903.03934, section 5.2). A trainer's first delta has the age 1.
+        """
+        previous = self._num_rounds
+        self._num_rounds += 1
+        ages = {peer: self._num_rounds - self._newest_round.get(peer, previous) for peer in senders}
+        self._newest_round |= dict.fromkeys(senders, self._num_rounds)
+        return ages
 
     def clip(
         self, deltas: Mapping[PeerId, WeightedDelta], allowed: Collection[PeerId] = ()
@@ -219,7 +239,7 @@ class Clipper:
                 delta,
                 tokens=tuple(part.tokens[peer] for part in parts),
                 weights=weights,
-                is_clipped=sum(weights) < NOTABLE_FRACTION * sum(claims),
+                is_clipped=delta.age * sum(weights) < NOTABLE_FRACTION * sum(claims),
             )
         return ClippedDeltas(clipped, step_fraction=min(part.step_fraction for part in parts))
 
@@ -245,7 +265,7 @@ class Clipper:
         weights = {}
         for peer, delta in deltas.items():
             counted = delta.num_tokens if peer in allowed else min(delta.num_tokens, max_tokens)
-            weights[peer] = counted if delta.has_trained else 0.0
+            weights[peer] = counted / delta.age if delta.has_trained else 0.0
         return _PartWeights(tokens, weights)
 
     def _votes(self, index: int) -> list[list[_Measured]]:
@@ -267,7 +287,7 @@ class Clipper:
             pairs = zip(parts, self._split(directions_N), strict=True)
             for index, (values, directions_n) in enumerate(pairs):
                 norms_T = tensor_norms(values, self.fragment.parts[index])
-                part = _Measured(delta.tokens[index], norms_T)
+                part = _Measured(delta.tokens[index], norms_T, delta.age)
                 measured[peer].append(part)
                 if part.has_trained:
                     values.add_to(directions_n, 1 / part.norm)
@@ -342,20 +362,21 @@ def _clip_tokens(
         counted[peer] = delta.num_tokens if peer in allowed else min(delta.num_tokens, max_tokens)
 
     trained = [peer for peer, delta in deltas.items() if delta.has_trained]
+    full_weights = {peer: counted[peer] / deltas[peer].age for peer in trained}
     weights = dict.fromkeys(deltas, 0.0)
     total_influence = 0.0
     for peer in trained:
         if peer in allowed:
-            weights[peer] = counted[peer]
+            weights[peer] = full_weights[peer]
             continue
         length = usual.ratio(deltas[peer].norms_T)
         # The second term is the larger one only if the organiser has raised `max_weight`.
         max_influence = caps[peer] * max(usual_tokens, counted[peer] / MAX_INFLUENCE)
-        weights[peer] = min(counted[peer], max_influence / length)
+        weights[peer] = min(counted[peer], max_influence / length) / deltas[peer].age
         total_influence += weights[peer] * length
 
     # A mean divides by the sum of its weights, which would undo the clipping of a lone delta.
-    min_weight: float = min(usual_tokens, sum(counted[peer] for peer in trained))
+    min_weight: float = min(usual_tokens, sum(full_weights.values()))
     # A claim of very few tokens must not make room for a very long delta.
     min_weight = max(min_weight, total_influence / (MAX_INFLUENCE * len(deltas)))
     step_fraction = min(1.0, sum(weights.values()) / min_weight) if min_weight else 1.0

@@ -131,6 +131,9 @@ def reduce_round(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> Roun
 def _clip(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> ClippedDeltas:
     if isinstance(current.bounds, SliceRound):
         return ClippedDeltas(_clip_slices(current, current.bounds, deltas))
+    if current.manifest.is_pretraining:  # in fine-tuning, a slow peer's data is as important
+        ages = current.bounds.record_round(deltas)
+        deltas = {peer: replace(delta, age=ages[peer]) for peer, delta in deltas.items()}
     if current.manifest.outer.clipping:
         return current.bounds.clip(deltas, current.allowed)
     return ClippedDeltas(dict(deltas))

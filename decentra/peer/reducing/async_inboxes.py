@@ -15,7 +15,7 @@ from decentra.ids import FragmentId, PeerId
 from decentra.peer.reducing.inboxes import Inboxes, RoundDeltas
 from decentra.peer.reducing.merge import MergeJob, ReceivedDelta
 from decentra.peer.view import RunView
-from decentra.protocol import timing, validation
+from decentra.protocol import pacing, timing, validation
 from decentra.protocol.requests import DeltaHeader
 from decentra.protocol.stragglers import StragglerPolicy
 
@@ -39,10 +39,14 @@ class DeltaInbox:
         # The trainers that the newest merge waited for. The turn may change before its entry.
         self._awaited: Collection[PeerId] = ()
 
-    def add(self, sender: PeerId, delta: ReceivedDelta) -> None:
-        """Keeps a delta in place of its sender's previous one."""
+    def add(self, sender: PeerId, delta: ReceivedDelta, *, is_slow: bool = False) -> None:
+        """Stores a delta in place of its sender's previous one.
+
+        A slow trainer sends at any time of a round, so its arrival says nothing about the pace.
+        """
         self.deltas[sender] = delta
-        self._stragglers.record_arrival(sender, delta.arrived_at)
+        if not is_slow:
+            self._stragglers.record_arrival(sender, delta.arrived_at)
 
     def forget_peer(self, peer: PeerId) -> None:
         """Drops all that is known about a peer."""
@@ -78,8 +82,15 @@ class DeltaInbox:
                 self._allowed_at[peer] = max(self.allowed_at(peer), oldest_credit_at) + interval_s
         return selected
 
-    def due_at(self, awaited: Collection[PeerId]) -> float:
-        """Returns when to merge, if no further delta of these trainers arrives."""
+    def due_at(self, awaited: Collection[PeerId], *, needs_majority: bool) -> float:
+        """Returns when to merge, if no further delta arrives.
+
+        Args:
+            awaited: The trainers that the round waits for.
+            needs_majority: Fewer than half of them get a round only after the straggler timeout.
+                A forged delta takes no time to make. If the others were passed over because they
+                seem slow, its sender would outweigh them by the number of its rounds.
+        """
         senders = [peer for peer, delta in self.deltas.items() if delta.packet]
         if not senders:
             return math.inf
@@ -87,23 +98,13 @@ class DeltaInbox:
         arrived = self._arrival_times()
         is_complete = self._stragglers.is_enough(awaited, arrived, first_at)
         cut_off_at = first_at if is_complete else self._stragglers.deadline(awaited, arrived)
-        due_at = max(cut_off_at, self._minority_due_at(awaited))
-        return max(due_at, min(map(self.allowed_at, senders)))
+        if needs_majority and 2 * len(self.deltas.keys() & set(awaited)) < len(awaited):
+            timeout_at = self._stragglers.round_began_at + self._stragglers.max_wait_s
+            cut_off_at = max(cut_off_at, timeout_at)
+        return max(cut_off_at, min(map(self.allowed_at, senders)))
 
     def _arrival_times(self) -> dict[PeerId, float]:
         return {peer: delta.arrived_at for peer, delta in self.deltas.items()}
-
-    def _minority_due_at(self, awaited: Collection[PeerId]) -> float:
-        """Returns when fewer than half of the trainers may have a round, or 0 if half have come.
-
-        A forged delta takes no time to make. If the others were not waited for because they seem
-        slow, its sender would outweigh them by the number of its rounds.
-        """
-        num_arrived = len(self.deltas.keys() & set(awaited))
-        is_bounded = self._manifest.outer.clipping and len(awaited) >= MIN_VOTERS
-        if not is_bounded or 2 * num_arrived >= len(awaited):
-            return 0.0
-        return self._stragglers.round_began_at + self._manifest.rounds.straggler_timeout_s
 
 
 class AsyncInboxes(Inboxes):
@@ -126,7 +127,8 @@ class AsyncInboxes(Inboxes):
     def receive(self, sender: PeerId, header: DeltaHeader, packet: bytes, now: float) -> bool:
         if packet and not self._counts(sender, header):
             return False
-        self.of(header.fragment).add(sender, ReceivedDelta(header, packet, now))
+        is_slow = sender in self._view.plan.slow.trainers
+        self.of(header.fragment).add(sender, ReceivedDelta(header, packet, now), is_slow=is_slow)
         if len(packet) < SMALL_PACKET_BYTES:
             self._small_delta_at = now
         self.changed.set()
@@ -140,7 +142,8 @@ class AsyncInboxes(Inboxes):
             inbox = self.of(fragment)
             if not inbox.deltas:
                 continue
-            due_at = inbox.due_at(self._trainers_in_turn(fragment))
+            awaited = self._awaited_trainers(fragment)
+            due_at = inbox.due_at(awaited, needs_majority=self._needs_majority(fragment))
             if due_at <= now:
                 due.append(fragment)
             else:
@@ -154,8 +157,17 @@ class AsyncInboxes(Inboxes):
         # The longest waiting come first, or a slow peer would merge the same ones again and again.
         return sorted(due, key=lambda fragment: self.of(fragment).start)
 
-    def _trainers_in_turn(self, fragment: FragmentId) -> list[PeerId]:
-        return self._view.trainers(fragment, among=self._view.plan.current_trainers)
+    def _awaited_trainers(self, fragment: FragmentId) -> list[PeerId]:
+        view = self._view
+        in_turn = view.trainers(fragment, among=view.plan.current_trainers)
+        if view.state.is_stopping:
+            return [peer for peer in in_turn if not view.peer(peer).is_done]
+        return [peer for peer in in_turn if peer not in view.plan.slow.trainers]
+
+    def _needs_majority(self, fragment: FragmentId) -> bool:
+        view = self._view
+        in_turn = view.trainers(fragment, among=view.plan.current_trainers)
+        return view.state.manifest.outer.clipping and len(in_turn) >= MIN_VOTERS
 
     def _linger_until(self, due: Sequence[FragmentId]) -> float:
         """Returns the time until which complete fragments wait for the incomplete ones.
@@ -177,7 +189,7 @@ class AsyncInboxes(Inboxes):
     async def select(self, fragment: Fragment, now: float) -> RoundDeltas:
         view = self._view
         self._drop_stale(fragment.id)
-        deltas = self.of(fragment.id).select(self._trainers_in_turn(fragment.id), now)
+        deltas = self.of(fragment.id).select(self._awaited_trainers(fragment.id), now)
 
         trainers = view.trainers(fragment.id)
         new_clipper = Clipper(fragment, view.state.manifest.outer.max_weight)
@@ -185,10 +197,7 @@ class AsyncInboxes(Inboxes):
         # At the end, the votes of those that have left bound a late delta.
         if not view.state.is_stopping:
             clipper.keep_only({*trainers, *deltas})
-        active_fraction = 1.0
-        if view.plan.current_trainers:
-            active_fraction = min(1.0, len(deltas) / max(1, len(trainers)))
-        return RoundDeltas(deltas, clipper, active_fraction)
+        return RoundDeltas(deltas, clipper, pacing.active_fraction(view.plan, deltas, trainers))
 
     def end_merge(self, job: MergeJob, damaged: Sequence[PeerId]) -> None:
         fragment = job.round.fragment.id

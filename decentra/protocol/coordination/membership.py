@@ -62,7 +62,7 @@ class Membership:
         state: The state of the run.
         peers: Their records.
         to_announce: The peers that have changed in a way that the others have yet to learn of.
-        version: Grows when a peer comes, leaves, or changes in a way that matters to the plan.
+        version: Grows with each change of the peers or the run that matters to the plan.
     """
 
     state: RunState
@@ -106,6 +106,8 @@ class Membership:
                 self._put(record)
             case log.Placed():
                 self._put(self._record_of(entry.peer))
+            case log.Stopping():
+                self.version += 1
             case log.Revocation():
                 self.mark_absent(PeerId(entry.subject), f"revoked: {entry.reason}")
 

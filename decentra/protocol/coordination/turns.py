@@ -30,15 +30,17 @@ class Turns:
     _last_turn_of: dict[PeerId, int] = field(default_factory=dict)
 
     def draw(self, trainers: Sequence[PeerId], size: int) -> tuple[PeerId, ...]:
-        """Chooses the trainers of the next turn.
+        """Returns the trainers of the next turn, or none if all of them fit into one.
 
         Half of them are those that have waited longest. The rest is drawn by lot, so that trainers
         that joined together do not stay together.
 
         Args:
-            trainers: More than `size` trainers.
+            trainers: The candidates.
             size: How many to choose.
         """
+        if len(trainers) <= size:
+            return ()
         self._number += 1
         by_lot = sorted(trainers, key=lambda peer: rendezvous(str(self._number), peer))
         by_wait = sorted(by_lot, key=lambda peer: self._last_turn_of.get(peer, 0))

@@ -27,6 +27,9 @@ from decentra.config.sft import MAX_BATCH_SIZE, MEASURED_ROUND_STEPS
 from decentra.devices.forecast import FLOPS_PER_TOKEN_AND_PARAMETER, GPU_FLOPS_PER_S, expected_peers
 
 TOKENS_PER_PARAMETER = 20
+# The compute of the default model. Below it, the fit extrapolates to learning rates that are too
+# high (tests/bench/LOG.md, "a second set of languages").
+MIN_FLOPS = 1e14
 USUAL_RUN_STEPS = 10_000  # at least; a small model needs steps more than it needs a large batch
 MIN_RUN_STEPS = 3000  # are left where a GPU's steps are made larger to fit into a round
 MIN_PEER_TOKENS = 512  # in a step
@@ -76,6 +79,7 @@ def pretraining_settings(model: ModelScale, manifest: Manifest, round_s: float) 
     usual_tokens = TOKENS_PER_PARAMETER * model.num_parameters
     num_tokens = manifest.stop.tokens or usual_tokens
     flops = model.flops_per_token * max(num_tokens, usual_tokens)  # the fit has no shorter runs
+    flops = max(flops, MIN_FLOPS)
     best_step_tokens = 0.2920 * flops**0.3271
     best_lr = 0.3118 * flops**-0.125
 

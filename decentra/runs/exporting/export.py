@@ -35,7 +35,7 @@ from decentra.runs.exporting.fetch_weights import (
 )
 from decentra.runs.exporting.trained_model import TrainedModel, write_merged, write_result
 from decentra.runs.exporting.training_record import async_record, sync_record
-from decentra.runs.exporting.weight_average import to_state_dict
+from decentra.runs.exporting.weight_average import is_averaged, to_state_dict
 from decentra.runs.losses import warn_of_model
 from decentra.runs.reading.fetch import cache_model
 from decentra.runs.reading.reader import HostReader, RunReader
@@ -135,8 +135,9 @@ async def _export(
     coverage = report_coverage(before.state, details["num_rounds"])
 
     num_averaged = 1
+    progress = before.state.progress
     is_newest = details["num_rounds"] >= before.state.num_rounds
-    if reader.manifest.is_pretraining and options.round_number is None and is_newest:
+    if options.round_number is None and is_newest and is_averaged(reader.manifest, progress):
         with activity.step("averaging the last rounds"):
             num_averaged = await average_last_rounds(reader, weights)
     if options.without:

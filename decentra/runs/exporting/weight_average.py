@@ -1,6 +1,8 @@
 """Averages the weights of a run's last rounds.
 
-The mean predicts better than the newest weights, which carry the noise of the last batches.
+At a high learning rate the newest weights carry the noise of the last batches, and the mean usually
+has a lower loss. After the learning rate has decayed, the newest weights have the lower loss.
+
 Shapes: N is the number of values in a fragment.
 """
 
@@ -11,6 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 import torch
 from torch import Tensor
 
+from decentra.config import Manifest
 from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.fragments.flatten import rows_of_slot, slot_views
 from decentra.deltas.fragments.layout import Fragment, Layout
@@ -20,6 +23,18 @@ from decentra.protocol import log
 ROUNDS_PER_AVERAGED_ROUND = 6  # the mean covers the last sixth of a run
 MAX_AVERAGED_ROUNDS = 16  # a host keeps about this many updates
 OTHER_ENTRIES_PER_ROUND = 10  # beside at most one commit for each fragment
+CONSTANT_SCHEDULERS = ("constant", "constant_with_warmup")
+
+
+def is_averaged(manifest: Manifest, progress: float | None) -> bool:
+    """Returns whether `pull` averages: in pretraining, unless the learning rate has decayed.
+
+    Args:
+        manifest: The run.
+        progress: The fraction of its budget that is done; None if it has no budget.
+    """
+    is_constant = (manifest.sft or {}).get("lr_scheduler_type") in CONSTANT_SCHEDULERS
+    return manifest.is_pretraining and (is_constant or progress != 1)
 
 
 def num_averaged_rounds(num_rounds: int) -> int:

@@ -6,11 +6,17 @@ from itertools import accumulate
 
 import torch
 
+from decentra.config import Manifest
 from decentra.deltas.compression.packet import encode_packet
 from decentra.deltas.fragments.layout import build_layout
 from decentra.ids import FragmentId
 from decentra.protocol import log
-from decentra.runs.exporting.weight_average import mean_of_last, num_averaged_rounds, updates_before
+from decentra.runs.exporting.weight_average import (
+    is_averaged,
+    mean_of_last,
+    num_averaged_rounds,
+    updates_before,
+)
 from tests.support.digests import fake_digest
 
 DENSE = FragmentId("dense/0")
@@ -53,3 +59,11 @@ def test_the_mean_covers_a_fraction_of_the_run_and_stops_at_a_rollback() -> None
 def test_longer_runs_average_more_rounds_up_to_a_limit() -> None:
     averaged = [num_averaged_rounds(num_rounds) for num_rounds in (0, 11, 12, 60, 10_000)]
     assert averaged == [1, 1, 2, 10, 16]
+
+
+def test_weights_are_not_averaged_once_the_learning_rate_has_decayed() -> None:
+    decaying = Manifest(name="run", sft={})
+    constant = Manifest(name="run", sft={"lr_scheduler_type": "constant"})
+    assert is_averaged(decaying, progress=0.5)
+    assert not is_averaged(decaying, progress=1.0)
+    assert is_averaged(constant, progress=1.0)

@@ -1,0 +1,95 @@
+"""Decides when a trainer of an async run sends a delta. No I/O, no clock, no randomness.
+
+A mean of deltas from few and from many local steps moves less far than the fast trainers would
+alone, and clipping scales the long deltas down to the short ones. Therefore the fastest trainers
+set the pace of the rounds. Trainers that are less than half as fast are *slow*: no round waits for
+them, and they send less often, so that all deltas hold a similar number of tokens. In pretraining,
+the outer step also discounts such deltas by their age (`Clipper.record_round`).
+
+Speeds are self-reported. The pace is the median of the three fastest trainers, so one false report
+cannot raise it above the speed of an honest trainer. Two colluding trainers can.
+Trials: tests/bench/LOG.md, "slow trainers".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from statistics import median_low
+
+from decentra.config.sections import RoundSpec
+from decentra.config.sft import MEASURED_ROUND_STEPS
+from decentra.ids import PeerId
+from decentra.protocol.bounds import clamp_count
+from decentra.protocol.messages import Counters, Plan, SlowTrainers
+
+NUM_PACE_SETTERS = 3
+SLOW_FRACTION = 0.5  # of the pace
+# A slow trainer's delta holds this fraction of a fast one's tokens. Above one half, clipping does
+# not bind the fast trainers. Larger deltas are staler, and give a higher loss.
+DELTA_FRACTION = 0.6
+# No report of other peers makes a trainer withhold more steps than this.
+MAX_WITHHELD_STEPS = MEASURED_ROUND_STEPS[-1]
+
+
+def find_slow_trainers(reports: Mapping[PeerId, Counters]) -> SlowTrainers:
+    """Returns the slow trainers, and the number of tokens that their deltas should hold.
+
+    The three fastest trainers are never slow, so that a reducer always has a majority to wait for.
+    Neither is a trainer that has not reported a speed yet.
+
+    Args:
+        reports: The newest counters of each active trainer.
+    """
+    ranked = sorted(reports, key=lambda peer: (-reports[peer].tokens_per_s, peer))
+    fastest = [reports[peer] for peer in ranked[:NUM_PACE_SETTERS]]
+    others = ranked[NUM_PACE_SETTERS:]
+    if not others:
+        return SlowTrainers()
+    min_tokens_per_s = SLOW_FRACTION * median_low(report.tokens_per_s for report in fastest)
+    slow = [peer for peer in others if 0 < reports[peer].tokens_per_s < min_tokens_per_s]
+    if not slow:
+        return SlowTrainers()
+    delta_tokens = round(DELTA_FRACTION * median_low(map(_tokens_per_delta, fastest)))
+    return SlowTrainers(tuple(sorted(slow)), clamp_count(delta_tokens))
+
+
+def _tokens_per_delta(report: Counters) -> float:
+    return report.round_steps * report.num_tokens / max(1, report.num_steps)
+
+
+def is_delta_due(
+    plan: Plan, rounds: RoundSpec, trainer: PeerId, *, num_steps: int, num_tokens: int
+) -> bool:
+    """Returns whether a trainer that keeps training should send a delta.
+
+    The caller also applies `rounds.min_interval_s`, and sends the last delta regardless.
+
+    Args:
+        plan: The service's current plan.
+        rounds: The run's settings.
+        trainer: The trainer's id.
+        num_steps: Its local steps since its previous delta.
+        num_tokens: The tokens of these steps.
+    """
+    if num_steps < rounds.inner_steps:
+        return False
+    if trainer in plan.slow.trainers:
+        return num_tokens >= plan.slow.delta_tokens or num_steps >= MAX_WITHHELD_STEPS
+    return not plan.current_trainers or trainer in plan.current_trainers
+
+
+def active_fraction(plan: Plan, senders: Collection[PeerId], trainers: Collection[PeerId]) -> float:
+    """Returns the factor on an outer step, which is below 1 if trainers take turns.
+
+    A delta then holds the local steps of several rounds.
+
+    Args:
+        plan: The service's current plan.
+        senders: The trainers whose deltas are in the step.
+        trainers: All trainers of the fragment.
+    """
+    if not plan.current_trainers:
+        return 1.0
+    num_senders = len(set(senders).difference(plan.slow.trainers))
+    num_trainers = len(set(trainers).difference(plan.slow.trainers))
+    return min(1.0, max(1, num_senders) / max(1, num_trainers))
