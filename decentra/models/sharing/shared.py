@@ -379,6 +379,7 @@ def frozen_samples(model: nn.Module, shared: Mapping[str, ModelTensor]) -> dict[
             samples[name] = sample_matrix(sharding.gather_corner(parameter, NUM_SAMPLED_ROWS))
         elif isinstance(width, int):
             unit_vectors = torch.eye(min(NUM_SAMPLED_ROWS, width), width, device=parameter.device)
+            unit_vectors.requires_grad_()  # or bitsandbytes may repack the weights on a CPU
             bias = 0.0 if layer.bias is None else layer.bias
             samples[name] = APPROXIMATE_MARK + sample_matrix(layer(unit_vectors) - bias)
     return samples
