@@ -13,7 +13,8 @@ Trials: tests/bench/LOG.md, "slow trainers".
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from statistics import median_low
 
 from decentra.config.sections import RoundSpec
@@ -31,30 +32,57 @@ DELTA_FRACTION = 0.6
 MAX_WITHHELD_STEPS = MEASURED_ROUND_STEPS[-1]
 
 
-def find_slow_trainers(reports: Mapping[PeerId, Counters]) -> SlowTrainers:
+def find_slow_trainers(
+    reports: Mapping[PeerId, Counters], shares: Mapping[PeerId, Collection[int]]
+) -> SlowTrainers:
     """Returns the slow trainers, and the number of tokens that their deltas should hold.
 
-    The three fastest trainers are never slow, so that a reducer always has a majority to wait for.
-    Neither is a trainer that has not reported a speed yet.
+    A trainer is slow if it is slow among all trainers, and also among the trainers of each of its
+    experts. Otherwise one trainer that claims to be fast could take over an expert. An expert with
+    fewer than three trainers has no majority to lose.
 
     Args:
         reports: The newest counters of each active trainer.
+        shares: The experts that each of them trains.
     """
     ranked = sorted(reports, key=lambda peer: (-reports[peer].tokens_per_s, peer))
-    fastest = [reports[peer] for peer in ranked[:NUM_PACE_SETTERS]]
-    others = ranked[NUM_PACE_SETTERS:]
-    if not others:
+    if len(ranked) <= NUM_PACE_SETTERS:
         return SlowTrainers()
-    min_tokens_per_s = SLOW_FRACTION * median_low(report.tokens_per_s for report in fastest)
-    slow = [peer for peer in others if 0 < reports[peer].tokens_per_s < min_tokens_per_s]
+    trainers_by_expert = defaultdict[int, list[PeerId]](list)
+    for peer in ranked:
+        for expert in shares[peer]:
+            trainers_by_expert[expert].append(peer)
+
+    slow = set(ranked)
+    for trainers in {tuple(ranked), *map(tuple, trainers_by_expert.values())}:
+        if len(trainers) >= NUM_PACE_SETTERS:
+            slow -= _fast_among(trainers, reports)
     if not slow:
         return SlowTrainers()
+    fastest = [reports[peer] for peer in ranked[:NUM_PACE_SETTERS]]
     delta_tokens = round(DELTA_FRACTION * median_low(map(_tokens_per_delta, fastest)))
     return SlowTrainers(tuple(sorted(slow)), clamp_count(delta_tokens))
 
 
+def _fast_among(ranked: Sequence[PeerId], reports: Mapping[PeerId, Counters]) -> set[PeerId]:
+    """Returns the trainers that are not slow, given all of them from the fastest to the slowest.
+
+    These include the three fastest, so that a reducer always has a majority to wait for, and the
+    trainers that have not reported a speed yet.
+    """
+    fastest = ranked[:NUM_PACE_SETTERS]
+    min_speed = SLOW_FRACTION * median_low(reports[peer].tokens_per_s for peer in fastest)
+    return {*fastest, *(peer for peer in ranked if not 0 < reports[peer].tokens_per_s < min_speed)}
+
+
 def _tokens_per_delta(report: Counters) -> float:
     return report.round_steps * report.num_tokens / max(1, report.num_steps)
+
+
+def has_speed_changed(before: Counters, after: Counters) -> bool:
+    """Returns whether a new report may change the slow trainers before the round ends."""
+    lower, higher = sorted([before.tokens_per_s, after.tokens_per_s])
+    return lower < SLOW_FRACTION * higher
 
 
 def is_delta_due(

@@ -398,7 +398,8 @@ class SimulatedSwarm:
             self._plan = Plan()
             return list(self._peers)
         reports = {name: peer.report(self.num_rounds) for name, peer in self._peers.items()}
-        slow = pacing.find_slow_trainers(reports)
+        shares = {name: peer.experts for name, peer in self._peers.items()}
+        slow = pacing.find_slow_trainers(reports, shares)
         others = [name for name in reports if name not in slow.trainers]
         turn = self._turns.draw(others, turn_size(len(self._histories)))
         self._plan = Plan(current_trainers=turn, slow=slow)

@@ -18,6 +18,8 @@ from decentra.deltas.compression.packet import decode_packet, encode_packet
 from decentra.deltas.fragments.layout import Fragment, Slot, build_layout
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.deltas.outer.clipping import MAX_INFLUENCE, Clipper, WeightedDelta, magnitude_of
+from decentra.deltas.outer.optimizers import Mean
+from decentra.deltas.outer.round import Round, reduce_round
 from decentra.ids import FragmentId, PeerId, expert_module
 from tests.support.attacks import ATTACKS, Attack
 from tests.support.merging import unclipped_update
@@ -169,3 +171,12 @@ def test_stale_deltas_make_no_room_for_a_very_long_one() -> None:
     deltas = {peer: replace(delta, age=100) for peer, delta in honest_deltas().items()}
     update_N = update_of(Clipper(FRAGMENT), deltas | {MALLORY: as_delta(1e4 * noise(9))})
     assert update_N.norm() < 1.1 * MAX_INFLUENCE * (COMMON_N + noise(0)).norm()
+
+
+def test_a_trainer_that_ignores_its_turn_gains_no_weight_by_fresher_deltas() -> None:
+    clipper = Clipper(FRAGMENT)
+    deltas = honest_deltas() | {MALLORY: as_delta(COMMON_N + noise(9))}
+    for senders in (deltas, [MALLORY], [MALLORY], [MALLORY]):
+        clipper.record_round(senders)
+    result = reduce_round(Round(MANIFEST, FRAGMENT, Mean(), clipper, active_fraction=0.25), deltas)
+    assert {delta.weight(0) for delta in result.deltas.values()} == {NUM_TOKENS / 4}

@@ -70,7 +70,7 @@ async def test_slow_trainers_neither_delay_nor_clip_the_fast_ones(slowdown: floa
 
 
 @pytest.mark.slow_variants
-@pytest.mark.parametrize("change", ["leave", "crash", "slow down"])
+@pytest.mark.parametrize("change", ["leave", "crash", "hang", "slow down"])
 @on_virtual_time
 async def test_rounds_continue_without_the_fast_trainers(change: str) -> None:
     world = await start_crowd(FAST, slowdown=4)
@@ -82,7 +82,7 @@ async def test_rounds_continue_without_the_fast_trainers(change: str) -> None:
         elif change == "crash":
             world.crash(peer)
         else:
-            world.machines[peer].trainer.step_s *= 4
+            world.machines[peer].trainer.step_s *= 1e6 if change == "hang" else 4
 
     await asyncio.sleep(3 * ROUND_S)
     num_deltas = Counter(delta.peer for delta in await deltas_during(world, 10 * ROUND_S))

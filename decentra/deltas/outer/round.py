@@ -133,7 +133,9 @@ def _clip(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> ClippedDelt
         return ClippedDeltas(_clip_slices(current, current.bounds, deltas))
     if current.manifest.is_pretraining:  # in fine-tuning, a slow peer's data is as important
         ages = current.bounds.record_round(deltas)
-        deltas = {peer: replace(delta, age=ages[peer]) for peer, delta in deltas.items()}
+        # A trainer that sends out of turn must not seem fresher than those that wait for theirs.
+        min_age = round(1 / current.active_fraction)
+        deltas = {peer: replace(deltas[peer], age=max(ages[peer], min_age)) for peer in deltas}
     if current.manifest.outer.clipping:
         return current.bounds.clip(deltas, current.allowed)
     return ClippedDeltas(dict(deltas))

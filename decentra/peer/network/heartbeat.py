@@ -118,7 +118,7 @@ class HeartbeatSender:
             sent_bytes=work.sent_bytes,
             received_bytes=work.received_bytes,
             loss=loss_or_none(totals.loss),
-            tokens_per_s=clamp_rate(totals.tokens_per_s),
+            tokens_per_s=0.0 if self._sender is None else clamp_rate(self._sender.tokens_per_s),
             state=self._describe_state(),
             expert_tokens=tuple((expert, clamp_count(tokens)) for expert, tokens in expert_tokens),
             max_upload_bytes_per_s=self._traffic.max_bytes_per_s,

@@ -82,15 +82,8 @@ class DeltaInbox:
                 self._allowed_at[peer] = max(self.allowed_at(peer), oldest_credit_at) + interval_s
         return selected
 
-    def due_at(self, awaited: Collection[PeerId], *, needs_majority: bool) -> float:
-        """Returns when to merge, if no further delta arrives.
-
-        Args:
-            awaited: The trainers that the round waits for.
-            needs_majority: Fewer than half of them get a round only after the straggler timeout.
-                A forged delta takes no time to make. If the others were passed over because they
-                seem slow, its sender would outweigh them by the number of its rounds.
-        """
+    def due_at(self, awaited: Collection[PeerId]) -> float:
+        """Returns when to merge, if no further delta of these trainers arrives."""
         senders = [peer for peer, delta in self.deltas.items() if delta.packet]
         if not senders:
             return math.inf
@@ -98,13 +91,23 @@ class DeltaInbox:
         arrived = self._arrival_times()
         is_complete = self._stragglers.is_enough(awaited, arrived, first_at)
         cut_off_at = first_at if is_complete else self._stragglers.deadline(awaited, arrived)
-        if needs_majority and 2 * len(self.deltas.keys() & set(awaited)) < len(awaited):
-            timeout_at = self._stragglers.round_began_at + self._stragglers.max_wait_s
-            cut_off_at = max(cut_off_at, timeout_at)
-        return max(cut_off_at, min(map(self.allowed_at, senders)))
+        due_at = max(cut_off_at, self._minority_due_at(awaited))
+        return max(due_at, min(map(self.allowed_at, senders)))
 
     def _arrival_times(self) -> dict[PeerId, float]:
         return {peer: delta.arrived_at for peer, delta in self.deltas.items()}
+
+    def _minority_due_at(self, awaited: Collection[PeerId]) -> float:
+        """Returns when fewer than half of the trainers may have a round, or 0 if half have come.
+
+        A forged delta takes no time to make. If the others were not waited for because they seem
+        slow, its sender would outweigh them by the number of its rounds.
+        """
+        num_arrived = len(self.deltas.keys() & set(awaited))
+        is_bounded = self._manifest.outer.clipping and len(awaited) >= MIN_VOTERS
+        if not is_bounded or 2 * num_arrived >= len(awaited):
+            return 0.0
+        return self._stragglers.round_began_at + self._manifest.rounds.straggler_timeout_s
 
 
 class AsyncInboxes(Inboxes):
@@ -142,8 +145,7 @@ class AsyncInboxes(Inboxes):
             inbox = self.of(fragment)
             if not inbox.deltas:
                 continue
-            awaited = self._awaited_trainers(fragment)
-            due_at = inbox.due_at(awaited, needs_majority=self._needs_majority(fragment))
+            due_at = inbox.due_at(self._awaited_trainers(fragment))
             if due_at <= now:
                 due.append(fragment)
             else:
@@ -160,14 +162,8 @@ class AsyncInboxes(Inboxes):
     def _awaited_trainers(self, fragment: FragmentId) -> list[PeerId]:
         view = self._view
         in_turn = view.trainers(fragment, among=view.plan.current_trainers)
-        if view.state.is_stopping:
-            return [peer for peer in in_turn if not view.peer(peer).is_done]
-        return [peer for peer in in_turn if peer not in view.plan.slow.trainers]
-
-    def _needs_majority(self, fragment: FragmentId) -> bool:
-        view = self._view
-        in_turn = view.trainers(fragment, among=view.plan.current_trainers)
-        return view.state.manifest.outer.clipping and len(in_turn) >= MIN_VOTERS
+        active = [peer for peer in in_turn if not view.peer(peer).is_done]
+        return [peer for peer in active if peer not in view.plan.slow.trainers]
 
     def _linger_until(self, due: Sequence[FragmentId]) -> float:
         """Returns the time until which complete fragments wait for the incomplete ones.

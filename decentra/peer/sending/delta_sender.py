@@ -28,6 +28,7 @@ class DeltaSender(Sender):
         # Fragments that no token had trained, with the weights and the steps at that time.
         self._untrained: dict[FragmentId, tuple[Digest, int]] = {}
         self._cut_off: set[FragmentId] = set()  # their last deltas after a stop left something out
+        self._stepped_at = loop_time()
         self._trainer.watch_steps(self._on_trainer_steps)
 
     @property
@@ -37,6 +38,15 @@ class DeltaSender(Sender):
         if not self._final_steps or not trackers:
             return False
         return all(self._is_merged(fragment) or fragment in self._cut_off for fragment in trackers)
+
+    @property
+    def tokens_per_s(self) -> float:
+        """The trainer's speed. It falls while a step is overdue, so a hung trainer sets no pace."""
+        totals = self._trainer.totals
+        step_s = loop_time() - self._stepped_at
+        if not totals.num_steps or step_s <= 0:
+            return totals.tokens_per_s
+        return min(totals.tokens_per_s, totals.num_tokens / totals.num_steps / step_s)
 
     @property
     def round_steps(self) -> int:
@@ -94,6 +104,7 @@ class DeltaSender(Sender):
             self._cut_off.add(fragment)
 
     def _on_trainer_steps(self) -> None:
+        self._stepped_at = loop_time()
         if self._trainer.is_finished or self.schedule.is_due(loop_time()):
             self.wakeup.set()
 

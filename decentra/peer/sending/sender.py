@@ -72,6 +72,11 @@ class Sender(ABC):
         return None
 
     @property
+    def tokens_per_s(self) -> float:
+        """See `Counters.tokens_per_s`."""
+        return self._trainer.totals.tokens_per_s
+
+    @property
     def round_steps(self) -> int:
         """See `Counters.round_steps`."""
         return 0

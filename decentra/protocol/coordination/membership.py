@@ -11,7 +11,7 @@ import math
 from dataclasses import dataclass, field, replace
 
 from decentra.ids import Digest, FragmentId, PeerId
-from decentra.protocol import log, timing
+from decentra.protocol import log, pacing, timing
 from decentra.protocol.messages import Goodbye, Heartbeat, Hello, PeerView, Role
 from decentra.protocol.run_state import RunState
 
@@ -193,6 +193,8 @@ class Membership:
             may_enrol=before.may_enrol and not (heartbeat.data_size and self.state.open_round),
         )
         self._put(after, is_news=_affects_plan(before, after))
+        if pacing.has_speed_changed(before.counters, after.counters):
+            self.version += 1
 
     def on_goodbye(self, peer: PeerId, goodbye: Goodbye) -> None:
         """Makes a peer absent. Its messages that are still under way will be ignored."""

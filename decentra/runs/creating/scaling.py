@@ -29,7 +29,7 @@ from decentra.devices.forecast import FLOPS_PER_TOKEN_AND_PARAMETER, GPU_FLOPS_P
 TOKENS_PER_PARAMETER = 20
 # The compute of the default model. Below it, the fit extrapolates to learning rates that are too
 # high (tests/bench/LOG.md, "a second set of languages").
-MIN_FLOPS = 1e14
+MIN_FLOPS = 10**14
 USUAL_RUN_STEPS = 10_000  # at least; a small model needs steps more than it needs a large batch
 MIN_RUN_STEPS = 3000  # are left where a GPU's steps are made larger to fit into a round
 MIN_PEER_TOKENS = 512  # in a step

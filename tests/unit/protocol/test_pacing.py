@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import product
 
 from hypothesis import given
@@ -33,18 +33,28 @@ def reports_of(speeds: Sequence[int]) -> dict[PeerId, Counters]:
     return reports
 
 
+def slow_among(reports: Mapping[PeerId, Counters]) -> SlowTrainers:
+    return pacing.find_slow_trainers(reports, dict.fromkeys(reports, (0, 1)))
+
+
 def test_trainers_within_a_factor_of_two_are_not_slow() -> None:
-    assert pacing.find_slow_trainers(reports_of([20, 20, 15, 10, 10])) == SlowTrainers()
+    assert slow_among(reports_of([20, 20, 15, 10, 10])) == SlowTrainers()
 
 
 def test_two_fast_trainers_set_the_pace_and_a_single_one_does_not() -> None:
-    assert pacing.find_slow_trainers(reports_of([100, 5, 5, 5, 5])) == SlowTrainers()
-    slow = pacing.find_slow_trainers(reports_of([100, 50, 5, 5, 5]))
+    assert slow_among(reports_of([100, 5, 5, 5, 5])) == SlowTrainers()
+    slow = slow_among(reports_of([100, 50, 5, 5, 5]))
     assert slow == SlowTrainers(("peer-3", "peer-4"), delta_tokens=30 * STEP_TOKENS)
 
 
+def test_no_trainer_is_slow_beside_the_only_fast_trainer_of_its_expert() -> None:
+    reports = reports_of([50, 50, 5, 5, 50, 5, 5, 5, 5])
+    shares = dict(zip(reports, [(0,)] * 4 + [(1,)] * 4 + [(2,)], strict=True))
+    assert pacing.find_slow_trainers(reports, shares).trainers == ("peer-3", "peer-8")
+
+
 def test_a_trainer_without_a_report_is_not_slow() -> None:
-    assert pacing.find_slow_trainers(reports_of([50, 50, 50, 0])) == SlowTrainers()
+    assert slow_among(reports_of([50, 50, 50, 0])) == SlowTrainers()
 
 
 def test_no_false_report_asks_for_more_than_the_fastest_honest_trainer_does() -> None:
@@ -54,7 +64,7 @@ def test_no_false_report_asks_for_more_than_the_fastest_honest_trainer_does() ->
     crowds = [crowd for size in range(1, 6) for crowd in product([1, 5, 11, 20], repeat=size)]
     for speeds, liar in product(crowds, liars):
         honest = reports_of(speeds)
-        slow = pacing.find_slow_trainers(honest | {MALLORY: liar})
+        slow = slow_among(honest | {MALLORY: liar})
         assert slow.delta_tokens <= STEP_TOKENS * max(speeds)
         for peer in honest.keys() & slow.trainers:
             assert 2 * honest[peer].round_steps < max(speeds)
