@@ -72,7 +72,8 @@ def test_no_delta_outweighs_two_others(direction: str, scale: float, token_facto
     deltas = Clipper(FRAGMENT).clip(honest_deltas() | {MALLORY: forged}).deltas
 
     influence = {
-        peer: delta.weight(0) * float(delta.delta.dense().norm()) for peer, delta in deltas.items()
+        peer: delta.weight(0) * delta.kept(0) * float(delta.delta.dense().norm())
+        for peer, delta in deltas.items()
     }
     assert influence[MALLORY] <= 1.05 * MAX_INFLUENCE * min(influence[peer] for peer in HONEST)
     assert deltas[MALLORY].tokens[0] <= MAX_INFLUENCE * NUM_TOKENS
@@ -180,3 +181,14 @@ def test_a_trainer_that_ignores_its_turn_gains_no_weight_by_fresher_deltas() -> 
         clipper.record_round(senders)
     result = reduce_round(Round(MANIFEST, FRAGMENT, Mean(), clipper, active_fraction=0.25), deltas)
     assert {delta.weight(0) for delta in result.deltas.values()} == {NUM_TOKENS / 4}
+
+
+@pytest.mark.parametrize("token_factor", [1, 1000])
+def test_a_very_long_delta_moves_the_weights_no_further_than_a_somewhat_long_one(
+    token_factor: int,
+) -> None:
+    def update_with(scale: float) -> Tensor:
+        deltas = honest_deltas() | {MALLORY: forged_delta(Attack("own", scale, token_factor))}
+        return update_of(Clipper(FRAGMENT), deltas)
+
+    assert update_with(100).norm() < 1.02 * update_with(2).norm()

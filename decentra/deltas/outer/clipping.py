@@ -8,7 +8,9 @@ to `outer.max_weight`. Then the delta's weight is lowered until its *influence* 
     1 / 2  if it opposes them.
 
 Influence is weight times length. Bounding each factor by itself is not enough: twice the weight and
-twice the length outweigh three honest peers. A sync run is bounded by `slices` instead.
+twice the length outweigh three honest peers. Beside other deltas, one that is over 1.5 times as
+long as usual is shortened first. With a tiny weight instead, it would add to the step without
+diluting the others, and the step would overshoot. A sync run is bounded by `slices` instead.
 
 An honest peer with unusual data still counts. A median needs three trainers; with fewer, only
 `protocol.limits` bounds the update. Trials: tests/bench/LOG.md, "2026-12-26: clipping".
@@ -19,6 +21,7 @@ Shapes: N elements of a fragment, n of a part of it, T tensors of that part, P p
 from __future__ import annotations
 
 import math
+import operator
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -34,6 +37,7 @@ from decentra.deltas.fragments.magnitude import MAX_RMS, Magnitude
 from decentra.ids import PeerId
 
 MAX_INFLUENCE = 2.0
+MAX_LENGTH_RATIO = 1.5
 MIN_VOTERS = 3
 # One tensor's length varies more between honest peers than that of a whole delta.
 TENSOR_SLACK = 1.5
@@ -53,7 +57,7 @@ class WeightedDelta:
         delta: The peer's live weights minus the run's.
         tokens: The tokens behind the delta, for each of the fragment's parts.
         weights: The weight of each part in a mean. Default: its tokens divided by its age.
-        fractions: In a round of slices, how much of each part counts.
+        fractions: How much of each part counts, if clipping shortens the delta.
         is_clipped: Whether it weighs notably less than the peer claims.
         packet: The delta as its peer encoded it.
         age: The number of rounds since its peer's previous delta, see `Clipper.record_round`.
@@ -115,11 +119,13 @@ class _PartWeights:
         tokens: The tokens that count for each peer.
         weights: Each peer's weight, in tokens.
         step_fraction: See `ClippedDeltas`.
+        fractions: The factors on the deltas that are shortened.
     """
 
     tokens: dict[PeerId, int]
     weights: dict[PeerId, float]
     step_fraction: float = 1.0
+    fractions: dict[PeerId, float] = field(default_factory=dict)
 
 
 def parts_of(delta: DecodedPacket, fragment: Fragment) -> list[DecodedPacket]:
@@ -234,12 +240,15 @@ class Clipper:
         clipped = {}
         for peer, delta in deltas.items():
             weights = tuple(part.weights[peer] for part in parts)
+            fractions = tuple(part.fractions.get(peer, 1.0) for part in parts)
+            kept_weight = delta.age * sum(map(operator.mul, weights, fractions))
             claims = [delta.tokens[index] for index, part in enumerate(measured[peer]) if part.norm]
             clipped[peer] = replace(
                 delta,
                 tokens=tuple(part.tokens[peer] for part in parts),
                 weights=weights,
-                is_clipped=delta.age * sum(weights) < NOTABLE_FRACTION * sum(claims),
+                fractions=fractions,
+                is_clipped=kept_weight < NOTABLE_FRACTION * sum(claims),
             )
         return ClippedDeltas(clipped, step_fraction=min(part.step_fraction for part in parts))
 
@@ -364,12 +373,18 @@ def _clip_tokens(
     trained = [peer for peer, delta in deltas.items() if delta.has_trained]
     full_weights = {peer: counted[peer] / deltas[peer].age for peer in trained}
     weights = dict.fromkeys(deltas, 0.0)
+    fractions = {}
     total_influence = 0.0
     for peer in trained:
         if peer in allowed:
             weights[peer] = full_weights[peer]
             continue
         length = usual.ratio(deltas[peer].norms_T)
+        if (
+            length > MAX_LENGTH_RATIO and len(trained) > 1
+        ):  # a lone delta gets a shorter step instead
+            fractions[peer] = MAX_LENGTH_RATIO / length
+            length = MAX_LENGTH_RATIO
         # The second term is the larger one only if the organiser has raised `max_weight`.
         max_influence = caps[peer] * max(usual_tokens, counted[peer] / MAX_INFLUENCE)
         weights[peer] = min(counted[peer], max_influence / length) / deltas[peer].age
@@ -380,4 +395,4 @@ def _clip_tokens(
     # A claim of very few tokens must not make room for a very long delta.
     min_weight = max(min_weight, total_influence / (MAX_INFLUENCE * len(deltas)))
     step_fraction = min(1.0, sum(weights.values()) / min_weight) if min_weight else 1.0
-    return _PartWeights(counted, weights, step_fraction)
+    return _PartWeights(counted, weights, step_fraction, fractions)

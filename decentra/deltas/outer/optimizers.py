@@ -38,7 +38,7 @@ class PeerDelta:
         sent: The delta as the peer sent it.
         weight: Its share of the round's tokens, or in a sync run of the steps. All sum to 1.
             In an async run, clipping lowers this, and in pretraining so does the delta's age.
-        kept: The factor that is left of the delta. In a sync run, clipping lowers this.
+        kept: The factor that is left of the delta. Clipping lowers this.
     """
 
     sent: DecodedPacket
