@@ -105,9 +105,9 @@ def render_documents() -> dict[Path, str]:
 def write_documents() -> None:
     for path, text in render_documents().items():
         path.write_text(text)
-    for name, result in read_results().items():
-        if name in plots.PLOTS:
-            plots.PLOTS[name](result["figures"]).savefig(RESULTS / f"{name}.png", dpi=110)
+    results = read_results()
+    for name, (benchmark, plot) in plots.PLOTS.items():
+        plot(results[benchmark]["figures"]).savefig(RESULTS / f"{name}.png", dpi=110)
     for name, changes in find_outdated().items():
         print(f"{name} is out of date: {', '.join(changes)}. Run: make report ARGS={name}")
 

@@ -24,6 +24,28 @@ def plot_pretraining(figures: dict[str, Any]) -> Figure:
     return figure
 
 
+def plot_scaling(figures: dict[str, Any]) -> Figure:
+    """Plots the speed-up over one machine by the number of peers."""
+    figure = Figure(SIZE_INCHES, layout="constrained")
+    axes = figure.subplots()
+    scaling = figures["scaling"]
+    speedups = {1: 1.0} | {
+        int(peers): value for peers, value in scaling["speedup_by_peers"].items()
+    }
+    axes.plot(list(speedups), list(speedups), ":", color="grey", label="linear")
+    axes.plot(list(speedups), list(speedups.values()), "o-", label="decentra")
+    axes.plot(16, scaling["parallel_speedup"], "^", label="data parallelism")
+    axes.plot(16, scaling["diloco_speedup"], "s", label="DiLoCo")
+    axes.plot(16, scaling["mixed_speedup"], "D", label="decentra, 4 fast and 12 slow peers")
+    axes.set(xscale="log", yscale="log", xlabel="peers", ylabel="speed-up over one machine")
+    ticks = [1, 2, 4, 8, 16, 32]
+    axes.set_xticks(ticks, map(str, ticks))
+    axes.set_yticks(ticks, map(str, ticks))
+    axes.minorticks_off()
+    axes.legend(frameon=False)
+    return figure
+
+
 def plot_capacity(figures: dict[str, Any]) -> Figure:
     """Plots the final loss of each arm by the length of its run."""
     figure = Figure(SIZE_INCHES, layout="constrained")
@@ -63,4 +85,10 @@ def plot_federated(figures: dict[str, Any]) -> Figure:
     return figure
 
 
-PLOTS = {"pretraining": plot_pretraining, "capacity": plot_capacity, "federated": plot_federated}
+# By the name of the picture: the benchmark whose figures it shows, and its function.
+PLOTS = {
+    "pretraining": ("pretraining", plot_pretraining),
+    "scaling": ("pretraining", plot_scaling),
+    "capacity": ("capacity", plot_capacity),
+    "federated": ("federated", plot_federated),
+}
