@@ -5,15 +5,20 @@ The server has verified the organiser's signature before an order arrives here.
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from decentra.averaging.rollbacks import RollbackOrder, Rollbacks
+from decentra.config.stages import MAX_ENCODED_BYTES, MIN_COOLDOWN_ROUNDS, decode_stage
 from decentra.errors import ConfigError, Refused, without_invites
 from decentra.ids import PeerId, is_peer_id
 from decentra.protocol import log, roster, serialization
+from decentra.protocol.auth.credentials import TrustChain
+from decentra.protocol.auth.keys import SIGNATURE_BYTES
+from decentra.protocol.auth.signed_log import is_signed_stage
 from decentra.protocol.coordination.coordinator import Order, RosterOrder
-from decentra.protocol.messages import RestorePoints, ResumePoint, Role
+from decentra.protocol.messages import RestorePoints, Role
 from decentra.protocol.names import Subject, SubjectKind, is_invite_id, skeleton
 from decentra.protocol.run_state import RunState
 
@@ -28,11 +33,13 @@ class OrderHandler:
         state: The state of the run, which is only read.
         submit: Gives an order to the coordinator, and returns once its entries are on disk.
         rollbacks: Finds the weights for a rollback.
+        trust: Verifies the organiser's signature of a stage.
     """
 
     state: RunState
     submit: Callable[[Order], Awaitable[None]]
     rollbacks: Rollbacks
+    trust: TrustChain
 
     async def carry_out(self, kind: str, argument: str) -> str:
         """Carries out an order. See `Service.command`."""
@@ -41,6 +48,10 @@ class OrderHandler:
                 return await self._stop(argument)
             case "resume":
                 return await self._resume()
+            case "snapshot":
+                return serialization.to_bytes(self.state.snapshot()).decode()
+            case "stage":
+                return await self._start_stage(argument)
             case "close":
                 return await self._close_invite(argument)
             case "excuse":
@@ -75,18 +86,49 @@ class OrderHandler:
             )
         if was_stopping:
             return "the run was ending already, and no longer waits for its peers"
-        return f"the run ends: {reason}"
+        return f"the run ends: {reason}{_advise_on_cooldown(self.state)}"
 
     async def _resume(self) -> str:
         state = self.state
         if not state.is_stopping:
             return "the run has not ended, so peers can join it as it is"
         self._check_not_ending()
-        point = ResumePoint(state.num_rounds, state.num_tokens)
+        if state.manifest.has_stages and state.progress == 1:
+            raise Refused(
+                "the run has used its budget. To add some, and to keep this model for "
+                f"'decentra pull --round {state.num_rounds}': "
+                f"decentra stage RUN_DIR --extend --rounds {max(1, state.num_rounds)}"
+            )
+        point = state.counts
         await self.submit(log.Resumed(point))
         if state.manifest.is_sync:
             return self._describe_next_rounds()
         return f"the run goes on after round {point.num_rounds}; peers join with the same invite"
+
+    async def _start_stage(self, argument: str) -> str:
+        """The argument is the result of `encode_stage_order`."""
+        state = self.state
+        staged = _decode_stage_order(argument)
+        if not is_signed_stage(self.trust, staged):
+            raise Refused("expected a stage with the signature of the run key")
+        try:
+            decode_stage(staged.plan).check_fits(state.manifest)
+        except ConfigError as error:
+            raise Refused(str(error)) from None
+        self._check_not_ending()
+        was_over = state.is_over
+        await self.submit(staged)
+        if not any(each.plan == staged.plan for each in state.staged[-1:]):
+            raise Refused("the run has changed since this stage was planned; try again")
+
+        stage = state.stage
+        number = stage.start.num_rounds
+        answer = f"stage {stage.spec.number} begins after round {number}: {stage.describe()}"
+        if state.lr_factor != 1:
+            answer += f". An earlier rollback multiplies its learning rate by {state.lr_factor:g}"
+        if was_over:
+            answer += ". Peers join again with the same invite"
+        return f"{answer}. 'decentra pull --round {number}' gets the weights from before it"
 
     async def _excuse(self, argument: str) -> str:
         """The argument has names between "/". Without any, all absent peers are excused."""
@@ -147,6 +189,11 @@ class OrderHandler:
             answer += f", and peers train with {state.lr_factor:g} times its learning rate"
         if state.manifest.is_sync:
             return f"{answer}; {self._describe_next_rounds()}"
+        if state.manifest.has_stages:
+            return (
+                f"{answer}; the plan and the budget do not go back. Stage "
+                f"{state.stage.spec.number} still applies: {state.stage.describe()}"
+            )
         return f"{answer}; the budget does not go back. 'decentra resume' adds it again at its end"
 
     def _describe_next_rounds(self) -> str:
@@ -217,7 +264,38 @@ class OrderHandler:
 
     def _check_not_over(self) -> None:
         if self.state.is_over:
-            raise Refused("the run is over already; 'decentra resume' continues it")
+            is_spent = self.state.manifest.has_stages and self.state.progress == 1
+            command = "stage --extend" if is_spent else "resume"
+            raise Refused(f"the run is over already; 'decentra {command}' continues it")
+
+
+def encode_stage_order(staged: log.Staged) -> str:
+    """Returns the argument of the order "stage". Base64 fits a longer plan than JSON's hex."""
+    return base64.b64encode(staged.signature + staged.plan).decode()
+
+
+def _decode_stage_order(argument: str) -> log.Staged:
+    try:
+        data = base64.b64decode(argument, validate=True)
+    except ValueError:
+        raise Refused("expected a stage in base64") from None
+    signature, plan = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
+    if len(plan) > MAX_ENCODED_BYTES:
+        raise Refused(f"expected a stage of at most {MAX_ENCODED_BYTES} bytes, got {len(plan)}")
+    return log.Staged(plan, signature)
+
+
+def _advise_on_cooldown(state: RunState) -> str:
+    """Returns advice if a pretraining run stops above half of its peak learning rate, or ""."""
+    manifest = state.manifest
+    is_high = 2 * state.learning_rate > state.stage.spec.peak_lr
+    if not (manifest.has_stages and manifest.is_pretraining and is_high and state.num_rounds):
+        return ""
+    num_rounds = max(MIN_COOLDOWN_ROUNDS, round(manifest.inner.decay_fraction * state.num_rounds))
+    return (
+        ". Its learning rate has not decayed, so a cooldown would improve the model. Once it has "
+        f"ended: decentra stage RUN_DIR --cooldown --rounds {num_rounds}"
+    )
 
 
 def _invite_id(text: str) -> str:

@@ -649,7 +649,7 @@ class Service:
 
         state = self.coordinator.state
         rollbacks = Rollbacks(state, self.kept, self.host_peer)
-        handler = OrderHandler(state, submit, rollbacks)
+        handler = OrderHandler(state, submit, rollbacks, self.trust)
         return await handler.carry_out(kind, argument)
 
     async def order(self, order: Order) -> None:

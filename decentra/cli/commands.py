@@ -16,6 +16,7 @@ from decentra.cli.organising import (
     revoke,
     rollback,
     roster,
+    stage,
     stop,
 )
 

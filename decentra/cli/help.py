@@ -37,6 +37,7 @@ GROUPS = {
     "Organisers": {
         "simulate": "try a run on this machine first: what would each peer gain?",
         "invite, revoke": "create another invite; revoke an invite or a peer",
+        "stage": "cool down or extend a run; change its learning rate or dataset",
         "stop, resume": "end the run; continue a run that has ended",
         "excuse, allow": "skip an absent peer; exempt a peer from clipping",
         "history": "plot each peer's loss, and verify the run's log",

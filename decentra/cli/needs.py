@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from decentra.config import Manifest, RunKind, bytes_per_s
 from decentra.config.manifest import MODE_DESCRIPTIONS
-from decentra.devices.feasibility import expected_share, min_gpu_bytes
+from decentra.devices.feasibility import expected_share, min_gpu_bytes, training_s
 from decentra.devices.forecast import (
     default_workload,
     describe_memory,
@@ -16,10 +16,11 @@ from decentra.devices.forecast import (
     host_bytes_per_interval,
     host_round_s,
     peer_memory,
-    training_s,
 )
+from decentra.devices.run_forecast import forecast_run
 from decentra.errors import ConfigError
 from decentra.protocol.coordination.clock import DEFAULT_PEERS
+from decentra.protocol.stages import describe_limits
 from decentra.runtime.units import (
     format_bytes,
     format_count,
@@ -88,6 +89,36 @@ def describe_needs(manifest: Manifest) -> dict[str, str]:
         "host's disk": _describe_host_disk(manifest, forecast),
         "host's uplink": describe_host_uplink(manifest),
         **describe_costs(manifest),
+        **({"plan": plan} if (plan := describe_plan(manifest)) else {}),
+    }
+
+
+def describe_plan(manifest: Manifest) -> str:
+    """Returns the forecast of an async pretraining run in words, and "" for other runs."""
+    run = forecast_run(manifest)
+    if run is None:
+        return ""
+    peers = pluralise(expected_peers(manifest), "peer")
+    passes = "" if run.num_passes is None else f", or {run.num_passes:,.2f} passes over the dataset"
+    return (
+        f"with {peers} on gaming GPUs, about {run.num_rounds:,} rounds of {run.round_s:,.1f} s "
+        f"and {run.round_steps:,.0f} steps: {format_count(run.num_tokens)} tokens{passes}, "
+        f"in {format_duration(max(1, run.duration_s))}"
+    )
+
+
+def planned_figures(manifest: Manifest) -> dict[str, float | None]:
+    """Returns `describe_plan` for `--json`. Other runs have only the rounds of their budget."""
+    run = forecast_run(manifest)
+    if run is None:
+        return {"planned_rounds": manifest.stop.rounds}
+    return {
+        "planned_rounds": run.num_rounds,
+        "planned_round_s": run.round_s,
+        "planned_round_steps": run.round_steps,
+        "planned_tokens": run.num_tokens,
+        "planned_passes": run.num_passes,
+        "planned_duration_s": run.duration_s,
     }
 
 
@@ -96,7 +127,7 @@ def describe_costs(manifest: Manifest) -> dict[str, str]:
     forecast = forecast_resources(manifest)
     num_peers = expected_peers(manifest)
     peers = pluralise(num_peers, "peer")
-    uplink = f"uplink at {manifest.rounds.up}"
+    uplink = f"uplink at {manifest.rounds.host_uplink}"
     download_s = forecast["late_download_s"]
     rows = {
         "a round": (
@@ -142,15 +173,10 @@ def _describe_writes(manifest: Manifest, round_bytes: float, mappable_bytes: flo
 def describe_budget(manifest: Manifest) -> str:
     """Returns when the run ends, and for how many peers it waits."""
     stop = manifest.stop
-    limits = []
+    text = describe_limits(stop)
     if stop.epochs is not None:
         epochs = pluralise(stop.epochs, "epoch")
-        limits.append(f"{epochs} over each peer's rows, in {pluralise(stop.num_slices, 'round')}")
-    elif stop.rounds is not None:
-        limits.append(f"{stop.rounds} rounds")
-    if stop.tokens is not None:
-        limits.append(f"{format_count(stop.tokens)} tokens")
-    text = ", or ".join(limits) or "until 'decentra stop'"
+        text = f"{epochs} over each peer's rows, in {pluralise(stop.num_slices, 'round')}"
     if (stop.peers or 1) > 1:
         text += f"; the run waits for {stop.peers} peers at its start (init --peers)"
     elif manifest.is_sync and stop.peers is None:

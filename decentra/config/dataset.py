@@ -136,6 +136,16 @@ class DatasetSpec(FrozenConfig):
         """Whether its rows are documents, and not chats or questions with answers."""
         return is_plain_text(self.columns, self.column_map)
 
+    @property
+    def name(self) -> str:
+        """Its source, with the configuration and the split, for people."""
+        return ", ".join(name for name in (self.source, self.config, self.split) if name)
+
+    @cached_property
+    def id(self) -> str:
+        """A digest of its fields. Numbers of shards and rows are only valid together with it."""
+        return digest_of(self.model_dump_json().encode())[:16]
+
     @cached_property
     def num_rows(self) -> int:
         return sum(file.num_rows for file in self.files)
@@ -191,10 +201,9 @@ class DatasetSpec(FrozenConfig):
 
     def describe(self) -> str:
         """Returns one line for people."""
-        names = ", ".join(name for name in (self.source, self.config, self.split) if name)
         size_mb = sum(file.num_bytes for file in self.files) / 1e6
         size = f"{size_mb:.1f} MB" if size_mb < 1000 else f"{size_mb / 1000:.1f} GB"
-        return f"{names}: {self.num_rows:,} rows in {size}, {self.num_held_out_rows} held out"
+        return f"{self.name}: {self.num_rows:,} rows in {size}, {self.num_held_out_rows} held out"
 
 
 @lru_cache(maxsize=256)

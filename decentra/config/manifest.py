@@ -70,7 +70,7 @@ class RunKind(StrEnum):
 class Manifest(FrozenConfig):
     """The frozen rules of a run. Their digest is the run's id."""
 
-    format: Literal[11] = 11
+    format: Literal[12] = 12
     nonce: int = Field(
         0,
         ge=0,
@@ -168,6 +168,8 @@ class Manifest(FrozenConfig):
             raise ValueError(describe_wrong_mode("a public dataset", self.mode))
         if self.stop.tokens is not None:
             raise ValueError(describe_wrong_mode("stop.tokens", self.mode))
+        if self.stop.min_rounds is not None:
+            raise ValueError(describe_wrong_mode("stop.min_rounds", self.mode))
         if self.codec.error_decay:
             raise ValueError(describe_wrong_mode("codec.error_decay", self.mode))
         for name in (self.codec_name, self.codec.experts or "", self.codec.updates or ""):
@@ -242,6 +244,11 @@ class Manifest(FrozenConfig):
         return self.is_from_scratch or is_continued
 
     @property
+    def has_stages(self) -> bool:
+        """Whether the organiser can change the budget, the learning rate and the dataset."""
+        return self.kind is RunKind.RECIPE and not self.is_sync
+
+    @property
     def has_experts(self) -> bool:
         """Whether the model of a recipe run has experts that are placed on peers."""
         return self.model.size.expert_parameters > 0
@@ -311,6 +318,12 @@ class Manifest(FrozenConfig):
     def max_length(self) -> int:
         """The tokens in a row of full length, unless a peer overrides it."""
         return int((self.sft or {}).get("max_length") or SFT_MAX_LENGTH)
+
+    @property
+    def step_tokens(self) -> int:
+        """The tokens in one peer's optimizer step with rows of full length, without overrides."""
+        num_micro_batches = int((self.sft or {}).get("gradient_accumulation_steps") or 1)
+        return self.batch_size * num_micro_batches * self.max_length
 
     @property
     def inner_lr(self) -> float | None:

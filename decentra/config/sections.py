@@ -12,6 +12,11 @@ from decentra.ids import MAX_EXPERTS, Digest
 
 MAX_COUNT = 1 << 50  # the product of a few such counts still fits a float
 MIN_UPLINK_BYTES_PER_S = 1000
+DEFAULT_LR_DECAY = 0.25
+DEFAULT_LR_FLOOR = 0.1
+# With fewer rounds, the same tokens give a clearly higher loss (tests/bench/LOG.md, "how many
+# rounds").
+MIN_PRETRAINING_ROUNDS = 100
 DEFAULT_SLICES = 20
 MAX_SLICES = 2000  # a snapshot has a figure for each peer and round
 
@@ -127,6 +132,15 @@ class RoundSpec(FrozenConfig):
     up: str = Field(
         "10mbit", description="a typical peer's uplink; async rounds use at most half of it"
     )
+    host_up: str | None = Field(
+        None, description="the host's uplink, for forecasts; default: that of the peers"
+    )
+    host_cores: int | None = Field(
+        None,
+        ge=1,
+        le=4096,
+        description="the host's cores, for forecasts; default: as many as it can use",
+    )
     min_interval_s: float | None = Field(
         None,
         ge=0,
@@ -160,11 +174,17 @@ class RoundSpec(FrozenConfig):
     @model_validator(mode="after")
     def _check(self) -> RoundSpec:
         bytes_per_s(self.up)
+        bytes_per_s(self.host_uplink)
         if self.lease_s < 2 * self.heartbeat_s:
             raise ValueError(
                 f"lease_s {self.lease_s:g} is less than two heartbeats of {self.heartbeat_s:g} s"
             )
         return self
+
+    @property
+    def host_uplink(self) -> str:
+        """The uplink that forecasts assume for the host."""
+        return self.host_up or self.up
 
 
 class InnerSpec(FrozenConfig):
@@ -179,6 +199,30 @@ class InnerSpec(FrozenConfig):
         description="against forgetting, keep the model near the base model on texts that the "
         "base model wrote. Default: on for a new adapter in a sync run",
     )
+    lr_decay: float | None = Field(
+        None,
+        ge=0,
+        le=1,
+        description="the last fraction of the budget, in which the default scheduler decays the "
+        f"learning rate linearly; default: {DEFAULT_LR_DECAY}",
+    )
+    lr_floor: float | None = Field(
+        None,
+        ge=0,
+        le=1,
+        description="the learning rate at the end of that decay, as a fraction of the peak; "
+        f"default: {DEFAULT_LR_FLOOR}",
+    )
+
+    @property
+    def decay_fraction(self) -> float:
+        """`lr_decay`, or its default."""
+        return DEFAULT_LR_DECAY if self.lr_decay is None else self.lr_decay
+
+    @property
+    def floor_fraction(self) -> float:
+        """`lr_floor`, or its default."""
+        return DEFAULT_LR_FLOOR if self.lr_floor is None else self.lr_floor
 
 
 class OuterSpec(FrozenConfig):
@@ -288,7 +332,8 @@ class AdmissionSpec(FrozenConfig):
 class StopSpec(FrozenConfig):
     """The run's budget. When it is used up, peers send their last deltas and leave.
 
-    It counts from the start of the run, and again from each `decentra resume`.
+    It counts from the start of the run. `decentra stage` replaces it in an async recipe run, and in
+    other runs it counts again from each `decentra resume`.
     """
 
     epochs: float | None = Field(
@@ -299,6 +344,13 @@ class StopSpec(FrozenConfig):
     )
     rounds: int | None = Field(None, ge=1, description="the number of rounds (see --rounds)")
     tokens: int | None = Field(None, ge=1, description="async: tokens that all peers trained on")
+    min_rounds: int | None = Field(
+        None,
+        ge=1,
+        le=MAX_COUNT,
+        description="async: the run continues at least until this round; default: "
+        f"{MIN_PRETRAINING_ROUNDS} in pretraining on a public dataset, unless you give a budget",
+    )
     peers: int | None = Field(
         None,
         ge=1,
@@ -323,8 +375,22 @@ class StopSpec(FrozenConfig):
         """The rounds into which each peer cuts its epochs."""
         return self.rounds or DEFAULT_SLICES
 
+    def limits_only(self) -> StopSpec:
+        """Returns the budget of an async run, without the settings about its peers."""
+        return StopSpec(rounds=self.rounds, tokens=self.tokens, min_rounds=self.min_rounds)
+
     def progress(self, num_rounds: float, num_tokens: float) -> float:
-        """Returns the fraction of the nearer limit that these counts are; 0 without a limit."""
+        """Returns the fraction of the budget that these counts are; 0 without a budget.
+
+        The nearer of `rounds` and `tokens` counts, unless `min_rounds` ends later.
+        """
         by_rounds = num_rounds / (self.rounds or math.inf)
         by_tokens = num_tokens / (self.tokens or math.inf)
-        return max(by_rounds, by_tokens)
+        by_min_rounds = num_rounds / self.min_rounds if self.min_rounds else math.inf
+        return min(max(by_rounds, by_tokens), by_min_rounds)
+
+    def expected_rounds(self, round_tokens: float) -> float:
+        """Returns the rounds that use up an async budget, if each has this many tokens."""
+        by_tokens = min(self.tokens, MAX_COUNT) / round_tokens if self.tokens else math.inf
+        by_rounds = min(self.rounds, MAX_COUNT) if self.rounds else math.inf
+        return max(min(by_rounds, by_tokens), self.min_rounds or 0)

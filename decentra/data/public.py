@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 import weakref
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -69,7 +70,7 @@ def locate(dataset: DatasetSpec, own_choice: str | None) -> str:
         )
     if own_choice is None:
         return hub_folder_url(dataset.source)
-    url = quote_url(own_choice.removesuffix("/") + "/")
+    url = _as_folder_url(own_choice)
     if dataset.is_url and url.startswith(dataset.source):
         return dataset.source
     if is_folder_url(url):
@@ -81,6 +82,56 @@ def locate(dataset: DatasetSpec, own_choice: str | None) -> str:
             "as a path or a plain http(s) URL"
         )
     return str(folder.absolute())
+
+
+def is_earlier_url(datasets: Sequence[DatasetSpec], own_choice: str) -> bool:
+    """Returns whether `own_choice` is the user's consent to the URL of an earlier stage."""
+    *earlier, present = datasets
+    url = _as_folder_url(own_choice)
+    is_earlier = any(dataset.is_url and url.startswith(dataset.source) for dataset in earlier)
+    return is_earlier and url != present.source
+
+
+def locate_present(
+    datasets: Sequence[DatasetSpec], own_choice: str | None, *, chosen_for: DatasetSpec
+) -> str:
+    """Like `locate`, for the last of a run's datasets. A later stage never widens a consent.
+
+    Args:
+        datasets: Those of all stages so far, oldest first.
+        own_choice: `PeerConfig.dataset`.
+        chosen_for: The dataset that the run had when the peer was started.
+
+    Raises:
+        ConfigError: The user has not allowed the URL, or has a copy of another dataset.
+    """
+    present = datasets[-1]
+    if len(datasets) == 1:
+        return locate(present, own_choice)
+    if own_choice is None or is_earlier_url(datasets, own_choice):
+        return locate(present, None)
+    url = _as_folder_url(own_choice)
+    if url == present.source:
+        return url
+    is_copy = present.files == chosen_for.files
+    if is_copy and (is_folder_url(url) or _has_files_of(present, Path(own_choice).expanduser())):
+        return locate(present, own_choice)
+    remedy = f"give it --dataset {present.source}" if present.is_url else "leave out --dataset"
+    raise ConfigError(
+        f"--dataset {own_choice} is not a copy of the run's present dataset, {present.name}. "
+        f"Start 'decentra join' again with a copy of that, or {remedy}"
+    )
+
+
+def _as_folder_url(own_choice: str) -> str:
+    return quote_url(own_choice.removesuffix("/") + "/")
+
+
+def _has_files_of(dataset: DatasetSpec, folder: Path) -> bool:
+    try:
+        return all((folder / file.name).stat().st_size == file.num_bytes for file in dataset.files)
+    except OSError:
+        return False
 
 
 class _WorkerProcess:
@@ -173,12 +224,18 @@ class DatasetReader:
         dataset: The run's dataset.
         location: From `locate`.
         max_memory_bytes: The most that the worker may take.
+        row_filter: Returns each row that is read, or a skipped row in its place.
     """
 
     def __init__(
-        self, dataset: DatasetSpec, location: str, max_memory_bytes: int = MAX_MEMORY_BYTES
+        self,
+        dataset: DatasetSpec,
+        location: str,
+        max_memory_bytes: int = MAX_MEMORY_BYTES,
+        row_filter: Callable[[DataRow], DataRow] = lambda row: row,
     ) -> None:
         self.dataset = dataset
+        self._row_filter = row_filter
         self._max_memory_bytes = max_memory_bytes
         setup = WorkerSetup(dataset=dataset, location=location, parent=os.getpid())
         self._worker = _WorkerProcess(setup, max_memory_bytes)
@@ -208,7 +265,8 @@ class DatasetReader:
         number = rows.start
         for piece in block.pieces:
             origin = f"row {self.dataset.stored_row(number)}"
-            result.append(self._normalize(piece, origin, is_first=not offset_bytes))
+            row = self._normalize(piece, origin, is_first=not offset_bytes)
+            result.append(self._row_filter(row))
             offset_bytes = piece.next_offset_bytes
             number += not offset_bytes
         return ReadBlock(result, offset_bytes)

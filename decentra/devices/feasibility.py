@@ -8,8 +8,19 @@ from __future__ import annotations
 import math
 
 from decentra.config import Manifest, bytes_per_s
+from decentra.config.sections import MAX_COUNT, MIN_PRETRAINING_ROUNDS
+from decentra.config.sft import MEASURED_ROUND_STEPS
 from decentra.devices import forecast
-from decentra.runtime.units import DAY_S, GIB, format_bytes, format_duration, format_gib
+from decentra.devices.run_forecast import count_passes, forecast_run
+from decentra.protocol.stages import advise_on_few_rounds
+from decentra.runtime.units import (
+    DAY_S,
+    GIB,
+    format_bytes,
+    format_count,
+    format_duration,
+    format_gib,
+)
 
 USUAL_GPU_BYTES = 12 * GIB
 LARGE_GPU_BYTES = 24 * GIB
@@ -18,19 +29,24 @@ LARGE_MEMORY_BYTES = 28 * GIB  # what is free in a PC with 32 GiB
 MAX_DOWNLOAD_S = forecast.HOUR_S
 MAX_ROUND_S = forecast.HOUR_S / 2
 MAX_TRAINING_S = 30 * DAY_S
-# Up to four passes are almost as good as new text, and after about 16 little is gained
-# (arXiv 2305.16264).
+# Up to four passes are almost as good as new text (arXiv 2305.16264).
 GOOD_PASSES = 4
-MAX_PASSES = 16
-# Rough, for compressed text. A smaller vocabulary is taken to read bytes.
-MIN_SUBWORD_VOCAB = 1024
-PARQUET_BYTES_PER_SUBWORD = 2.5
-PARQUET_BYTES_PER_BYTE = 0.5
+# A rented server, to show what a faster host would change.
+FAST_HOST = {"host_up": "1gbit", "host_cores": forecast.MAX_HOST_THREADS}
 
 
 def find_problems(manifest: Manifest) -> list[str]:
     """Returns a text for each reason why a recipe run may not work, with what would."""
-    checks = (_check_gpu, _check_memory, _check_uplink, _check_cpu, _check_duration, _check_passes)
+    checks = (
+        _check_gpu,
+        _check_memory,
+        _check_uplink,
+        _check_cpu,
+        _check_duration,
+        _check_passes,
+        _check_round_steps,
+        _check_num_rounds,
+    )
     return [problem for check in checks if (problem := check(manifest))]
 
 
@@ -113,9 +129,10 @@ def _check_uplink(manifest: Manifest) -> str:
     if not delays:
         return ""
     excess = max(download_s / MAX_DOWNLOAD_S, sending_s / MAX_ROUND_S)
-    needed_mbit = math.ceil(excess * 8 * bytes_per_s(manifest.rounds.up) / 1e6)
+    needed_mbit = math.ceil(excess * 8 * bytes_per_s(manifest.rounds.host_uplink) / 1e6)
     return (
-        f"at {manifest.rounds.up} (--upload), the host needs {', and '.join(delays)}. "
+        f"at {manifest.rounds.host_uplink} (--host-upload), the host needs "
+        f"{', and '.join(delays)}. "
         f"Host the run on an uplink of {needed_mbit} Mbit/s or more, or {_shrink(excess)}"
     )
 
@@ -134,8 +151,19 @@ def _shrink(excess: float) -> str:
     return f"take a model of at most {math.floor(1000 / excess) / 10:g} % of this size"
 
 
+def training_s(manifest: Manifest) -> float:
+    """Returns the seconds in which the expected peers' GPUs use up a budget of tokens, or 0."""
+    if manifest.stop.tokens is None:
+        return 0.0
+    if (run := forecast_run(manifest)) is not None:
+        return run.duration_s
+    token_flops = forecast.FLOPS_PER_TOKEN_AND_PARAMETER * manifest.model.size.active_parameters
+    flops = min(manifest.stop.tokens, MAX_COUNT) * token_flops
+    return flops / (forecast.expected_peers(manifest) * forecast.GPU_FLOPS_PER_S)
+
+
 def _check_duration(manifest: Manifest) -> str:
-    duration_s = forecast.training_s(manifest)
+    duration_s = training_s(manifest)
     if duration_s <= MAX_TRAINING_S or manifest.stop.tokens is None:
         return ""
     excess = duration_s / MAX_TRAINING_S
@@ -154,22 +182,57 @@ def _check_passes(manifest: Manifest) -> str:
     stop = manifest.stop
     if dataset is None:
         return ""
-    if stop.tokens and not stop.rounds:
-        has_subwords = manifest.model.size.vocab_size >= MIN_SUBWORD_VOCAB
-        token_bytes = PARQUET_BYTES_PER_SUBWORD if has_subwords else PARQUET_BYTES_PER_BYTE
-        num_passes = stop.tokens * token_bytes / sum(file.num_bytes for file in dataset.files)
-        remedy = f"--set stop.tokens={_round_down(stop.tokens * GOOD_PASSES / num_passes)}"
+    num_tokens = 0 if stop.rounds else min(stop.tokens or 0, MAX_COUNT)
+    run = forecast_run(manifest)
+    if run is not None and dataset.is_plain_text and (stop.rounds or stop.min_rounds):
+        num_tokens = run.num_tokens
+    if num_tokens:
+        num_passes = count_passes(manifest, num_tokens) or 0.0
+        remedy = f"--set stop.tokens={_round_down(num_tokens * GOOD_PASSES / max(1, num_passes))}"
     elif stop.rounds and not stop.tokens and not dataset.is_plain_text:
         round_steps = forecast.expected_peers(manifest) * manifest.rounds.inner_steps
         num_passes = stop.rounds * round_steps * manifest.batch_size / dataset.num_training_rows
         remedy = f"--rounds {_round_down(stop.rounds * GOOD_PASSES / num_passes)}"
     else:
         return ""
-    if num_passes <= MAX_PASSES:
+    if num_passes <= GOOD_PASSES:
         return ""
     return (
         f"the budget reads the dataset roughly {_round_down(num_passes):,} times, so the model "
-        f"may learn it by heart. Take more data, or {remedy}"
+        f"may learn it by heart. Take more data, or {remedy}{_describe_fast_host(manifest)}"
+    )
+
+
+def _check_round_steps(manifest: Manifest) -> str:
+    run = forecast_run(manifest)
+    max_steps = MEASURED_ROUND_STEPS[-1]
+    if run is None or round(run.round_steps) <= max_steps:
+        return ""
+    return (
+        f"a gaming GPU makes about {run.round_steps:,.0f} steps in a round, and the defaults were "
+        f"measured with up to {max_steps}. Take a larger batch{_describe_fast_host(manifest)}"
+    )
+
+
+def _check_num_rounds(manifest: Manifest) -> str:
+    run = forecast_run(manifest)
+    if run is None or run.num_rounds >= MIN_PRETRAINING_ROUNDS:
+        return ""
+    return advise_on_few_rounds(run.num_rounds)
+
+
+def _describe_fast_host(manifest: Manifest) -> str:
+    """Returns the rounds with a rented server as the host, if they would be notably shorter."""
+    rounds = manifest.rounds.model_copy(update=FAST_HOST)
+    now = forecast_run(manifest)
+    fast = forecast_run(manifest.model_copy(update={"rounds": rounds}))
+    if now is None or fast is None or fast.round_s + forecast.NOTABLE_DELAY_S > now.round_s:
+        return ""
+    return (
+        f". The host limits the rounds: with --host-upload {rounds.host_up} and --host-cores "
+        f"{rounds.host_cores}, a round takes {fast.round_s:,.1f} s instead of "
+        f"{now.round_s:,.1f} s, and the run has {fast.num_rounds:,} rounds and "
+        f"{format_count(fast.num_tokens)} tokens"
     )
 
 

@@ -72,10 +72,13 @@ HEAP_FACTOR = 1.5  # the fragmentation of a CPU's heap by activations
 
 FLOPS_PER_TOKEN_AND_PARAMETER = 6
 GPU_FLOPS_PER_S = 2e13  # assumed of a gaming GPU, and not measured
+GPU_MIN_STEP_S = 0.02  # likewise
 # The host's round on one core of a 2 GHz server: tests/bench/LOG.md, "the host's CPU".
 HOST_S_PER_WEIGHT = 45e-9
 HOST_S_PER_SPARSE_BYTE = 160e-9  # for each delta
 HOST_S_PER_DENSE_VALUE = 10e-9  # for each delta; an estimate
+# Further threads do not shorten this part of it: "rows, arithmetic and the host's cores" there.
+HOST_SERIAL_FRACTION = 0.25
 # The recipe saves its optimizer at this mean rate at most, so that weeks of it spare an SSD.
 OPTIMIZER_BYTES_PER_S = 250e3
 
@@ -525,23 +528,27 @@ def expected_peers(manifest: Manifest) -> int:
     return manifest.stop.peers or usual
 
 
+def num_turns(manifest: Manifest) -> float:
+    """Returns the rounds of an async run in which each expected trainer sends one delta."""
+    num_fragments = len(manifest.initial_checkpoint) or 1
+    return max(1.0, expected_peers(manifest) / turn_size(num_fragments))
+
+
 def host_bytes_per_interval(manifest: Manifest) -> float:
     """Returns what the host of an async run sends while each expected trainer brings one delta.
 
     A crowd takes turns, and every turn has an update that goes to all trainers.
     """
-    num_peers = expected_peers(manifest)
-    num_turns = max(1.0, num_peers / turn_size(len(manifest.initial_checkpoint) or 1))
     update_bytes = _round_traffic(manifest, manifest.experts_per_peer)["host_up_bytes_per_round"]
-    return num_turns * num_peers * update_bytes
+    return num_turns(manifest) * expected_peers(manifest) * update_bytes
 
 
 # ---------------------------------------------------------------- time
 
 
 def newcomer_download_s(manifest: Manifest) -> float:
-    """Returns the seconds in which a usual uplink carries `newcomer_bytes`."""
-    return newcomer_bytes(manifest) / bytes_per_s(manifest.rounds.up)
+    """Returns the seconds in which the host's uplink carries `newcomer_bytes`."""
+    return newcomer_bytes(manifest) / bytes_per_s(manifest.rounds.host_uplink)
 
 
 def max_host_threads(manifest: Manifest) -> int:
@@ -552,6 +559,13 @@ def max_host_threads(manifest: Manifest) -> int:
 
 
 def host_cpu_s(manifest: Manifest) -> float:
+    """Returns the seconds in which the host's threads compute a round, by Amdahl's law."""
+    num_threads = min(max_host_threads(manifest), manifest.rounds.host_cores or MAX_HOST_THREADS)
+    parallel_fraction = (1 - HOST_SERIAL_FRACTION) / num_threads
+    return host_core_s(manifest) * (HOST_SERIAL_FRACTION + parallel_fraction)
+
+
+def host_core_s(manifest: Manifest) -> float:
     """Returns the seconds in which one core merges, checks and applies a round of all peers."""
     size = manifest.model.size
 
@@ -567,16 +581,9 @@ def host_cpu_s(manifest: Manifest) -> float:
     return update_s + expected_peers(manifest) * sender_s
 
 
-def training_s(manifest: Manifest) -> float:
-    """Returns the seconds in which the expected peers' GPUs train `stop.tokens`; 0 without it."""
-    token_flops = FLOPS_PER_TOKEN_AND_PARAMETER * manifest.model.size.active_parameters
-    num_tokens = min(manifest.stop.tokens or 0, MAX_COUNT)
-    return num_tokens * token_flops / (expected_peers(manifest) * GPU_FLOPS_PER_S)
-
-
 def host_round_s(manifest: Manifest) -> float:
-    """Returns the seconds in which a usual uplink carries `host_bytes_per_interval`."""
-    return host_bytes_per_interval(manifest) / bytes_per_s(manifest.rounds.up)
+    """Returns the seconds in which the host's uplink carries `host_bytes_per_interval`."""
+    return host_bytes_per_interval(manifest) / bytes_per_s(manifest.rounds.host_uplink)
 
 
 def shortest_round_s(manifest: Manifest) -> float:
@@ -600,12 +607,12 @@ def uplink_warning(manifest: Manifest) -> str:
     possible_s = max(rounds.min_interval_s or 0.0, round(host_cpu_s(manifest), 1))
     if not rounds.min_interval_s or needed_s < possible_s + NOTABLE_DELAY_S:
         return ""
-    needed_mbit = 8 * bytes_per_s(rounds.up) * needed_s / possible_s / 1e6
+    needed_mbit = 8 * bytes_per_s(rounds.host_uplink) * needed_s / possible_s / 1e6
     return (
         f"to send each update to {expected_peers(manifest)} peers, the host's uplink needs "
-        f"{needed_mbit:,.0f} Mbit/s. With {rounds.up}, a peer's round takes {needed_s:.1f} s "
-        f"instead of {possible_s:g} s. Host the run on a faster link, or have some "
-        "peers open a port, so that they pass updates on"
+        f"{needed_mbit:,.0f} Mbit/s. With {rounds.host_uplink} (--host-upload), a peer's round "
+        f"takes {needed_s:.1f} s instead of {possible_s:g} s. Host the run on a faster link, or "
+        "have some peers open a port, so that they pass updates on"
     )
 
 

@@ -2,17 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from decentra.averaging.client import AveragingClient
+from decentra.averaging.orders import encode_stage_order
+from decentra.config.stages import StageSpec
+from decentra.errors import ConfigError, Refused
 from decentra.gossip.service_pipe import ServicePipes
 from decentra.host.rollback_plan import RollbackPlan, plan_rollback, round_before
-from decentra.protocol import serialization
+from decentra.protocol import log, serialization
 from decentra.protocol.auth.credentials import TrustChain
+from decentra.protocol.auth.signed_log import sign_stage
 from decentra.protocol.messages import RestorePoint, RestorePoints
 from decentra.protocol.names import Subject
-from decentra.runs.run_dir import RunDir
+from decentra.protocol.run_state import RunState
+from decentra.runs.coverage import with_folder
+from decentra.runs.run_dir import LOG_FILE, RunDir
+from decentra.runtime.event_loop import locked_dir
+from decentra.runtime.system import DiscardedEvents
+from decentra.runtime.transport.hostnames import LOOPBACK, join_address
+
+if TYPE_CHECKING:
+    from decentra.averaging.service import Service
+
+_DATA_ORDERS = ("restore-points", "snapshot")  # their answers are JSON, and not for people
 
 
 class Organiser:
@@ -61,6 +77,20 @@ class Organiser:
         """Continues a run that has ended."""
         return await self._send("resume", "")
 
+    async def start_stage(self, plan: Callable[[RunState], StageSpec]) -> str:
+        """Signs and starts the stage that `plan` returns for the run's present state.
+
+        Raises:
+            ConfigError: `plan` has raised it, or the stage is too large.
+        """
+        answer = (await self._send("snapshot", "")).encode()
+        state = RunState(self._run.manifest())
+        snapshot = serialization.from_bytes(log.Snapshot, answer, max_bytes=log.MAX_ENTRY_BYTES)
+        state.check(snapshot)
+        state.apply(1, snapshot)
+        staged = sign_stage(self._key, self._run_id, plan(state))
+        return await self._send("stage", encode_stage_order(staged))
+
     async def plan_rollback(self, target: int | str, lr_factor: float | None) -> RollbackPlan:
         """Asks the host what a rollback would do. See `rollback_plan`.
 
@@ -87,9 +117,65 @@ class Organiser:
         return serialization.from_bytes(RestorePoints, answer, max_bytes=len(answer)).points
 
     async def _send(self, kind: str, argument: str) -> str:
+        try:
+            answer = await self._call(kind, argument)
+        except Refused as error:
+            error.args = (with_folder(str(error), self._run.root),)
+            raise
+        return answer if kind in _DATA_ORDERS else with_folder(answer, self._run.root)
+
+    async def _call(self, kind: str, argument: str) -> str:
         trust = TrustChain(self._run_id, self._key.public)
         client = AveragingClient(self._services, trust, pipes=ServicePipes())
         try:
             return await client.command(self._key, kind, argument)
         finally:
             await client.close()
+
+
+class _OfflineOrganiser(Organiser):
+    """Gives orders to a service that runs in this process, because the run's host does not."""
+
+    def __init__(self, run: RunDir, service: Service) -> None:
+        super().__init__(run, [join_address(LOOPBACK, 0)])
+        self._service = service
+
+    async def _call(self, kind: str, argument: str) -> str:
+        answer = await self._service.command(kind, argument)
+        if kind in _DATA_ORDERS:
+            return answer
+        return (
+            f"{answer}. Start its host as before: decentra host RUN_DIR. Only this folder's log "
+            "has changed; if the run has moved to another host, repeat the command with --service"
+        )
+
+
+@asynccontextmanager
+async def open_organiser(
+    run: RunDir, services: Sequence[str] | None = None
+) -> AsyncIterator[Organiser]:
+    """Yields an `Organiser` that can resume a run or start a stage, also without a running host.
+
+    If the run's log is in this folder and no host has it open, the service runs just for this.
+    It takes and raises what `Organiser` does.
+    """
+    from decentra.host.service import averaging_service
+
+    manifest = run.manifest()
+    with ExitStack() as stack:
+        has_log = (run.host / LOG_FILE).exists()
+        if services or not has_log or not _try_to_lock(stack, run):
+            yield Organiser(run, services)
+            return
+        listen = join_address(LOOPBACK, 0)
+        async with averaging_service(run, manifest, listen, DiscardedEvents()) as running:
+            yield _OfflineOrganiser(run, running.service)
+
+
+def _try_to_lock(stack: ExitStack, run: RunDir) -> bool:
+    """Locks the host's folder until the stack closes. Returns False if a host has the lock."""
+    try:
+        stack.enter_context(locked_dir(run.host))
+    except ConfigError:
+        return False
+    return True

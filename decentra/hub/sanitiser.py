@@ -47,6 +47,7 @@ TOKENIZER_FILE = "tokenizer.json"
 TOKENIZER_CONFIG = "tokenizer_config.json"
 TEMPLATE_FILE = "chat_template.jinja"
 PROMPT_FORMAT_FILE = "prompt_format.json"
+HELD_OUT_FILE = "held_out_rows.json"  # see `data.held_out`
 TEMPLATES_FOLDER = "additional_chat_templates"
 EXPORTED_TENSORS_FILE = (
     "names.json"  # a `result.ExportedTensor` for each tensor of the exported model
@@ -559,6 +560,7 @@ def _filter_checkpoint_format(values: Json, _dropped: list[str]) -> Json:
 
 
 _ONLY_IN_RUNS = (
+    HELD_OUT_FILE,
     ADAPTER,
     EXPORTED_TENSORS_FILE,
     CHECKPOINT_FORMAT_FILE,

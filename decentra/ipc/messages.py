@@ -23,6 +23,7 @@ vector for each fragment. The trainer reads its messages only between two optimi
     StepReport       ->                      after a step, at most 50 times a second
                         <- RunMetrics        every round and every second, while the host answers
                         <- StepLimit
+                        <- RunStages         only in a run with a public dataset
                         <- ShardGrant        only if the reports have `shards`
                         <- TransferRequest   "snapshot" for a delta, "shift" by an update
     RequestServed    ->
@@ -55,9 +56,9 @@ import os
 import socket
 from dataclasses import dataclass, field, fields
 from functools import cache
-from typing import Any, ClassVar, get_args
+from typing import Annotated, Any, ClassVar, get_args
 
-from pydantic import TypeAdapter
+from pydantic import BeforeValidator, TypeAdapter
 
 from decentra.deltas.fragments.layout import Fragment, Transfer
 from decentra.deltas.fragments.unshared import UnsharedTensors
@@ -68,6 +69,8 @@ from decentra.protocol.evaluation import TrainingStats
 from decentra.protocol.messages import NO_DIGEST, ClockView
 from decentra.protocol.serialization import classes_by_tag
 from decentra.protocol.shards import ShardGrant, ShardReport
+
+HexBytes = Annotated[bytes, BeforeValidator(bytes.fromhex)]
 
 # From the trainer to the sidecar.
 
@@ -178,9 +181,18 @@ class TrainerFinished:
 
 @dataclass(frozen=True)
 class FilesFetched:
-    """The run's manifest and model files are in the local cache."""
+    """The run's manifest and model files are in the local cache. See also `RunStages`."""
 
     TAG: ClassVar[str] = "files"
+    plans: tuple[HexBytes, ...] = ()
+
+
+@dataclass(frozen=True)
+class RunStages:
+    """The encoded plans of the stages after the manifest's, in a run with a public dataset."""
+
+    TAG: ClassVar[str] = "stages"
+    plans: tuple[HexBytes, ...]
 
 
 @dataclass(frozen=True)
@@ -264,6 +276,7 @@ class Pace:
         weights_to_validate: The digest of the run's weights, while all peers are to validate them.
         end_reason: Why the run stops, if it waits for this trainer's last score.
         lr_factor: See `Swarm.lr_factor`.
+        stage_lr_factor: After the first stage: the present learning rate over the manifest's.
     """
 
     TAG: ClassVar[str] = "pace"
@@ -277,6 +290,7 @@ class Pace:
     weights_to_validate: Digest = NO_DIGEST
     end_reason: str = ""
     lr_factor: float = 1.0
+    stage_lr_factor: float | None = None
 
 
 @dataclass(frozen=True)
@@ -370,6 +384,7 @@ SidecarMessage = (
     | RunMetrics
     | StepLimit
     | Pace
+    | RunStages
     | ShardGrant
     | HoldSteps
     | ReleaseSteps
@@ -389,7 +404,7 @@ def encode_line(message: TrainerMessage | TrainerEvent) -> bytes:
     This differs from `serialization.pack`, whose parser is made for strangers: it refuses NaN and
     replaces unprintable characters. Here a diverged loss and a path must arrive as they are.
     """
-    body = json.dumps(message, default=_fields_of, separators=(",", ":"))
+    body = json.dumps(message, default=_to_json, separators=(",", ":"))
     return f"{message.TAG} {body}\n".encode()
 
 
@@ -430,5 +445,7 @@ def _validator(cls: Any) -> TypeAdapter[Any]:
     return TypeAdapter(cls)
 
 
-def _fields_of(value: Any) -> dict[str, Any]:
+def _to_json(value: Any) -> dict[str, Any] | str:
+    if isinstance(value, bytes):
+        return value.hex()
     return {member.name: getattr(value, member.name) for member in fields(value)}

@@ -140,8 +140,8 @@ class SidecarProcess:
             self._partial_line.clear()
         self._partial_line += rest
 
-    def wait_for_files(self) -> None:
-        """Waits until a forked sidecar has fetched the run's files.
+    def wait_for_files(self) -> FilesFetched:
+        """Waits until a forked sidecar has fetched the run's files, and returns its message.
 
         Raises:
             DecentraError: The sidecar ended instead.
@@ -151,6 +151,7 @@ class SidecarProcess:
             raise message.as_error()
         if not isinstance(message, FilesFetched):
             raise DecentraError("the process that exchanges weights ended; its output says why")
+        return message
 
     def close(self, timeout_s: float | None = 0.0) -> None:
         """Closes the socket, which makes the sidecar leave the run.

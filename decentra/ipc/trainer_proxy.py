@@ -150,6 +150,7 @@ class TrainerProxy:
         self.has_news = asyncio.Event()
         self.is_paused = True
         self.shard_report: ShardReport | None = None
+        self._sent_plans: tuple[bytes, ...] | None = None
         self.is_finished = False
         self.waits_for_others = True
         self.holds_steps = False
@@ -412,6 +413,12 @@ class TrainerProxy:
         """Sends metrics, unless they would pile up behind a trainer that does not read."""
         if not self._channel.is_congested:
             self._channel.send(messages.RunMetrics(dict(metrics)))
+
+    def set_stages(self, plans: tuple[bytes, ...]) -> None:
+        """Tells a trainer that has started the plans of the later stages, unless it has them."""
+        if plans != self._sent_plans and not self.is_paused:
+            self._sent_plans = plans
+            self._channel.send(messages.RunStages(plans))
 
     def send_grant(self, grant: ShardGrant) -> None:
         """Passes the service's grant on. The service repeats it until the trainer has it."""

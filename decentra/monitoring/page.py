@@ -34,7 +34,13 @@ from decentra.monitoring.evaluation_log import EvaluationLog
 from decentra.monitoring.metrics import Curve, RunCurves, metric_names, run_curves
 from decentra.monitoring.progress_bar import format_progress
 from decentra.monitoring.prometheus import format_metrics
-from decentra.monitoring.status import RunReport, build_status, describe_shares, warnings_of
+from decentra.monitoring.status import (
+    RunReport,
+    build_status,
+    describe_shares,
+    describe_stages,
+    warnings_of,
+)
 from decentra.protocol.coordination.views import RunStatus
 from decentra.runs.result import ResultReport, legend_of, result_table
 from decentra.runtime.transport.hostnames import LOOPBACK, join_address
@@ -248,6 +254,7 @@ def public_status(status: RunReport) -> dict[str, Any]:
         "mode": f"Mode {MODE_DESCRIPTIONS[status['mode']]}.",
         "traffic": status["traffic"],
         "shares": describe_shares(status),
+        "stages": "\n".join(describe_stages(status)),
         "num_experts": len(status["tokens_per_expert"]),
         "metrics": metric_names(peer["metrics"] for peer in live_first),
         "peers": peers,

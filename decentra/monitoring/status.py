@@ -17,6 +17,7 @@ from typing import Any, TypedDict
 
 from decentra.config import Manifest
 from decentra.config.manifest import Mode
+from decentra.config.sections import MIN_PRETRAINING_ROUNDS
 from decentra.config.sft import MEASURED_ROUND_STEPS
 from decentra.ids import (
     Digest,
@@ -37,6 +38,7 @@ from decentra.protocol.evaluation import PeerEvaluation, TimeSpent, Work
 from decentra.protocol.log import FragmentState
 from decentra.protocol.messages import NO_PEER, PeerView, Role, Route, Share, SwarmView
 from decentra.protocol.run_state import RunState
+from decentra.protocol.stages import advise_on_few_rounds, usage_of
 from decentra.runs.coverage import (
     advise_on_rounds,
     advise_to_allow,
@@ -45,7 +47,7 @@ from decentra.runs.coverage import (
     with_folder,
 )
 from decentra.runs.result import ResultReport, report_chosen_result
-from decentra.runtime.units import format_some, pluralise
+from decentra.runtime.units import format_rounds, format_some, pluralise
 
 SCHEMA_VERSION = 8
 NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it
@@ -115,6 +117,18 @@ class ShareReport(TypedDict):
     is_live: bool
 
 
+class StageReport(TypedDict):
+    """One stage of a run, with the rounds and the tokens that it has had."""
+
+    number: int
+    first_round: int
+    num_rounds: int
+    num_tokens: int
+    learning_rate: float  # its peak
+    dataset: str | None
+    description: str
+
+
 class RunReport(TypedDict):
     """The state of a run at one moment."""
 
@@ -163,6 +177,9 @@ class RunReport(TypedDict):
     mixed_bits: str  # see `describe_mixed_bits`
     left_out_warning: str  # see `warn_of_left_out_rows`
     round_length: str  # see `describe_round_length`
+    few_rounds: str  # see `warn_of_few_rounds`
+    stages: list[StageReport]  # oldest first; empty unless the run can have stages
+    kept_rounds: list[int]  # see `RunState.milestones`
     coverage_warnings: list[str]  # whose rows the model lacks or will lack, and what to do
     term: list[int]  # the generation and the start of the host's term; a later one is greater
     is_host_away: bool
@@ -246,6 +263,9 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         mixed_bits=describe_mixed_bits(peers),
         left_out_warning=warn_of_left_out_rows(peers),
         round_length="" if swarm.is_stopping else describe_round_length(live, manifest),
+        few_rounds=with_folder(warn_of_few_rounds(state), run_dir),
+        stages=_stage_reports(state),
+        kept_rounds=sorted(state.milestones),
         coverage_warnings=[with_folder(warning, run_dir) for warning in warnings],
         term=[state.term.generation, state.term.start],
         is_host_away=run.view_of is not None,
@@ -254,6 +274,24 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
     )
     status["headline"] = headline(status)
     return status
+
+
+def _stage_reports(state: RunState) -> list[StageReport]:
+    if not state.manifest.has_stages:
+        return []
+    reports = []
+    for stage, used in zip(state.stages, usage_of(state.stages, state.counts), strict=True):
+        report = StageReport(
+            number=stage.spec.number,
+            first_round=stage.start.num_rounds + 1,
+            num_rounds=used.num_rounds,
+            num_tokens=used.num_tokens,
+            learning_rate=stage.spec.peak_lr,
+            dataset=None if stage.dataset is None else stage.dataset.name,
+            description=stage.describe_usage(used),
+        )
+        reports.append(report)
+    return reports
 
 
 def _contributions(run: RunStatus) -> dict[PeerId, int]:
@@ -462,7 +500,27 @@ def warnings_of(status: RunReport) -> list[str]:
     """Returns all warnings of a report."""
     warnings = [status["clipping"], status["round_length"], *status["coverage_warnings"]]
     warnings += [status["mixed_bits"], status["left_out_warning"], status["divergence"]]
+    warnings += [status["few_rounds"]]
     return list(filter(None, warnings))
+
+
+def describe_stages(status: RunReport) -> list[str]:
+    """Returns a line for each stage and one for the kept rounds, unless there is only one stage."""
+    lines = [stage["description"] for stage in status["stages"]] if status["stages"][1:] else []
+    if status["stages"] and any(status["kept_rounds"]):
+        kept = format_rounds([number for number in status["kept_rounds"] if number])
+        lines.append(f"Kept for 'decentra pull --round' and 'decentra rollback --to': {kept}.")
+    return lines
+
+
+def warn_of_few_rounds(state: RunState) -> str:
+    """Returns a warning if the first stage of a pretraining run will have few rounds, or ""."""
+    manifest = state.manifest
+    is_planned = manifest.has_stages and manifest.is_pretraining and not state.staged
+    if not (is_planned and state.progress and state.num_rounds) or state.is_stopping:
+        return ""
+    num_rounds = round(state.num_rounds / state.progress)
+    return advise_on_few_rounds(num_rounds) if num_rounds < MIN_PRETRAINING_ROUNDS else ""
 
 
 def describe_idle_experts(num_idle: int) -> str:

@@ -19,6 +19,7 @@ from decentra.monitoring.status import (
     RunReport,
     describe_idle_experts,
     describe_shares,
+    describe_stages,
     warnings_of,
 )
 from decentra.runs.coverage import describe_coverage
@@ -73,6 +74,8 @@ def _header(status: RunReport) -> Text:
     coverage = {peer["name"]: peer["coverage"] for peer in peers if peer["coverage"] is not None}
     if coverage and status["num_rounds"] and status["result"] is None:
         text.append(f"\n{describe_coverage(coverage)}")
+    for line in describe_stages(status):
+        text.append(f"\n{line}", "dim")
     if status["traffic"]:
         text.append(f"\n{status['traffic']}", "dim")
 

@@ -295,7 +295,7 @@ class Agent:
             tasks.append(run_steps("offer", offer, self.sender.wakeup, events))
             tasks.append(self._leave_when_done(self.sender))
             if self.manifest.dataset is not None:
-                tasks.append(report_shards(self.manifest.dataset, trainer, self.session))
+                tasks.append(report_shards(trainer, self.session))
         return tasks
 
     async def _follow_log(self, fetches: asyncio.TaskGroup) -> bool:
@@ -388,7 +388,11 @@ class Agent:
         state = self.view.state
         term = state.term
         num_commits = state.num_commits
+        stage = state.stage
         self.replica.follow(continuation)
+        if state.stage != stage:
+            reason = f"stage {state.stage.spec.number}: {state.stage.describe()}"
+            self.ports.events.emit("new-stage", reason=reason)
         self._end_revoked(state.revoked)
         entries = [verified.entry for verified in continuation.entries]
         self.inboxes.follow(loop_time())

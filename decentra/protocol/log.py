@@ -14,9 +14,12 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum
 from itertools import zip_longest
-from typing import ClassVar, get_args
+from typing import Annotated, ClassVar, get_args
+
+from pydantic import Field
 
 from decentra.config.prompt_format import PromptFormat
+from decentra.config.stages import MAX_ENCODED_BYTES, MAX_STAGES
 from decentra.deltas.fragments.magnitude import Magnitude
 from decentra.errors import IntegrityError
 from decentra.ids import (
@@ -351,7 +354,7 @@ class Stopping:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """The run is over. Its weights stay as they are, unless `Resumed` follows.
+    """The run is over. Its weights stay as they are, unless `Resumed` or `Staged` follows.
 
     Attributes:
         reason: For people.
@@ -366,11 +369,39 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """The organiser continues a run that has ended. The manifest's `stop` counts from `point`."""
+    """The organiser continues a run that has ended.
+
+    A run with stages continues its present stage. In any other run, the manifest's `stop` counts
+    from `point`.
+    """
 
     TAG: ClassVar[str] = "resumed"
 
     point: ResumePoint
+
+
+@dataclass(frozen=True, slots=True)
+class Staged:
+    """A new stage begins. If the run has ended, it continues.
+
+    Attributes:
+        plan: The result of `StageSpec.encode`.
+        signature: The run key's signature of `plan`, so that a host cannot invent a stage.
+        start: The run's counts, from which the stage's budget counts.
+    """
+
+    TAG: ClassVar[str] = "staged"
+
+    plan: Annotated[bytes, Field(max_length=MAX_ENCODED_BYTES)]
+    signature: Signed
+    start: ResumePoint = NEVER_RESUMED
+
+
+def stages_in(entry: Entry) -> tuple[Staged, ...]:
+    """Returns the stages that an entry begins or lists."""
+    if isinstance(entry, Snapshot):
+        return entry.stages
+    return (entry,) if isinstance(entry, Staged) else ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -488,6 +519,8 @@ class Snapshot:
         scores: Those of the closed rounds.
         result: See `Ended`.
         lr_factor: See `Rollback`.
+        stages: The stages after the manifest's, oldest first.
+        milestones: See `RunState`.
         num_dealt_shards: See `shards.ShardTable`.
         unfinished_shards: See `shards.ShardTable`.
     """
@@ -516,6 +549,8 @@ class Snapshot:
     scores: Many[Score] = ()
     result: Result | None = None
     lr_factor: Fraction = 1.0
+    stages: Annotated[tuple[Staged, ...], Field(max_length=MAX_STAGES)] = ()
+    milestones: Many[Count] = ()
     num_dealt_shards: Count = 0
     unfinished_shards: Many[DealtShard] = ()
 
@@ -538,6 +573,7 @@ Entry = (
     | Stopping
     | Ended
     | Resumed
+    | Staged
 )
 _ENTRY_CLASSES = serialization.classes_by_tag(*get_args(Entry))
 

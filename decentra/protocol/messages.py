@@ -146,10 +146,15 @@ class DataSize:
 
 @dataclass(frozen=True, slots=True)
 class ResumePoint:
-    """The counts at which a run was last resumed; all 0 if it never was."""
+    """A run's counts when it was resumed, or when a stage began; all 0 at its start."""
 
     num_rounds: Count = 0
     num_tokens: Total = 0
+
+    def since(self, earlier: ResumePoint) -> ResumePoint:
+        """Returns the rounds and the tokens that were added after an earlier point."""
+        num_rounds = max(0, self.num_rounds - earlier.num_rounds)
+        return ResumePoint(num_rounds, max(0, self.num_tokens - earlier.num_tokens))
 
 
 NEVER_RESUMED = ResumePoint()
@@ -441,7 +446,7 @@ class SwarmView:
         is_over: The run has ended.
         reason: Why the run ends.
         host: The storage peer beside the service, which every peer can reach.
-        resumed: The limits of the manifest's `stop` count from here.
+        resumed: The run's counts when it last continued after its end.
         clock: The run's progress.
     """
 

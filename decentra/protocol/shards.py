@@ -16,7 +16,7 @@ from pydantic import Field
 
 from decentra.config import DatasetSpec
 from decentra.ids import PeerId
-from decentra.protocol.bounds import Count
+from decentra.protocol.bounds import Count, Label
 
 SHARDS_PER_READER = 2  # it downloads the second while it trains on the first
 
@@ -34,19 +34,24 @@ ShardPositions = Annotated[tuple[ShardPosition, ...], Field(max_length=SHARDS_PE
 
 @dataclass(frozen=True, slots=True)
 class ShardReport:
-    """A trainer reads the dataset, and has come this far. Nothing verifies it."""
+    """A trainer reads the dataset, and has come this far. Nothing verifies it.
+
+    `dataset` is the `DatasetSpec.id` of the dataset that the positions are in.
+    """
 
     TAG: ClassVar[str] = "shard-report"
 
+    dataset: Label
     positions: ShardPositions = ()
 
 
 @dataclass(frozen=True, slots=True)
 class ShardGrant:
-    """The receiver has these shards and no others. It goes on from these positions."""
+    """The receiver has these shards of the dataset and no others, from these positions on."""
 
     TAG: ClassVar[str] = "shard-grant"
 
+    dataset: Label
     positions: ShardPositions = ()
 
 
@@ -101,6 +106,8 @@ class ShardCursor:
 
     def on_grant(self, grant: ShardGrant) -> None:
         """Takes the granted shards. The service may not know of the newest rows yet."""
+        if grant.dataset != self.dataset.id:
+            return
         granted = {position.number: position.num_read for position in grant.positions}
         kept = {}
         for number, num_read in self.num_read.items():
@@ -111,7 +118,7 @@ class ShardCursor:
     def report(self) -> ShardReport:
         """Returns how far this reader is."""
         positions = [ShardPosition(number, count) for number, count in self.num_read.items()]
-        return ShardReport(tuple(positions))
+        return ShardReport(self.dataset.id, tuple(positions))
 
     def unread(self) -> dict[int, range]:
         """Returns the rows that are left in each unfinished shard, in the order of reading."""

@@ -59,7 +59,7 @@ def find_defect(state: RunState, report: UpdateReport) -> str | None:
     if len(report.tokens) != num_expected or not are_in_range:
         return f"expected the tokens of {num_expected} parts, got {len(report.tokens)}"
 
-    limit = limits.limit_of(state.manifest, state.fragment_states[report.fragment])
+    limit = limits.limit_of(state.staged_manifest, state.fragment_states[report.fragment])
     excess = report.magnitude.ratio_to(limit)
     if excess > 1:
         return f"it is {excess:.3g} times as long as its limit"

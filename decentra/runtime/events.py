@@ -48,6 +48,7 @@ EVENTS = {
     "log-lost": EventKind(trainer=REASON),
     "log-restored": EventKind(),
     "memory-state": EventKind(trainer=REASON, host=REASON, is_always_news=True),
+    "new-stage": EventKind(trainer="the run is in {reason}", host="the run is in {reason}"),
     "operation-failed": EventKind(trainer=REASON),
     "optimizer-state-lost": EventKind(host=REASON),
     "p2p-died": EventKind(),

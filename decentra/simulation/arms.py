@@ -247,8 +247,8 @@ def with_budget_in_rounds(manifest: Manifest, step_tokens: float) -> Manifest:
     stop = manifest.stop
     if stop.tokens is None:
         return manifest
-    num_rounds = math.ceil(stop.tokens / (step_tokens * manifest.rounds.inner_steps))
-    budget = {"rounds": min(num_rounds, stop.rounds or num_rounds), "tokens": None}
+    num_rounds = math.ceil(stop.expected_rounds(step_tokens * manifest.rounds.inner_steps))
+    budget = {"rounds": num_rounds, "tokens": None, "min_rounds": None}
     return manifest.model_copy(update={"stop": stop.model_copy(update=budget)})
 
 

@@ -22,6 +22,7 @@ from trl import SFTConfig
 
 from decentra import __version__
 from decentra.config import ColumnMap, Manifest, RunKind
+from decentra.config.stages import DEFAULT_SCHEDULER
 from decentra.errors import ConfigError, DataError
 from decentra.inference.evaluation.answers import write_answers
 from decentra.inference.evaluation.rows import EvalRows, open_eval_rows, store_eval_rows
@@ -38,7 +39,7 @@ from decentra.simulation.report import EVERYBODY, Metrics, SimulationReport
 from decentra.simulation.swarm import CommonModel, Learner
 from decentra.train.rows.order import key_of, shuffled_rows
 from decentra.train.run import Run, open_local_run
-from decentra.train.schedule import DEFAULT_SCHEDULER, Schedule
+from decentra.train.schedule import Schedule
 from decentra.train.step_size import MIN_EPOCH_STEPS
 from decentra.train.trainer import PretrainingTrainer, SwarmTrainer
 
@@ -260,7 +261,7 @@ def make_learner(
     rows_per_epoch = size.steps_per_epoch * rows_per_step
     stream = shuffled_rows(own_rows, seed, first_row=0, rows_per_epoch=rows_per_epoch)
     batches = trainer.collate(stream, size.micro_batch_size)
-    schedule = Schedule(args.to_dict() | {"learning_rate": size.learning_rate})
+    schedule = Schedule(args.to_dict() | {"learning_rate": size.learning_rate}, manifest.inner)
     trainer.optimizer = None
     optimizer = AcceleratedOptimizer(trainer.create_optimizer(), scaler=trainer.accelerator.scaler)
     parameters = [parameter for parameter in trainer.model.parameters() if parameter.requires_grad]

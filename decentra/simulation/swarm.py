@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from decentra.config import Manifest
+from decentra.config.stages import StageSpec
 from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.fragments.layout import Fragment, Layout
 from decentra.deltas.outer.clipping import Clipper, WeightedDelta
@@ -307,7 +308,7 @@ class SimulatedSwarm:
     def pulled_weights(self) -> Weights:
         """Returns the weights that `decentra pull` would write now."""
         progress = self.num_rounds / self._manifest.stop.num_slices
-        if weight_average.is_averaged(self._manifest, progress):
+        if weight_average.is_averaged(self._manifest, StageSpec.first_of(self._manifest), progress):
             return self.averaged_weights()
         return self.weights
 

@@ -42,6 +42,7 @@ class TrainerModel(SharedModel):
         self._is_trained = optimizers.is_trained
         self._is_private = is_private
         self._tensors: RunTensors | None = None
+        self._description: ModelDescription | None = None
 
     @property
     def tensors(self) -> RunTensors:
@@ -55,8 +56,13 @@ class TrainerModel(SharedModel):
         return bool(self.tensors.wanted)
 
     def describe(self) -> ModelDescription:
-        """Returns what the sidecar checks against the run."""
-        return describe_tensors(self.model, self._roles)
+        """Returns what the sidecar checks against the run.
+
+        A restarted sidecar gets the first description, because the peer's experts may have changed.
+        """
+        if self._description is None:
+            self._description = describe_tensors(self.model, self._roles)
+        return self._description
 
     def join(self, layout: Layout, ranks: Ranks) -> None:
         """Takes the roles of a run. For a restarted sidecar, the model stays as it is."""

@@ -78,6 +78,7 @@ class SidecarSession:
         evaluated_weights: Their digest.
         time_sheet: Splits the time of the training by its purpose.
         cursor: The place in the run's dataset, if the trainer reads it.
+        stage_plans: See `messages.RunStages`; None until the sidecar has sent them.
         stop_request: Set from any thread or signal handler to end the training.
         stop: The request to stop, once all ranks know it.
         end_reason: See `Pace`. The loop may evaluate then, and any further wait finishes it.
@@ -99,6 +100,7 @@ class SidecarSession:
         self.evaluated_weights = NO_DIGEST
         self.time_sheet = TimeSheet()
         self.cursor: ShardCursor | None = None
+        self.stage_plans: tuple[bytes, ...] | None = None
         self.stop_request: messages.StopCalled | None = None
         self.stop: messages.StopCalled | None = None
         self.end_reason = ""
@@ -278,6 +280,8 @@ class SidecarSession:
                 self._serve_evaluation(event)
             case messages.RunMetrics():
                 self.metrics = event.values
+            case messages.RunStages():
+                self.stage_plans = event.plans
             case ShardGrant() if self.cursor is not None:
                 self.cursor.on_grant(event)
             case Pace():

@@ -88,19 +88,35 @@ class TrainerSwarm(Swarm):
         clock = self._session.pace.clock
         return format_bar(clock.progress, clock.time_left_s)
 
-    def wait_for_shard(self, cursor: ShardCursor) -> dict[int, range]:
+    @property
+    def stage_plans(self) -> tuple[bytes, ...] | None:
+        """The encoded plans of the later stages of a run with a public dataset; None at first."""
+        return self._session.stage_plans
+
+    @property
+    def stage_lr_factor(self) -> float | None:
+        """After the first stage, the present learning rate over the manifest's; else None."""
+        return self._session.pace.stage_lr_factor
+
+    def wait_for_shard(
+        self, cursor: ShardCursor, is_outdated: Callable[[], bool]
+    ) -> dict[int, range]:
         """Keeps a cursor supplied with shards of the run's public dataset, from this call on.
 
         Call it before each row, on every rank.
 
+        Args:
+            cursor: The place in the dataset.
+            is_outdated: Returns whether the run has switched to another dataset.
+
         Returns:
-            `ShardCursor.unread`, which is empty only if the training is over.
+            `ShardCursor.unread`. It is empty only if the training is over, or after such a switch.
         """
         self._session.cursor = cursor
         if unread := cursor.unread():
             return unread
         with activity.step("waiting for the host to assign a shard of the dataset"):
-            self.wait_until(lambda: bool(cursor.unread()))
+            self.wait_until(lambda: bool(cursor.unread()) or is_outdated())
         return cursor.unread()
 
     def wait_until(self, condition: Callable[[], bool]) -> bool:

@@ -13,13 +13,13 @@ from typing import Any
 from trl import SFTConfig
 
 from decentra.config import PeerConfig
+from decentra.config.stages import DEFAULT_SCHEDULER
 from decentra.errors import ConfigError
 from decentra.runs.identity import identify
 from decentra.runs.loading import print_adoption_notice
 from decentra.runs.peer_state import expected_share_size
 from decentra.train import Run, fetch_run
 from decentra.train.rows.public import PublicRows
-from decentra.train.schedule import DEFAULT_SCHEDULER
 from decentra.train.trainer import ENDLESS_STEPS, PretrainingTrainer, SwarmTrainer
 
 

@@ -8,14 +8,14 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
-from transformers import TrainingArguments, get_scheduler
+from transformers import get_scheduler
 
+from decentra.config.sections import InnerSpec
+from decentra.config.stages import DEFAULT_SCHEDULER, MIN_LR_FACTOR
 from decentra.errors import ConfigError
 
-DEFAULT_SCHEDULER = "warmup_stable_decay"
 CURVE_STEPS = 10_000  # a whole run, for the curves and for steps in `lr_scheduler_kwargs`
-DEFAULT_DECAY = {"num_decay_steps": CURVE_STEPS // 4, "decay_type": "linear", "min_lr_ratio": 0.1}
-MIN_LR_FACTOR = 0.01  # progress stays 0 for a whole round, and a step at rate 0 wastes its rows
+DEFAULT_INNER = InnerSpec()
 
 
 class Schedule:
@@ -24,18 +24,24 @@ class Schedule:
     Args:
         arguments: Of `SFTConfig`. `warmup_steps` below 1 is a fraction of the run, and otherwise
             a number of the peer's steps.
+        inner: The run's settings, with the length and the floor of the default decay.
 
     Raises:
         ConfigError: `lr_scheduler_type` is not a function of the progress, or lacks an argument.
     """
 
-    def __init__(self, arguments: Mapping[str, Any]) -> None:
+    def __init__(self, arguments: Mapping[str, Any], inner: InnerSpec = DEFAULT_INNER) -> None:
         name = arguments.get("lr_scheduler_type", DEFAULT_SCHEDULER)
         warmup = 0 if name == "constant" else arguments.get("warmup_steps", 0)
         warmup_fraction = warmup if warmup < 1 else 0
         options = arguments.get("lr_scheduler_kwargs") or {}
         if name == DEFAULT_SCHEDULER:
-            options = DEFAULT_DECAY | options
+            decay = {
+                "num_decay_steps": round(inner.decay_fraction * CURVE_STEPS),
+                "decay_type": "linear",
+                "min_lr_ratio": inner.floor_fraction,
+            }
+            options = decay | options
 
         peak_lr = arguments.get("learning_rate") or 1.0  # `min_lr` is relative to it
         stand_in = torch.optim.SGD([torch.zeros(())], lr=peak_lr)
@@ -52,17 +58,28 @@ class Schedule:
         self._curve = scheduler.lr_lambdas[0]
         self._warmup_steps: float = max(1, warmup)
 
-    def factor(self, num_steps: int, progress: float, lr_factor: float = 1.0) -> float:
+    def curve(self, progress: float) -> float:
+        """Returns the factor after the warm-up, at a progress of the first stage from 0 to 1."""
+        on_curve: float = self._curve(round(min(1.0, progress) * CURVE_STEPS))
+        return max(MIN_LR_FACTOR, on_curve)
+
+    def factor(
+        self,
+        num_steps: int,
+        progress: float,
+        lr_factor: float = 1.0,
+        stage_lr_factor: float | None = None,
+    ) -> float:
         """Returns the factor for a peer's next step. It is never zero.
 
         Args:
             num_steps: The steps that the peer has made in the run.
             progress: The run's progress, from 0 to 1.
             lr_factor: See `Swarm.lr_factor`.
+            stage_lr_factor: In a later stage of the run, this replaces the curve.
         """
         warmup = min(1.0, (num_steps + 1) / self._warmup_steps)
-        on_curve = self._curve(round(min(1.0, progress) * CURVE_STEPS))
-        return lr_factor * warmup * max(MIN_LR_FACTOR, on_curve)
+        return lr_factor * warmup * (stage_lr_factor or self.curve(progress))
 
 
 class ProgressScheduler(LambdaLR):
@@ -70,17 +87,16 @@ class ProgressScheduler(LambdaLR):
 
     Args:
         optimizer: Its groups have the peak rate.
-        args: An `SFTConfig`.
+        schedule: Computes the factor on that rate.
         position: Takes the steps of this scheduler, and returns the arguments of `Schedule.factor`.
     """
 
     def __init__(
         self,
         optimizer: Optimizer,
-        args: TrainingArguments,
-        position: Callable[[int], tuple[int, float, float]],
+        schedule: Schedule,
+        position: Callable[[int], tuple[int, float, float, float | None]],
     ) -> None:
-        schedule = Schedule(args.to_dict())
         super().__init__(optimizer, lambda num_steps: schedule.factor(*position(num_steps)))
 
     def refresh(self) -> None:

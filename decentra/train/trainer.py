@@ -38,7 +38,7 @@ from decentra.train.optimizer_state import OptimizerStateCallback
 from decentra.train.replay import Replay, ReplayCallback
 from decentra.train.rows.order import shuffled_rows
 from decentra.train.run import Run
-from decentra.train.schedule import ProgressScheduler
+from decentra.train.schedule import ProgressScheduler, Schedule
 from decentra.train.step_size import MIN_EPOCH_STEPS, StepSize
 
 if TYPE_CHECKING:
@@ -211,7 +211,8 @@ class SwarmTrainer(SFTTrainer):
 
     def create_scheduler(self, num_training_steps: int, optimizer: Any = None) -> Any:
         """Lays `lr_scheduler_type` over the run's progress instead of `num_training_steps`."""
-        self.lr_scheduler = ProgressScheduler(self.optimizer, self.args, self._position)
+        schedule = Schedule(self.args.to_dict(), self.manifest.inner)
+        self.lr_scheduler = ProgressScheduler(self.optimizer, schedule, self._position)
         return self.lr_scheduler
 
     def compute_loss(
@@ -288,12 +289,13 @@ class SwarmTrainer(SFTTrainer):
         if self.swarm is not None:
             self.swarm.figures.update(num_idle_experts=num_idle)
 
-    def _position(self, num_steps: int) -> tuple[int, float, float]:
+    def _position(self, num_steps: int) -> tuple[int, float, float, float | None]:
         """Returns the arguments of `Schedule.factor`, after `num_steps` in this process."""
-        if self.swarm is None:
+        swarm = self.swarm
+        if swarm is None:
             step = self.first_step + num_steps
-            return step, step / (self.first_step + self.args.max_steps), 1.0
-        return self.swarm.next_step, self.swarm.progress, self.swarm.lr_factor
+            return step, step / (self.first_step + self.args.max_steps), 1.0, None
+        return swarm.next_step, swarm.progress, swarm.lr_factor, swarm.stage_lr_factor
 
     def _step_and_seed(self, num_steps: int) -> tuple[int, int]:
         if self.swarm is None:

@@ -351,6 +351,7 @@ def as_acceptable(entry: log.Entry, state: RunState, kept: set[str]) -> log.Entr
                 fragment_states=tuple(replace(drawn[0], fragment=name) for name in fragments),
                 merged_deltas=tuple((peer, delta, (0,)) for peer, delta, _ in entry.merged_deltas),
                 revoked=tuple((state.revoked | set(entry.revoked)) - kept),
+                stages=(),
             )
         case log.Commit():
             updates = [update for update in entry.updates if update.fragment in fragments]
@@ -428,7 +429,7 @@ def test_peers_and_readers_survive_extreme_messages_of_the_host(
         check_status(build_status(survey.status))
 
     send_all_kinds()
-    assert taken == set(ENTRIES)
+    assert taken == set(ENTRIES) - {log.Staged}, "only the run key can sign a stage"
 
 
 @given(st.data())

@@ -26,7 +26,7 @@ from decentra.deltas.fragments.layout import Fragment
 from decentra.deltas.outer.clipping import Clipper
 from decentra.deltas.outer.optimizers import Mean
 from decentra.deltas.outer.round import Round
-from decentra.devices.forecast import host_cpu_s
+from decentra.devices.forecast import host_core_s
 from decentra.ids import experts_of
 from decentra.models.hf.pretrained import build_meta_model
 from decentra.models.scratch import make_config
@@ -138,5 +138,5 @@ def measure(folder: Path, shape: dict[str, Any]) -> dict[str, Any]:
         "host_cpu_params": layout.num_elements,
         "host_cpu_s": total_host_s,
         "host_cpu_floor_s": total_floor_s,
-        "host_cpu_forecast_s": host_cpu_s(manifest),
+        "host_cpu_forecast_s": host_core_s(manifest),
     }

@@ -58,11 +58,15 @@ def start_host(cluster: LocalCluster, args: list[str]) -> Command:
     return host
 
 
-def wait_for_training(cluster: LocalCluster, peers: list[Command]) -> None:
+def wait_for_joining(cluster: LocalCluster, peers: list[Command]) -> None:
     def have_all_joined() -> bool:
         return all("takes part in the run" in peer.err for peer in peers)
 
     cluster.wait_for("the peers to join", have_all_joined, TRAINING_S)
+
+
+def wait_for_training(cluster: LocalCluster, peers: list[Command]) -> None:
+    wait_for_joining(cluster, peers)
     for peer in peers:
         peer.wait_for_success(TRAINING_S)
 
@@ -82,6 +86,8 @@ def follow(cluster: LocalCluster, page: str) -> None:
             if INVITE_FILE in args:  # the page shows one friend, and no others come
                 cluster.run("excuse", run_folder)
         else:
+            if args[0] == "stage":
+                wait_for_joining(cluster, peers)
             if args[0] == "pull":
                 wait_for_training(cluster, peers)
             result = decentra(*args)

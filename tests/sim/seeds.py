@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from decentra.errors import Refused, Unreachable
+from decentra.errors import ConfigError, Refused, Unreachable
 from decentra.ids import PeerId
 from decentra.protocol.coordination.ending import BUDGET_USED
 from decentra.protocol.messages import Role
@@ -138,6 +138,16 @@ class Faults:
         num_rounds = 0 if self.world.service is None else self.world.state.num_rounds
         with suppress(Unreachable, Refused):
             await self.world.roll_back(self.rng.randrange(num_rounds or 1))
+
+    async def start_stage(self, _machine: Machine) -> None:
+        """The budgets outlast the history, which ends with a stop."""
+        requests = [
+            {"learning_rate": self.rng.choice([0.01, 0.1])},
+            {"is_cooldown": True, "num_rounds": 10**6},
+            {"is_extension": True, "num_tokens": 10**9},
+        ]
+        with suppress(Unreachable, Refused, ConfigError):
+            await self.world.start_stage(**self.rng.choice(requests))
 
     async def slow_down_machine(self, machine: Machine) -> None:
         machine.job_s = self.rng.choice([0.05, 0.5])  # for good
@@ -279,6 +289,7 @@ FAULTS = (
     Faults.shift_clock,
     Faults.cut_all_power,
     Faults.roll_back,
+    Faults.start_stage,
     Faults.slow_down_machine,
     Faults.slow_down_link,
     Faults.deliver_old_deltas,

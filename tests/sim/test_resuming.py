@@ -24,7 +24,7 @@ async def train_to_the_end(world: World) -> None:
     assert world.state.is_over
 
 
-def test_a_resumed_run_makes_as_many_rounds_again() -> None:
+def test_an_extended_run_makes_the_further_rounds() -> None:
     world = World(stop={"rounds": NUM_ROUNDS})
 
     async def scenario() -> None:
@@ -34,7 +34,7 @@ def test_a_resumed_run_makes_as_many_rounds_again() -> None:
         await world.until(lambda: world.machines[HOST].agent is None)
         first_rounds = world.state.num_rounds
 
-        assert "goes on" in await world.service.command("resume", "")
+        assert "stage 2" in await world.start_stage(is_extension=True, num_rounds=NUM_ROUNDS)
         rejoined = asyncio.create_task(host.rejoin())
         await train_to_the_end(world)
         await rejoined

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from decentra.averaging.orders import encode_stage_order
 from decentra.averaging.rollbacks import RollbackOrder
 from decentra.averaging.service import Service
 from decentra.errors import DecentraError, RunOver, Superseded, Unreachable
@@ -40,6 +41,7 @@ from tests.sim.slice_trainer import Data, SliceTrainer
 from tests.sim.small_run import HOST, small_run
 from tests.sim.trainer import SimTrainer
 from tests.sim.worker import SimWorker
+from tests.support.staging import next_stage
 
 LOG_WRITE_S = 0.002  # the service's next events gather meanwhile
 POLL_S = 0.05
@@ -354,6 +356,13 @@ class World:
     async def roll_back(self, number: int, lr_factor: float | None = None) -> str:
         """Orders a rollback to a round. Raises like `order`."""
         return await self.order("rollback", str(RollbackOrder(number, lr_factor=lr_factor)))
+
+    async def start_stage(self, **request: Any) -> str:
+        """Orders a stage, given the fields of `StageRequest`. Raises like `order`."""
+        if self.service is None:
+            raise Unreachable("the host is down")
+        staged = next_stage(self.state, RUN_KEY, **request)
+        return await self.order("stage", encode_stage_order(staged))
 
     def backup(self) -> Backup:
         """Returns a copy of the host's folder."""

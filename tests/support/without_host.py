@@ -8,7 +8,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decentra.config import DatasetSpec
+from decentra.hub.sanitiser import HELD_OUT_FILE
+from decentra.ids import digest_of
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
+from decentra.runs.creating.dataset_rows import read_held_out_file
 from decentra.runs.creating.recipe import create_run
 from decentra.runs.exporting.trained_model import TrainedModel, write_merged, write_result
 from decentra.runs.exporting.weight_average import to_state_dict
@@ -79,3 +83,11 @@ def export(run: RunDir, state: dict[str, Tensor], base: Path | str | None = None
     folder.mkdir()
     write_result(folder, trained, None if base is None else str(base))
     return folder
+
+
+def with_dataset(run: Run, dataset: DatasetSpec) -> Run:
+    """Returns a fetched run as if it had been created with this public dataset."""
+    held_out = read_held_out_file(dataset)
+    (run.folder / HELD_OUT_FILE).write_bytes(held_out)
+    files = {**run.manifest.files, HELD_OUT_FILE: (digest_of(held_out),)}
+    return Run(run.folder, run.manifest.model_copy(update={"dataset": dataset, "files": files}))

@@ -82,6 +82,7 @@ ENTRIES: list[log.Entry] = [
     log.Stopping("enough"),
     log.Ended("enough", log.Result(1, "it is best")),
     log.Resumed(ResumePoint(1, 9)),
+    log.Staged(b"plan", b"signature", ResumePoint(1, 9)),
 ]
 
 

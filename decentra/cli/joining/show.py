@@ -152,7 +152,7 @@ def _describe_tensors(tensors: Mapping[str, list[str]]) -> dict[str, str]:
 
 
 def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[str, Any]:
-    from decentra.cli.needs import base_model_name, describe_model, describe_needs
+    from decentra.cli.needs import base_model_name, describe_model, describe_needs, planned_figures
     from decentra.devices.forecast import forecast_resources
 
     size = manifest.model.size
@@ -179,6 +179,7 @@ def _to_json(invite: Invite, manifest: Manifest, clock_offset_s: float) -> dict[
         "codec": manifest.codec_name,
         "experts_codec": manifest.codec.experts or manifest.codec_name,
         **forecast_resources(manifest),
+        **planned_figures(manifest),
         "needs": describe_needs(manifest),
         "admission": manifest.admission.mode,
         "fine_tunes": base_model_name(manifest) if manifest.model.is_pretrained else None,

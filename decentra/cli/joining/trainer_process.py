@@ -95,11 +95,11 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
     )
     try:
         with activity.announce("asking the host for the run's files"):
-            sidecar.wait_for_files()
+            fetched = sidecar.wait_for_files()
             manifest = cached_manifest(parsed_invite.run_id)
             assert manifest is not None
             _check_options(manifest, config)
-        config = agree_on_dataset(manifest, config)
+        config = agree_on_dataset(manifest, config, fetched.plans)
         words = _options_of_this_command(invite, config)
         if not job.is_rank():
             with activity.announce("looking at this machine's devices"):

@@ -23,14 +23,15 @@ from decentra.runtime import activity
 from decentra.runtime.system import shell_command
 
 if TYPE_CHECKING:
-    from decentra.config import Manifest
+    from decentra.config import DatasetSpec, Manifest
     from decentra.runs.creating.recipe import Lora
 
 
 OPTION_GROUPS = {
     "Usual options": "--model --peers --mode --epochs --rounds --upload",
     "Fine-tuning": "--memorise --bits --full --lora-rank --lora-targets --chat-template --sft",
-    "Pretraining from scratch": "--config --tokenizer",
+    "Pretraining from scratch": "--config --tokenizer --lr-decay --lr-floor",
+    "The host, for the forecast": "--host-upload --host-cores",
     "Mixtures of experts": "--num-experts --placement --shared",
     "A public dataset": "--dataset --dataset-config --dataset-split --columns",
 }
@@ -41,6 +42,17 @@ LoraTargetsOpt = Annotated[
         help="the layers that get adapters, such as q_proj,v_proj; "
         "default: all linear layers, or the experts of an MoE"
     ),
+]
+DatasetOpt = Annotated[
+    list[str] | None,
+    typer.Option(
+        help="a public dataset in Parquet, of which peers read disjoint shards: a name on "
+        "the Hugging Face Hub, or the http(s) URL of a folder or a file; repeatable for files"
+    ),
+]
+DatasetConfigOpt = Annotated[str | None, typer.Option(help="its configuration; default: its own")]
+DatasetSplitOpt = Annotated[
+    str | None, typer.Option(help="its split; default: train, or all files at a URL")
 ]
 ChatTemplateOpt = Annotated[
     Path | None,
@@ -91,7 +103,8 @@ def init(
         typer.Option(
             min=1,
             help="the number of synchronisation rounds. Default in a sync run: 80 for an adapter, "
-            "else 20. In an async run: 1000, or in pretraining 20 tokens for each parameter",
+            "else 20. In an async run: 1000, or in pretraining 20 tokens for each parameter, "
+            "and on a public dataset at least 100 rounds",
         ),
     ] = None,
     patience: Annotated[
@@ -168,19 +181,9 @@ def init(
             "default: bytes are the tokens"
         ),
     ] = None,
-    dataset: Annotated[
-        list[str] | None,
-        typer.Option(
-            help="a public dataset in Parquet, of which peers read disjoint shards: a name on "
-            "the Hugging Face Hub, or the http(s) URL of a folder or a file; repeatable for files"
-        ),
-    ] = None,
-    dataset_config: Annotated[
-        str | None, typer.Option(help="its configuration; default: its own")
-    ] = None,
-    dataset_split: Annotated[
-        str | None, typer.Option(help="its split; default: train, or all files at a URL")
-    ] = None,
+    dataset: DatasetOpt = None,
+    dataset_config: DatasetConfigOpt = None,
+    dataset_split: DatasetSplitOpt = None,
     columns: ColumnsOpt = None,
     source: Annotated[
         Path | None,
@@ -201,6 +204,22 @@ def init(
             "rounds"
         ),
     ] = None,
+    host_upload: Annotated[
+        str | None, typer.Option(help="the host's uplink, such as 1gbit; default: --upload")
+    ] = None,
+    host_cores: Annotated[
+        int | None, typer.Option(min=1, help="the host's cores; default: as many as it can use")
+    ] = None,
+    lr_decay: Annotated[
+        float | None,
+        typer.Option(
+            help="the last fraction of the budget, in which the learning rate decays; default: 0.25"
+        ),
+    ] = None,
+    lr_floor: Annotated[
+        float | None,
+        typer.Option(help="the final learning rate as a fraction of the peak; default: 0.1"),
+    ] = None,
     as_json: JsonOpt = False,
 ) -> None:
     """Create a run: run.toml, run.key (back it up), manifest.json and the initial weights."""
@@ -213,17 +232,20 @@ def init(
         from decentra.runs.creating.recipe import Sharing, create_run
     disable_progress_bars()
 
-    options = _dataset_settings(dataset, dataset_config, dataset_split, columns, model is not None)
-    if upload is not None:
-        options["rounds"] = {"up": upload}
+    listed = parse_dataset(dataset, dataset_config, dataset_split, columns, needs_text=not model)
+    options: dict[str, Any] = {
+        "rounds": _given(up=upload, host_up=host_upload, host_cores=host_cores),
+        "inner": _given(lr_decay=lr_decay, lr_floor=lr_floor),
+        "stop": _given(epochs=epochs, rounds=rounds, patience_s=patience),
+    }
+    if listed is not None:
+        options["dataset"] = listed.model_dump(mode="json", exclude={"seed"})
     if mode is not None:
         options["mode"] = mode
     if memorise:
         options["memorise"] = True
     if bits is not None:
         options["model"] = {"bits": bits}
-    stop = {"epochs": epochs, "rounds": rounds, "patience_s": patience}
-    options["stop"] = {key: value for key, value in stop.items() if value is not None}
     manifest = create_run(
         run_dir,
         model,
@@ -257,27 +279,28 @@ def _check_paths(run_dir: Path, *models: str | None, files: list[Path | None]) -
             raise ConfigError(f"{file}: {error.strerror}; check the path") from None
 
 
-def _dataset_settings(
+def _given(**options: object) -> dict[str, object]:
+    return {key: value for key, value in options.items() if value is not None}
+
+
+def parse_dataset(
     names: list[str] | None,
     config: str | None,
     split: str | None,
     columns: str | None,
-    is_finetuning: bool,
-) -> dict[str, Any]:
-    from decentra.runs.creating.dataset_listing import list_dataset
-
+    *,
+    needs_text: bool,
+) -> DatasetSpec | None:
+    """Lists the dataset of `--dataset` and its options, as `list_dataset` does; None without."""
     if not names:
         if config or split:
-            raise ConfigError("init: --dataset-config and --dataset-split need --dataset")
+            raise ConfigError("--dataset-config and --dataset-split need --dataset")
         if columns:
-            raise ConfigError(
-                "init: --columns needs --dataset; for your own data, give it to 'join'"
-            )
-        return {}
-    dataset = list_dataset(
-        names, config, split, parse_columns(columns), needs_text=not is_finetuning
-    )
-    return {"dataset": dataset.model_dump(mode="json", exclude={"seed"})}
+            raise ConfigError("--columns needs --dataset; for your own data, give it to 'join'")
+        return None
+    from decentra.runs.creating.dataset_listing import list_dataset
+
+    return list_dataset(names, config, split, parse_columns(columns), needs_text=needs_text)
 
 
 def parse_lora(rank: int | None, targets: str | None) -> Lora | None:
@@ -301,6 +324,7 @@ def read_chat_template(path: Path | None) -> str | None:
 
 
 def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
+    from decentra.cli.needs import planned_figures
     from decentra.devices.feasibility import find_problems
     from decentra.devices.forecast import forecast_resources, uplink_warning
 
@@ -318,11 +342,18 @@ def _to_json(run_dir: Path, manifest: Manifest) -> dict[str, Any]:
         "uplink_warning": uplink_warning(manifest),
         "problems": find_problems(manifest),
         **forecast_resources(manifest),
+        **planned_figures(manifest),
     }
 
 
 def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None:
-    from decentra.cli.needs import describe_budget, describe_costs, describe_fit, describe_model
+    from decentra.cli.needs import (
+        describe_budget,
+        describe_costs,
+        describe_fit,
+        describe_model,
+        describe_plan,
+    )
     from decentra.config.manifest import MODE_DESCRIPTIONS
     from decentra.devices.forecast import is_large, lr_warning, uplink_warning
     from decentra.runs.run_dir import RunDir
@@ -333,6 +364,8 @@ def _print_summary(run_dir: Path, manifest: Manifest, model: str | None) -> None
         print(f"dataset {manifest.dataset.describe()}")
     print(f"mode {MODE_DESCRIPTIONS[manifest.mode]}")
     print(f"budget: {describe_budget(manifest)}")
+    if plan := describe_plan(manifest):
+        print(f"plan: {plan}")
     print(f"this machine {describe_fit(manifest)}")
     if is_large(manifest.model.size):
         for label, text in describe_costs(manifest).items():

@@ -10,12 +10,18 @@ from decentra.cli.output import print_answer
 def resume(run_dir: RunDirArg, service: ServiceOpt = None, as_json: JsonOpt = False) -> None:
     """Continue a run that has ended, from its last weights.
 
-    A sync run that was stopped early completes its rounds. Otherwise this adds the run's
-    budget once more. Peers join again with the same invite. The host need not be running.
+    A run that was stopped early completes its budget, except that an async run of own loops
+    starts it anew. A finished sync run, or one of own loops, gets its budget once more. Other
+    finished runs need 'decentra stage --extend'. The host keeps the weights with which the run
+    ended, and it need not be running. Peers join again with the same invite.
     """
-    from decentra.host.resume import resume_run
+    from decentra.host.orders import open_organiser
     from decentra.runs.run_dir import RunDir
     from decentra.runtime.event_loop import run_once
 
-    answer = run_once(lambda: resume_run(RunDir(run_dir), service))
+    async def resume_run() -> str:
+        async with open_organiser(RunDir(run_dir), service) as organiser:
+            return await organiser.resume()
+
+    answer = run_once(resume_run)
     print_answer(answer, as_json=as_json)

@@ -380,9 +380,8 @@ def _clip_tokens(
             weights[peer] = full_weights[peer]
             continue
         length = usual.ratio(deltas[peer].norms_T)
-        if (
-            length > MAX_LENGTH_RATIO and len(trained) > 1
-        ):  # a lone delta gets a shorter step instead
+        is_alone = len(trained) == 1  # then the step is shortened instead
+        if length > MAX_LENGTH_RATIO and not is_alone:
             fractions[peer] = MAX_LENGTH_RATIO / length
             length = MAX_LENGTH_RATIO
         # The second term is the larger one only if the organiser has raised `max_weight`.

@@ -40,12 +40,14 @@ class TrainingRecord:
         table: The titles, and then the cells of each peer.
         remark: Explains the table.
         warning: Says what the model lacks.
+        stages: A sentence for each stage of the run, with its data and its tokens.
     """
 
     num_rounds: int = 0
     table: Sequence[Sequence[str]] = ()
     remark: str = ""
     warning: str = ""
+    stages: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -191,6 +193,8 @@ def _training_sections(training: TrainingRecord) -> list[str]:
     summary = f"Trained with decentra, up to round {training.num_rounds}."
     if training.warning:
         summary += f" **{escape(training.warning)}**"
+    if training.stages:
+        summary += "\n\n" + "\n".join(f"- {escape(stage)}" for stage in training.stages)
     if len(training.table) < 2:
         return ["## Training", summary]
     header, *rows = [f"| {' | '.join(map(_escape_cell, cells))} |" for cells in training.table]

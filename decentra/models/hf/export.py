@@ -53,7 +53,7 @@ FROZEN_WEIGHTS_FILE = (
 )
 # An exported model has tied tensors several times, and an A for each B of an adapter.
 MAX_EXPORT_FACTOR = 16
-_NOT_EXPORTED = (EXPORTED_TENSORS_FILE, sanitiser.CHECKPOINT_FORMAT_FILE)
+_NOT_EXPORTED = (EXPORTED_TENSORS_FILE, sanitiser.CHECKPOINT_FORMAT_FILE, sanitiser.HELD_OUT_FILE)
 
 
 class ExportedTensor(NamedTuple):

@@ -205,6 +205,7 @@ function showRun(run) {
   setText("time-left", run.time_left);
   setText("waits", run.reason.charAt(0).toUpperCase() + run.reason.slice(1));
   setText("mode", run.mode);
+  setText("stages", run.stages);
   setText("traffic", run.traffic);
   setText("shares", run.shares);
   setText("warning", run.warning);

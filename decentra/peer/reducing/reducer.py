@@ -241,7 +241,7 @@ class Reducer:
             fragment=layout,
             optimizer=self._optimizer,
             bounds=selected.bounds,
-            limit=limits.limit_of(manifest, fragment_state),
+            limit=limits.limit_of(view.state.staged_manifest, fragment_state),
             allowed=view.state.allowed_peers(),
             active_fraction=selected.active_fraction,
             residual=residual,

@@ -17,17 +17,22 @@ REPORT_INTERVAL_S = (
 )  # a machine that dies leaves the rows of this time to be read again
 
 
-async def report_shards(
-    dataset: DatasetSpec, trainer: TrainerProxy, session: ServiceSession
-) -> None:
-    """Sends reports until the task is cancelled, more often while the trainer needs a shard."""
+async def report_shards(trainer: TrainerProxy, session: ServiceSession) -> None:
+    """Tells the trainer the run's datasets, and sends its reports until the task is cancelled.
+
+    Reports are more frequent while the trainer needs a shard.
+    """
     sent_at = loop_time()
     while True:
         await asyncio.sleep(POLL_S)
-        report = trainer.shard_report
-        if report is None:  # the trainer has data of its own, or has not begun
+        state = session.view.state
+        if not session.is_open or state.dataset is None:
             continue
-        if _needs_shard(dataset, report) or loop_time() >= sent_at + REPORT_INTERVAL_S:
+        trainer.set_stages(tuple(staged.plan for staged in state.staged))
+        report = trainer.shard_report
+        if report is None or report.dataset != state.dataset.id:
+            continue  # the trainer has data of its own, or does not read this dataset yet
+        if _needs_shard(state.dataset, report) or loop_time() >= sent_at + REPORT_INTERVAL_S:
             sent_at = loop_time()
             session.send(report)
 

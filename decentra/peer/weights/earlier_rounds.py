@@ -34,6 +34,7 @@ class EarlierRounds:
         self._ports = ports
         self._recent: dict[int, RestorePoint] = {}  # by round, oldest first
         self._void: set[RoundCheckpoint] = set()  # their rounds were taken back
+        self._sealed_round: int | None = None  # later weights of this round do not replace its own
 
     @property
     def recent(self) -> tuple[RestorePoint, ...]:
@@ -49,14 +50,19 @@ class EarlierRounds:
         """Notes the weights after an entry that the state has applied.
 
         With a dense module, a round of an async run ends when that module has its update. Without
-        one, it lasts until the next round opens.
+        one, it lasts until the next round opens. The last round of a stage or of the run includes
+        all updates up to that end.
         """
-        if not isinstance(entry, log.Commit | log.Rollback | log.Snapshot):
-            return
         state = self._state
+        ends_stage = isinstance(entry, log.Ended) or (
+            isinstance(entry, log.Staged) and entry.start != state.resumed  # else `Ended` did
+        )
+        if not (ends_stage or isinstance(entry, log.Commit | log.Rollback | log.Snapshot)):
+            return
         number = state.num_rounds
         is_known = number == max(self._recent, default=None) and not isinstance(entry, log.Rollback)
-        if is_known and not state.manifest.is_sync and log.has_dense_module(state.fragment_states):
+        is_closed = log.has_dense_module(state.fragment_states) or number in state.milestones
+        if is_known and is_closed and not (state.manifest.is_sync or ends_stage):
             return
         weights = {fragment: each.weights for fragment, each in state.fragment_states.items()}
         point = RestorePoint(number, state.last_move, log.digest_of_all(weights))
@@ -64,10 +70,21 @@ class EarlierRounds:
         last_valid = number - 1
         if isinstance(entry, log.Rollback) and not state.manifest.is_sync:
             last_valid = min(last_valid, self._round_with(point.weights))
-        earlier = [each for each in self.recent if each.round <= last_valid]
-        self._recent = {each.round: each for each in [*earlier, point][-NUM_RECENT_ROUNDS:]}
+        # An async run never reuses the number of a round, so its milestones outlast a rollback.
+        lasting = set() if state.manifest.is_sync else set(state.milestones)
+        if isinstance(entry, log.Rollback):
+            self._sealed_round = number
+        if ends_stage and number != self._sealed_round:
+            lasting.discard(number)
+
+        def is_valid(earlier: RestorePoint) -> bool:
+            return earlier.round <= last_valid or earlier.round in lasting
+
+        points = {each.round: each for each in filter(is_valid, self.recent)}
+        points.setdefault(number, point)
+        self._recent = dict(list(points.items())[-NUM_RECENT_ROUNDS:])
         for checkpoint in self._weights.checkpoints:
-            if checkpoint.point.round > last_valid and checkpoint.point.weights != point.weights:
+            if not is_valid(checkpoint.point) and checkpoint.point.weights != point.weights:
                 self._void.add(checkpoint)
 
     def _round_with(self, weights: Digest) -> int:
@@ -106,6 +123,8 @@ class EarlierRounds:
             index = await self._ports.compute(_pin_stored, self._ports.blobs, checkpoint.index)
             if index is not None:
                 self._weights.checkpoints[checkpoint] = index
+        # The earlier process may have seen a rollback.
+        self._sealed_round = max((each.point.round for each in self.checkpoints), default=None)
 
     async def take_due_checkpoints(self, position: int) -> None:
         """Takes the checkpoints that `retention` asks for, and releases the others.
@@ -117,10 +136,13 @@ class EarlierRounds:
             OSError: The disk is full.
         """
         await self._release(sorted(self._void))
+        manifest = self._state.manifest
         newest = max((each.point.round for each in self.checkpoints), default=0)
-        for point in self.recent[:-1]:  # the last one may still be open
+        open_round = max(self._recent, default=0)
+        for point in self.recent:
             is_new = point.round > newest and point.entry <= position
-            if is_new and retention.needs_checkpoint(self._state.manifest, point.round):
+            is_due = point.round < open_round and retention.needs_checkpoint(manifest, point.round)
+            if is_new and (is_due or point.round in self._state.milestones):
                 await self._keep(point, self._index_of(point))
 
     async def keep_newest_closed(self) -> None:
@@ -141,8 +163,9 @@ class EarlierRounds:
         if self._recent.get(point.round) != point:  # it was taken back meanwhile
             self._void.add(checkpoint)
 
-        numbers = [each.point.round for each in self.checkpoints]
-        kept = retention.rounds_to_keep(self._state.manifest, numbers)
+        milestones = self._state.milestones
+        numbers = {each.point.round for each in self.checkpoints} - milestones
+        kept = {*retention.rounds_to_keep(self._state.manifest, numbers), *milestones}
         await self._release([each for each in self.checkpoints if each.point.round not in kept])
 
     async def _release(self, checkpoints: Sequence[RoundCheckpoint]) -> None:

@@ -275,7 +275,7 @@ class Replica:
             if ready:
                 await self._apply(ready)
             await self._start_training_if_complete()
-            if ready and self._view.is_host:
+            if self._view.is_host:
                 await self.earlier_rounds.take_due_checkpoints(self.position)
             if self._is_save_due():
                 await self._save()

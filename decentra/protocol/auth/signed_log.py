@@ -17,6 +17,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from decentra.config import Manifest
+from decentra.config.stages import StageSpec
 from decentra.errors import IntegrityError, LogForked, Refused
 from decentra.ids import RunId, digest_of
 from decentra.protocol import log
@@ -24,6 +25,7 @@ from decentra.protocol.auth.credentials import Certificate, TrustChain, purpose_
 from decentra.protocol.auth.keys import SIGNATURE_BYTES, Keypair, is_signed
 from decentra.protocol.messages import LogPosition, Term
 from decentra.protocol.run_state import FragmentStates, RunState
+from decentra.protocol.stages import STAGE_KIND
 
 LOG_KIND = "log"
 # The entries of so many rounds before the newest snapshot are kept, within so many bytes. No peer
@@ -204,6 +206,10 @@ class SignedLog:
             accepted = chain.accept(log.without_signature(signed), may_skip=not chain.number)
             if isinstance(accepted.entry, log.Snapshot):
                 term = self._term_of(accepted.entry, log.certificate_in(signed), after=term)
+            if not all(
+                is_signed_stage(self._trust, each) for each in log.stages_in(accepted.entry)
+            ):
+                raise IntegrityError(f"entry {accepted.number} has a stage without the run key")
             self.state.check(accepted.entry)
             position = LogPosition(term, accepted.number, accepted.digest)
             verified.append(VerifiedEntry(signed, accepted.entry, position))
@@ -231,6 +237,18 @@ class SignedLog:
             return self._trust.check_certificate(certificate)
         except Refused as error:
             raise IntegrityError(f"a snapshot is not of this run: {error}") from None
+
+
+def sign_stage(run_key: Keypair, run: RunId, stage: StageSpec) -> log.Staged:
+    """Returns the entry for a stage. The service adds its start. Raises like `StageSpec.encode`."""
+    plan = stage.encode()
+    return log.Staged(plan, run_key.sign(purpose_of(STAGE_KIND, run), plan))
+
+
+def is_signed_stage(trust: TrustChain, staged: log.Staged) -> bool:
+    """Returns whether the organiser of this run has signed a stage."""
+    purpose = purpose_of(STAGE_KIND, trust.run_id)
+    return is_signed(trust.run_public, purpose, staged.plan, staged.signature)
 
 
 def sign_entries(

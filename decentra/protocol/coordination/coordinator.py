@@ -81,6 +81,7 @@ Order = (
     | log.Rollback
     | log.Ended
     | log.Resumed
+    | log.Staged
     | log.Advertised
     | RosterOrder
 )
@@ -223,6 +224,8 @@ class Coordinator:
                 return self._write(log.Ended(reason, results.result_of(state)), now)
             case log.Resumed() if state.is_over:
                 return self._write(order, now)
+            case log.Staged() if state.accepts_stage(order):
+                return self._write(replace(order, start=state.counts), now)
             case log.Advertised() if order.addresses != state.addresses:
                 return self._write(order, now)
         return []

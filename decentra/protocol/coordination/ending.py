@@ -1,8 +1,8 @@
 """When a run stops, and when it is over. No I/O, no clock, no randomness.
 
 A run ends in two steps. After `log.Stopping`, trainers make no more steps and offer their last
-deltas, or in a sync run their last scores. After `log.Ended`, peers leave. Only `log.Resumed` lets
-them in again.
+deltas, or in a sync run their last scores. After `log.Ended`, peers leave. Only `log.Resumed` and
+`log.Staged` let them in again.
 
 Between the two, work has no deadline. A sync run waits for the scores of all that are connected.
 An async run waits for the faster half of its trainers, and then passes the slow ones. In both, a
@@ -30,7 +30,7 @@ def describe_over(reason: str) -> str:
     """Returns the message for a peer that wants to join a run that has ended for this reason."""
     return (
         f"the run is over ({reason}); 'decentra pull' gets its result, "
-        "and its organiser can continue it with 'decentra resume'"
+        "and its organiser can continue it with 'decentra resume' or 'decentra stage'"
     )
 
 

@@ -9,7 +9,8 @@
 5. A reader gets shards at a limited pace. So one that lies about its position cannot flood the log,
    or make the others skip a large dataset in a moment.
 
-No peer waits for the last rows of a pass. Once all are dealt, the next pass begins.
+No peer waits for the last rows of a pass. Once all are dealt, the next pass begins. A stage with
+another dataset begins with an empty table, and reports about the earlier dataset are ignored.
 
 Each change is an entry of the log, which a peer's budget limits. So a peer that reads more than 500
 shards for one delta then gets at most one every 25 s.
@@ -70,7 +71,7 @@ class ShardAssigner:
 
     def on_report(self, peer: PeerId, report: ShardReport, now: float) -> log.Dealt | None:
         """Records a present peer's positions. Returns the entry that deals it more, if any."""
-        if not self._may_read(peer):
+        if not self._may_read(peer) or report.dataset != self._dataset.id:
             return None
         reader = self._readers.setdefault(peer, _Reader(now, now, now))
         reader.reported_at = now
@@ -91,10 +92,12 @@ class ShardAssigner:
 
     def grant_for(self, peer: PeerId, report: ShardReport) -> ShardGrant | None:
         """Returns a peer's shards, unless its report shows that it knows them."""
+        if self.state.dataset is None or report.dataset != self._dataset.id:
+            return None  # it learns of the present dataset from the log
         positions = [ShardPosition(shard.number, shard.num_read) for shard in self._shards_of(peer)]
         if set(positions) == set(report.positions):
             return None
-        return ShardGrant(tuple(positions))
+        return ShardGrant(report.dataset, tuple(positions))
 
     def due_save(self, now: float) -> log.Dealt | None:
         """Returns the entry with the positions that the log lacks, if one is due."""
@@ -112,7 +115,7 @@ class ShardAssigner:
 
     def on_entry(self, entry: log.Entry) -> None:
         """Forgets the positions that the log has now."""
-        if not isinstance(entry, log.Dealt | log.Snapshot):
+        if not isinstance(entry, log.Dealt | log.Snapshot | log.Staged):
             return
         unfinished = self.state.shards.unfinished
         for number, num_read in list(self._unsaved.items()):
@@ -121,7 +124,7 @@ class ShardAssigner:
 
     def num_passes(self) -> float | None:
         """Returns the rows that are read, in passes: 1.5 is the middle of the second one."""
-        dataset = self.state.manifest.dataset
+        dataset = self.state.dataset
         if dataset is None:
             return None
         num_unread_shards = 0.0
@@ -132,11 +135,11 @@ class ShardAssigner:
 
     @property
     def _dataset(self) -> DatasetSpec:
-        assert self.state.manifest.dataset is not None
-        return self.state.manifest.dataset
+        assert self.state.dataset is not None
+        return self.state.dataset
 
     def _may_read(self, peer: PeerId) -> bool:
-        if self.state.manifest.dataset is None or self.state.is_over:
+        if self.state.dataset is None or self.state.is_over:
             return False
         return self.state.members[peer].role is Role.TRAINER
 

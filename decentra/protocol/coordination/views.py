@@ -33,7 +33,7 @@ class ViewFeed:
 
     def on_entry(self, entry: log.Entry) -> None:
         """Notes what the next change has to carry because of an entry."""
-        if isinstance(entry, log.Stopping | log.Ended | log.Resumed):
+        if isinstance(entry, log.Stopping | log.Ended | log.Resumed | log.Staged):
             self._has_run_changed = True
 
     def complete(self) -> SwarmView:

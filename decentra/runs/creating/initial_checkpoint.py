@@ -30,6 +30,7 @@ from decentra.ids import EXPERTS, Buffer, Digest, ModuleId, digest_of, experts_o
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
 from decentra.protocol.auth.keys import Keypair, save_key
 from decentra.protocol.messages import NO_DIGEST
+from decentra.runs.coverage import with_folder
 from decentra.runs.creating import defaults
 from decentra.runs.creating.run_toml import to_toml
 from decentra.runs.run_dir import MANIFEST_FILE, RunDir
@@ -212,7 +213,7 @@ def write_run(
     draft = _complete_outer(draft, is_dense_adapter=has_dense_model and draft.is_adapter)
     manifest, layout, layout_file = add_layout(draft, weights, size)
     if manifest.kind is RunKind.RECIPE:
-        _print_problems(manifest, layout)
+        _print_problems(run, manifest, layout)
         weights.vector(layout.fragments[0])  # if the weights cannot be made, nothing is written
 
     run.root.mkdir(parents=True, exist_ok=True)
@@ -244,12 +245,16 @@ def write_run(
     return manifest
 
 
-def _print_problems(draft: Manifest, layout: Layout) -> None:
-    """Prints what makes the run infeasible, early enough for the organiser to interrupt."""
+def as_planned(draft: Manifest, layout: Layout) -> Manifest:
+    """Returns a manifest for forecasts, with its fragments and the defaults of its rounds."""
     fragments = {fragment.id: NO_DIGEST for fragment in layout.fragments}
-    planned = draft.model_copy(update={"initial_checkpoint": fragments})
-    for problem in find_problems(with_round_defaults(planned, layout)):
-        activity.print_line(f"warning: {problem}")
+    return with_round_defaults(draft.model_copy(update={"initial_checkpoint": fragments}), layout)
+
+
+def _print_problems(run: RunDir, draft: Manifest, layout: Layout) -> None:
+    """Prints what makes the run infeasible, early enough for the organiser to interrupt."""
+    for problem in find_problems(as_planned(draft, layout)):
+        activity.print_line(f"warning: {with_folder(problem, run.root)}")
 
 
 def _hide_keys_from_git(run: RunDir) -> None:

@@ -29,12 +29,12 @@ from decentra.config import ADAPTER, Manifest, ModelSize, Settings, merge_settin
 from decentra.config.dataset import NUM_SEEDS
 from decentra.config.sections import DEFAULT_SLICES, PlacementSpec
 from decentra.config.sft import SFT_MAX_LENGTH
-from decentra.devices.forecast import FLOAT_BYTES, USUAL_NUM_PEERS, round_s, with_round_defaults
+from decentra.devices.forecast import FLOAT_BYTES, USUAL_NUM_PEERS, round_s
 from decentra.devices.memory import check_memory
 from decentra.devices.plan import possible_bits
 from decentra.errors import ConfigError
 from decentra.hub.files import CONFIG_FILE, read_json
-from decentra.hub.sanitiser import CHECKPOINT_FORMAT_FILE, EXPORTED_TENSORS_FILE
+from decentra.hub.sanitiser import CHECKPOINT_FORMAT_FILE, EXPORTED_TENSORS_FILE, HELD_OUT_FILE
 from decentra.ids import DENSE
 from decentra.models.adapters import build_adapted_meta_model, make_lora_config
 from decentra.models.building import read_tensor
@@ -48,10 +48,12 @@ from decentra.models.scratch import build_model
 from decentra.models.sharing.shared import shared_tensors
 from decentra.models.size import measure_model_size, why_experts_stay_fused
 from decentra.runs.creating import defaults, scaling
+from decentra.runs.creating.dataset_rows import read_held_out_file
 from decentra.runs.creating.initial_adapter import InitialAdapter, open_adapter
 from decentra.runs.creating.initial_checkpoint import (
     InitialWeights,
     add_layout,
+    as_planned,
     read_fragment,
     write_run,
 )
@@ -257,7 +259,10 @@ def create_run(
         draft = parse_config(Manifest, merged, "init")
         _check_bits(draft.model.bits, size, is_adapter=is_adapter)
         _warn_of_few_experts(draft, weights.num_experts, sharing)
-        return write_run(run, draft, weights, size, initial.files, given)
+        files = dict(initial.files)
+        if draft.dataset is not None:
+            files[HELD_OUT_FILE] = read_held_out_file(draft.dataset)
+        return write_run(run, draft, weights, size, files, given)
 
 
 def _check_bits(bits: int | None, size: ModelSize, *, is_adapter: bool) -> None:
@@ -485,7 +490,7 @@ def _pretraining_defaults(
     def manifest_with(settings: Settings) -> Manifest:
         draft = parse_config(Manifest, merge_settings(settings, chosen), "init")
         manifest, layout, _ = add_layout(draft, weights, size)
-        return with_round_defaults(manifest, layout)
+        return as_planned(manifest, layout)
 
     def scaled(settings: Settings) -> Settings:
         manifest = manifest_with(settings)

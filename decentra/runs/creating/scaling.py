@@ -4,7 +4,7 @@ N is the number of parameters, D the tokens of the run, and C its floating-point
 
 | setting | rule | source |
 |---|---|---|
-| D | 20 N | Chinchilla, arXiv 2203.15556, table 3 |
+| D | 20 N; on a public dataset, at least 100 rounds | Chinchilla, arXiv 2203.15556, table 3 |
 | C | 6 D for each parameter that a token uses | arXiv 2001.08361, section 2.1 |
 | best tokens of a step | 0.2920 C^0.3271 | DeepSeek LLM, arXiv 2401.02954, equation 1 |
 | best learning rate | 0.3118 C^-0.125 | the same |
@@ -23,8 +23,15 @@ import math
 from dataclasses import dataclass
 
 from decentra.config import Manifest, Settings
+from decentra.config.sections import MIN_PRETRAINING_ROUNDS
 from decentra.config.sft import MAX_BATCH_SIZE, MEASURED_ROUND_STEPS
-from decentra.devices.forecast import FLOPS_PER_TOKEN_AND_PARAMETER, GPU_FLOPS_PER_S, expected_peers
+from decentra.devices.forecast import (
+    FLOPS_PER_TOKEN_AND_PARAMETER,
+    GPU_FLOPS_PER_S,
+    GPU_MIN_STEP_S,
+    expected_peers,
+    num_turns,
+)
 
 TOKENS_PER_PARAMETER = 20
 # The compute of the default model. Below it, the fit extrapolates to learning rates that are too
@@ -42,9 +49,6 @@ MIN_WARMUP_STEPS = 20
 # Parmar et al. continue at the rate with which pretraining ended. A checkpoint does not name that
 # rate, and our own schedule ends at a tenth of its peak.
 CONTINUED_LR_FACTOR = 0.1
-
-# Assumed of a gaming GPU, and not measured.
-GPU_MIN_STEP_S = 0.02
 
 
 @dataclass(frozen=True)
@@ -77,17 +81,22 @@ def pretraining_settings(model: ModelScale, manifest: Manifest, round_s: float) 
     """
     chosen = manifest.sft or {}
     usual_tokens = TOKENS_PER_PARAMETER * model.num_parameters
-    num_tokens = manifest.stop.tokens or usual_tokens
+    budget = _default_budget(manifest, usual_tokens)
+    min_rounds = manifest.stop.min_rounds or budget.get("min_rounds", 0)
+    num_peers = expected_peers(manifest)
+    round_tokens = _gpu_round_tokens(model, round_s)
+    # With very short rounds, a GPU is limited by the number of its steps.
+    peer_round_tokens = round_tokens or MIN_PEER_TOKENS * round_s / GPU_MIN_STEP_S
+    min_tokens = round(min_rounds * num_peers * peer_round_tokens / num_turns(manifest))
+    num_tokens = max(manifest.stop.tokens or usual_tokens, min_tokens)
     flops = model.flops_per_token * max(num_tokens, usual_tokens)  # the fit has no shorter runs
     flops = max(flops, MIN_FLOPS)
     best_step_tokens = 0.2920 * flops**0.3271
     best_lr = 0.3118 * flops**-0.125
 
-    num_peers = expected_peers(manifest)
     step_tokens = _power_of_two(min(best_step_tokens, num_tokens / USUAL_RUN_STEPS))
     length = min(max(step_tokens // MIN_WINDOWS, MIN_LENGTH), MAX_LENGTH)
     length = int(chosen.get("max_length") or min(length, model.num_positions or length))
-    round_tokens = _gpu_round_tokens(model, round_s)
     gpu_tokens = min(round_tokens / MAX_ROUND_STEPS, num_tokens / num_peers / MIN_RUN_STEPS)
     wanted_tokens = max(step_tokens / num_peers, MIN_PEER_TOKENS, gpu_tokens)
     num_micro_batches = int(chosen.get("gradient_accumulation_steps") or 1)
@@ -111,15 +120,22 @@ def pretraining_settings(model: ModelScale, manifest: Manifest, round_s: float) 
             "weight_decay": 0.1,
             "adam_beta2": 0.95,
         },
-        "stop": {} if manifest.stop.has_budget else {"tokens": num_tokens},
+        "stop": budget,
     }
+
+
+def _default_budget(manifest: Manifest, num_tokens: int) -> dict[str, int]:
+    """Returns no minimum of rounds for the peers' own files, which it could make them repeat."""
+    if manifest.stop.has_budget:
+        return {}
+    if manifest.dataset is None:
+        return {"tokens": num_tokens}
+    return {"tokens": num_tokens, "min_rounds": MIN_PRETRAINING_ROUNDS}
 
 
 def gpu_round_steps(model: ModelScale, manifest: Manifest, round_s: float) -> float:
     """Returns the steps that a gaming GPU makes in a round; 0 if rounds are too short to matter."""
-    num_micro_batches = int((manifest.sft or {}).get("gradient_accumulation_steps") or 1)
-    step_tokens = manifest.batch_size * num_micro_batches * manifest.max_length
-    return _gpu_round_tokens(model, round_s) / step_tokens
+    return _gpu_round_tokens(model, round_s) / manifest.step_tokens
 
 
 def _gpu_round_tokens(model: ModelScale, round_s: float) -> float:

@@ -34,7 +34,7 @@ from decentra.runs.exporting.fetch_weights import (
     reset_experts,
 )
 from decentra.runs.exporting.trained_model import TrainedModel, write_merged, write_result
-from decentra.runs.exporting.training_record import async_record, sync_record
+from decentra.runs.exporting.training_record import async_record, stages_until, sync_record
 from decentra.runs.exporting.weight_average import is_averaged, to_state_dict
 from decentra.runs.losses import warn_of_model
 from decentra.runs.reading.fetch import cache_model
@@ -135,9 +135,8 @@ async def _export(
     coverage = report_coverage(before.state, details["num_rounds"])
 
     num_averaged = 1
-    progress = before.state.progress
-    is_newest = details["num_rounds"] >= before.state.num_rounds
-    if options.round_number is None and is_newest and is_averaged(reader.manifest, progress):
+    is_newest = options.round_number is None and details["num_rounds"] >= before.state.num_rounds
+    if is_newest and is_averaged(reader.manifest, before.state.stage.spec, before.state.progress):
         with activity.step("averaging the last rounds"):
             num_averaged = await average_last_rounds(reader, weights)
     if options.without:
@@ -161,6 +160,7 @@ async def _export(
     else:
         training = async_record(status.swarm.peers, evaluations or (), details["num_rounds"])
     training = replace(training, warning=f"{training.warning} {loss_warning}".strip())
+    training = replace(training, stages=stages_until(status.state, details["num_rounds"]))
     trained = replace(trained, training=training)
     # The folder is written in this thread, because that is where Ctrl-C arrives.
     if options.is_merged:

@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from decentra.models.hf.card import TrainingRecord
 from decentra.protocol.evaluation import PeerEvaluation
 from decentra.protocol.messages import PeerView, Role
+from decentra.protocol.run_state import RunState
+from decentra.protocol.stages import usage_of
 from decentra.runs.coverage import MIN_COVERAGE
 from decentra.runs.result import ResultReport, legend_of, result_table
 from decentra.runtime.units import format_figure
@@ -52,3 +54,17 @@ def async_record(
         )
     rows = [(name, *figures[name]) for name in sorted(figures)]
     return TrainingRecord(num_rounds, [ASYNC_TITLES, *rows], LOSSES)
+
+
+def stages_until(state: RunState, num_rounds: int) -> list[str]:
+    """Returns a sentence for each stage that led to the weights of this round."""
+    if not state.manifest.has_stages:
+        return []
+    sentences = []
+    for stage, used in zip(state.stages, usage_of(state.stages, state.counts), strict=True):
+        first_round = stage.start.num_rounds + 1
+        if first_round + used.num_rounds - 1 > num_rounds >= first_round:
+            sentences.append(f"{stage.describe_usage(used)} These weights are from within it.")
+        elif num_rounds >= first_round:
+            sentences.append(stage.describe_usage(used))
+    return sentences

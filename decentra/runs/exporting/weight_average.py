@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from decentra.config import Manifest
+from decentra.config.stages import StageSpec
 from decentra.deltas.compression.packet import decode_packet
 from decentra.deltas.fragments.flatten import rows_of_slot, slot_views
 from decentra.deltas.fragments.layout import Fragment, Layout
@@ -23,18 +24,18 @@ from decentra.protocol import log
 ROUNDS_PER_AVERAGED_ROUND = 6  # the mean covers the last sixth of a run
 MAX_AVERAGED_ROUNDS = 16  # a host keeps about this many updates
 OTHER_ENTRIES_PER_ROUND = 10  # beside at most one commit for each fragment
-CONSTANT_SCHEDULERS = ("constant", "constant_with_warmup")
 
 
-def is_averaged(manifest: Manifest, progress: float | None) -> bool:
+def is_averaged(manifest: Manifest, stage: StageSpec, progress: float | None) -> bool:
     """Returns whether `pull` averages: in pretraining, unless the learning rate has decayed.
 
     Args:
         manifest: The run.
-        progress: The fraction of its budget that is done; None if it has no budget.
+        stage: Its present stage.
+        progress: The fraction of the stage's budget that is done; None if it has no budget.
     """
-    is_constant = (manifest.sft or {}).get("lr_scheduler_type") in CONSTANT_SCHEDULERS
-    return manifest.is_pretraining and (is_constant or progress != 1)
+    has_decayed = stage.lr_decay > 0 and progress == 1
+    return manifest.is_pretraining and not has_decayed
 
 
 def num_averaged_rounds(num_rounds: int) -> int:

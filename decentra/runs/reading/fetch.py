@@ -18,11 +18,12 @@ from filelock import FileLock, Timeout
 from decentra.config import PeerConfig
 from decentra.devices.forecast import FLOAT_BYTES
 from decentra.devices.memory import check_resources
-from decentra.errors import IntegrityError, TrainingError
+from decentra.errors import DecentraError, IntegrityError, TrainingError
 from decentra.hub import sanitiser
 from decentra.hub.files import INDEX_FILE
 from decentra.ipc.messages import FilesFetched, send_to_trainer
 from decentra.models.hf.export import FROZEN_WEIGHTS_FILE
+from decentra.protocol import timing
 from decentra.protocol.auth.invite import Invite
 from decentra.runs.access import RunAccess, check_admission, host_downloader, retry
 from decentra.runs.cache import MODEL_MANIFEST, cached_manifest, missing_files, model_folder
@@ -113,11 +114,28 @@ async def fetch_for_trainer(
     """
     fetching = _fetch_training_files(invite, config, retry_for_s)
     admission_wait_s = await run_while(partial(_is_trainer_waiting, socket_fd), fetching)
+    plans = await _fetch_stages(invite, config)
     try:
-        send_to_trainer(socket_fd, FilesFetched())
+        send_to_trainer(socket_fd, FilesFetched(plans))
     except ConnectionError:
         raise TrainingError("the trainer ended before it had the run's files") from None
     return admission_wait_s or 0.0
+
+
+async def _fetch_stages(invite: Invite, config: PeerConfig) -> tuple[bytes, ...]:
+    """Returns the plans of the later stages, so that `join` can ask about the present dataset.
+
+    It returns none if the host is away. The trainer checks the dataset again before it reads it.
+    """
+    manifest = cached_manifest(invite.run_id)
+    if manifest is None or manifest.dataset is None or config.data:
+        return ()
+    try:
+        async with asyncio.timeout(timing.CALL_S), open_reader(invite, needs_weights=False) as run:
+            state = (await run.status()).state
+    except (DecentraError, TimeoutError):
+        return ()
+    return tuple(staged.plan for staged in state.staged)
 
 
 def _is_trainer_waiting(socket_fd: int) -> bool:

@@ -71,6 +71,7 @@ class EncoderProcess:
 
     def __init__(self, encoder: RowEncoder, folder: Path) -> None:
         self._pipe, other_end = Pipe()
+        self._in_use = threading.Lock()  # the thread of a closed prefetcher may still encode
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", DeprecationWarning)  # the child uses no other thread
             pid = os.fork()
@@ -87,8 +88,9 @@ class EncoderProcess:
             DataError: The rows cannot be encoded for another reason.
         """
         try:
-            self._pipe.send_bytes(json.dumps([vars(row) for row in rows]).encode())
-            answer = self._pipe.recv_bytes()
+            with self._in_use:
+                self._pipe.send_bytes(json.dumps([vars(row) for row in rows]).encode())
+                answer = self._pipe.recv_bytes()
         except (OSError, EOFError):
             raise DataError("the process that tokenises rows was killed; join again") from None
         kind, content = answer[:1], answer[1:]
@@ -155,7 +157,7 @@ class ShardPrefetcher:
 
     Args:
         reader: From the first call of `follow` on, only this object may use it.
-        encoder: The same.
+        encoder: Tokenises its rows.
     """
 
     def __init__(self, reader: DatasetReader, encoder: EncoderProcess) -> None:
@@ -199,12 +201,11 @@ class ShardPrefetcher:
         return block
 
     def close(self) -> None:
-        """Ends the thread and both processes."""
+        """Ends the thread and the reader's process. Another prefetcher may use the encoder."""
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()
         self._reader.close()
-        self._encoder.close()
 
     def _fill(self) -> None:
         while True:

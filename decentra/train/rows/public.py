@@ -8,18 +8,21 @@ from __future__ import annotations
 
 import json
 import math
-import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from decentra.config.dataset import MAX_HELD_OUT_ROWS
+from decentra.config.dataset import MAX_HELD_OUT_ROWS, DatasetSpec
 from decentra.config.prompt_format import PromptFormat, usual_format
+from decentra.config.stages import datasets_of
+from decentra.data.held_out import HeldOutFilter, decode_held_out
 from decentra.data.normalize import DataRow
-from decentra.data.public import DOWNLOADING, DatasetReader, locate
+from decentra.data.public import DOWNLOADING, DatasetReader, locate, locate_present
 from decentra.data.report import RowReport
-from decentra.errors import ConfigError, DataError, DecentraError
+from decentra.errors import ConfigError, DataError, DecentraError, IntegrityError
+from decentra.hub.sanitiser import HELD_OUT_FILE
 from decentra.protocol.shards import ShardCursor
 from decentra.runtime import activity
 from decentra.runtime.ranks import Ranks
@@ -38,6 +41,7 @@ from decentra.train.run import Run
 
 NUM_SAMPLE_ROWS = 32  # of a shard
 MAX_SAMPLED_SHARDS = 512  # if none of them begins with a usable row, the dataset has none
+PAUSED = "paused until this peer joins again with the present dataset"
 READY_POLL_S = 0.05  # between two such waits for rows, the trainer serves its sidecar
 
 
@@ -52,29 +56,30 @@ class PublicRows:
         location: Where to read the dataset, as for `decentra join --dataset`.
 
     Attributes:
-        dataset: The run's dataset.
         sample: A few prepared rows. TRL looks at rows before the peer has joined and has shards.
         held_out: The prepared rows that no peer trains on; None in a very small dataset.
         prompt_format: The format of most of these rows.
 
     Raises:
-        ConfigError: The run has no dataset, or it is not allowed or cannot be read.
+        ConfigError: The run has no dataset.
+        IntegrityError: Its held-out rows are missing or malformed.
     """
 
     def __init__(self, run: Run, overrides: Mapping[str, Any], location: str | None = None) -> None:
         if run.manifest.dataset is None:
             raise ConfigError(f"run '{run.manifest.name}' has no public dataset: give your rows")
-        self.dataset = run.manifest.dataset
+        self._manifest = run.manifest
+        self._first_dataset = run.manifest.dataset
+        self._location = location
         self._ranks = Ranks.connect()
         self._encoder = run.row_encoder(overrides)
         self._folder = run.folder
         self._formats: Counter[PromptFormat] = Counter()
+        if HELD_OUT_FILE not in run.manifest.files:
+            raise IntegrityError("the run lacks its held-out rows; tell its organiser")
+        self._held_out_rows = decode_held_out((run.folder / HELD_OUT_FILE).read_bytes())
         if self._ranks.is_first:
-            source = locate(self.dataset, location)
-            encoder_process = EncoderProcess(self._encoder, self._folder)
-            self._reader = DatasetReader(self.dataset, source)
-            self._prefetcher = ShardPrefetcher(self._reader, encoder_process)
-            weakref.finalize(self, self._prefetcher.close)
+            self._encoder_process = EncoderProcess(self._encoder, self._folder)
 
         self.held_out = self._prepare_held_out()
         self.sample = self._find_sample() if self.held_out is None else self.held_out
@@ -89,22 +94,74 @@ class PublicRows:
         Raises:
             DataError: The rows cannot be fetched, or none of them can be used.
         """
-        pieces = self._read_shards(swarm)
-        return pack(_report_rows(pieces, self.dataset.num_training_rows, swarm), self._encoder)
+        return pack(self._read_stages(swarm), self._encoder)
 
-    def _read_shards(self, swarm: TrainerSwarm) -> Iterator[EncodedPiece]:
-        """Yields the pieces of all rows. A row counts as read once its last piece is taken."""
-        cursor = ShardCursor(self.dataset)
+    def _read_stages(self, swarm: TrainerSwarm) -> Iterator[EncodedRow]:
+        """Yields the rows of the present dataset, and follows each switch to another one."""
+        with activity.step("waiting for the host to name the run's present dataset"):
+            if not swarm.wait_until(lambda: swarm.stage_plans is not None):
+                return
+        chosen_for = self._datasets(swarm)[-1]
+        while True:
+            datasets = self._datasets(swarm)
+            has_switched = partial(self._has_switched, swarm, datasets[-1])
+            with ExitStack() as stack:
+                if self._start_reading(datasets, chosen_for, stack):
+                    pieces = self._read_shards(swarm, datasets[-1])
+                    yield from _report_rows(pieces, datasets[-1].num_training_rows, swarm)
+            with activity.step(PAUSED):
+                if not swarm.wait_until(has_switched):
+                    return
+
+    def _datasets(self, swarm: TrainerSwarm) -> list[DatasetSpec]:
+        return datasets_of(self._manifest, swarm.stage_plans or ())
+
+    def _has_switched(self, swarm: TrainerSwarm, dataset: DatasetSpec) -> bool:
+        return self._datasets(swarm)[-1].id != dataset.id
+
+    def _start_reading(
+        self, datasets: Sequence[DatasetSpec], chosen_for: DatasetSpec, stack: ExitStack
+    ) -> bool:
+        """Starts the downloads of the last dataset. Returns False if they need the user."""
+        can_read = False
+        if self._ranks.is_first:
+            try:
+                location = locate_present(datasets, self._location, chosen_for=chosen_for)
+            except ConfigError as error:
+                activity.print_line(f"training pauses; press Ctrl-C and join again: {error}")
+            else:
+                can_read = True
+                self._prefetcher = self._make_prefetcher(datasets, location)
+                stack.callback(self._prefetcher.close)
+        return self._ranks.is_true_on_any(can_read)
+
+    def _make_prefetcher(self, datasets: Sequence[DatasetSpec], location: str) -> ShardPrefetcher:
+        is_first = len(datasets) == 1  # its shards have no held-out rows
+        if not is_first:
+            activity.print_line(f"this peer now reads {datasets[-1].describe()}")
+        held_out = HeldOutFilter(() if is_first else self._held_out_rows)
+        reader = DatasetReader(datasets[-1], location, row_filter=held_out.apply)
+        return ShardPrefetcher(reader, self._encoder_process)
+
+    def _read_shards(self, swarm: TrainerSwarm, dataset: DatasetSpec) -> Iterator[EncodedPiece]:
+        """Yields the pieces of all rows, until the run ends or switches to another dataset.
+
+        A row counts as read once its last piece is taken.
+        """
+        cursor = ShardCursor(dataset)
         pieces: Iterator[EncodedPiece] = iter(())
         place = None  # the shard and the row with which `pieces` go on
-        while unread := swarm.wait_for_shard(cursor):
+        has_switched = partial(self._has_switched, swarm, dataset)
+        while not has_switched() and (unread := swarm.wait_for_shard(cursor, has_switched)):
             if self._ranks.is_first:
                 self._prefetcher.follow(unread)
             number, rows = next(iter(unread.items()))
             piece = next(pieces, None) if place == (number, rows.start) else None
             if piece is None:
                 with activity.step(DOWNLOADING):
-                    if not swarm.wait_until(partial(self._is_ready, number, rows)):
+                    is_ready = partial(self._is_ready, number, rows)
+                    swarm.wait_until(lambda: has_switched() or is_ready())  # noqa: B023
+                    if has_switched() or not is_ready():
                         return
                 # The shard may go to another peer meanwhile, which the next pass sees.
                 pieces = pieces_of(self._from_first_rank(partial(self._take, number)))
@@ -135,7 +192,7 @@ class PublicRows:
 
     def _prepare_held_out(self) -> Any:
         report = RowReport()
-        held_out = self._prepare(self.dataset.held_out_rows, report)
+        held_out = self._prepare(self._held_out_rows, report)
         if report.num_left_out and self._ranks.is_first:
             effect = "; so the run has no held-out loss" if held_out is None else ""
             activity.print_line(f"the held-out rows: {report}{effect}")
@@ -143,23 +200,31 @@ class PublicRows:
 
     def _find_sample(self) -> Any:
         """A sorted dataset has its unusable rows in one place, so it looks at many."""
+        dataset = self._first_dataset
         report = RowReport()
-        for number in range(min(MAX_SAMPLED_SHARDS, self.dataset.num_shards)):
-            sample = self._prepare(self.dataset.rows_of_shard(number)[:NUM_SAMPLE_ROWS], report)
-            if sample is not None:
-                return sample
+        with ExitStack() as stack:
+            reader = None
+            if self._ranks.is_first:
+                reader = DatasetReader(dataset, locate(dataset, self._location))
+                stack.callback(reader.close)
+            for number in range(min(MAX_SAMPLED_SHARDS, dataset.num_shards)):
+                rows = self._read_all(reader, dataset.rows_of_shard(number)[:NUM_SAMPLE_ROWS])
+                sample = self._prepare(rows, report)
+                if sample is not None:
+                    return sample
         raise DataError(f"no row can be trained on; {report}")
 
     @activity.step(DOWNLOADING)
-    def _read_all(self, numbers: range) -> list[DataRow]:
+    def _read_all(self, reader: DatasetReader | None, numbers: range) -> list[DataRow]:
         def read() -> bytes:
-            return json.dumps([vars(row) for row in self._reader.read_all(numbers)]).encode()
+            assert reader is not None
+            return json.dumps([vars(row) for row in reader.read_all(numbers)]).encode()
 
         return [DataRow(**fields) for fields in json.loads(self._from_first_rank(read))]
 
-    def _prepare(self, numbers: range, report: RowReport) -> Any:
+    def _prepare(self, raw_rows: Sequence[DataRow], report: RowReport) -> Any:
         """Returns None if no row is usable. Of long texts it keeps a few windows."""
-        rows = encode_rows(self._read_all(numbers), self._encoder, self._folder)
+        rows = encode_rows(raw_rows, self._encoder, self._folder)
         rows = count_formats(rows, self._formats)
         sequences = store_sequences(pack(keep_usable(rows, report), self._encoder), self._folder)
         if len(sequences) == 0:

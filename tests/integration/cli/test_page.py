@@ -56,6 +56,9 @@ STATUS: dict[str, Any] = {
     "left_out_warning": "",
     "round_length": "",
     "coverage_warnings": [],
+    "stages": [],
+    "kept_rounds": [],
+    "few_rounds": "",
     "result": {
         "choice": "The result is round 27 of 80.",
         "peers": [

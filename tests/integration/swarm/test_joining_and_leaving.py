@@ -286,3 +286,22 @@ async def test_a_new_sidecar_is_asked_for_the_weights_that_the_old_one_owed(tmp_
         await measuring
         assert pair.loop.evaluations.loss == 7.0
         await pair.proxy.close()
+
+
+@pytest.mark.filterwarnings("ignore:.*started again")
+@in_event_loop
+async def test_a_sidecar_restarts_after_the_model_has_lost_a_frozen_tensor(tmp_path: Path) -> None:
+    """A peer's frozen experts are replaced when it gets other experts to train."""
+    model = one_weight()
+    layout = layout_of(model, tmp_path)
+    model.foreign = nn.Parameter(torch.zeros(1), requires_grad=False)
+    async with paired(model, layout) as pair:
+        model.foreign = None
+        await pair.proxy.close()
+        stepping = in_thread(pair.step)
+
+        pair.proxy = await connect(pair.loop)
+        await start_training(pair.proxy, pair.layout)
+        await asyncio.wait_for(stepping, DEADLINE_S)
+        assert not pair.loop.is_over
+        await pair.proxy.close()

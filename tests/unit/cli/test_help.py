@@ -116,7 +116,7 @@ def test_the_documented_commands_exist() -> None:
     assert for_peers | for_organisers <= COMMANDS.keys()
     for name in ("upcycle", "merge", "slice", "route"):
         assert f"model {name}" in COMMANDS
-    assert len(root_command().commands) <= 25
+    assert len(root_command().commands) <= 26
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if "Example:" in COMMANDS[name].help])

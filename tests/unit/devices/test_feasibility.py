@@ -11,6 +11,7 @@ from decentra.cli.needs import describe_costs
 from decentra.config import Manifest, merge_settings, parse_config
 from decentra.devices.feasibility import find_problems
 from decentra.devices.forecast import forecast_resources, host_cpu_s, round_s, uplink_warning
+from decentra.devices.run_forecast import forecast_run
 from decentra.runs.creating.defaults import PRETRAINING_CODEC
 from tests.support.public_data import listed_dataset
 
@@ -46,7 +47,7 @@ def advised(pattern: str, manifest: Manifest) -> int | None:
 
 
 def test_a_billion_parameters_work_and_their_costs_are_named() -> None:
-    assert find_problems(plan(1)) == []
+    assert find_problems(plan(1, sft={"per_device_train_batch_size": 64})) == []
     costs = describe_costs(plan(1))
     assert "4 GB" in costs["a newcomer"]
     assert "27 min" in costs["a newcomer"]
@@ -55,10 +56,11 @@ def test_a_billion_parameters_work_and_their_costs_are_named() -> None:
 
 
 def test_no_link_makes_a_round_shorter_than_the_hosts_cpu_needs() -> None:
-    fast = plan(1, rounds={"up": "200mbit"})
+    fast = plan(1, rounds={"host_up": "1gbit", "host_cores": 2})
     assert round_s(fast) == host_cpu_s(fast) > 30
     assert uplink_warning(fast) == ""
-    assert "the host's CPU needs" in " ".join(find_problems(plan(30)))
+    large = plan(30, rounds={"host_cores": 1})
+    assert "the host's CPU needs" in " ".join(find_problems(large))
 
 
 @pytest.mark.parametrize(
@@ -82,3 +84,24 @@ def test_the_advice_removes_its_problem(pattern: str, section: str, key: str, un
 def test_rounds_that_repeat_a_dataset_of_chats_get_a_lower_number() -> None:
     manifest = plan(1, dataset=listed_dataset("messages"), stop={"tokens": None, "rounds": 1000})
     assert advised(r"80 times.*--rounds (\d+)", manifest) == 50
+
+
+def test_a_slow_host_is_named_as_the_cause_of_long_rounds() -> None:
+    assert advised(r"about (\d+) steps in a round.*The host limits the rounds", plan(1)) > 100
+    rented = plan(1, rounds={"host_up": "1gbit"})
+    assert host_cpu_s(rented) < host_cpu_s(plan(1, rounds={"host_cores": 1})) / 2
+    assert "The host limits" not in " ".join(find_problems(rented))
+
+
+@pytest.mark.parametrize("num_peers", [4, 20, 64])
+def test_the_figures_of_a_forecast_agree(num_peers: int) -> None:
+    manifest = plan(1, stop={"peers": num_peers, "min_rounds": 100})
+    run = forecast_run(manifest)
+    round_tokens = num_peers * run.round_steps * manifest.step_tokens
+    assert run.num_rounds >= 100
+    assert run.num_tokens == pytest.approx(run.num_rounds * round_tokens)
+    assert run.num_tokens >= manifest.stop.tokens
+
+
+def test_a_budget_of_few_rounds_gets_the_command_that_extends_it() -> None:
+    assert advised(r"stage RUN_DIR --extend --rounds (\d+)", plan(1, stop={"rounds": 30})) == 70

@@ -20,6 +20,7 @@ from decentra.ids import PeerId
 from decentra.protocol import log
 from decentra.protocol.bounds import MAX_COUNT
 from decentra.protocol.coordination import shard_assigner
+from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.effects import Send
 from decentra.protocol.messages import NO_PEER, Goodbye, Hello, Role
 from decentra.protocol.shards import ShardCursor, ShardGrant, ShardPosition, ShardReport
@@ -191,7 +192,7 @@ class ShardHistory:
         """Claims that it has read the shards of others, and nothing of its own."""
         for number, reader in self._readers().items():
             position = ShardPosition(number, 0 if reader == peer else MAX_COUNT)
-            self._send(peer, ShardReport((position,)))
+            self._send(peer, ShardReport(self.rules.dataset.id, (position,)))
 
     def _wait(self, duration_s: float) -> None:
         self.now += duration_s
@@ -267,13 +268,17 @@ def test_an_abandoned_shard_is_taken_over(num_shards: int, events: tuple[Event, 
     assert history.cursors[BEN].num_read == {3: 0, 0: 1}
 
 
+def report_of(coordinator: Coordinator, *positions: ShardPosition) -> ShardReport:
+    return ShardReport(coordinator.state.dataset.id, positions)
+
+
 def test_a_liar_gets_rows_at_a_limited_pace() -> None:
     coordinator, _ = started(with_dataset(1000, shard_rows=10_000), ANNA)
     duration_s = 6
     num_entries = 0
     for tick in range(100 * duration_s):
         held = coordinator.state.shards.unfinished
-        report = ShardReport(tuple(ShardPosition(number, MAX_COUNT) for number in held))
+        report = report_of(coordinator, *(ShardPosition(number, MAX_COUNT) for number in held))
         num_entries += len(entries_in(coordinator.handle(ANNA, report, tick / 100)))
     newest_deal_rows = 2 * 10_000  # a reader waits after a deal, not before it
     max_rows = duration_s * shard_assigner.MAX_ROWS_PER_S + newest_deal_rows
@@ -287,19 +292,20 @@ def test_peers_that_come_and_go_leave_few_shards_behind() -> None:
         peer = PeerId(f"peer{number}")
         coordinator.state.apply(number + 2, log.Admitted(peer, Role.TRAINER, peer))
         coordinator.membership.on_hello(Hello(peer, "p", Role.TRAINER, peer), 0.0)
-        coordinator.handle(peer, ShardReport(), 0.0)
+        coordinator.handle(peer, report_of(coordinator), 0.0)
         coordinator.handle(peer, Goodbye("bye"), 0.0)
     assert len(coordinator.state.shards.unfinished) == 8
 
 
 def test_only_trainers_of_a_running_run_with_a_dataset_get_shards() -> None:
     coordinator, _ = started(manifest(), ANNA)
-    assert coordinator.handle(ANNA, ShardReport(), 0.0) == []
+    assert coordinator.handle(ANNA, ShardReport("none"), 0.0) == []
     coordinator, _ = started(with_dataset(10), ANNA)
+    assert coordinator.handle(ANNA, ShardReport("an earlier dataset"), 0.0) == []
     greet(coordinator, CLEO, role=Role.STORAGE)
-    assert coordinator.handle(CLEO, ShardReport(), 0.0) == []
+    assert coordinator.handle(CLEO, report_of(coordinator), 0.0) == []
     coordinator.command(log.Ended("over"), 0.0)
-    assert coordinator.handle(ANNA, ShardReport(), 0.0) == []
+    assert coordinator.handle(ANNA, report_of(coordinator), 0.0) == []
 
 
 @pytest.mark.parametrize("num_shards", [1, 2, 6, 7, 64])

@@ -22,13 +22,12 @@ from decentra.data.rows import read_rows
 from decentra.errors import ConfigError, DataError
 from decentra.runs.creating.dataset_listing import list_dataset
 from decentra.runs.run_dir import RunDir
-from decentra.train import Run
 from decentra.train.rows.public import PublicRows
 from tests.support.cli_lines import commands_in_comments
 from tests.support.in_process import decentra
 from tests.support.pretrained import pretrained
 from tests.support.public_data import COMMIT, FileServer, numbered_text, serve_files, write_parquet
-from tests.support.without_host import fetch, finetuning_run
+from tests.support.without_host import fetch, finetuning_run, with_dataset
 
 RECIPE = Path(__file__).parents[3] / "peers" / "fineweb-edu.toml"
 TEXTS = [numbered_text(number) for number in range(300)]
@@ -207,7 +206,7 @@ def test_public_rows_are_prepared_like_own_rows(server: FileServer, tmp_path: Pa
     write_parquet(server.folder / "chats", [row | {"output": "a " * size} for size in (1, 2, 300)])
     dataset = list_dataset([f"{server.url}chats/"], None, None, needs_text=False)
     run = fetch(finetuning_run(tmp_path, pretrained(tmp_path / "model")))
-    run = Run(run.folder, run.manifest.model_copy(update={"dataset": dataset}))
+    run = with_dataset(run, dataset)
     overrides = {"packing": True, "max_length": 128}
 
     public = PublicRows(run, overrides, dataset.source)

@@ -31,7 +31,7 @@ from decentra.train.rows.public import PublicRows
 from tests.support.in_process import decentra
 from tests.support.pretrained import pretrained
 from tests.support.public_data import FileServer, numbered_text, serve_files, write_parquet
-from tests.support.without_host import fetch, finetuning_run
+from tests.support.without_host import fetch, finetuning_run, with_dataset
 
 FOLDERS = ("", "year=1900/", "a b/c,d/", "100%/", ".hidden/", "back\\slash/")
 STEMS = ("news", "novels 1900", "laws,old", "po\xe9sie", "#1?", "a+b&c", "\u65b0\u3000\u95fb")
@@ -229,7 +229,7 @@ def test_init_draws_the_seed_unless_it_is_named(server: FileServer, tmp_path: Pa
 def run_on(server: FileServer, folder: Path, **changes: object) -> Run:
     dataset = list_dataset([server.url], None, None, needs_text=False).model_copy(update=changes)
     run = fetch(finetuning_run(folder, pretrained(folder / "model")))
-    return Run(run.folder, run.manifest.model_copy(update={"dataset": dataset}))
+    return with_dataset(run, dataset)
 
 
 @pytest.mark.slow

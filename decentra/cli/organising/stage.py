@@ -1,0 +1,108 @@
+"""`decentra stage`: changes the budget, the learning rate or the dataset of an async run."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from decentra.cli.app import ColumnsOpt, JsonOpt, RunDirArg, ServiceOpt, app
+from decentra.cli.organising.init import (
+    DatasetConfigOpt,
+    DatasetOpt,
+    DatasetSplitOpt,
+    parse_dataset,
+)
+from decentra.cli.output import print_answer
+from decentra.runtime import activity
+
+if TYPE_CHECKING:
+    from decentra.config.stages import StageSpec
+    from decentra.host.stage_plan import StageRequest
+    from decentra.protocol.run_state import RunState
+
+MAX_TOKENS = 1e18
+
+
+@app.command()
+def stage(
+    run_dir: RunDirArg,
+    is_cooldown: Annotated[
+        bool,
+        typer.Option(
+            "--cooldown",
+            help="decay the learning rate over --tokens or --rounds, and then end the run; "
+            "it takes at least 10 rounds",
+        ),
+    ] = False,
+    is_extension: Annotated[
+        bool,
+        typer.Option("--extend", help="add --tokens or --rounds to a running or finished run"),
+    ] = False,
+    tokens: Annotated[
+        float | None, typer.Option(min=1, max=MAX_TOKENS, help="an amount of tokens, such as 2e8")
+    ] = None,
+    rounds: Annotated[int | None, typer.Option(min=1, help="an amount of rounds")] = None,
+    learning_rate: Annotated[
+        float | None,
+        typer.Option("--lr", help="the peak learning rate from now on; a higher one is warmed up"),
+    ] = None,
+    lr_floor: Annotated[
+        float | None,
+        typer.Option(help="the final learning rate as a fraction of the peak; default: the run's"),
+    ] = None,
+    dataset: DatasetOpt = None,
+    dataset_config: DatasetConfigOpt = None,
+    dataset_split: DatasetSplitOpt = None,
+    columns: ColumnsOpt = None,
+    service: ServiceOpt = None,
+    as_json: JsonOpt = False,
+) -> None:
+    """Start a new stage of an async run: cool down, extend, or change the learning rate or dataset.
+
+    Connected peers follow without a restart, and no round is discarded. The host keeps the
+    weights at the end of each stage. It need not be running.
+    """
+    from decentra.config.stages import check_has_stages
+    from decentra.host.orders import open_organiser
+    from decentra.host.stage_plan import StageRequest
+    from decentra.runs.run_dir import RunDir
+    from decentra.runtime.event_loop import run_once
+
+    num_tokens = None if tokens is None or math.isnan(tokens) else round(tokens)
+    request = StageRequest(is_cooldown, is_extension, num_tokens, rounds, learning_rate, lr_floor)
+    request.check(has_dataset=bool(dataset))
+    run = RunDir(run_dir)
+    manifest = run.manifest()
+    check_has_stages(manifest)
+    needs_text = manifest.is_pretraining
+    listed = parse_dataset(dataset, dataset_config, dataset_split, columns, needs_text=needs_text)
+    if listed is not None:
+        from decentra.runs.creating.dataset_rows import prepare_later_dataset
+
+        request = replace(request, dataset=prepare_later_dataset(listed))
+
+    async def start_stage() -> str:
+        async with open_organiser(run, service) as organiser:
+            return await organiser.start_stage(partial(_plan, request))
+
+    with activity.announce("starting the stage"):
+        answer = run_once(start_stage)
+    print_answer(answer, as_json=as_json)
+
+
+def _plan(request: StageRequest, state: RunState) -> StageSpec:
+    from decentra.config.stages import DEFAULT_SCHEDULER
+    from decentra.host.stage_plan import plan_stage
+
+    arguments = state.manifest.sft or {}
+    present_lr = state.learning_rate
+    scheduler = arguments.get("lr_scheduler_type", DEFAULT_SCHEDULER)
+    if len(state.stages) == 1 and scheduler != DEFAULT_SCHEDULER:
+        from decentra.train.schedule import Schedule
+
+        present_lr = state.stage.spec.peak_lr * Schedule(arguments).curve(state.progress or 0.0)
+    return plan_stage(state, request, present_lr)

@@ -1,0 +1,169 @@
+"""Turns the organiser's request into the plan of a run's next stage. No I/O."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from decentra.config import DatasetSpec, StopSpec, parse_config
+from decentra.config.sections import MAX_COUNT
+from decentra.config.stages import MAX_STAGES, MIN_COOLDOWN_ROUNDS, StageSpec
+from decentra.errors import ConfigError
+from decentra.protocol.run_state import RunState
+
+
+@dataclass(frozen=True)
+class StageRequest:
+    """The options of `decentra stage`. Whatever is None stays as it is.
+
+    Attributes:
+        is_cooldown: Decay the learning rate over the amount, and then end.
+        is_extension: Add the amount to the remaining budget.
+        num_tokens: The amount in tokens.
+        num_rounds: The amount in rounds.
+        learning_rate: The new peak learning rate.
+        lr_floor: The final learning rate, as a fraction of the peak.
+        dataset: The new public dataset.
+    """
+
+    is_cooldown: bool = False
+    is_extension: bool = False
+    num_tokens: int | None = None
+    num_rounds: int | None = None
+    learning_rate: float | None = None
+    lr_floor: float | None = None
+    dataset: DatasetSpec | None = None
+
+    def check(self, *, has_dataset: bool) -> None:
+        """Raises ConfigError for options that contradict each other, or that change nothing."""
+        num_amounts = (self.num_tokens is not None) + (self.num_rounds is not None)
+        if self.is_cooldown and self.is_extension:
+            raise ConfigError("stage: give either --cooldown or --extend; an extension also decays")
+        if (self.is_cooldown or self.is_extension) and num_amounts != 1:
+            raise ConfigError("stage: --cooldown and --extend need either --tokens or --rounds")
+        if num_amounts and not (self.is_cooldown or self.is_extension):
+            raise ConfigError("stage: --tokens and --rounds need --cooldown or --extend")
+        if (self.num_tokens or self.num_rounds or 0) > MAX_COUNT:
+            raise ConfigError(f"stage: expected at most {MAX_COUNT:.0e} tokens or rounds")
+        if self.is_cooldown and (self.num_rounds or math.inf) < MIN_COOLDOWN_ROUNDS:
+            raise ConfigError(
+                f"--rounds: a cooldown takes at least {MIN_COOLDOWN_ROUNDS}, got {self.num_rounds}"
+            )
+        if self.learning_rate is not None and not 0 < self.learning_rate <= 1:
+            raise ConfigError(f"--lr: expected above 0 and up to 1, got {self.learning_rate:g}")
+        if self.lr_floor is not None and not 0 <= self.lr_floor <= 1:
+            raise ConfigError(f"--lr-floor: expected 0 to 1, got {self.lr_floor:g}")
+        if not (num_amounts or has_dataset or self.learning_rate or self.lr_floor is not None):
+            raise ConfigError(
+                "stage: give --cooldown, --extend, --lr, --lr-floor or --dataset. "
+                "'decentra status' shows the present stage"
+            )
+
+
+def plan_stage(state: RunState, request: StageRequest, present_lr: float) -> StageSpec:
+    """Returns the next stage of a run.
+
+    Args:
+        state: The run.
+        request: What is to change.
+        present_lr: The learning rate of the present stage at the run's progress.
+
+    Raises:
+        ConfigError: The request does not fit the run.
+    """
+    present = state.stage.spec
+    if present.number == MAX_STAGES:
+        raise ConfigError(f"a run has at most {MAX_STAGES} stages; start a new run from its model")
+    floor = state.manifest.inner.floor_fraction if request.lr_floor is None else request.lr_floor
+    stable_lr = request.learning_rate or present.stable_lr
+
+    if request.is_cooldown:
+        stop = {"tokens": request.num_tokens, "rounds": request.num_rounds}
+        stop["min_rounds"] = MIN_COOLDOWN_ROUNDS
+        peak_lr = request.learning_rate or present_lr
+        stable_lr = present.stable_lr
+        lr_decay = 1.0
+    elif request.is_extension:
+        stop = _extended_budget(state, request)
+        peak_lr = stable_lr
+        lr_decay = _extended_decay(state, parse_config(StopSpec, stop, "stage"))
+    else:
+        stop = _remaining_budget(state).model_dump()
+        lr_decay = _remaining_decay(state)
+        peak_lr = request.learning_rate or (present_lr if lr_decay == 1 else present.peak_lr)
+
+    final_lr = floor * peak_lr
+    keeps_schedule = not (request.is_cooldown or request.is_extension or request.learning_rate)
+    if keeps_schedule and request.lr_floor is None:
+        final_lr = min(present.final_lr, peak_lr)
+    fields = {
+        "number": present.number + 1,
+        "stop": stop,
+        "start_lr": present_lr,
+        "peak_lr": peak_lr,
+        "final_lr": final_lr if lr_decay else peak_lr,
+        "stable_lr": stable_lr,
+        "lr_decay": lr_decay,
+        "dataset": request.dataset,
+    }
+    stage = parse_config(StageSpec, fields, "stage")
+    stage.check_fits(state.manifest)
+    return stage
+
+
+def _extended_decay(state: RunState, stop: StopSpec) -> float:
+    """Returns the fraction of a new budget that decays. No fewer rounds decay than before."""
+    if not state.stages[0].spec.lr_decay:
+        return 0.0
+    usual = state.manifest.inner.decay_fraction
+    if state.progress == 1 or not (state.num_rounds and state.num_tokens):
+        return usual
+    round_tokens = state.num_tokens / state.num_rounds
+    num_decaying = _remaining_decay(state) * _remaining_budget(state).expected_rounds(round_tokens)
+    return min(1.0, max(usual, num_decaying / stop.expected_rounds(round_tokens)))
+
+
+def _remaining_decay(state: RunState) -> float:
+    """Returns the fraction of the remaining budget in which the learning rate decays."""
+    return min(1.0, state.stage.spec.lr_decay / (1 - (state.progress or 0.0)))
+
+
+def _remaining_budget(state: RunState) -> StopSpec:
+    if state.progress == 1:
+        raise ConfigError("the run has used its budget, so also give --extend or --cooldown")
+    stop = state.stage.spec.stop
+    used = state.used_in_stage
+    return StopSpec(
+        tokens=stop.tokens and max(1, stop.tokens - used.num_tokens),
+        rounds=stop.rounds and max(1, stop.rounds - used.num_rounds),
+        min_rounds=max(0, (stop.min_rounds or 0) - used.num_rounds) or None,
+    )
+
+
+def _extended_budget(state: RunState, request: StageRequest) -> dict[str, int | None]:
+    """Adds the amount to what is left, which is converted at the run's mean tokens per round."""
+    if state.progress == 1:
+        return {"tokens": request.num_tokens, "rounds": request.num_rounds}
+    left = _remaining_budget(state)
+    if not left.has_budget:
+        raise ConfigError("--extend: the run has no budget; --cooldown gives it an end")
+    if not (state.num_rounds and state.num_tokens):
+        return _extended_before_first_round(left, request)
+
+    round_tokens = state.num_tokens / state.num_rounds
+    num_rounds = left.expected_rounds(round_tokens)
+    if request.num_rounds is not None:
+        return {"rounds": math.ceil(num_rounds) + request.num_rounds}
+    num_tokens = round(num_rounds * round_tokens) + (request.num_tokens or 0)
+    return {"tokens": num_tokens, "min_rounds": left.min_rounds}
+
+
+def _extended_before_first_round(left: StopSpec, request: StageRequest) -> dict[str, int | None]:
+    if request.num_tokens is not None and left.tokens and not left.rounds:
+        return {"tokens": left.tokens + request.num_tokens, "min_rounds": left.min_rounds}
+    if request.num_rounds is not None and left.rounds and not left.tokens:
+        return {"rounds": left.rounds + request.num_rounds}
+    raise ConfigError(
+        "--extend: before its first round, the run cannot convert between tokens and rounds. "
+        "Give the unit of its budget, or extend it later"
+    )

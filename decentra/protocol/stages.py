@@ -1,0 +1,78 @@
+"""The stages of a run as they follow from its log, and their descriptions for people. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from decentra.config import DatasetSpec, StopSpec
+from decentra.config.sections import MAX_COUNT, MIN_PRETRAINING_ROUNDS
+from decentra.config.stages import StageSpec
+from decentra.protocol.messages import ResumePoint
+from decentra.runtime.units import format_count, pluralise
+
+STAGE_KIND = "stage"  # the purpose of the run key's signature
+
+
+@dataclass(frozen=True)
+class Stage:
+    """A stage that has begun.
+
+    Attributes:
+        spec: Its plan.
+        start: The run's rounds and tokens when it began.
+        dataset: The public dataset that it reads, which may be that of an earlier stage.
+    """
+
+    spec: StageSpec
+    start: ResumePoint
+    dataset: DatasetSpec | None
+
+    def describe(self) -> str:
+        """Returns its budget, its learning rate and its data."""
+        spec = self.spec
+        rate = f"a learning rate of {spec.peak_lr:.2g}"
+        if spec.peak_lr > spec.start_lr:
+            rate += f" (warmed up from {spec.start_lr:.2g})"
+        if spec.lr_decay and spec.stop.has_budget:
+            rate += f" that decays to {spec.final_lr:.2g}"
+        if 0 < spec.lr_decay < 1 and spec.stop.has_budget:
+            rate += f" in the last {spec.lr_decay:.0%}"
+        data = "the peers' own files" if self.dataset is None else self.dataset.name
+        return f"{describe_limits(spec.stop)}, at {rate}, on {data}"
+
+    def describe_usage(self, used: ResumePoint) -> str:
+        """Returns its plan, and the rounds and the tokens that it has had."""
+        return (
+            f"Stage {self.spec.number}, after round {self.start.num_rounds}: {self.describe()}. "
+            f"Trained: {format_count(used.num_tokens)} tokens in "
+            f"{pluralise(used.num_rounds, 'round')}."
+        )
+
+
+def describe_limits(stop: StopSpec) -> str:
+    """Returns the budget of an async run or of one of its stages."""
+    limits = []
+    if stop.rounds is not None:
+        limits.append(pluralise(min(stop.rounds, MAX_COUNT), "round"))
+    if stop.tokens is not None:
+        limits.append(f"{format_count(min(stop.tokens, MAX_COUNT))} tokens")
+    text = ", or ".join(limits) or "until 'decentra stop'"
+    if stop.has_budget and (stop.min_rounds or 0) > (stop.rounds or 0):
+        text += f" and at least {stop.min_rounds} rounds"
+    return text
+
+
+def usage_of(stages: Sequence[Stage], now: ResumePoint) -> list[ResumePoint]:
+    """Returns the rounds and the tokens of each stage, given the run's present counts."""
+    ends = [*(stage.start for stage in stages[1:]), now]
+    return [end.since(stage.start) for stage, end in zip(stages, ends, strict=True)]
+
+
+def advise_on_few_rounds(num_rounds: int) -> str:
+    """Returns the warning for a pretraining run whose budget lasts only this many rounds."""
+    return (
+        f"the budget lasts about {pluralise(num_rounds, 'round')}, and pretraining learns less "
+        f"from its tokens in fewer than {MIN_PRETRAINING_ROUNDS}. To extend the run: "
+        f"decentra stage RUN_DIR --extend --rounds {MIN_PRETRAINING_ROUNDS - num_rounds}"
+    )

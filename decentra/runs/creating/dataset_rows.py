@@ -1,0 +1,54 @@
+"""Reads the few rows of a public dataset that the organiser needs before peers get it."""
+
+from __future__ import annotations
+
+import secrets
+from contextlib import closing
+
+from decentra.config import DatasetSpec
+from decentra.config.dataset import NUM_SEEDS
+from decentra.data.held_out import encode_held_out
+from decentra.data.public import DatasetReader, locate
+from decentra.errors import DataError
+from decentra.runtime import activity
+
+NUM_SAMPLE_ROWS = 32  # of a shard
+MAX_SAMPLED_SHARDS = 16
+
+
+def _open(dataset: DatasetSpec) -> closing[DatasetReader]:
+    own_choice = dataset.source if dataset.is_url else None
+    return closing(DatasetReader(dataset, locate(dataset, own_choice)))
+
+
+@activity.step("downloading the held-out rows")
+def read_held_out_file(dataset: DatasetSpec) -> bytes:
+    """Returns the file with the held-out rows of a run's first dataset.
+
+    Raises:
+        DataError: The rows cannot be fetched.
+    """
+    if not dataset.held_out_rows:
+        return encode_held_out([])
+    with _open(dataset) as reader:
+        return encode_held_out(reader.read_all(dataset.held_out_rows))
+
+
+@activity.step("checking some rows of the dataset")
+def prepare_later_dataset(listed: DatasetSpec) -> DatasetSpec:
+    """Returns a dataset for a later stage: in a new order, and without held-out rows of its own.
+
+    Raises:
+        DataError: Its rows cannot be fetched, or none of a sample can be trained on.
+    """
+    changes = {"seed": secrets.randbelow(NUM_SEEDS), "num_held_out_rows": 0}
+    dataset = DatasetSpec.model_validate(listed.model_dump() | changes)
+    with _open(dataset) as reader:
+        for number in range(min(MAX_SAMPLED_SHARDS, dataset.num_shards)):
+            rows = reader.read_all(dataset.rows_of_shard(number)[:NUM_SAMPLE_ROWS])
+            if any(row.skip_reason is None for row in rows):
+                return dataset
+    raise DataError(
+        f"--dataset: no row of a sample can be trained on ({rows[0].origin}: "
+        f"{rows[0].skip_reason}). The run continues unchanged"
+    )
