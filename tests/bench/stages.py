@@ -61,7 +61,15 @@ def train_until(folder: Path, num_tokens: int, order: list[str]) -> dict[str, An
         cluster.run(command, run.root, *options)
         for peer in peers:
             peer.wait_for_success(DEADLINE_S)
-        return {"loss": pulled_loss(cluster, invite, held_out), "num_tokens": logged_tokens()}
+        last_round = str(cluster.status(invite)["num_rounds"])
+        cluster.run("pull", invite, folder / "last", "--round", last_round)
+        return {
+            "loss": pulled_loss(cluster, invite, held_out),
+            "loss_of_last_weights": cluster.run("eval", folder / "last", "--data", held_out)[
+                "loss"
+            ],
+            "num_tokens": logged_tokens(),
+        }
 
 
 def measure_cooldown() -> dict[str, Any]:
