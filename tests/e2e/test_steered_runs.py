@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -25,11 +26,18 @@ def rows_from(first: int) -> list[dict[str, str]]:
     return [{"text": numbered_text(number)} for number in range(first, first + NUM_ROWS)]
 
 
-def start_reader(cluster: LocalCluster, invite: str, name: str, *options: str) -> Command:
+def with_hub(command: Command, url: str) -> Command:
+    """The Hub's endpoint is read on import, so the command cannot come from the fork server."""
+    command.launcher = (sys.executable,)
+    command.env = {**command.env, "HF_ENDPOINT": url.removesuffix("/")}
+    return command
+
+
+def reader(cluster: LocalCluster, invite: str, name: str, *options: str) -> Command:
     peer = cluster.peer("join", invite, name, "--dataset", "", "--through-host")
     peer.args = (*peer.args[:-3], "--through-host", *options)
     peer.module = recording(cluster.root / f"{name}-record")
-    return peer.start()
+    return peer
 
 
 def trained_by(cluster: LocalCluster, name: str) -> list[int]:
@@ -45,12 +53,11 @@ def wait_for_new_rows(cluster: LocalCluster, name: str) -> None:
 
 @pytest.mark.trial
 def test_peers_follow_a_new_dataset_although_one_is_away_and_the_host_is_killed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path,
 ) -> None:
     write_parquet(tmp_path / "old", rows_from(0))
     write_parquet(tmp_path / "new", rows_from(FIRST_NEW_ROW))
     with serve_files(tmp_path / "new") as hub, LocalCluster(tmp_path) as cluster:
-        monkeypatch.setenv("HF_ENDPOINT", hub.url.removesuffix("/"))
         run = RunDir(tmp_path / "run")
         with serve_files(tmp_path / "old") as old:
             settings = repeat_option("--set", (*TINY, *MODES["async"]))
@@ -58,7 +65,7 @@ def test_peers_follow_a_new_dataset_although_one_is_away_and_the_host_is_killed(
             host = cluster.host(run).start()
             invite = cluster.invite_of(host)
             anna, ben = (
-                start_reader(cluster, invite, name, "--dataset", old.url)
+                with_hub(reader(cluster, invite, name, "--dataset", old.url), hub.url).start()
                 for name in ("anna", "ben")
             )
             cluster.wait_for_deltas(invite, "anna", "ben")
@@ -66,13 +73,14 @@ def test_peers_follow_a_new_dataset_although_one_is_away_and_the_host_is_killed(
             num_before = len(trained_by(cluster, "ben"))
 
             order = cluster.command("stage", "stage", str(run.root), "--dataset", "owner/new")
-            order.start().wait_for_success()
+            with_hub(order, hub.url).start().wait_for_success()
             wait_for_new_rows(cluster, "anna")
 
         host.kill()
         cluster.restart_host(host, run, invite)
         ben.start()
-        cleo = start_reader(cluster, invite, "cleo")  # it cannot reach the first dataset
+        # The newcomer cannot reach the first dataset.
+        cleo = with_hub(reader(cluster, invite, "cleo"), hub.url).start()
         for name in ("ben", "cleo"):
             wait_for_new_rows(cluster, name)
         cluster.run("stage", run.root, "--cooldown", "--rounds", "10")
@@ -106,14 +114,14 @@ def test_a_peer_pauses_instead_of_contacting_a_new_url(tmp_path: Path) -> None:
         settings = repeat_option("--set", (*TINY, *MODES["async"]))
         cluster.run("init", run.root, "--dataset", old.url, *settings)
         invite = cluster.invite_of(cluster.host(run).start())
-        anna = start_reader(cluster, invite, "anna", "--dataset", old.url)
+        anna = reader(cluster, invite, "anna", "--dataset", old.url).start()
         cluster.wait_for_deltas(invite, "anna")
         cluster.run("stage", run.root, "--dataset", new.url)
         cluster.wait_for("a pause", lambda: f"--dataset {new.url}" in anna.err, DEADLINE_S)
         assert max(trained_by(cluster, "anna")) < FIRST_NEW_ROW
         anna.interrupt()
 
-        anna = start_reader(cluster, invite, "anna", "--dataset", new.url)
+        anna = reader(cluster, invite, "anna", "--dataset", new.url).start()
         cluster.wait_for("a held-out row", lambda: "held-out rows" in anna.err, DEADLINE_S)
         wait_for_new_rows(cluster, "anna")
 
