@@ -23,10 +23,11 @@ MAX_ENCODED_BYTES = 12_000  # this fits into an order, and holds a list of about
 MAX_DECODED_BYTES = 1 << 20
 DEFAULT_SCHEDULER = "warmup_stable_decay"
 # The limit on updates grows by at most 3/8 in a round (`protocol.limits`), so it keeps up.
-WARMUP_GROWTH = 4 / 3  # of the learning rate in each round
+WARMUP_GROWTH = 4 / 3  # A rising learning rate is multiplied by this in each round.
 MIN_COOLDOWN_ROUNDS = 10  # so that one large or false claim of tokens cannot use it up
 MAX_WARMUP_ROUNDS = 100
-MIN_LR_FACTOR = 0.01  # of the peak; a step at a learning rate of 0 would waste its rows
+# The learning rate stays above this fraction of its peak, because a step at 0 wastes its rows.
+MIN_LR_FACTOR = 0.01
 
 _LearningRate = Annotated[float, Field(ge=0, le=10)]
 

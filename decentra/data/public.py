@@ -34,6 +34,8 @@ MAX_MEMORY_BYTES = 3 << 30  # the worker is ended above this limit
 MAX_BLOCK_CPU_S = 3600.0  # likewise; waiting for the network takes none
 MAX_NOTICE_BYTES = 2000
 WATCH_INTERVAL_S = 0.05
+SAMPLE_ROWS_PER_SHARD = 32
+MAX_SAMPLED_SHARDS = 512
 DOWNLOADING = "downloading rows of the dataset"
 
 
@@ -51,6 +53,15 @@ def describe_url_risk(dataset: DatasetSpec) -> str:
         f"the run's dataset is at {dataset.source}. That server sees your address, and if it is "
         "in your own network, the run learns what it holds"
     )
+
+
+def sample_ranges(dataset: DatasetSpec) -> list[range]:
+    """Returns the rows in which to look for a usable one: the first few of many shards.
+
+    A sorted dataset has its unusable rows in one place, so a single shard is not enough.
+    """
+    numbers = range(min(MAX_SAMPLED_SHARDS, dataset.num_shards))
+    return [dataset.rows_of_shard(number)[:SAMPLE_ROWS_PER_SHARD] for number in numbers]
 
 
 def locate(dataset: DatasetSpec, own_choice: str | None) -> str:

@@ -24,7 +24,7 @@ from decentra.protocol.bounds import clamp_count
 from decentra.protocol.messages import Counters, Plan, SlowTrainers
 
 NUM_PACE_SETTERS = 3
-SLOW_FRACTION = 0.5  # of the pace
+SLOW_FRACTION = 0.5  # A trainer below this fraction of the pace is slow.
 # A slow trainer's delta holds this fraction of a fast one's tokens. Above one half, clipping does
 # not bind the fast trainers. Larger deltas are staler, and give a higher loss.
 DELTA_FRACTION = 0.6

@@ -8,12 +8,9 @@ from contextlib import closing
 from decentra.config import DatasetSpec
 from decentra.config.dataset import NUM_SEEDS
 from decentra.data.held_out import encode_held_out
-from decentra.data.public import DatasetReader, locate
+from decentra.data.public import DatasetReader, locate, sample_ranges
 from decentra.errors import DataError
 from decentra.runtime import activity
-
-NUM_SAMPLE_ROWS = 32  # of a shard
-MAX_SAMPLED_SHARDS = 16
 
 
 def _open(dataset: DatasetSpec) -> closing[DatasetReader]:
@@ -44,8 +41,8 @@ def prepare_later_dataset(listed: DatasetSpec) -> DatasetSpec:
     changes = {"seed": secrets.randbelow(NUM_SEEDS), "num_held_out_rows": 0}
     dataset = DatasetSpec.model_validate(listed.model_dump() | changes)
     with _open(dataset) as reader:
-        for number in range(min(MAX_SAMPLED_SHARDS, dataset.num_shards)):
-            rows = reader.read_all(dataset.rows_of_shard(number)[:NUM_SAMPLE_ROWS])
+        for numbers in sample_ranges(dataset):
+            rows = reader.read_all(numbers)
             if any(row.skip_reason is None for row in rows):
                 return dataset
     raise DataError(

@@ -19,7 +19,7 @@ from decentra.config.prompt_format import PromptFormat, usual_format
 from decentra.config.stages import datasets_of
 from decentra.data.held_out import HeldOutFilter, decode_held_out
 from decentra.data.normalize import DataRow
-from decentra.data.public import DOWNLOADING, DatasetReader, locate, locate_present
+from decentra.data.public import DOWNLOADING, DatasetReader, locate, locate_present, sample_ranges
 from decentra.data.report import RowReport
 from decentra.errors import ConfigError, DataError, DecentraError, IntegrityError
 from decentra.hub.sanitiser import HELD_OUT_FILE
@@ -39,8 +39,6 @@ from decentra.train.rows.preparation import (
 from decentra.train.rows.prompts import count_formats
 from decentra.train.run import Run
 
-NUM_SAMPLE_ROWS = 32  # of a shard
-MAX_SAMPLED_SHARDS = 512  # if none of them begins with a usable row, the dataset has none
 PAUSED = "paused until this peer joins again with the present dataset"
 READY_POLL_S = 0.05  # between two such waits for rows, the trainer serves its sidecar
 
@@ -199,7 +197,6 @@ class PublicRows:
         return held_out
 
     def _find_sample(self) -> Any:
-        """A sorted dataset has its unusable rows in one place, so it looks at many."""
         dataset = self._first_dataset
         report = RowReport()
         with ExitStack() as stack:
@@ -207,8 +204,8 @@ class PublicRows:
             if self._ranks.is_first:
                 reader = DatasetReader(dataset, locate(dataset, self._location))
                 stack.callback(reader.close)
-            for number in range(min(MAX_SAMPLED_SHARDS, dataset.num_shards)):
-                rows = self._read_all(reader, dataset.rows_of_shard(number)[:NUM_SAMPLE_ROWS])
+            for numbers in sample_ranges(dataset):
+                rows = self._read_all(reader, numbers)
                 sample = self._prepare(rows, report)
                 if sample is not None:
                     return sample
