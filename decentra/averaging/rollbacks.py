@@ -101,6 +101,7 @@ class Rollbacks:
             reason=reason,
             round=point.round if self.state.manifest.is_sync else None,
             lr_factor=order.lr_factor,
+            restored_round=None if self.state.manifest.is_sync else point.round,
         )
 
     def _stored_rounds(self) -> dict[RestorePoint, RoundIndex]:

@@ -620,6 +620,8 @@ class Service:
             clipped=coordinator.clipping.fractions(),
             num_passes=coordinator.shard_assigner.num_passes(),
             checkpoints=self.host_peer.result().checkpoints() if self.host_peer.done() else (),
+            is_stalled=coordinator.is_stalled(_now()),
+            is_disk_full=self.blocked_reason == DISK_FULL,
         )
         return swarm, diagnostics
 

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from decentra.errors import without_escapes
+from decentra.runtime.cgroups import cpu_quota
 
 HIDDEN_ARGUMENTS_VARIABLE = "DECENTRA_HIDDEN_ARGUMENTS"
 OPENMP_VARIABLES = {"OMP_WAIT_POLICY": "PASSIVE"}
@@ -52,12 +53,20 @@ def hide_invites() -> None:
 
 
 def share_cores() -> None:
-    """Lets idle threads of torch sleep. Call it before torch is imported.
+    """Configures torch's thread pool for a shared machine. Call it before torch is imported.
 
-    By default they spin, on the cores that another peer on this machine needs.
+    Idle threads sleep instead of spinning on cores that another peer needs. In a container, the
+    pool is limited to the CPU quota, which torch ignores. The user's own variables take precedence.
     """
     for name, value in OPENMP_VARIABLES.items():
         os.environ.setdefault(name, value)
+    if cpu_quota() is not None:
+        import psutil
+
+        from decentra.runtime.system import count_cores
+
+        num_threads = min(count_cores(), psutil.cpu_count(logical=False) or count_cores())
+        os.environ.setdefault("OMP_NUM_THREADS", str(num_threads))
 
 
 # ---------------------------------------------------------------- terminal

@@ -19,7 +19,7 @@ from decentra.errors import (
     is_disk_full,
     without_invites,
 )
-from decentra.runtime import interrupts
+from decentra.runtime import interrupts, streams
 from decentra.runtime.triton import hide_unusable_triton
 
 # With Python's default of 700, collecting during the imports would add half a second to the start.
@@ -29,6 +29,7 @@ GC_THRESHOLD = 50_000
 def main() -> None:
     """Runs the command in `sys.argv` and exits the process."""
     environment.hide_invites()
+    streams.tolerate_stderr_failures()
     interrupts.listen()
     environment.tolerate_non_utf8_terminal()
     gc.set_threshold(GC_THRESHOLD)

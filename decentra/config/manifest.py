@@ -70,7 +70,7 @@ class RunKind(StrEnum):
 class Manifest(FrozenConfig):
     """The frozen rules of a run. Their digest is the run's id."""
 
-    format: Literal[12] = 12
+    format: Literal[13] = 13
     nonce: int = Field(
         0,
         ge=0,

@@ -10,11 +10,15 @@ import psutil
 
 from decentra.config import Manifest
 from decentra.errors import ConfigError
+from decentra.runtime.cgroups import CGROUP_ROOT, OWN_CGROUPS_FILE, group_folders
 from decentra.runtime.units import format_gib
 from decentra.storage.files import check_free_disk
 
-CGROUP_ROOT = Path("/sys/fs/cgroup")
-OWN_CGROUPS_FILE = Path("/proc/self/cgroup")
+# The files with a control group's memory limit and usage, in versions 2 and 1.
+_MEMORY_FILES = (
+    ("memory.max", "memory.current"),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes"),
+)
 
 
 def check_resources(manifest: Manifest, folder: Path, disk_bytes: int, memory_bytes: int) -> None:
@@ -74,37 +78,13 @@ def available_bytes() -> int:
 
 def _free_bytes_in_cgroups(groups: Path, cgroups: Path) -> list[int]:
     """Returns the free memory of every limited control group that contains this process."""
-    try:
-        lines = groups.read_text().splitlines()
-    except OSError:
-        return []
-
     free_bytes = []
-    for line in lines:
-        fields = line.split(":", 2)
-        if len(fields) != 3:
-            continue
-        _, controllers, group = fields
-        if controllers == "":  # version 2
-            free_bytes += _free_bytes_up_to(cgroups, group, "memory.max", "memory.current")
-        elif "memory" in controllers.split(","):  # version 1
-            free_bytes += _free_bytes_up_to(
-                cgroups / "memory", group, "memory.limit_in_bytes", "memory.usage_in_bytes"
-            )
-    return free_bytes
-
-
-def _free_bytes_up_to(root: Path, group: str, limit_file: str, usage_file: str) -> list[int]:
-    """Returns the free memory of a control group and of its ancestors, where they have a limit."""
-    free_bytes = []
-    group_dir = root / group.strip("/")
-    for folder in (group_dir, *group_dir.parents):
-        with suppress(OSError, ValueError):  # the limit is "max", or this level is not visible
-            limit_bytes = int((folder / limit_file).read_text())
-            used_bytes = int((folder / usage_file).read_text())
-            free_bytes.append(limit_bytes - used_bytes + _reclaimable_bytes(folder))
-        if folder == root:
-            break
+    for folder in group_folders("memory", groups, cgroups):
+        for limit_file, usage_file in _MEMORY_FILES:
+            with suppress(OSError, ValueError):  # The file is missing, or the limit is "max".
+                limit_bytes = int((folder / limit_file).read_text())
+                used_bytes = int((folder / usage_file).read_text())
+                free_bytes.append(limit_bytes - used_bytes + _reclaimable_bytes(folder))
     return free_bytes
 
 

@@ -14,6 +14,7 @@ from decentra.averaging.client import AveragingClient
 from decentra.config import PeerConfig
 from decentra.deltas.outer.optimizers import outer_optimizer_of
 from decentra.errors import PortTaken
+from decentra.host.alerts import WarningReporter
 from decentra.host.endpoint import AddressChoice, Endpoint, open_endpoint
 from decentra.host.invites import Guests, describe_roster, host_tokens, roster_warnings
 from decentra.host.presence import PresenceReporter
@@ -144,6 +145,8 @@ async def run_host(
         on_ready(addresses)
         presence = PresenceReporter(events, running.service.host)
         run_optional_task(stack, presence.run(lambda: _peers_of(running)), events)
+        warnings = WarningReporter(events)
+        run_optional_task(stack, warnings.run(lambda: _warnings_of(running, run)), events)
 
         advertised = log.Advertised(addresses.endpoint.services)
         run_optional_task(stack, running.service.order(advertised), events)
@@ -185,6 +188,12 @@ def make_invites(
 
 def _peers_of(running: RunningService) -> Iterable[PeerView]:
     return running.service.coordinator.peers.values()
+
+
+def _warnings_of(running: RunningService, run: RunDir) -> dict[str, str]:
+    from decentra.monitoring.page import host_status
+
+    return host_status(running.service, running.evaluations, run.root)["warnings"]
 
 
 async def _import_slow_modules(stop: StopRequest) -> None:

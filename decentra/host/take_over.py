@@ -9,20 +9,23 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
+from decentra.averaging.server import ServiceIdentity
 from decentra.config import Manifest, manifest_from_bytes
 from decentra.errors import ConfigError
 from decentra.host.service import service_identity
 from decentra.ids import Digest
 from decentra.protocol.auth.credentials import TrustChain
-from decentra.protocol.auth.signed_log import SignedLog
-from decentra.protocol.messages import next_number
+from decentra.protocol.auth.signed_log import SignedLog, sign_entries
+from decentra.protocol.messages import Term, next_number
 from decentra.runs import peer_state
 from decentra.runs.access import KNOWN_PEERS_FILE
 from decentra.runs.run_dir import LOG_FILE, MANIFEST_FILE, RunDir
 from decentra.runtime.event_loop import locked_dir
 from decentra.storage.contacts import CONTACTS_FILE
+from decentra.storage.evaluations import EVALUATIONS_FILE
 from decentra.storage.files import BlobStore, Folder
 from decentra.storage.log_store import LogStore
 from decentra.storage.replica_state import STATE_FILE, ReplicaState, read_replica_state
@@ -33,7 +36,8 @@ def take_over(run: RunDir, source: Path) -> None:
 
     Args:
         run: Has the run key. It may be a backup, or the folder of a host that was replaced.
-        source: The state directory of a trainer or a storage peer, which may be running.
+        source: The state directory of a trainer or a storage peer, which may be running, or a copy
+            that such a peer has rescued. Its rounds replace those of a restored host.
 
     Raises:
         ConfigError: The run key or the peer's state is missing, or they are of different runs.
@@ -56,21 +60,51 @@ def take_over(run: RunDir, source: Path) -> None:
             f"{source} has only some of the run's weights; give another peer's folder"
         )
     trust = TrustChain(manifest.run_id(), run.run_key().public)
-    SignedLog(manifest, trust).extend(state.entries)  # before anything is written
+    peer_log = SignedLog(manifest, trust)
+    peer_log.extend(state.entries)  # before anything is written
 
     Folder(run.root).replace(MANIFEST_FILE, manifest.to_bytes())
     with locked_dir(run.host, "stop the host that runs in this folder first"):
-        signed_log = SignedLog(manifest, trust)
+        host_log = SignedLog(manifest, trust)
         with closing(LogStore(run.host / LOG_FILE)) as store:
-            signed_log.extend(store.newest()[1])
-            news = signed_log.extend(state.entries).entries
-            if news or not (run.host / STATE_FILE).is_file():
+            host_log.extend(store.newest()[1])
+            newest_term = max(host_log.state.term, peer_log.state.term)
+            generation = next_number(newest_term.generation, time.time())
+            identity = service_identity(run, manifest, generation)
+
+            news = host_log.verify(state.entries).entries
+            # A restored host has a later term than the peer, although it lacks the peer's rounds.
+            is_fork = not news and not host_log.state.includes_commit(peer_log.state.last_commit)
+            if news or is_fork or not (run.host / STATE_FILE).is_file():
                 _copy_state(peer, state, run, manifest)
+            if (news or is_fork) and not peer_log.state.includes_commit(host_log.state.last_commit):
+                Folder(run.host).delete(EVALUATIONS_FILE)  # It describes the replaced weights.
             if news:
                 store.append([entry.signed for entry in news], first=news[0].position.number)
+            if is_fork:
+                _store_with_new_term(store, peer_log, identity, host_log.state.revoked)
         for name in (CONTACTS_FILE, KNOWN_PEERS_FILE):
             Folder(run.host).replace(name, peer.read(name) or b"")
-        service_identity(run, manifest, next_number(signed_log.state.term.generation, time.time()))
+
+
+def _store_with_new_term(
+    store: LogStore, peer_log: SignedLog, identity: ServiceIdentity, revoked: set[str]
+) -> None:
+    """Stores a peer's log, followed by a snapshot that outranks the logs of all earlier hosts.
+
+    Without that snapshot, the host would adopt the restored log again from the first peer that
+    connects. Revocations from both logs are retained.
+    """
+    certificate = identity.signed_certificate
+    snapshot = replace(
+        peer_log.state.snapshot(),
+        term=Term(*identity.chain.check_certificate(certificate).host),
+        certificate=certificate,
+        revoked=tuple(sorted(peer_log.state.revoked | revoked)),
+    )
+    position = peer_log.position
+    signed = sign_entries(identity.service_key, identity.chain.run_id, position, [snapshot])
+    store.append([*peer_log.tail, *signed], first=position.number - len(peer_log.tail) + 1)
 
 
 def _manifest_of(run: RunDir, peer: Folder) -> Manifest:

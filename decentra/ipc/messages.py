@@ -30,6 +30,9 @@ vector for each fragment. The trainer reads its messages only between two optimi
     SpareMemory      ->                      every few seconds
                         <- HoldSteps         around transfers that lack the memory to wait
                         <- ReleaseSteps
+    StepsOverflow    ->                      then the trainer waits for a new StepLimit
+                        <- ForgetLosses      after a rollback
+    LossesForgotten  ->
 
     Evaluation
     EvaluationWanted ->
@@ -169,6 +172,20 @@ class EvaluationWanted:
 
 
 @dataclass(frozen=True)
+class StepsOverflow:
+    """The gradients overflow at every loss scale. The trainer waits for the next `StepLimit`."""
+
+    TAG: ClassVar[str] = "overflow"
+
+
+@dataclass(frozen=True)
+class LossesForgotten:
+    """Answers `ForgetLosses`. Later reports contain only new measurements."""
+
+    TAG: ClassVar[str] = "forgotten"
+
+
+@dataclass(frozen=True)
 class TrainerFinished:
     """No further step follows. The trainer serves requests until `SidecarEnded`."""
 
@@ -302,6 +319,13 @@ class StepLimit:
 
 
 @dataclass(frozen=True)
+class ForgetLosses:
+    """The run has discarded the weights on which the trainer measured its losses."""
+
+    TAG: ClassVar[str] = "forget"
+
+
+@dataclass(frozen=True)
 class HoldSteps:
     """No step until `ReleaseSteps`: the vectors need the memory that a step would take."""
 
@@ -331,12 +355,14 @@ class SidecarEnded:
         reason: Why the peer left the run, or why it could not take part.
         exit_code: The exit code of the error. It has no meaning if there is a `result`.
         result: What the peer contributed. Empty after an error.
+        is_training_error: The training itself has failed, so the loop must raise an error.
     """
 
     TAG: ClassVar[str] = "ended"
     reason: str
     exit_code: ExitCode = ExitCode.FAILED
     result: dict[str, Any] = field(default_factory=dict)
+    is_training_error: bool = False
 
     def as_error(self) -> DecentraError:
         """Returns an error with this reason and exit code, for the trainer to raise."""
@@ -371,6 +397,8 @@ TrainerMessage = (
     | SpareMemory
     | RequestServed
     | EvaluationWanted
+    | StepsOverflow
+    | LossesForgotten
     | TrainerFinished
 )
 SidecarMessage = (
@@ -386,6 +414,7 @@ SidecarMessage = (
     | Pace
     | RunStages
     | ShardGrant
+    | ForgetLosses
     | HoldSteps
     | ReleaseSteps
     | FinalWeights

@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 
 from decentra.config.peer import SidecarOptions
-from decentra.errors import DecentraError, ExitCode, describe_error
+from decentra.errors import DecentraError, ExitCode, TrainingError, describe_error
 from decentra.ipc.messages import (
     FilesFetched,
     SidecarEnded,
@@ -311,8 +311,10 @@ def forward_errors(socket_fd: int) -> Iterator[None]:
         yield
     except (DecentraError, OSError) as error:
         exit_code = error.exit_code if isinstance(error, DecentraError) else ExitCode.FAILED
+        is_training_error = isinstance(error, TrainingError)
+        ended = SidecarEnded(describe_error(error), exit_code, is_training_error=is_training_error)
         try:
-            send_to_trainer(own_fd, SidecarEnded(describe_error(error), exit_code))
+            send_to_trainer(own_fd, ended)
         except OSError:
             raise error from None
         raise SystemExit(int(exit_code)) from None

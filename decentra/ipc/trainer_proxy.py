@@ -54,6 +54,7 @@ class TrainerTotals:
         stats: Further figures for people.
         total_steps: See `StepReport`.
         has_own_end: See `StepReport`.
+        num_overflow_reports: The number of `StepsOverflow` messages.
     """
 
     num_steps: int = 0
@@ -67,6 +68,7 @@ class TrainerTotals:
     stats: TrainingStats = field(default_factory=TrainingStats)
     total_steps: int | None = None
     has_own_end: bool = False
+    num_overflow_reports: int = 0
 
     @property
     def news(self) -> object:
@@ -165,7 +167,8 @@ class TrainerProxy:
         self._memory_fd = memory_fd
         self._hello = hello
         self._start_message = messages.StartTraining(seed=0)
-        self._step_limit: int | None = None
+        self._sent_limit: messages.StepLimit | None = messages.StepLimit(None)
+        self._num_unanswered_forgets = 0
         self._pace = Pace()
         self._routed_tokens = hello.report.expert_tokens
         self._throughput = _Throughput()
@@ -301,10 +304,19 @@ class TrainerProxy:
                 self._adapt_to_memory(message.num_bytes)
             case messages.EvaluationWanted():
                 self.evaluation_wanted.set()
+            case messages.StepsOverflow():
+                self._sent_limit = None  # The trainer has set its own limit.
+                num_reports = self.totals.num_overflow_reports + 1
+                self.totals = replace(self.totals, num_overflow_reports=num_reports)
+                self._on_steps()
+            case messages.LossesForgotten():
+                self._num_unanswered_forgets -= 1
             case messages.TrainerFinished():
                 self.is_finished = True
                 self.waits_for_others = message.waits_for_others
                 self._on_steps()
+        if self._num_unanswered_forgets:
+            self._clear_losses()
 
     def _record(self, report: messages.StepReport) -> None:
         self.shard_report = report.shards
@@ -399,9 +411,27 @@ class TrainerProxy:
 
     def set_step_limit(self, limit: int | None) -> None:
         """Makes the trainer wait once it has made `limit` steps in all. None lifts the limit."""
-        if limit != self._step_limit:
-            self._step_limit = limit
-            self._channel.send(messages.StepLimit(limit))
+        message = messages.StepLimit(limit)
+        if message != self._sent_limit:
+            self._sent_limit = message
+            self._channel.send(message)
+
+    def forget_losses(self) -> None:
+        """Makes the trainer drop its losses, because their weights were discarded."""
+        self._num_unanswered_forgets += 1
+        self._channel.send(messages.ForgetLosses())
+        self._clear_losses()
+
+    def _clear_losses(self) -> None:
+        _, initial_loss = self.totals.held_out_losses
+        self.totals = replace(
+            self.totals,
+            loss=None,
+            held_out_losses=(None, initial_loss),
+            held_out_round=0,
+            held_out_weights=NO_DIGEST,
+            stats=self.totals.stats.without_losses(),
+        )
 
     def set_pace(self, pace: Pace) -> None:
         """Tells the trainer the run's progress, and where it is in its epochs."""

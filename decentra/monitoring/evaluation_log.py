@@ -12,11 +12,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from statistics import median
 
-from decentra.ids import Digest, PeerId
+from decentra.ids import PeerId
 from decentra.protocol.coordination.coordinator import Coordinator
 from decentra.protocol.coordination.membership import PeerRecord
 from decentra.protocol.evaluation import PeerEvaluation, TrainingStats
-from decentra.protocol.messages import Counters
+from decentra.runs.losses import without_discarded
 from decentra.runtime.system import EventSink
 from decentra.storage.evaluations import EVALUATIONS_FILE, encode_evaluations, read_evaluations
 from decentra.storage.files import Folder
@@ -49,7 +49,7 @@ class EvaluationLog:
         self._events = events
         self._wall = wall
         self._curves: dict[PeerId, list[PeerEvaluation]] = {}
-        self._rounds: list[Digest] = []  # the weights of the closed rounds at the last sample
+        self._branch = 0  # at the last sample
         self._must_rewrite = False
         self._last_write_failed = False
 
@@ -60,6 +60,7 @@ class EvaluationLog:
 
     def read(self) -> list[PeerEvaluation]:
         """Returns the evaluations of all peers that are not revoked, each peer's oldest first."""
+        self._follow_rollbacks()
         evaluations = []
         for curve in self._valid_curves():
             evaluations += curve
@@ -80,33 +81,25 @@ class EvaluationLog:
         """Records the evaluations that are new."""
         trainers = self._coordinator.admitted_trainers()
         present = {trainer.peer for trainer in trainers if trainer.is_live}
-        has_forgotten = self._follow_rollbacks()
+        self._follow_rollbacks()
         added = []
         for trainer in trainers:
             evaluation = self._new_evaluation(trainer)
             if evaluation is not None and self._make_room(trainer.peer, present):
                 self._add(evaluation)
                 added.append(evaluation)
-        if added or has_forgotten:
+        if added or (self._must_rewrite and not self._last_write_failed):
             self._save(added)
 
-    def _follow_rollbacks(self) -> bool:
-        """Forgets the rounds of slices that were taken back. Returns whether any had records."""
+    def _follow_rollbacks(self) -> None:
+        """Deletes the records of the weights that a rollback has discarded."""
         state = self._coordinator.state
-        if not (state.manifest.is_sync and state.number):
-            return False
-        rounds = [closed.weights for closed in state.closed_rounds]
-        are_same = [old == new for old, new in zip(self._rounds, rounds, strict=False)]
-        num_valid = len(rounds) if all(are_same) else are_same.index(False)
-        self._rounds = rounds
-
-        if all(curve[-1].training_round <= num_valid for curve in self._curves.values()):
-            return False
-        for curve in self._curves.values():
-            curve[:] = [item for item in curve if item.training_round <= num_valid]
-        self._curves = {peer: curve for peer, curve in self._curves.items() if curve}
+        if state.branch == self._branch:
+            return
+        self._branch = state.branch
+        curves = {peer: without_discarded(curve, state) for peer, curve in self._curves.items()}
+        self._curves = {peer: curve for peer, curve in curves.items() if curve}
         self._must_rewrite = True
-        return True
 
     def _valid_curves(self) -> list[list[PeerEvaluation]]:
         revoked = self._coordinator.state.revoked
@@ -114,7 +107,7 @@ class EvaluationLog:
 
     def _new_evaluation(self, trainer: PeerRecord) -> PeerEvaluation | None:
         counters = trainer.counters
-        if self._is_taken_back(counters) or counters.state == "trial":
+        if counters.branch != self._coordinator.state.branch or counters.state == "trial":
             return None
         num_rounds = self._coordinator.state.num_rounds
         reported = PeerEvaluation(
@@ -128,6 +121,7 @@ class EvaluationLog:
             training_round=num_rounds,
             training_loss=counters.loss,
             work=counters.work,
+            branch=counters.branch,
         )
         curve = self._curves.get(trainer.peer, ())
         if _is_new(reported, curve):
@@ -135,15 +129,6 @@ class EvaluationLog:
         if curve and not trainer.is_live and counters.num_steps > curve[-1].work.num_steps:
             return replace(curve[-1], work=counters.work)  # the counters that it has left with
         return None
-
-    def _is_taken_back(self, counters: Counters) -> bool:
-        """A trainer repeats its last evaluation until it makes another, also after a rollback."""
-        state = self._coordinator.state
-        number = counters.held_out_round
-        if not state.manifest.is_sync or number == 0:
-            return False
-        is_closed = number <= len(state.closed_rounds)
-        return not is_closed or counters.held_out_weights != state.weights_of_round(number)
 
     def _with_base_loss(self, stats: TrainingStats) -> TrainingStats:
         """A late peer may never have had the base model. All peers have the same general text."""

@@ -39,7 +39,6 @@ from decentra.monitoring.status import (
     build_status,
     describe_shares,
     describe_stages,
-    warnings_of,
 )
 from decentra.protocol.coordination.views import RunStatus
 from decentra.runs.result import ResultReport, legend_of, result_table
@@ -99,6 +98,13 @@ GetCurves = Callable[[], RunCurves]
 _Endpoint = Callable[[Request], Awaitable[Response]]
 
 
+def host_status(service: Service, evaluations: EvaluationLog, run_dir: Path | None) -> RunReport:
+    """Returns the status of the run that this process hosts. See `build_status` for `run_dir`."""
+    swarm, diagnostics = service.status()
+    diagnostics = replace(diagnostics, evaluations=evaluations.newest())
+    return build_status(RunStatus(service.coordinator.state, swarm, diagnostics), run_dir=run_dir)
+
+
 @asynccontextmanager
 async def serve_host_page(
     service: Service,
@@ -130,11 +136,7 @@ async def serve_host_page(
     """
 
     async def get_status() -> RunReport:
-        swarm, diagnostics = service.status()
-        diagnostics = replace(diagnostics, evaluations=evaluations.newest())
-        return build_status(
-            RunStatus(service.coordinator.state, swarm, diagnostics), run_dir=run_dir
-        )
+        return host_status(service, evaluations, run_dir)
 
     secret, organiser_secret = _load_or_create_secrets(folder)
     server = serve_page(
@@ -240,7 +242,7 @@ def public_status(status: RunReport) -> dict[str, Any]:
         "headline": status["headline"],
         "progress": status["progress"],
         "time_left": format_progress(status["progress"], status["time_left_s"]),
-        "warning": "\n".join(warnings_of(status)),
+        "warning": "\n".join(status["warnings"].values()),
         "result": status["result"] and _public_result(status["result"]),
         "held_out_loss": status["held_out_loss"],
         "initial_held_out_loss": status["initial_held_out_loss"],

@@ -1,6 +1,6 @@
 """Formats a snapshot for Prometheus, in its text format 0.0.4.
 
-`deploy/grafana.json` is a dashboard of these metrics.
+`deploy/grafana.json` is a dashboard of these metrics, and `deploy/alerts.yml` has alert rules.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from decentra.ids import short
-from decentra.monitoring.status import RunReport
+from decentra.monitoring.status import WARNING_KINDS, RunReport
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ RUN_METRICS = (
         "decentra_peers_training",
         "peers with a delta in one of the last two rounds",
     ),
-    PrometheusMetric("num_tokens", "decentra_tokens_total", "tokens that peers trained on"),
+    PrometheusMetric("num_merged_tokens", "decentra_tokens_total", "tokens of all merged deltas"),
 )
 PEER_METRICS = (
     PrometheusMetric("is_live", "decentra_peer_connected", "1 while the peer is connected"),
@@ -52,6 +52,7 @@ PEER_METRICS = (
 TRAINER_METRIC = PrometheusMetric(
     "value", "decentra_peer_metric", "a metric of the peer's training, such as loss or reward"
 )
+WARNING_METRIC = PrometheusMetric("value", "decentra_warning", "1 while this warning is active")
 
 
 def format_metrics(status: RunReport) -> str:
@@ -65,6 +66,11 @@ def format_metrics(status: RunReport) -> str:
     lines = []
     for metric in RUN_METRICS:
         lines += _format_metric(metric, {run_labels: status})
+    warnings = {
+        f'{run_labels},kind="{kind}"': {"value": kind in status["warnings"]}
+        for kind in WARNING_KINDS
+    }
+    lines += _format_metric(WARNING_METRIC, warnings)
     for metric in PEER_METRICS:
         lines += _format_metric(metric, peers)
     samples = {}

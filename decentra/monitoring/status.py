@@ -8,12 +8,13 @@ from __future__ import annotations
 import itertools
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
+from operator import itemgetter
 from pathlib import Path
 from statistics import median, median_low
-from typing import Any, TypedDict
+from typing import Any, Literal, TypedDict
 
 from decentra.config import Manifest
 from decentra.config.manifest import Mode
@@ -48,6 +49,7 @@ from decentra.runs.coverage import (
 )
 from decentra.runs.result import ResultReport, report_chosen_result
 from decentra.runtime.units import format_rounds, format_some, pluralise
+from decentra.storage.rescued import rescued_path
 
 SCHEMA_VERSION = 8
 NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it
@@ -89,6 +91,10 @@ class PeerReport(TypedDict):
     left_out: dict[str, Any] | None  # the fields of `LeftOutRows`
     metrics: dict[str, float]  # see `PeerEvaluation.metrics`
     held_out_round: int | None  # the round of the weights that it evaluated last
+    num_merged_tokens: int  # see `log.Member.num_tokens`
+    is_non_finite: bool  # see `Counters` for these three
+    is_disk_full: bool
+    rescued_round: int | None
 
 
 class FragmentReport(TypedDict):
@@ -169,6 +175,7 @@ class RunReport(TypedDict):
     divergence: str  # a warning if the losses stay far above their best; or ""
     result: ResultReport | None  # what a sync run hands over, once it has ended
     num_tokens: int
+    num_merged_tokens: int  # the tokens in the log; unlike `num_tokens`, they never decrease
     sent_bytes: int
     received_bytes: int
     log_entries: int
@@ -185,6 +192,8 @@ class RunReport(TypedDict):
     is_host_away: bool
     view_of: str  # while the host is away, the name of the peer whose log this shows
     traffic: str  # see `describe_traffic`
+    is_stalled: bool  # see `Diagnostics`
+    warnings: dict[str, str]  # the text of each active warning, by its kind in `WARNING_KINDS`
 
 
 def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
@@ -255,6 +264,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         divergence=evaluation.divergence,
         result=report_chosen_result(state),
         num_tokens=num_tokens,
+        num_merged_tokens=log.num_tokens(states),
         sent_bytes=sum(peer["sent_bytes"] for peer in peers),
         received_bytes=sum(peer["received_bytes"] for peer in peers),
         log_entries=state.number,
@@ -271,8 +281,13 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
         is_host_away=run.view_of is not None,
         view_of=run.view_of or "",
         traffic="" if swarm.is_over or run.view_of else describe_traffic(live, swarm.host),
+        is_stalled=diagnostics.is_stalled,
+        warnings={},
     )
     status["headline"] = headline(status)
+    for kind, describe in WARNING_KINDS.items():
+        if warning := describe(status):
+            status["warnings"][kind] = with_folder(warning, run_dir)
     return status
 
 
@@ -335,6 +350,7 @@ def _peer_reports(run: RunStatus, coverage: Mapping[str, float]) -> list[PeerRep
     participating = {peer for peer, commit in contributions if commit > last_old_commit}
     clipped = dict(run.diagnostics.clipped)
     evaluations = {evaluation.peer: evaluation for evaluation in run.diagnostics.evaluations}
+    merged_tokens = {member.peer: member.num_tokens for member in run.state.members.values()}
     unenrolled = 0.0 if run.state.manifest.is_sync else None
     return [
         _peer_report(
@@ -344,6 +360,8 @@ def _peer_reports(run: RunStatus, coverage: Mapping[str, float]) -> list[PeerRep
             clipped_share=clipped.get(peer.peer, 0.0),
             coverage=coverage.get(peer.name, unenrolled) if peer.role is Role.TRAINER else None,
             absence=_absence_of(peer, run.state),
+            num_merged_tokens=merged_tokens.get(peer.peer, 0),
+            is_log_blocked=run.diagnostics.is_disk_full and peer.peer == run.state.host,
         )
         for peer in _shown_peers(run)
     ]
@@ -357,6 +375,8 @@ def _peer_report(
     clipped_share: float,
     coverage: float | None,
     absence: str,
+    num_merged_tokens: int,
+    is_log_blocked: bool,
 ) -> PeerReport:
     counters = peer.counters
     newest = evaluation or PeerEvaluation(peer.peer, peer.name, time_s=0, round=0)
@@ -400,6 +420,10 @@ def _peer_report(
         left_out=None if newest.stats.left_out is None else asdict(newest.stats.left_out),
         metrics=newest.metrics,
         held_out_round=None if evaluation is None else evaluation.round,
+        num_merged_tokens=num_merged_tokens,
+        is_non_finite=peer.is_live and counters.is_non_finite,
+        is_disk_full=is_log_blocked or (peer.is_live and counters.is_disk_full),
+        rescued_round=None if absence == "revoked" else counters.rescued_round,
     )
 
 
@@ -496,14 +520,6 @@ def headline(status: RunReport) -> str:
     return " ".join(sentence for sentence in sentences if sentence)
 
 
-def warnings_of(status: RunReport) -> list[str]:
-    """Returns all warnings of a report."""
-    warnings = [status["clipping"], status["round_length"], *status["coverage_warnings"]]
-    warnings += [status["mixed_bits"], status["left_out_warning"], status["divergence"]]
-    warnings += [status["few_rounds"]]
-    return list(filter(None, warnings))
-
-
 def describe_stages(status: RunReport) -> list[str]:
     """Returns a line for each stage and one for the kept rounds, unless there is only one stage."""
     lines = [stage["description"] for stage in status["stages"]] if status["stages"][1:] else []
@@ -523,15 +539,6 @@ def warn_of_few_rounds(state: RunState) -> str:
     return advise_on_few_rounds(num_rounds) if num_rounds < MIN_PRETRAINING_ROUNDS else ""
 
 
-def describe_idle_experts(num_idle: int) -> str:
-    """Returns what it means that the router passes over some experts."""
-    return (
-        f"idle experts, counted in all layers: {num_idle}. The router sends them under a tenth of "
-        "an even share of the tokens. If that lasts, give the next run a higher "
-        "--sft router_aux_loss_coef"
-    )
-
-
 def _describe_pass(status: RunReport) -> str:
     if status["num_passes"] is None:
         return ""
@@ -549,7 +556,8 @@ def _describe_state(status: RunReport) -> str:
         return f"The run is ending. {rounds_done}."
 
     trainers = [peer for peer in status["peers"] if peer["role"] == "trainer" and peer["is_live"]]
-    states = [peer["state"] for peer in trainers if peer["position"] > 0]
+    finite = [peer for peer in trainers if not peer["is_non_finite"]]
+    states = [peer["state"] for peer in finite if peer["position"] > 0]
     num_training = sum(state not in ("done", "waiting", "excused") for state in states)
     num_downloading = sum(peer["position"] == 0 for peer in trainers)
     if num_training:
@@ -561,6 +569,8 @@ def _describe_state(status: RunReport) -> str:
         return f"{num_downloading} peers download the model. {rounds_done}."
     if "waiting" in states:
         return f"The connected peers wait. {rounds_done}."
+    if len(finite) < len(trainers):
+        return f"The connected peers have paused. {rounds_done}."
     return f"No peer trains now. {rounds_done}; training continues when a peer joins."
 
 
@@ -662,3 +672,85 @@ def describe_shares(status: RunReport) -> str:
         ownerless = format_experts(status["experts_without_owner"])
         sentences.append(f"Experts without an owner stay the base model's: {ownerless}.")
     return " ".join(sentences)
+
+
+# ---------------------------------------------------------------- warnings
+
+
+def _names_of(status: RunReport, flag: Literal["is_non_finite", "is_disk_full"]) -> str:
+    return format_some([peer["name"] for peer in status["peers"] if peer[flag]], MAX_NAMED_PEERS)
+
+
+def _warn_of_non_finite_peers(status: RunReport) -> str:
+    names = _names_of(status, "is_non_finite")
+    return names and (
+        f"These peers have paused, because their steps are not finite (NaN or overflow): {names}. "
+        "If all peers are affected, the run's weights or learning rate are the likely cause. "
+        "They retry after 'decentra rollback' or 'decentra stage'."
+    )
+
+
+def _warn_of_full_disks(status: RunReport) -> str:
+    names = _names_of(status, "is_disk_full")
+    return names and f"The disk is full at: {names}. Work there resumes once space is freed."
+
+
+def _warn_of_stall(status: RunReport) -> str:
+    if not status["is_stalled"]:
+        return ""
+    return f"The run has stalled after round {status['num_rounds']}: {status['waits_for']}"
+
+
+def _warn_of_lost_rounds(status: RunReport) -> str:
+    copies = [(peer["rescued_round"] or 0, peer["name"]) for peer in status["peers"]]
+    number, name = max(copies, default=(0, ""))
+    if not number:
+        return ""
+    folder = rescued_path(number)
+    return (
+        f"{name} has kept the weights of round {number}, which this host lost, as happens after a "
+        f"restore from a backup. They are in the folder {folder} of that peer's state directory. "
+        "To discard them, ask the peer to delete that folder. To continue from them instead of "
+        "the current weights, copy it here, stop the host, and run:\n"
+        f"    decentra host RUN_DIR --take-over {folder.name}"
+    )
+
+
+def _warn_of_idle_experts(status: RunReport) -> str:
+    if not status["num_idle_experts"]:
+        return ""
+    return (
+        f"idle experts, counted in all layers: {status['num_idle_experts']}. The router sends them "
+        "under a tenth of an even share of the tokens. If that lasts, give the next run a higher "
+        "--sft router_aux_loss_coef"
+    )
+
+
+def _warn_of_untrained_experts(status: RunReport) -> str:
+    has_trainers = any(peer["is_live"] and peer["experts"] for peer in status["peers"])
+    if status["has_fixed_shares"] or status["is_stopping"] or not has_trainers:
+        return ""
+    experts = ", ".join(map(str, status["experts_without_peers"]))
+    return experts and (
+        f"experts that no peer trains: {experts}; "
+        "the run continues, and they rest until a peer with enough memory takes them"
+    )
+
+
+# All warnings of a run. Each function returns the warning's text, or "" while it does not apply.
+# `status`, the page, the host's log and the Prometheus gauge `decentra_warning` all read this list.
+WARNING_KINDS: dict[str, Callable[[RunReport], str]] = {
+    "lost_rounds": _warn_of_lost_rounds,
+    "disk_full": _warn_of_full_disks,
+    "non_finite": _warn_of_non_finite_peers,
+    "divergence": itemgetter("divergence"),
+    "stalled": _warn_of_stall,
+    "idle_experts": _warn_of_idle_experts,
+    "untrained_experts": _warn_of_untrained_experts,
+    "clipping": itemgetter("clipping"),
+    "coverage": lambda status: "\n".join(status["coverage_warnings"]),
+    "round_length": itemgetter("round_length"),
+    "few_rounds": itemgetter("few_rounds"),
+    "mixed_bits": itemgetter("mixed_bits"),
+    "left_out_rows": itemgetter("left_out_warning"),
+}

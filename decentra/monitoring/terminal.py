@@ -17,10 +17,8 @@ from decentra.monitoring.status import (
     ModuleReport,
     PeerReport,
     RunReport,
-    describe_idle_experts,
     describe_shares,
     describe_stages,
-    warnings_of,
 )
 from decentra.runs.coverage import describe_coverage
 from decentra.runs.result import describe_result
@@ -85,16 +83,7 @@ def _header(status: RunReport) -> Text:
 
     if status["has_fixed_shares"]:
         text.append(f"\n{describe_shares(status)}")
-    elif _has_experts(status) and status["experts_without_peers"] and not status["is_over"]:
-        experts = ", ".join(map(str, status["experts_without_peers"]))
-        text.append(
-            f"\nexperts that no peer trains: {experts}; "
-            "the run continues, and they rest until a peer with enough memory takes them",
-            "yellow",
-        )
-    if status["num_idle_experts"]:
-        text.append(f"\n{describe_idle_experts(status['num_idle_experts'])}", "dim")
-    for warning in warnings_of(status):
+    for warning in status["warnings"].values():
         text.append(f"\n{warning}", "yellow")
     return text
 

@@ -16,7 +16,7 @@ from typing import Any
 
 from decentra.config import Manifest
 from decentra.deltas.fragments.layout import Layout
-from decentra.errors import DecentraError, IntegrityError, Unreachable
+from decentra.errors import DecentraError, IntegrityError, TrainingError, Unreachable
 from decentra.gossip.exchange import CheckCaller, Exchange, StreamServer
 from decentra.gossip.ports import PeerStream
 from decentra.ids import Party, PeerId
@@ -217,6 +217,7 @@ class Agent:
         Raises:
             Revoked: The organiser revoked this peer.
             RunOver: The run ended before this peer came.
+            TrainingError: Its steps are not finite, unlike those of other peers.
             DecentraError: Something else keeps out a peer that the run has never let in.
         """
         reporting = asyncio.create_task(self._progress.run())
@@ -254,6 +255,8 @@ class Agent:
             raise failures.exceptions[0] from None
         finally:
             await self.replica.close()
+        if self.sender is not None and self.sender.guard.error:
+            raise TrainingError(self.sender.guard.error)
         return self.leave_reason
 
     def leave(self, reason: str, *, is_crash: bool = False) -> None:
@@ -311,6 +314,8 @@ class Agent:
         if self.sender is not None:
             self.sender.pace_trainer()
             self.sender.wakeup.set()  # the trainer may have got its first weights, or other experts
+            if self.sender.guard.error:
+                self.leave("its steps are not finite")
 
         swarm = self.view.swarm
         is_end_near = swarm.is_stopping or self.view.state.progress == 1
@@ -325,6 +330,7 @@ class Agent:
         while True:
             await asyncio.sleep(SWEEP_EVERY_S)
             try:
+                await self.replica.rescue.forget_deleted()
                 await self._reducer.sweep()
             except OSError as error:
                 report_failure(self.ports.events, "deleting old weights", error)
@@ -386,8 +392,6 @@ class Agent:
     def _follow(self, continuation: Continuation) -> None:
         """Takes new entries of the log. It makes no difference who has sent them."""
         state = self.view.state
-        term = state.term
-        num_commits = state.num_commits
         stage = state.stage
         self.replica.follow(continuation)
         if state.stage != stage:
@@ -397,17 +401,6 @@ class Agent:
         entries = [verified.entry for verified in continuation.entries]
         self.inboxes.follow(loop_time())
 
-        first = entries[0] if continuation.is_jump else None
-        if (
-            isinstance(first, log.Snapshot)
-            and first.term != term
-            and first.num_commits < num_commits
-        ):
-            reason = (
-                "the host went on without the newest rounds that this peer had; "
-                "this peer takes the run's weights, and keeps its unmerged work or trains it again"
-            )
-            self.ports.events.emit("log-lost", reason=reason)
         for entry in entries:
             if isinstance(entry, log.Rollback):
                 self.ports.events.emit("rolled-back", reason=entry.reason)
@@ -431,7 +424,7 @@ class Agent:
     def _announce_bounds(self) -> None:
         notices = bound_notices(self.view.state)
         for name, notice in notices.items():
-            if name not in self._announced_bounds and (self.view.is_host or name == self.name):
+            if name not in self._announced_bounds and name == self.name:
                 self.ports.events.emit("bounded", reason=notice)
         self._announced_bounds = set(notices)
 

@@ -172,6 +172,7 @@ async def open_peer(
         blobs=host_blobs or BlobStore(root / BLOBS_DIR, also=(root / FILES_DIR,)),
         slices=BlobStore(root / SLICES_DIR),
         disk=Folder(root),
+        rescued=state_dir.rescued_copies(root),
         compute=worker,
         events=events,
         num_threads=num_threads,

@@ -13,6 +13,7 @@ from decentra.protocol.messages import Hello, PeerMessage, Term
 from decentra.protocol.requests import GetBlob, PutDeltas, PutLog, PutUpdates, TakeChunk
 from decentra.runtime.system import EventSink
 from decentra.storage.files import BlobStore, Folder
+from decentra.storage.rescued import RescuedCopies
 
 T = TypeVar("T")
 
@@ -68,6 +69,7 @@ class Ports:
         blobs: Holds checkpoints and updates, named by their digests.
         slices: Holds the packets of slices at the host of a sync run. They are never served.
         disk: Holds the small files of the peer's state.
+        rescued: Holds copies of the weights that a restored host has lost.
         compute: The worker thread.
         events: Receives what the user should know.
         cpu_s: Returns the CPU time of the event loop's thread, by which callers are paced.
@@ -79,6 +81,7 @@ class Ports:
     blobs: BlobStore
     slices: BlobStore
     disk: Folder
+    rescued: RescuedCopies
     compute: Compute
     events: EventSink
     cpu_s: Callable[[], float] = time.thread_time

@@ -8,10 +8,12 @@ from pathlib import Path
 from decentra.config import Manifest
 from decentra.errors import ConfigError
 from decentra.protocol.auth.invite import Invite
+from decentra.runs.access import KNOWN_PEERS_FILE
 from decentra.runs.peer_state import (
     BLOBS_DIR,
     FILES_DIR,
     LAYOUT_FILE,
+    MANIFEST_FILE,
     OPTIMIZER_FILE,
     RUN_KEY_FILE,
     SHARE_FILE,
@@ -20,6 +22,7 @@ from decentra.runs.peer_state import (
 from decentra.storage.contacts import CONTACTS_FILE
 from decentra.storage.files import Folder
 from decentra.storage.replica_state import STATE_FILE
+from decentra.storage.rescued import RESCUED_DIR, RescuedCopies
 
 RUN_FILE = "run"
 MAX_LEFT_WEIGHTS_BYTES = 256 << 20  # the files of a peer take up to four times as much
@@ -52,10 +55,17 @@ def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
     if is_same_run:
         return
     delete_weights(root)
-    shutil.rmtree(root / FILES_DIR, ignore_errors=True)
+    for name in (FILES_DIR, RESCUED_DIR):
+        shutil.rmtree(root / name, ignore_errors=True)
     for name in (LAYOUT_FILE, SHARE_FILE, WORK_FILE, CONTACTS_FILE):
         folder.delete(name)
     folder.replace(RUN_FILE, invite.run_id.encode())
+
+
+def rescued_copies(root: Path) -> RescuedCopies:
+    """Returns the store for copies of a peer's folder, with all files that a take-over reads."""
+    run_files = (MANIFEST_FILE, RUN_KEY_FILE, LAYOUT_FILE, FILES_DIR)
+    return RescuedCopies(root, BLOBS_DIR, (*run_files, CONTACTS_FILE, KNOWN_PEERS_FILE))
 
 
 def has_large_weights(manifest: Manifest) -> bool:

@@ -6,7 +6,7 @@ Every view shows `PeerEvaluation.metrics`, so a new metric needs only a call of 
 from __future__ import annotations
 
 import operator
-from dataclasses import asdict, astuple, dataclass, field
+from dataclasses import asdict, astuple, dataclass, field, replace
 from typing import ClassVar
 
 from decentra.config.prompt_format import PromptFormat
@@ -111,6 +111,10 @@ class TrainingStats:
     time_spent: TimeSpent | None = None
     left_out: LeftOutRows | None = None
 
+    def without_losses(self) -> TrainingStats:
+        """Returns these figures without the measurements of any weights but the initial ones."""
+        return replace(self, logged=(), general_loss=None, loss_rise=None, num_idle_experts=None)
+
     @property
     def forgetting(self) -> float | None:
         """How much the loss on the general text has risen above that of the base model."""
@@ -134,6 +138,7 @@ class PeerEvaluation:
         training_round: The run's round at that time.
         training_loss: Its recent training loss.
         work: Its counters.
+        branch: The `RunState.branch` that both rounds belong to.
     """
 
     TAG: ClassVar[str] = "peer-evaluation"
@@ -148,6 +153,7 @@ class PeerEvaluation:
     training_round: Count = 0
     training_loss: Loss | None = None
     work: Work = field(default_factory=Work)
+    branch: Count = 0
 
     @property
     def metrics(self) -> dict[str, float]:

@@ -47,6 +47,7 @@ from decentra.protocol.bounds import (
     Text,
     Total,
 )
+from decentra.protocol.lineage import BranchPoint, CommitId
 from decentra.protocol.messages import (
     NEVER_RESUMED,
     NO_DIGEST,
@@ -175,6 +176,8 @@ class CommittedDelta:
         num_tokens: The tokens that were counted, in the fragment that has the most.
         is_clipped: The delta was clipped in at least one fragment.
         kept: The mean of `IncludedDelta.kept` over its fragments, by their sizes.
+        num_credited_tokens: The tokens that this commit adds to the trainer's total. The fragments
+            of a delta may be in several commits, and only one of these credits its tokens.
     """
 
     peer: PeerId
@@ -183,6 +186,7 @@ class CommittedDelta:
     num_tokens: Count
     is_clipped: bool = False
     kept: Fraction = 1.0
+    num_credited_tokens: Count = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -332,6 +336,8 @@ class Rollback:
         round: In a sync run, the round that all fragments go back to.
         lr_factor: The recipe multiplies its learning rate by this from now on. None leaves the
             factor as it is.
+        restored_round: In an async run, the round whose weights the organiser has restored. The
+            run's own round does not go back.
     """
 
     TAG: ClassVar[str] = "rollback"
@@ -341,6 +347,7 @@ class Rollback:
     keeps_progress: bool = False
     round: Count | None = None
     lr_factor: Fraction | None = None
+    restored_round: Count | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -456,6 +463,7 @@ class Member:
         contributed: The number of commits up to its newest delta; 0 if it has none in the log.
         earlier_rights: Those of the invites that it used before.
         prompt_format: See `Declared`.
+        num_tokens: The tokens of its merged deltas, including rounds that were rolled back later.
     """
 
     peer: PeerId
@@ -466,6 +474,7 @@ class Member:
     contributed: Count = 0
     earlier_rights: Many[Rights] = ()
     prompt_format: PromptFormat | None = None
+    num_tokens: Total = 0
 
     @property
     def all_rights(self) -> tuple[Rights, ...]:
@@ -523,6 +532,8 @@ class Snapshot:
         milestones: See `RunState`.
         num_dealt_shards: See `shards.ShardTable`.
         unfinished_shards: See `shards.ShardTable`.
+        branch_points: The rollbacks of the whole model, oldest first.
+        last_commits: The last commit of each recent term that has any, oldest first.
     """
 
     TAG: ClassVar[str] = "snapshot"
@@ -553,6 +564,8 @@ class Snapshot:
     milestones: Many[Count] = ()
     num_dealt_shards: Count = 0
     unfinished_shards: Many[DealtShard] = ()
+    branch_points: Many[BranchPoint] = ()
+    last_commits: Many[CommitId] = ()
 
 
 Entry = (

@@ -9,7 +9,7 @@ Every field has a type with bounds, see `bounds`.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import ClassVar
 
@@ -256,7 +256,7 @@ class Counters:
 
     Attributes:
         num_steps: Its training steps.
-        num_tokens: The tokens of these steps.
+        num_tokens: The tokens of these steps, without those that it discarded as not finite.
         sent_bytes: Its upload.
         received_bytes: Its download.
         loss: Its recent training loss.
@@ -272,6 +272,10 @@ class Counters:
         route: The least direct way to its current reducers; None for the host, and if unknown.
         num_reduced_fragments: The fragments that it is the reducer of.
         round_steps: In an async run, its usual steps between two deltas; 0 if unknown.
+        branch: The `RunState.branch` on which it measured its losses.
+        is_non_finite: It has paused, because its steps keep producing NaN or infinite values.
+        is_disk_full: It cannot store updates.
+        rescued_round: The highest round that it keeps a copy of because the host lost it.
     """
 
     num_steps: Count = 0
@@ -291,6 +295,21 @@ class Counters:
     route: Route | None = None
     num_reduced_fragments: Count = 0
     round_steps: Count = 0
+    branch: Count = 0
+    is_non_finite: bool = False
+    is_disk_full: bool = False
+    rescued_round: Count | None = None
+
+    def without_losses(self) -> Counters:
+        """Returns these counters without the measurements of any weights but the initial ones."""
+        return replace(
+            self,
+            loss=None,
+            held_out_loss=None,
+            held_out_round=0,
+            held_out_weights=NO_DIGEST,
+            stats=self.stats.without_losses(),
+        )
 
     @property
     def work(self) -> Work:
@@ -400,6 +419,11 @@ class PeerView:
     has_open_port: bool = False
     is_trusted: bool = False
     is_done: bool = False
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no delta is expected of this trainer, because it is done or has paused."""
+        return self.is_done or self.counters.is_non_finite
 
 
 @dataclass(frozen=True, slots=True)
@@ -514,6 +538,8 @@ class Diagnostics:
         clipped: The peers with clipped deltas, and the fraction of their recent deltas that were.
         num_passes: How often the run's dataset has been read; None if it has none.
         checkpoints: The earlier rounds that `pull --round` can get, beside a sync run's history.
+        is_stalled: No round has been completed for a while, and none is about to be.
+        is_disk_full: The service cannot write its log.
     """
 
     TAG: ClassVar[str] = "diagnostics"
@@ -523,6 +549,8 @@ class Diagnostics:
     clipped: Many[tuple[PeerId, Fraction]] = ()
     num_passes: Rate | None = None
     checkpoints: Many[RoundCheckpoint] = ()
+    is_stalled: bool = False
+    is_disk_full: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-PROTOCOL_VERSION = 55
+PROTOCOL_VERSION = 56
 
 
 def describe_version_mismatch(theirs: int, owner: str) -> str:

@@ -26,6 +26,24 @@ def newest_of_each(evaluations: Iterable[PeerEvaluation]) -> list[PeerEvaluation
     return sorted(newest.values(), key=lambda evaluation: evaluation.name)
 
 
+def without_discarded(
+    evaluations: Iterable[PeerEvaluation], state: RunState, num_rounds: int | None = None
+) -> list[PeerEvaluation]:
+    """Returns the records that were measured on a round's weights or on their ancestors.
+
+    Args:
+        evaluations: The records of any branch.
+        state: The run.
+        num_rounds: The round of the weights. Default: the newest.
+    """
+    of_round = state.num_rounds if num_rounds is None else num_rounds
+    return [
+        item
+        for item in evaluations
+        if state.is_ancestor(item.branch, item.training_round, of_round=of_round)
+    ]
+
+
 def current_evaluations(newest: Sequence[PeerEvaluation], state: RunState) -> list[PeerEvaluation]:
     """Returns the records whose held-out losses describe the run's weights.
 
@@ -59,7 +77,7 @@ def warn_of_divergence(
 ) -> str:
     """Returns a warning if the losses were far above their best after these rounds, or else ""."""
     reports = filter(_has_loss, evaluations)
-    newest = newest_of_each(item for item in reports if item.training_round <= num_rounds)
+    newest = newest_of_each(without_discarded(reports, state, num_rounds))
     newest_round = max((item.training_round for item in newest), default=0)
     oldest = _oldest_current_round(state, num_rounds, newest_round)
     rises = {item.name: item.stats.loss_rise for item in newest if item.training_round >= oldest}

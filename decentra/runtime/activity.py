@@ -116,7 +116,8 @@ def print_line(line: str) -> None:
     """Prints a line of progress to stderr. It postpones the next line about the current step."""
     global _printed_at
     _printed_at = time.monotonic()
-    print(line, file=sys.stderr, flush=True)
+    with suppress(OSError):  # In a user's script, `sys.stderr` is not one of `runtime.streams`.
+        print(line, file=sys.stderr, flush=True)
 
 
 @contextmanager

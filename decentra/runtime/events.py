@@ -30,7 +30,7 @@ EVENTS = {
     "admitted": EventKind(is_routine=True),
     "bootstrap-attached": EventKind(is_routine=True, resolves="bootstrap-waiting"),
     "bootstrap-waiting": EventKind(),
-    "bounded": EventKind(trainer=REASON, host=REASON),
+    "bounded": EventKind(trainer=REASON),
     "caught-up": EventKind(trainer="catches up with other peers while the host is away"),
     "clock-skew": EventKind(trainer=REASON),
     "committed": EventKind(
@@ -42,6 +42,7 @@ EVENTS = {
     "disk-full": EventKind(),
     "disk-state": EventKind(trainer=REASON, is_always_news=True),
     "fetching-model": EventKind(),
+    "finite-state": EventKind(trainer=REASON, is_always_news=True),
     "identical-deltas": EventKind(trainer=REASON, host=REASON),
     "leaving": EventKind(is_routine=True),
     "log-forked": EventKind(trainer=REASON),
@@ -99,7 +100,10 @@ EVENTS = {
         trainer="makes a trial, since it has a limit of steps before round 1: it sends no delta"
     ),
     "waiting": EventKind(trainer=REASON),
+    "warning": EventKind(host="warning ({kind}): {reason}", is_always_news=True),
+    "warning-ended": EventKind(host="the warning ({kind}) has ended", is_always_news=True),
     "weights-fetched": EventKind(is_routine=True),
+    "weights-rescued": EventKind(trainer=REASON, is_always_news=True),
 }
 
 

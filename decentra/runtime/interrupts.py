@@ -11,6 +11,7 @@ import os
 import signal
 import sys
 import time
+from contextlib import suppress
 from typing import NoReturn
 
 SIGNAL_NAMES = {
@@ -49,7 +50,8 @@ def handled_signals() -> dict[signal.Signals, str]:
 
 def end() -> NoReturn:
     """Prints that the command was interrupted, and exits without waiting for any thread."""
-    os.write(2, b"decentra: interrupted\n")
+    with suppress(OSError):
+        os.write(2, b"decentra: interrupted\n")
     os._exit(EXIT_CODE)
 
 

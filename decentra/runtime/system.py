@@ -17,6 +17,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
+from decentra.runtime.cgroups import cpu_quota
+
 PRIVATE_DIR_MODE = 0o700
 T = TypeVar("T")
 Result = TypeVar("Result")
@@ -143,8 +145,9 @@ def map_in_threads(
 
 
 def count_cores() -> int:
-    """Returns the number of cores that this process may use."""
-    return len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+    """Returns the number of cores that this process may use, within its container's CPU quota."""
+    num_visible = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+    return min(num_visible, cpu_quota() or num_visible)
 
 
 def trim_memory() -> None:

@@ -25,7 +25,7 @@ MAX_CHECKED_BYTES = 32 << 20
 ENTRIES_PER_READ = 256
 
 _APPLICATION_ID = 0x44454354  # "DECT"
-_FORMAT = 20
+_FORMAT = 21
 # A row of `line` is a log entry. `is_beginning` marks the snapshots.
 _SCHEMA = (
     "CREATE TABLE IF NOT EXISTS line("

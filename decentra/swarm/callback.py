@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
     from decentra.models.hf.types import Model
 
+INITIAL_LOSS_SCALE = 2.0**16  # the default of `torch.amp.GradScaler`
+
 # A run counts these itself. The learning rate comes from the optimizer, after every step.
 _BOOKKEEPING = re.compile(
     r"epoch|learning_rate|total_flos|train_loss|(eval_|train_)?(num_tokens|runtime)"
@@ -175,6 +177,9 @@ class SwarmCallback(TrainerCallback):
         assert swarm is not None
         if getattr(kwargs["optimizer"], "step_was_skipped", False):  # then no hook was called
             swarm.skip_step()
+        scaler = getattr(kwargs["optimizer"], "scaler", None)
+        if swarm.is_retrying and scaler is not None:
+            scaler.update(INITIAL_LOSS_SCALE)  # Otherwise gradients would now underflow.
         self._check_step(swarm)  # a trainer at its last step would otherwise end
         control.should_training_stop |= swarm.is_over
         is_last_step = control.should_training_stop and not swarm.is_over

@@ -8,8 +8,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from decentra.errors import TrainingError
-
 # Each overflow halves the loss scale, which begins at 2**16. Far below 1, no scale will help.
 MAX_SKIPPED_STEPS = 32
 
@@ -86,17 +84,12 @@ class StepCounter:
         self.hook.num_tokens = 0
 
     def skip_step(self) -> None:
-        """Forgets the tokens of a step that has overflowed.
-
-        Raises:
-            TrainingError: Too many steps in a row have overflowed.
-        """
+        """Forgets the tokens of a step that has overflowed."""
         self.hook.num_tokens = 0
         self.num_skipped_steps += 1
         self.num_overflows += 1
-        if self.num_skipped_steps >= MAX_SKIPPED_STEPS:
-            raise TrainingError(
-                f"the gradients of {self.num_skipped_steps} steps in a row were not finite, so "
-                "this peer learns nothing. The model seems to overflow in fp16: train in bf16 or "
-                "fp32, for example with the option --sft bf16=true or --device cpu"
-            )
+
+    @property
+    def has_exhausted_loss_scale(self) -> bool:
+        """Whether the last step completed a series of `MAX_SKIPPED_STEPS` overflows."""
+        return self.num_skipped_steps > 0 and self.num_skipped_steps % MAX_SKIPPED_STEPS == 0

@@ -31,7 +31,7 @@ class HeldOutLosses:
         round: The round of the weights that were evaluated last during the training.
         weights: Their digest.
         initial_loss: The held-out loss of the weights that the run began with.
-        curve: The round and the held-out loss of each evaluation during the training.
+        curve: The round and the held-out loss of each evaluation since the last rollback.
         schedule: Their times.
     """
 
@@ -47,6 +47,7 @@ class HeldOutLosses:
         self._session = session
         self._figures = figures
         self._wait_for_slice = wait_for_slice
+        session.on_weights_discarded = self._forget
 
     @property
     def is_due(self) -> bool:
@@ -87,11 +88,17 @@ class HeldOutLosses:
             return
         self.loss = float(held_out_loss)
         figures.add_held_out_loss(self.loss, self.round)
-        while self.curve and self.curve[-1][0] > self.round:
-            self.curve.pop()  # the run was rolled back
         self.curve.append((self.round, self.loss))
         if self.initial_loss is None and not (is_sync and self.round):
             self.initial_loss = self.loss
+
+    def _forget(self) -> None:
+        """Drops all losses except those of the initial weights."""
+        self.loss = None
+        self.round = 0
+        self.weights = NO_DIGEST
+        self.curve.clear()
+        self._figures.forget_losses()
 
     @contextmanager
     def run_weights(self) -> Iterator[bool]:

@@ -58,6 +58,13 @@ class PeerFigures:
         self._held_out.add_evaluation(loss, round_number)
         self._report_rise()
 
+    def forget_losses(self) -> None:
+        """Drops the losses and their trends, after the run has discarded their weights."""
+        self.loss = None
+        self.stats = self.stats.without_losses()
+        self._training = LossTrend()
+        self._held_out = LossTrend()
+
     def stats_with(self, time_spent: TimeSpent) -> TrainingStats:
         """Returns `stats` with the figures that change all the time."""
         rows = self.public_rows

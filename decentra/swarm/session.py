@@ -83,6 +83,7 @@ class SidecarSession:
         stop: The request to stop, once all ranks know it.
         end_reason: See `Pace`. The loop may evaluate then, and any further wait finishes it.
         ending: Why the session has ended; None until then.
+        on_weights_discarded: Is called when the losses measured so far have become invalid.
     """
 
     def __init__(
@@ -105,6 +106,7 @@ class SidecarSession:
         self.stop: messages.StopCalled | None = None
         self.end_reason = ""
         self.ending: messages.SidecarEnded | None = None
+        self.on_weights_discarded: Callable[[], None] = lambda: None
 
         self._model = model
         self._make_report = make_report
@@ -177,6 +179,12 @@ class SidecarSession:
                 break
         if self.ending is None and not self._is_finishing:
             self.time_sheet.start()  # the wait for the first step does not count
+
+    def wait_after_overflow(self, num_steps: int) -> None:
+        """Reports a persistent overflow, and waits until the sidecar allows another attempt."""
+        self._conversation.step_limit = 0
+        self.channel.send(messages.StepsOverflow())
+        self.wait_for_step(num_steps)
 
     @contextmanager
     def run_weights(self) -> Iterator[bool]:
@@ -291,6 +299,10 @@ class SidecarSession:
                     self._send_report()  # its total of steps may follow from the epochs
             case messages.StepLimit():
                 conversation.step_limit = event.max_steps
+            case messages.ForgetLosses():
+                self.evaluated_weights = NO_DIGEST
+                self.on_weights_discarded()
+                self.channel.send(messages.LossesForgotten())
             case messages.HoldSteps():
                 trim_memory()  # that of the freed gradients
                 conversation.is_on_hold = True

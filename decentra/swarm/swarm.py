@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from decentra.config import Settings, merge_settings
 from decentra.config.manifest import Mode
 from decentra.config.peer import SidecarOptions
-from decentra.errors import ConfigError
+from decentra.errors import ConfigError, TrainingError
 from decentra.ipc.messages import StepReport, StopCalled
 from decentra.ipc.sidecar import DEFAULT_NAME, launch_sidecar
 from decentra.ipc.sidecar_channel import SidecarChannel
@@ -393,6 +393,7 @@ class Swarm:
         Raises:
             ConfigError: The loop has made no step, or has skipped its epochs twice after a restart.
                 A sync run then waits for this peer.
+            TrainingError: This peer's steps were not finite, unlike those of other peers.
         """
         session = self._session
         if not session.channel.is_open:
@@ -414,6 +415,8 @@ class Swarm:
         finally:
             self._close(timeout_s=None)
 
+        if session.ending is not None and session.ending.is_training_error:
+            raise TrainingError(session.ending.reason)
         if has_missed_steps:
             warnings.warn(f"there was only one exchange, now: {UNCOUNTED_STEPS}", stacklevel=2)
         if self._counter.num_skipped_steps and not self.num_steps:
@@ -527,13 +530,16 @@ class Swarm:
         Call it instead of `step`, on every rank. `Swarm` calls it for a fused optimizer that it
         was given, and `SwarmCallback` for any.
 
-        Raises:
-            TrainingError: Too many steps in a row were skipped.
+        After 32 skipped steps in a row the peer pauses, and this call blocks until the organiser
+        rolls the run back or the training ends.
         """
         if self._session.ending is not None or self._open_step is not None:
             return
         self._counter.skip_step()
-        if not self._batch.is_open:
+        if self._counter.has_exhausted_loss_scale:
+            with activity.step("paused, because the gradients are not finite"):
+                self._session.wait_after_overflow(self._counter.num_steps)
+        elif not self._batch.is_open:
             self._wait_for_step()
 
     def evaluate(self, evaluate: Callable[[], float]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,6 @@ import torch
 from torch import Tensor
 
 from decentra.config import PeerConfig
-from decentra.errors import TrainingError
 from decentra.runs.run_dir import RunDir
 from decentra.train import fetch_run
 from decentra.train.recipe import make_trainer
@@ -43,7 +43,7 @@ def overflow_above(max_scale: float, trainer: SwarmTrainer) -> list[str]:
 
 
 @pytest.mark.parametrize("optimizer", ["adamw_torch_fused", "adamw_torch"])
-def test_endless_overflows_end_the_peer_and_a_few_cost_no_rows(
+def test_endless_overflows_pause_the_peer_and_a_few_cost_no_rows(
     optimizer: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
@@ -56,13 +56,19 @@ def test_endless_overflows_end_the_peer_and_a_few_cost_no_rows(
         cluster.run(
             "init", run.root, "--model", pretrained(tmp_path / "base"), *budget, *only_own_rows
         )
-        invite = cluster.invite_of(cluster.host(run).start())
+        host = cluster.host(run).start()
+        invite = cluster.invite_of(host)
 
         trainer = make_trainer(fetch_run(invite), peer, {})
         overflow_above(0.0, trainer)
-        with pytest.raises(TrainingError, match="overflow in fp16"):
-            trainer.train()
-        trainer.swarm.leave()
+        with ThreadPoolExecutor(1) as pool:
+            training = pool.submit(trainer.train)
+            try:
+                cluster.wait_for("a pause", lambda: host.events("warning"))
+                assert "non_finite" in cluster.status(invite)["warnings"]
+            finally:
+                trainer.swarm_callback.stop()
+            training.result()
 
         trainer = make_trainer(fetch_run(invite), peer, {})
         rows = overflow_above(2.0**12, trainer)

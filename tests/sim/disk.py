@@ -5,12 +5,14 @@ from __future__ import annotations
 import errno
 import io
 from collections import Counter
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import BinaryIO
 
 from decentra.ids import Buffer, Digest, digest_of, is_digest
 from decentra.protocol import log
+from decentra.storage.rescued import RescuedCopy
 
 SLICES = "slices/"
 
@@ -32,6 +34,7 @@ class MemoryDisk:
         writes_until_crash: The number of writes that still succeed. None means all.
         is_full: Writes that need room fail.
         root: Names the folder in messages.
+        copies: The files of each rescued copy.
     """
 
     files: dict[str, bytes] = field(default_factory=dict)
@@ -42,6 +45,11 @@ class MemoryDisk:
     writes_until_crash: int | None = None
     is_full: bool = False
     root: str = "the-folder"
+    copies: dict[RescuedCopy, dict[str, bytes]] = field(default_factory=dict)
+
+    @property
+    def rescued(self) -> MemoryCopies:
+        return MemoryCopies(self)
 
     def lose_power(self) -> None:
         for name in self.unsynced:
@@ -110,6 +118,27 @@ class MemoryDisk:
             self.writes_until_crash -= 1
             if self.writes_until_crash < 0:
                 raise Crash
+
+
+@dataclass
+class MemoryCopies:
+    """The `RescuedCopies` of a simulated disk."""
+
+    disk: MemoryDisk
+    root = Path("the-folder")
+
+    def find(self) -> list[RescuedCopy]:
+        return list(self.disk.copies)
+
+    def add(self, copy: RescuedCopy, files: dict[str, bytes], digests: Iterable[str]) -> None:
+        self.disk._write()
+        self.delete(copy)
+        blobs = {name: self.disk.files[name] for name in digests if name in self.disk.files}
+        self.disk.copies[copy] = blobs | files
+
+    def delete(self, copy: RescuedCopy) -> None:
+        copies = self.disk.copies.items()
+        self.disk.copies = {other: files for other, files in copies if other.path != copy.path}
 
 
 @dataclass

@@ -17,6 +17,7 @@ from decentra.deltas.fragments.vectors import as_bytes
 from decentra.ids import FragmentId, PeerId, digest_of, is_trained, module_of_fragment
 from decentra.protocol import log
 from decentra.protocol.messages import Term
+from decentra.storage.replica_state import read_replica_state
 from tests.sim.world import TrainerProcess, World
 
 TOLERANCE = 2e-3
@@ -191,6 +192,50 @@ def check_gossip(world: World) -> None:
         snapshot = signed_log.state.snapshot()
         expected = snapshots.setdefault(signed_log.position.digest, snapshot)
         assert snapshot == expected, f"{peer} has another state after the same entry"
+
+
+@dataclass(frozen=True)
+class SavedLog:
+    """The commits that lead to the weights on a peer's disk at one moment.
+
+    Attributes:
+        peer: The peer.
+        commits: The signed entries. Empty unless the disk has the weights of all fragments.
+        num_notices: The number of "weights-rescued" events that the peer had emitted by then.
+    """
+
+    peer: PeerId
+    commits: frozenset[bytes]
+    num_notices: int
+
+    @staticmethod
+    def of(world: World, peer: PeerId) -> SavedLog:
+        disk = world.machines[peer].disk
+        state = read_replica_state(disk)
+        stored = () if state is None else state.files
+        num_complete = sum(disk.has(files.checkpoints[-1][1]) for files in stored)
+        entries = []
+        if num_complete == len(world.layout.fragments):
+            entries = world.history_until(digest_of(log.without_signature(state.entries[-1])))
+        commits = [
+            signed
+            for signed in entries
+            if isinstance(log.parse_entry(log.without_signature(signed))[2], log.Commit)
+        ]
+        return SavedLog(peer, frozenset(commits), len(world.events_of(peer, "weights-rescued")))
+
+
+def check_lost_rounds(world: World, saved_logs: Iterable[SavedLog]) -> None:
+    """Checks that each saved commit is still in the log or on that disk, or was announced as lost.
+
+    A peer announces its copy. After a take-over it needs no copy, and only reports the loss.
+    """
+    for saved in saved_logs:
+        lost = (saved.commits & world.lost_entries) - SavedLog.of(world, saved.peer).commits
+        notices = world.events_of(saved.peer, "weights-rescued")[saved.num_notices :]
+        if len(world.hosts) > 1:
+            notices += world.events_of(saved.peer, "log-lost")
+        assert notices or not lost, f"{saved.peer} silently dropped {len(lost)} commits"
 
 
 def check_final_weights(

@@ -26,7 +26,7 @@ from decentra.storage.contacts import read_contacts
 from tests.sim.clock import now, run
 from tests.sim.disk import MemoryDisk, MemoryLogStore
 from tests.sim.epochs import LAYOUTS, check_coverage, with_epochs, with_shipped_rule
-from tests.sim.invariants import check_all, check_final_weights
+from tests.sim.invariants import SavedLog, check_all, check_final_weights, check_lost_rounds
 from tests.sim.liar import LIES, Liar
 from tests.sim.machine import Machine
 from tests.sim.small_run import experts_only
@@ -56,6 +56,7 @@ class Faults:
     world: World
     rng: random.Random
     may_miss: set[PeerId] = field(default_factory=set)  # see `check_coverage`
+    saved_logs: list[SavedLog] = field(default_factory=list)  # see `check_lost_rounds`
 
     @property
     def peers(self) -> list[PeerId]:
@@ -182,6 +183,19 @@ class Faults:
             world.reconnect(peer, None)
             world.reconnect(peer, host.peer)
 
+    async def restore_while_peers_are_off(self, _machine: Machine) -> None:
+        """Restores an old backup of the host, whose term begins before any peer is back."""
+        world = self.world
+        if world.service is None:
+            return
+        backup = world.backup()
+        await self._pause(40)
+        for peer in sorted(set(self.peers) - {world.host.peer}):
+            world.crash(peer)
+            self.saved_logs.append(SavedLog.of(world, peer))
+        world.restore_host(backup)
+        await asyncio.sleep(20)
+
     async def take_over(self, machine: Machine) -> None:
         """Starts a new host from a peer's folder. The former one is gone, or goes on at first."""
         world = self.world
@@ -294,6 +308,7 @@ FAULTS = (
     Faults.slow_down_link,
     Faults.deliver_old_deltas,
     Faults.lose_entries,
+    Faults.restore_while_peers_are_off,
     Faults.take_over,
     Faults.take_over,
     Faults.switch_host_off,
@@ -369,6 +384,7 @@ async def _history(world: World, rng: random.Random, *, has_trusted: bool) -> No
     await world.until_all_move(2, 400)
     await world.let_trainers_catch_up()
     check_all(world)
+    check_lost_rounds(world, faults.saved_logs)
     # A new host may have a log whose weights were only at the former one.
     if not world.lost_entries and len(world.hosts) == 1:
         for rollback in world.rollbacks():
@@ -393,6 +409,7 @@ async def _history_with_epochs(world: World, rng: random.Random, *, has_trusted:
             await _resume_if_unfinished(world)
         await asyncio.sleep(5)
     check_coverage(world, may_miss=faults.may_miss)
+    check_lost_rounds(world, faults.saved_logs)
 
 
 def _start_with_rows(world: World, rng: random.Random, name: str, **options: Any) -> None:

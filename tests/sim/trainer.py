@@ -175,6 +175,12 @@ class SimTrainer:
     async def start_training(self) -> None:
         self.is_paused = False
 
+    async def wait_until_applied(self) -> None:
+        pass
+
+    def forget_losses(self) -> None:
+        pass
+
     def set_pace(self, pace: Pace) -> None:
         self.pace = pace
 

@@ -487,6 +487,7 @@ class World:
             blobs=machine.disk,
             slices=SliceBlobs(machine.disk),
             disk=machine.disk,
+            rescued=machine.disk.rescued,
             compute=machine.worker,
             events=self.recorder(machine.peer),
             cpu_s=lambda: 0.0,  # real time would make a seed's history vary

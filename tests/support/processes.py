@@ -288,14 +288,14 @@ class LocalCluster:
             args += data_options(self.root)
         return self.command(name, *args, *options)
 
-    def restart_host(self, host: Command, run: RunDir, invite: str) -> None:
+    def restart_host(self, host: Command, run: RunDir, invite: str, *extra: str) -> None:
         """Starts an ended host on the ports in its invite, and waits until it is ready."""
         parsed = parse_invite(invite)
         options = loopback_options(
             bootstrap_port=int(parsed.bootstrap[0].split("/")[4]),
             service_port=int(parsed.services[0].rpartition(":")[2]),
         )
-        host.args = _host_args(run, options)
+        host.args = (*_host_args(run, options), *extra)
         self.invite_of(host.start())
 
     # Short commands, which run inside the test's process

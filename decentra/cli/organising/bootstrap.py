@@ -12,6 +12,7 @@ from decentra.cli.app import LogJsonOpt, VerboseOpt, app, configure_logging
 from decentra.cli.organising.host import BOOTSTRAP_PORT
 from decentra.cli.output import print_note
 from decentra.errors import PortTaken
+from decentra.runtime import streams
 from decentra.runtime.transport.relay_limits import UNLIMITED, RelayLimits
 
 _DEFAULTS = RelayLimits()
@@ -56,6 +57,7 @@ def bootstrap(
 
     It serves many runs, and can read none of them. Anyone who knows its address can use it.
     """
+    streams.tolerate_stdout_failures()
     configure_logging(verbose, log_json)
     import platformdirs
 

@@ -13,7 +13,7 @@ from decentra.cli.app import JsonOpt, LogJsonOpt, RunDirArg, VerboseOpt, app, co
 from decentra.cli.help import with_option_groups
 from decentra.cli.organising.invite import TrustedOpt, UsesOpt
 from decentra.cli.output import how_to_join, print_json, print_note
-from decentra.runtime import activity
+from decentra.runtime import activity, streams
 from decentra.runtime.system import shell_command
 from decentra.runtime.transport.hostnames import MAX_PORT
 
@@ -113,6 +113,7 @@ def host(
     from decentra.runtime.logs import LogEvents
     from decentra.runtime.transport.hostnames import normalise_host
 
+    streams.tolerate_stdout_failures()
     screen = HostScreen(shell_command("decentra", "pull", run_dir, "my-model"), run_dir)
     if verbose or log_json:
         configure_logging(verbose, log_json)

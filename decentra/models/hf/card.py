@@ -26,7 +26,7 @@ MAX_FRONT_MATTER_CHARS = 1 << 16
 
 _LICENCE_ID = re.compile(r"[a-z0-9][a-z0-9.+_-]{0,63}")
 _HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}", re.ASCII)
-_FIGURE = re.compile(r"[-+]?[0-9.]*%?")
+_FIGURE = re.compile(r"[-+]?[0-9.,]*%?")
 # Markdown, HTML, and what a renderer would turn into a link.
 _MARKUP = re.compile(r"[\\`*_{}\[\]<>#|~&!$@:]|^[-+=]|(?<=www)\.", re.IGNORECASE)
 

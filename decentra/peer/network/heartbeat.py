@@ -12,6 +12,7 @@ from decentra.peer.network.routes import RouteWatch
 from decentra.peer.network.session import ServiceSession
 from decentra.peer.progress import ProgressReporter
 from decentra.peer.reducing.inboxes import Inboxes
+from decentra.peer.sending.finite_guard import PAUSED_STATE
 from decentra.peer.sending.sender import Sender
 from decentra.peer.weights.replica import Replica
 from decentra.protocol.bounds import clamp_count, clamp_rate, loss_or_none
@@ -103,7 +104,10 @@ class HeartbeatSender:
         """Returns the work of this process and its trainer."""
         totals = TrainerTotals() if self._trainer is None else self._trainer.totals
         traffic = self._traffic
-        return Work(totals.num_steps, totals.num_tokens, traffic.sent_bytes, traffic.received_bytes)
+        num_tokens = totals.num_tokens
+        if self._sender is not None:
+            num_tokens -= self._sender.trainer_sync.num_discarded_tokens
+        return Work(totals.num_steps, num_tokens, traffic.sent_bytes, traffic.received_bytes)
 
     def counters(self) -> Counters:
         """Returns this peer's work so far, within the bounds of the protocol."""
@@ -112,7 +116,7 @@ class HeartbeatSender:
         held_out_loss, initial_held_out_loss = totals.held_out_losses
         view = self._session.view
         work = self.earlier_work + self.own_work()
-        return Counters(
+        counters = Counters(
             num_steps=work.num_steps,
             num_tokens=work.num_tokens,
             sent_bytes=work.sent_bytes,
@@ -130,11 +134,23 @@ class HeartbeatSender:
             route=None if self._routes is None else self._routes.route(view),
             num_reduced_fragments=len(view.fragments_to_reduce()),
             round_steps=0 if self._sender is None else clamp_count(self._sender.round_steps),
+            branch=view.state.branch,
+            is_non_finite=self._is_non_finite,
+            is_disk_full=self._disk_watch.is_full,
+            rescued_round=self._replica.rescue.newest_round,
         )
+        is_rewinding = self._sender is not None and self._sender.trainer_sync.is_rewinding
+        return counters.without_losses() if is_rewinding else counters
+
+    @property
+    def _is_non_finite(self) -> bool:
+        return self._sender is not None and self._sender.guard.is_paused
 
     def _describe_state(self) -> str:
         if self._disk_watch.is_full:
             return "disk full; its work waits"
+        if self._is_non_finite:
+            return PAUSED_STATE
         if self._progress.description:
             return self._progress.description
         if not self._replica.position:

@@ -162,7 +162,7 @@ class AsyncInboxes(Inboxes):
     def _awaited_trainers(self, fragment: FragmentId) -> list[PeerId]:
         view = self._view
         in_turn = view.trainers(fragment, among=view.plan.current_trainers)
-        active = [peer for peer in in_turn if not view.peer(peer).is_done]
+        active = [peer for peer in in_turn if not view.peer(peer).is_idle]
         return [peer for peer in active if peer not in view.plan.slow.trainers]
 
     def _linger_until(self, due: Sequence[FragmentId]) -> float:

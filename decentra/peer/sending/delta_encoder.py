@@ -14,6 +14,7 @@ from decentra.ipc.shared_memory import SharedMemory
 from decentra.ipc.trainer_proxy import TrainerProgress
 from decentra.peer.ports import Ports
 from decentra.peer.sending.delta_tracker import DeltaTracker
+from decentra.peer.sending.finite_guard import FiniteGuard
 from decentra.peer.tasks import report_failure
 from decentra.peer.view import RunView
 from decentra.peer.weights.trainer_sync import TrainerSync
@@ -30,6 +31,8 @@ class DeltaEncoder:
     trainer_sync: TrainerSync
     ports: Ports
     view: RunView
+    guard: FiniteGuard
+    _num_checked_tokens: int = 0  # the trainer's tokens when its weights were last known finite
 
     async def encode(self, fragments: Sequence[FragmentId], is_last: Callable[[], bool]) -> bool:
         """Encodes a batch.
@@ -44,18 +47,27 @@ class DeltaEncoder:
         number = self.delta_id.sequence_number + 1
         self.delta_id = replace(self.delta_id, sequence_number=number)
 
+        trainer = self.trainer_sync.trainer
+
         async def use_snapshot() -> bool:
+            num_tokens = trainer.totals.num_tokens
             try:
                 await self._encode(fragments, is_last=is_last())
             except TrainingError as error:
-                trackers = self.trainer_sync.trackers
-                await self.trainer_sync.discard_progress([f for f in fragments if f in trackers])
                 reason = f"{error}: it goes on from the run's weights"
                 report_failure(self.ports.events, "encode", reason)
                 return False
+            self._num_checked_tokens = num_tokens
             return True
 
-        return await self.trainer_sync.trainer.read(fragments, use_snapshot)
+        num_unchecked = trainer.totals.num_tokens - self._num_checked_tokens
+        is_finite = await trainer.read(fragments, use_snapshot)
+        if num_unchecked or not is_finite:  # An empty delta does not show that steps are finite.
+            self.guard.record_delta(is_finite=is_finite)
+        if not is_finite:
+            await self.trainer_sync.discard_non_finite(self._num_checked_tokens)
+            self._num_checked_tokens = trainer.totals.num_tokens
+        return is_finite
 
     async def _encode(self, fragments: Sequence[FragmentId], *, is_last: bool) -> None:
         trainer = self.trainer_sync.trainer

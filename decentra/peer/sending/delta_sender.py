@@ -66,7 +66,8 @@ class DeltaSender(Sender):
         return await departure.wait()
 
     def pace_trainer(self) -> None:
-        self.schedule.pace_trainer(is_rolling_back=self.replica.is_rolling_back)
+        self.guard.update()
+        self.schedule.pace_trainer(must_wait=self.replica.is_rolling_back or self.guard.is_paused)
 
     def _is_merged(self, fragment: FragmentId) -> bool:
         tracker = self.trainer_sync.trackers[fragment]
@@ -105,7 +106,8 @@ class DeltaSender(Sender):
 
     def _on_trainer_steps(self) -> None:
         self._stepped_at = loop_time()
-        if self._trainer.is_finished or self.schedule.is_due(loop_time()):
+        has_stopped = self._trainer.is_finished or self.guard.has_new_overflow
+        if has_stopped or self.schedule.is_due(loop_time()):
             self.wakeup.set()
 
     def _free_fragments(self) -> list[FragmentId]:

@@ -67,7 +67,7 @@ class Departure:
             return []
         view = self.session.view
         trainers = [peer for peer in view.peers.values() if peer.role is Role.TRAINER]
-        return [peer for peer in trainers if peer.peer != view.me and not peer.is_done]
+        return [peer for peer in trainers if peer.peer != view.me and not peer.is_idle]
 
     def _patience_s(self, unfinished: Sequence[PeerView]) -> float:
         """Returns how long this peer stays if nothing changes."""

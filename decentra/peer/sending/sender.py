@@ -13,6 +13,7 @@ from decentra.peer.network.session import ServiceSession
 from decentra.peer.ports import Ports
 from decentra.peer.sending.delta_encoder import DeltaEncoder
 from decentra.peer.sending.delta_pusher import DeltaPusher
+from decentra.peer.sending.finite_guard import FiniteGuard
 from decentra.peer.tasks import Signal
 from decentra.peer.weights.replica import Replica
 from decentra.peer.weights.trainer_sync import TrainerSync
@@ -31,6 +32,7 @@ class Sender(ABC):
         pusher: Delivers the deltas.
         ports: The worker and the events.
         wakeup: Is set when `step` may have work.
+        guard: Pauses the trainer while its steps are not finite.
     """
 
     process: str
@@ -44,9 +46,10 @@ class Sender(ABC):
         self.wakeup = Signal(self.session.changed, self.replica.progressed, self.pusher.changed)
         self._view = self.session.view
         self._trainer = self.trainer_sync.trainer
+        self.guard = FiniteGuard(self.session, self.trainer_sync, self.ports.events)
         first_id = DeltaId(self.process, 0)
         self._encoder = DeltaEncoder(
-            first_id, self.replica.weights, self.trainer_sync, self.ports, self._view
+            first_id, self.replica.weights, self.trainer_sync, self.ports, self._view, self.guard
         )
 
     @abstractmethod

@@ -75,6 +75,7 @@ class SliceSender(Sender):
     def pace_trainer(self) -> None:
         """Tells the trainer its slice. It may make steps only while that slice can still count."""
         view = self._view
+        self.guard.update()
         if self._is_trial is None and view.is_current and view.peer(view.me).name:
             state = view.state
             is_alone = state.manifest.stop.peers == 1 and len(state.participants) <= 1
@@ -103,7 +104,7 @@ class SliceSender(Sender):
             )
             limit = current.step_limit if self._is_open(current) else 0
         self._trainer.set_pace(pace)
-        self._trainer.set_step_limit(limit)
+        self._trainer.set_step_limit(0 if self.guard.is_paused else limit)
 
     async def step(self, pushes: asyncio.TaskGroup) -> bool:
         """Begins, encodes or offers a slice. Returns whether there may be more to do at once."""
@@ -111,6 +112,8 @@ class SliceSender(Sender):
         if (self.data_size, self.has_sent_all) != self._declared:
             self._declared = (self.data_size, self.has_sent_all)
             self.session.is_heartbeat_due.set()
+        if self.guard.is_paused:
+            return False
         current = self._slice
         if current is None or not self._is_open(current):
             return await self._begin_next()
@@ -195,6 +198,9 @@ class SliceSender(Sender):
         encoder = self._encoder
         encoder.delta_id = replace(encoder.delta_id, round=current.round, start=current.weights)
         while not await encoder.encode(fragments, lambda: is_last):
+            if self.guard.is_paused:
+                self._slice = None  # The round waits, so that no further rows are lost.
+                return False
             self.pusher.trained_fraction = 0.0
         current.is_encoded = True
         return True

@@ -29,9 +29,10 @@ from decentra.peer.weights.apply import AppliedChange, ApplyJob, apply_batch
 from decentra.peer.weights.backlog import Backlog
 from decentra.peer.weights.earlier_rounds import EarlierRounds
 from decentra.peer.weights.fetcher import Fetcher, ReadyChange
+from decentra.peer.weights.rescue import Rescue
 from decentra.peer.weights.trainer_sync import TrainerSync
 from decentra.peer.weights.weight_table import WeightTable
-from decentra.protocol import log, timing
+from decentra.protocol import lineage, log, timing
 from decentra.protocol.auth.signed_log import Continuation
 from decentra.protocol.messages import NO_DIGEST
 from decentra.protocol.requests import GetBlob
@@ -42,6 +43,7 @@ from decentra.storage.replica_state import (
     ReplicaState,
     read_replica_state,
 )
+from decentra.storage.rescued import RescuedCopy
 
 REQUEST_COST_BYTES = 16 << 10  # what could be sent in the time that one request takes
 MAX_SAVED_BYTES_PER_S = 50e3  # the state of a large model lists many files, and is saved less often
@@ -62,6 +64,7 @@ class Replica:
         backlog: The changes that the log has and the weights lack.
         fetcher: Gets the payloads of those changes.
         earlier_rounds: The rounds that the stored files lead to.
+        rescue: Keeps copies of the weights that the host has lost.
         has_weights: This peer has had the weights of all fragments at least once.
         progressed: Is set after a step that applied changes.
         changed: Is also set when the log has moved, or a fetch has ended.
@@ -79,6 +82,7 @@ class Replica:
         self.backlog = Backlog(session.view)
         self.fetcher = Fetcher(session.view, self.backlog, weights, links, ports.events)
         self.earlier_rounds = EarlierRounds(session.view.state, weights, ports)
+        self.rescue = Rescue(weights, ports)
         self.has_weights = False
         self.progressed = Signal()
         self.changed = Signal(session.changed, self.fetcher.changed, self.progressed)
@@ -194,6 +198,8 @@ class Replica:
     def follow(self, continuation: Continuation) -> None:
         """Appends new entries to the log, and queues the changes that they make."""
         self._has_unsaved_news = True
+        branch = self._state.branch
+        has_lost_commits = self._prepare_for_lost_commits(continuation)
         is_replay = self._state.number == 0 and self._state.manifest.model.has_new_adapter
         for verified in continuation.entries:
             moved = self._view.signed_log.append(verified)
@@ -215,6 +221,30 @@ class Replica:
             for change in self.backlog.next_changes():
                 if not self.fetcher.can_compute(change):  # its updates were more bytes
                     self.backlog.skip_to_newest(change.fragment)
+        if self._trainer_sync is not None and (has_lost_commits or self._state.branch != branch):
+            self._trainer_sync.is_rewinding = True
+
+    def _prepare_for_lost_commits(self, continuation: Continuation) -> bool:
+        """Returns whether new entries lack commits of this peer's log, and schedules a copy."""
+        snapshot = next((verified.entry for verified in continuation.entries), None)
+        state = self._state
+        if not (continuation.is_jump and isinstance(snapshot, log.Snapshot)):
+            return False
+        if lineage.includes_commit(snapshot.last_commits, state.last_commit):
+            return False
+        reason = (
+            "the host went on without the newest rounds that this peer had; "
+            "this peer takes the run's weights, and keeps its unmerged work or trains it again"
+        )
+        self._ports.events.emit("log-lost", reason=reason)
+        # With a take-over, the organiser has chosen a longer history than this peer's.
+        is_take_over = snapshot.term.host != state.term.host
+        is_superseded = is_take_over and snapshot.num_commits >= state.num_commits
+        if self.has_weights and not (is_superseded or self._view.is_host):
+            copy = RescuedCopy(state.num_rounds, state.last_commit)
+            entries = self._view.signed_log.tail
+            self.rescue.schedule(copy, ReplicaState(entries, (), (), self.earlier_rounds.recent))
+        return True
 
     def _is_stale(self, fragment: FragmentId) -> bool:
         has_newest = self.weights.state_of(fragment) == self._state.fragment_states[fragment]
@@ -275,6 +305,9 @@ class Replica:
             if ready:
                 await self._apply(ready)
             await self._start_training_if_complete()
+            self._end_rewind_if_complete()
+            if self.is_up_to_date:
+                await self.rescue.delete_recovered(self._state)
             if self._view.is_host:
                 await self.earlier_rounds.take_due_checkpoints(self.position)
             if self._is_save_due():
@@ -284,6 +317,12 @@ class Replica:
             if ready:
                 self.progressed.set()
         return bool(ready)
+
+    def _end_rewind_if_complete(self) -> None:
+        if self._trainer_sync is None or not self._trainer_sync.is_rewinding:
+            return
+        if not self.is_rolling_back and not any(map(self.backlog.is_unsettled, self.weights)):
+            self._trainer_sync.end_rewind()
 
     def _queue_missing_fragments(self) -> None:
         for fragment in self._state.fragment_states:
@@ -329,6 +368,7 @@ class Replica:
 
     async def _apply_batch(self, batch: Sequence[ReadyChange]) -> None:
         async with self.weights.lock:
+            await self.rescue.write_pending()
             # The backlog may have changed during the wait for the trainer and the lock.
             jobs = [self._job_for(item) for item in batch if self.backlog.is_next(item.change)]
             is_sync = self._state.manifest.is_sync
@@ -380,6 +420,8 @@ class Replica:
         except (RejectedPayload, IntegrityError) as error:
             self._ports.events.emit("damaged-file", file=STATE_FILE, reason=str(error))
         self._work = None
+        if not is_cancelled():
+            await self.rescue.load()
 
     async def _continue_from(self, state: ReplicaState, is_cancelled: Callable[[], bool]) -> None:
         self._view.signed_log.extend(state.entries)
@@ -444,6 +486,7 @@ class Replica:
     async def _save(self) -> None:
         if not self._has_state_to_save():
             return
+        await self.rescue.write_pending()
         files = tuple(store.files for store in self.weights.values())
         state = ReplicaState(
             entries=self._view.signed_log.tail,

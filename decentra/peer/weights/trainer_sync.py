@@ -28,12 +28,18 @@ class TrainerSync:
 
     Attributes:
         trainer: The training loop in the other process.
+        is_rewinding: The log has discarded the weights that the trainer still has.
+        num_rewinds: How often the trainer's weights were replaced for that reason.
+        num_discarded_tokens: The tokens of the steps that `discard_non_finite` has dropped.
     """
 
     def __init__(
         self, trainer: TrainerProxy, manifest: Manifest, weights: WeightTable, ports: Ports
     ) -> None:
         self.trainer = trainer
+        self.is_rewinding = False
+        self.num_rewinds = 0
+        self.num_discarded_tokens = 0
         self._manifest = manifest
         self._weights = weights
         self._ports = ports
@@ -106,6 +112,25 @@ class TrainerSync:
             for fragment in self._trackers.keys() & fragments:
                 self._trackers[fragment].forget(self.trainer.progress_of(fragment))
         await self.load(fragments)
+
+    async def discard_non_finite(self, num_finite_tokens: int) -> None:
+        """Reloads all trained weights, and removes the steps up to that reload from all counts.
+
+        Args:
+            num_finite_tokens: The trainer's token count when its weights were last finite.
+        """
+        await self.discard_progress(list(self._trackers))
+        await self.trainer.wait_until_applied()
+        async with self._weights.lock:
+            for fragment, tracker in self._trackers.items():
+                tracker.forget(self.trainer.progress_of(fragment))
+        self.num_discarded_tokens += self.trainer.totals.num_tokens - num_finite_tokens
+
+    def end_rewind(self) -> None:
+        """Invalidates the trainer's losses, once it has been sent the weights of the new branch."""
+        self.is_rewinding = False
+        self.num_rewinds += 1
+        self.trainer.forget_losses()
 
     async def show_weights(self) -> None:
         """Lends the committed weights to the trainer, which evaluates them."""

@@ -34,7 +34,7 @@ from decentra.protocol.coordination import admission
 from decentra.protocol.coordination.admission import Applicant
 from decentra.protocol.coordination.clock import Clock
 from decentra.protocol.coordination.commit_entry import build_commit
-from decentra.protocol.coordination.diagnostics import ClippingHistory, describe_wait
+from decentra.protocol.coordination.diagnostics import ClippingHistory, RoundTimer, describe_wait
 from decentra.protocol.coordination.effects import Effect, Send, Write
 from decentra.protocol.coordination.ending import Ending
 from decentra.protocol.coordination.expert_placer import ExpertPlacer
@@ -110,6 +110,7 @@ class Coordinator:
         self.clipping = ClippingHistory()
         self._reports: dict[FragmentId, UpdateReport] = {}  # that are not committed yet
         self._committed_at = now  # or when the service started
+        self._round_timer = RoundTimer(now)
 
     def load(self, state: RunState) -> None:
         """Copies the state that an earlier term has led to. No revocation is forgotten."""
@@ -361,6 +362,7 @@ class Coordinator:
         self.clipping.record(entry)
         self._committed_at = now
         if state.num_rounds > rounds_before:
+            self._round_timer.record_round(now)
             self.scheduler.on_round_end()
         return effects
 
@@ -426,3 +428,7 @@ class Coordinator:
         """Returns a sentence for people that says what the run is doing, or what it waits for."""
         round_age_s = max(0.0, now - self._committed_at)
         return describe_wait(self.recovery, self.views.clock, round_age_s)
+
+    def is_stalled(self, now: float) -> bool:
+        """See `RoundTimer.is_stalled`."""
+        return self._round_timer.is_stalled(self.recovery, self.views.clock, now)

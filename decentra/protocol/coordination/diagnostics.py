@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 from collections import deque
 from collections.abc import Collection
@@ -9,12 +10,15 @@ from dataclasses import dataclass, field
 
 from decentra.ids import PeerId
 from decentra.protocol import log, roster
+from decentra.protocol.coordination.ending import NOTABLE_WAIT_S
 from decentra.protocol.coordination.membership import Membership
 from decentra.protocol.coordination.recovery import Recovery
 from decentra.protocol.messages import ClockView
 from decentra.protocol.names import MAX_LISTED_PEERS, list_peers
 
 NUM_RECENT_DELTAS = 32  # `ClippingHistory` keeps this number for each trainer
+NUM_TIMED_ROUNDS = 8
+STALL_FACTOR = 10  # A round that exceeds all recent ones by this factor counts as stalled.
 LOST_WEIGHTS = (
     "the host lacks the newest weights, and waits until a peer has given them; "
     "'decentra host --take-over' goes on from any peer's folder"
@@ -45,6 +49,33 @@ class ClippingHistory:
             if any(recent):
                 fractions.append((peer, round(sum(recent) / len(recent), 2)))
         return tuple(fractions)
+
+
+@dataclass
+class RoundTimer:
+    """Measures the duration of recent rounds, to detect a stalled run.
+
+    Attributes:
+        round_began_at: When the last round was completed, or else when the service started.
+    """
+
+    round_began_at: float
+    _durations_s: deque[float] = field(default_factory=lambda: deque(maxlen=NUM_TIMED_ROUNDS))
+
+    def record_round(self, now: float) -> None:
+        """Records that a round was completed."""
+        self._durations_s.append(now - self.round_began_at)
+        self.round_began_at = now
+
+    def is_stalled(self, recovery: Recovery, clock: ClockView, now: float) -> bool:
+        """Returns whether a run that has begun is blocked, or is far slower than it used to be."""
+        state = recovery.membership.state
+        age_s = now - self.round_began_at
+        if state.is_over or not state.num_commits or age_s < NOTABLE_WAIT_S:
+            return False
+        if clock.is_held_up or recovery.lost_since or not recovery.membership.active_trainers():
+            return True
+        return age_s > STALL_FACTOR * max(self._durations_s, default=math.inf)
 
 
 def describe_wait(recovery: Recovery, clock: ClockView, round_age_s: float) -> str:
@@ -79,6 +110,8 @@ def describe_wait(recovery: Recovery, clock: ClockView, round_age_s: float) -> s
         return "no peer trains"
     if not any(trainer.has_weights for trainer in trainers):
         return f"waits for {list_peers(trainer.peer for trainer in trainers)} to get the weights"
+    if unfinished and not membership.active_trainers():
+        return "no peer trains"
     if not unfinished:
         return "all peers have done their steps"
     age = f"; the newest round was {round_age_s:.0f} s ago" if state.num_commits else ""

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 
 from decentra.ids import Digest, FragmentId, PeerId
 from decentra.protocol import log, pacing, timing
-from decentra.protocol.messages import Goodbye, Heartbeat, Hello, PeerView, Role
+from decentra.protocol.messages import Counters, Goodbye, Heartbeat, Hello, PeerView, Role
 from decentra.protocol.run_state import RunState
 
 MAX_ABSENT = 64  # peers that have left and still have a record
@@ -81,7 +81,7 @@ class Membership:
     def active_trainers(self) -> list[PeerRecord]:
         """Returns the present trainers that have weights and still train."""
         trainers = self.present_trainers()
-        return [trainer for trainer in trainers if trainer.has_weights and not trainer.is_done]
+        return [trainer for trainer in trainers if trainer.has_weights and not trainer.is_idle]
 
     def expect_recent_members(self) -> None:
         """Begins a term with records of the host and of the members that contributed last."""
@@ -108,6 +108,10 @@ class Membership:
                 self._put(self._record_of(entry.peer))
             case log.Stopping():
                 self.version += 1
+            case log.Rollback():
+                for record in list(self.peers.values()):
+                    counters = self._on_current_branch(record.counters)
+                    self._put(replace(record, counters=counters), is_news=False)
             case log.Revocation():
                 self.mark_absent(PeerId(entry.subject), f"revoked: {entry.reason}")
 
@@ -180,10 +184,11 @@ class Membership:
         """Records what a peer reports about itself."""
         # Counters go to all peers, so they must not be longer than necessary.
         expert_tokens = heartbeat.counters.expert_tokens[: self.state.manifest.model.num_experts]
+        counters = self._on_current_branch(heartbeat.counters)
         before = self.peers[peer]
         after = replace(
             before,
-            counters=replace(heartbeat.counters, expert_tokens=expert_tokens),
+            counters=replace(counters, expert_tokens=expert_tokens),
             position=heartbeat.position,
             is_done=heartbeat.is_done,
             failed_peers=frozenset(filter(self.state.is_trusted, heartbeat.failed_peers)),
@@ -237,6 +242,10 @@ class Membership:
             counters = replace(record.counters, state=reason)
             self._put(replace(record, is_live=False, counters=counters))
 
+    def _on_current_branch(self, counters: Counters) -> Counters:
+        """Removes the losses of a report if they were measured before the newest rollback."""
+        return counters if counters.branch == self.state.branch else counters.without_losses()
+
     def _record_of(self, peer: PeerId) -> PeerRecord:
         """The log has the last word on experts and trust, also if a peer has brought it."""
         member = self.state.members[peer]
@@ -257,4 +266,5 @@ def _affects_plan(before: PeerRecord, after: PeerRecord) -> bool:
         # A peer that is done gives up its turn. Without a dense module, there may be no further
         # round that would end it.
         or before.is_done != after.is_done
+        or before.is_idle != after.is_idle
     )

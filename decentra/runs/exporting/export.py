@@ -34,7 +34,12 @@ from decentra.runs.exporting.fetch_weights import (
     reset_experts,
 )
 from decentra.runs.exporting.trained_model import TrainedModel, write_merged, write_result
-from decentra.runs.exporting.training_record import async_record, stages_until, sync_record
+from decentra.runs.exporting.training_record import (
+    async_record,
+    stages_until,
+    sync_record,
+    with_credit,
+)
 from decentra.runs.exporting.weight_average import is_averaged, to_state_dict
 from decentra.runs.losses import warn_of_model
 from decentra.runs.reading.fetch import cache_model
@@ -158,7 +163,8 @@ async def _export(
             coverage["unfinished"] = ""
         training = sync_record(result, coverage["unfinished"])
     else:
-        training = async_record(status.swarm.peers, evaluations or (), details["num_rounds"])
+        training = async_record(status.state, evaluations or (), details["num_rounds"])
+    training = with_credit(training, status.state)
     training = replace(training, warning=f"{training.warning} {loss_warning}".strip())
     training = replace(training, stages=stages_until(status.state, details["num_rounds"]))
     trained = replace(trained, training=training)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
+from decentra.config import RunKind
 from decentra.models.hf.card import TrainingRecord
 from decentra.protocol.evaluation import PeerEvaluation
-from decentra.protocol.messages import PeerView, Role
 from decentra.protocol.run_state import RunState
 from decentra.protocol.stages import usage_of
 from decentra.runs.coverage import MIN_COVERAGE
@@ -32,28 +33,42 @@ def sync_record(result: ResultReport, unfinished: str) -> TrainingRecord:
 
 
 def async_record(
-    peers: Sequence[PeerView], evaluations: Sequence[PeerEvaluation], num_rounds: int
+    state: RunState, evaluations: Sequence[PeerEvaluation], num_rounds: int
 ) -> TrainingRecord:
-    """Returns the trainers by name, each with its evaluation that is nearest to the weights.
+    """Returns each trainer's newest evaluation of the exported weights or of their ancestors.
 
     Args:
-        peers: The run's peers.
-        evaluations: Each peer's oldest first. They may be of further peers, which have left.
+        state: The run.
+        evaluations: The recorded losses, each peer's oldest first.
         num_rounds: The round of the exported weights.
     """
-    names = [peer.name for peer in peers if peer.role is Role.TRAINER]
-    names += [evaluation.name for evaluation in evaluations]
-    figures = dict.fromkeys(names, ("-", "-", "-"))
-    measured = [item for item in evaluations if item.held_out_loss is not None]
-    farthest_first = sorted(measured, key=lambda item: -abs(item.round - num_rounds))
-    for evaluation in farthest_first:
-        figures[evaluation.name] = (
-            format_figure(evaluation.initial_held_out_loss, ".3f"),
-            format_figure(evaluation.held_out_loss, ".3f"),
-            str(evaluation.round),
-        )
+    figures = {}
+    for evaluation in evaluations:
+        is_earlier = state.is_ancestor(evaluation.branch, evaluation.round, of_round=num_rounds)
+        if is_earlier and evaluation.held_out_loss is not None:
+            figures[evaluation.name] = (
+                format_figure(evaluation.initial_held_out_loss, ".3f"),
+                format_figure(evaluation.held_out_loss, ".3f"),
+                str(evaluation.round),
+            )
     rows = [(name, *figures[name]) for name in sorted(figures)]
     return TrainingRecord(num_rounds, [ASYNC_TITLES, *rows], LOSSES)
+
+
+def with_credit(record: TrainingRecord, state: RunState) -> TrainingRecord:
+    """Adds a column with each contributor's merged tokens to a record's table."""
+    unit = "inputs" if state.manifest.kind is RunKind.CUSTOM else "tokens"
+    members = state.members.values()
+    tokens = {member.name: member.num_tokens for member in members if member.contributed}
+    titles, *rows = record.table
+    unlisted = sorted(tokens.keys() - {cells[0] for cells in rows})
+    rows += [(name, *["-"] * (len(titles) - 1)) for name in unlisted]
+    table = [(*titles, f"merged {unit}")]
+    table += [(*cells, f"{tokens.get(cells[0], 0):,}") for cells in rows]
+    remark = f"The merged {unit} are totals over the whole run"
+    if state.branch:
+        remark += ", including rounds that were rolled back"
+    return replace(record, table=table, remark=f"{record.remark.rstrip()} {remark}.")
 
 
 def stages_until(state: RunState, num_rounds: int) -> list[str]:

@@ -33,6 +33,7 @@ from decentra.protocol.messages import (
 from decentra.protocol.requests import GetBlob
 from decentra.runs import peer_state
 from decentra.runs.cache import model_folder
+from decentra.runs.losses import without_discarded
 from decentra.runs.reading.reader import RunReader
 from decentra.runs.run_dir import LOG_FILE, RUN_PUBLIC_KEY_FILE, RunDir
 from decentra.runtime.logs import LogEvents
@@ -107,8 +108,9 @@ class FolderReader(RunReader):
         if self.stored.history is None:
             return None
         evaluations = read_evaluations(Folder(self.stored.root))
-        revoked = self.stored.signed_log.state.revoked
-        return [item for item in evaluations if item.peer not in revoked]
+        state = self.stored.signed_log.state
+        valid = without_discarded(evaluations, state)
+        return [item for item in valid if item.peer not in state.revoked]
 
     async def round_history(self) -> RoundHistory | None:
         return self.stored.history

@@ -79,10 +79,11 @@ STATUS: dict[str, Any] = {
     "forgetting": 0.04,
     "loss_unit": "nats per token",
     "count_unit": "tokens",
-    "divergence": "The training seems to have diverged.",
+    "warnings": {"divergence": "The training seems to have diverged."},
     "num_live": 1,
     "num_participating": 1,
     "num_tokens": 5,
+    "num_merged_tokens": 5,
     "waits_for": "peers train; the newest round was 3 s ago",
 }
 CURVES = {
@@ -216,7 +217,7 @@ def test_a_phone_draws_the_page_and_follows_the_run() -> None:
         await tab.get_by_role("cell", name="anna <b>", exact=True).wait_for()  # not read as HTML
         for title in ("Held-out loss", "Training loss", "reward"):
             await tab.get_by_role("img", name=title).locator("circle").first.wait_for()
-        await tab.get_by_role("alert").get_by_text(STATUS["divergence"]).wait_for()
+        await tab.get_by_role("alert").get_by_text(STATUS["warnings"]["divergence"]).wait_for()
         await tab.get_by_role("heading", name="Held-out loss nats per token").wait_for()
         await tab.get_by_role("cell", name="0.125", exact=True).wait_for()
         await tab.get_by_role("cell", name="95%", exact=True).wait_for()

@@ -298,7 +298,7 @@ async def test_steps_through_a_grad_scaler_are_counted(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("is_fused", [True, False])
 @in_event_loop
-async def test_overflows_do_not_count_and_endless_ones_end_the_loop(
+async def test_overflows_do_not_count_and_endless_ones_pause_the_loop(
     tmp_path: Path, is_fused: bool
 ) -> None:
     model = one_weight()
@@ -316,9 +316,16 @@ async def test_overflows_do_not_count_and_endless_ones_end_the_loop(
 
         await in_thread(train, [torch.inf, torch.inf, 1.0])
         assert optimizer.state[model.weight]["step"] == pair.loop.num_steps == 20
-        with pytest.raises(TrainingError, match="overflow in fp16"):
-            await in_thread(train, [torch.inf])
-        assert pair.loop.num_steps == 20
+        if not is_fused:  # A `GradScaler` never calls this optimizer, so no step is seen at all.
+            with pytest.raises(TrainingError, match="overflow in fp16"):
+                await in_thread(train, [torch.inf])
+            return
+        training = in_thread(train, [torch.inf])
+        await wait_until(lambda: pair.proxy.totals.num_overflow_reports)
+        await pair.proxy.settle()  # The paused loop still serves requests.
+        assert (pair.proxy.totals.num_overflow_reports, pair.loop.num_steps) == (1, 20)
+        pair.loop.stop()
+        await training
 
 
 @in_event_loop

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from decentra.monitoring.status import warnings_of
 from tests.unit.monitoring.evaluating_run import EvaluatingRun
 
 
@@ -12,7 +11,7 @@ def test_status_names_the_peers_with_4_bits_unless_all_have_them(tmp_path: Path)
     run = EvaluatingRun(tmp_path)
     run.report("dora", 0, 1.0, num_frozen_bits=4)
     run.report("fred", 0, 1.0, num_frozen_bits=4)
-    assert not warnings_of(run.status())
+    assert not run.status()["warnings"]
     run.report("gus", 0, 1.0, num_frozen_bits=16)
-    (warning,) = warnings_of(run.status())
+    (warning,) = run.status()["warnings"].values()
     assert "4 bits: dora, fred." in warning

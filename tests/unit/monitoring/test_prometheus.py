@@ -16,7 +16,7 @@ def scrape() -> str:
     peer: dict[str, Any] = {metric.key: 1 for metric in PEER_METRICS}
     peer.update(metrics={}, name='a"b', peer="12D3KooWabcdefgh")
     status: Any = {metric.key: 2 for metric in RUN_METRICS}
-    status.update(name="my-run", held_out_loss=None, peers=[peer])
+    status.update(name="my-run", held_out_loss=None, peers=[peer], warnings={})
     return format_metrics(status)
 
 

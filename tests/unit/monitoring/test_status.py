@@ -160,7 +160,11 @@ def test_fixed_shares_name_all_owners_and_raise_no_alarm() -> None:
             "1 peer trains. 0 rounds done. Held-out loss: 1.934.",
         ),
         (
-            {"peers": [{"role": "trainer", "is_live": True, "position": 0}]},
+            {
+                "peers": [
+                    {"role": "trainer", "is_live": True, "position": 0, "is_non_finite": False}
+                ]
+            },
             "1 peer downloads the model. 0 rounds done.",
         ),
         (

@@ -33,7 +33,7 @@ class Machine:
         self.available_bytes = 100 * GIB
         self.notices: list[str] = []
         blobs = BlobStore(folder / "blobs")
-        ports = Ports(None, None, blobs, blobs, Folder(folder), compute, self)
+        ports = Ports(None, None, blobs, blobs, Folder(folder), None, compute, self)
         self.weights = WeightTable(layout, ports, is_storage_peer=False)
         self.residency = Residency(manifest, self.weights, self, lambda: self.available_bytes)
         for fragment in layout.fragments:

@@ -39,7 +39,9 @@ def test_an_update_is_committed_once_the_host_reports_it() -> None:
     update = report(coordinator, 1, ANNA, BEN, reducer=BEN, residual=fake_digest("rest"))
     assert coordinator.handle(BEN, update, 0.0) + coordinator.commit(0.0) == []
 
-    senders = (log.CommittedDelta(ANNA, "p", 1, 5), log.CommittedDelta(BEN, "p", 1, 5))
+    senders = tuple(
+        log.CommittedDelta(peer, "p", 1, 5, num_credited_tokens=5) for peer in (ANNA, BEN)
+    )
     logged = log.Update(
         DENSE,
         update=update.update,

@@ -152,7 +152,7 @@ def test_long_and_deeply_nested_input_is_refused() -> None:
 def test_input_may_omit_defaults_and_output_has_all_fields_in_order() -> None:
     weights = b'"weights":[["dense/0","%b"]]' % fake_digest("x").encode()
     short = b'{"reason":"because",%b}' % weights
-    defaults = b'"keeps_progress":false,"round":null,"lr_factor":null'
+    defaults = b'"keeps_progress":false,"round":null,"lr_factor":null,"restored_round":null'
     canonical = b'{%b,"reason":"because",%b}' % (weights, defaults)
     assert from_bytes(log.Rollback, short) == ROLLBACK
     assert to_bytes(ROLLBACK) == canonical

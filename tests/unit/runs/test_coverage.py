@@ -188,7 +188,12 @@ def test_losses_of_undone_rounds_are_forgotten(tmp_path: Path, num_unseen_rounds
         run.close(anna=1)
         number = run.state.num_rounds
         weights = run.state.weights_of_round(number)
-        counters = Counters(held_out_loss=loss, held_out_round=number, held_out_weights=weights)
+        counters = Counters(
+            held_out_loss=loss,
+            held_out_round=number,
+            held_out_weights=weights,
+            branch=run.state.branch,
+        )
         run.coordinator.handle(ANNA, Heartbeat(1, counters), 1.0)
         evaluations.sample()
 

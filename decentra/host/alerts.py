@@ -1,0 +1,41 @@
+"""Logs the warnings of `decentra status` on the host, when each begins and when it ends."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from decentra.runtime.system import EventSink
+
+POLL_S = 2.0
+_NUMBER = re.compile(r"[0-9][0-9.,e+-]*")
+
+
+@dataclass
+class WarningReporter:
+    """Emits the events "warning" and "warning-ended"."""
+
+    events: EventSink
+    _active: dict[str, str] = field(default_factory=dict)  # each kind's text, without its numbers
+
+    async def run(self, get_warnings: Callable[[], Mapping[str, str]]) -> None:
+        """Polls the run's warnings until the task is cancelled."""
+        while True:
+            await asyncio.sleep(POLL_S)
+            self.update(get_warnings())
+
+    def update(self, warnings: Mapping[str, str]) -> None:
+        """Reports the changes since the last call. A change of only a number is not reported.
+
+        Args:
+            warnings: The text of each active warning, by kind.
+        """
+        active = {kind: _NUMBER.sub("#", text) for kind, text in warnings.items()}
+        for kind in sorted(self._active.keys() - active.keys()):
+            self.events.emit("warning-ended", kind=kind)
+        for kind, text in warnings.items():
+            if active[kind] != self._active.get(kind):
+                self.events.emit("warning", kind=kind, reason=text)
+        self._active = active

@@ -1,0 +1,140 @@
+"""Pauses a trainer whose steps keep producing NaN or infinite values.
+
+The cause may be this peer's device or data, but also the run's weights or learning rate. The peer
+therefore pauses instead of exiting, and retries after a rollback or a new stage. It exits only if
+another peer stays finite on the same weights.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from decentra.ids import PeerId
+from decentra.peer.network.session import ServiceSession
+from decentra.peer.weights.trainer_sync import TrainerSync
+from decentra.runtime.system import EventSink
+
+MAX_DISCARDED_DELTAS = 3  # in a row; a single bad batch spoils only one delta
+# Another peer may have computed its first new delta before this peer paused, but not its second.
+NUM_NEW_DELTAS = 2
+
+PAUSED_STATE = "paused: not finite"
+_NON_FINITE_WEIGHTS = f"this peer's weights were not finite {MAX_DISCARDED_DELTAS} times in a row"
+_OVERFLOW = "this peer's gradients are not finite at any loss scale"
+_LOCAL_ADVICE = (
+    "Check its device, data and learning rate. If it trains in fp16, use bf16 or fp32, for example "
+    "with the option --sft bf16=true or --device cpu"
+)
+
+
+class FiniteGuard:
+    """Decides when a non-finite trainer pauses, retries and fails.
+
+    Args:
+        session: Provides the run's state, and sends a heartbeat after each change.
+        trainer_sync: The trainer.
+        events: Receives the messages for the user.
+
+    Attributes:
+        cause: Why the trainer is paused; empty if it is not.
+        error: Why the peer must exit; empty unless it must.
+    """
+
+    def __init__(
+        self, session: ServiceSession, trainer_sync: TrainerSync, events: EventSink
+    ) -> None:
+        self.cause = ""
+        self.error = ""
+        self._session = session
+        self._trainer_sync = trainer_sync
+        self._events = events
+        self._num_discarded = 0
+        self._num_overflow_reports = 0
+        self._conditions = (0, 0)
+        self._paused_at_round = 0
+        self._seen_deltas = defaultdict[PeerId, set[object]](lambda: {None})
+
+    @property
+    def is_paused(self) -> bool:
+        return bool(self.cause)
+
+    @property
+    def has_new_overflow(self) -> bool:
+        """Whether the trainer has reported a persistent overflow that `update` has not handled."""
+        return self._trainer_sync.trainer.totals.num_overflow_reports > self._num_overflow_reports
+
+    def record_delta(self, *, is_finite: bool) -> None:
+        """Records the outcome of an attempt to encode a delta."""
+        self._num_discarded = 0 if is_finite else self._num_discarded + 1
+        if self._num_discarded >= MAX_DISCARDED_DELTAS:
+            self._pause(_NON_FINITE_WEIGHTS)
+
+    def update(self) -> None:
+        """Pauses, resumes or fails, according to the trainer's reports and the run's state."""
+        conditions = (self._trainer_sync.num_rewinds, len(self._session.view.state.stages))
+        if conditions != self._conditions:
+            self._conditions = conditions
+            self._retry()
+        if self.has_new_overflow:
+            self._num_overflow_reports += 1
+            self._pause(_OVERFLOW)
+        can_compare = self.is_paused and not self._trainer_sync.is_rewinding
+        if can_compare and not self._session.view.state.is_stopping and self._are_others_finite():
+            self.error = (
+                f"{self.cause}, while other peers stay finite on the same weights. {_LOCAL_ADVICE}"
+            )
+
+    def _pause(self, cause: str) -> None:
+        if self.is_paused:
+            return
+        self.cause = cause
+        self._trainer_sync.trainer.set_step_limit(0)
+        state = self._session.view.state
+        self._paused_at_round = state.num_rounds
+        self._seen_deltas.clear()
+        self._seen_deltas.update({peer: {delta} for peer, delta in self._newest_deltas().items()})
+        self._report(
+            f"{cause}, so it pauses. It retries when the organiser rolls the run back or starts a "
+            f"new stage. Ctrl-C leaves the run. {_LOCAL_ADVICE}"
+        )
+
+    def _retry(self) -> None:
+        self._num_discarded = 0
+        if self.is_paused:
+            self.cause = ""
+            self._report("the run's weights or stage have changed, so this peer trains again")
+
+    def _report(self, reason: str) -> None:
+        self._events.emit("finite-state", reason=reason)
+        self._session.is_heartbeat_due.set()
+
+    def _are_others_finite(self) -> bool:
+        if self._session.view.state.manifest.is_sync:
+            return self._have_others_trained_slices()
+        for peer, delta in self._newest_deltas().items():
+            self._seen_deltas[peer].add(delta)
+        return any(len(deltas) > NUM_NEW_DELTAS for deltas in self._seen_deltas.values())
+
+    def _have_others_trained_slices(self) -> bool:
+        """Returns whether another peer has completed the slice that this peer could not train.
+
+        A non-finite peer delivers empty slices before it pauses, and these do not count.
+        """
+        view = self._session.view
+        state = view.state
+        has_advanced = state.num_rounds > self._paused_at_round
+        others = set(state.participants if has_advanced else view.swarm.clock.delivered)
+        others.discard(view.peer(view.me).name)
+        if state.closed_rounds:
+            kept = zip(state.participants, state.closed_rounds[-1].kept, strict=False)
+            others &= {name for name, fraction in kept if fraction}
+        return bool(others)
+
+    def _newest_deltas(self) -> dict[PeerId, tuple[int, str]]:
+        """Returns the sequence number and the process of each other peer's newest merged delta."""
+        view = self._session.view
+        return {
+            peer: max((delta.sequence_number, delta.process) for delta in deltas.values())
+            for peer, deltas in view.state.merged_deltas.items()
+            if deltas and peer != view.me
+        }

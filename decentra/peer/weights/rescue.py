@@ -1,0 +1,113 @@
+"""Saves this peer's weights before it follows a host whose log does not include them.
+
+That happens when the host was restored from a backup while its peers were offline. The peer still
+follows the host, because the restore may be deliberate, and only the organiser can decide to
+continue from the copy instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+from decentra.peer.ports import Ports
+from decentra.peer.weights.weight_table import WeightTable
+from decentra.protocol.run_state import RunState
+from decentra.runtime.system import shell_command
+from decentra.storage.replica_state import STATE_FILE, ReplicaState
+from decentra.storage.rescued import RescuedCopy
+
+MAX_COPIES = 2
+
+
+@dataclass
+class Rescue:
+    """Writes, bounds and deletes the copies of one peer.
+
+    Attributes:
+        weights: The committed weights.
+        ports: The disk, the worker and the events.
+        copies: The copies on disk.
+    """
+
+    weights: WeightTable
+    ports: Ports
+    copies: Sequence[RescuedCopy] = ()
+    _pending: tuple[RescuedCopy, ReplicaState] | None = field(default=None, init=False)
+
+    @property
+    def newest_round(self) -> int | None:
+        """The highest round of any copy, or None if there is no copy."""
+        return max((copy.num_rounds for copy in self.copies), default=None)
+
+    def schedule(self, copy: RescuedCopy, state: ReplicaState) -> None:
+        """Requests a copy of the current weights, with the log that they belong to.
+
+        If a copy is already pending, the weights have not changed since, so that request remains.
+        """
+        self._pending = self._pending or (copy, state)
+
+    async def write_pending(self) -> None:
+        """Writes the requested copy. Call it before the weights or the state file change.
+
+        Raises:
+            OSError: The disk is full. The copy is still pending.
+        """
+        if self._pending is None:
+            return
+        copy, state = self._pending
+        self.copies = await self.ports.compute(self.ports.rescued.find)
+        others = [other for other in self.copies if other.num_rounds != copy.num_rounds]
+        ranked = sorted([copy, *others], key=lambda each: each.num_rounds, reverse=True)
+        if copy in ranked[:MAX_COPIES]:
+            files = tuple(store.files for store in self.weights.values())
+            await self.ports.compute(_write_copy, self.ports, copy, replace(state, files=files))
+        for evicted in ranked[MAX_COPIES:]:
+            await self.ports.compute(self.ports.rescued.delete, evicted)
+            self._report_eviction(evicted)
+        self.copies = ranked[:MAX_COPIES]
+        self._pending = None
+        if copy in self.copies:
+            self._report(copy)
+
+    async def load(self) -> None:
+        """Finds the copies of earlier processes, and reminds the user of them."""
+        self.copies = await self.ports.compute(self.ports.rescued.find)
+        for copy in self.copies:
+            self._report(copy)
+
+    async def delete_recovered(self, state: RunState) -> None:
+        """Deletes the copies that the run has continued from. The weights must be up to date."""
+        for copy in [each for each in self.copies if state.includes_commit(each.commit)]:
+            await self.ports.compute(self.ports.rescued.delete, copy)
+            self.copies = [other for other in self.copies if other != copy]
+
+    async def forget_deleted(self) -> None:
+        """Stops reporting the copies that the user has deleted."""
+        if self.copies:
+            found = await self.ports.compute(self.ports.rescued.find)
+            self.copies = [copy for copy in self.copies if copy in found]
+
+    def _report(self, copy: RescuedCopy) -> None:
+        folder = self.ports.rescued.root.absolute() / copy.path
+        reason = (
+            f"the weights of round {copy.num_rounds}, which the host does not have, are kept in "
+            f"{folder}. To continue the run from them, the organiser stops the host and runs this "
+            "command, with a copy of that folder if the host is on another machine:\n"
+            f"    {shell_command('decentra', 'host', 'RUN_DIR', '--take-over', folder)}\n"
+            "If the organiser does not need them, delete the folder"
+        )
+        self.ports.events.emit("weights-rescued", reason=reason, round=copy.num_rounds)
+
+    def _report_eviction(self, copy: RescuedCopy) -> None:
+        reason = (
+            f"the weights of round {copy.num_rounds}, which the host does not have, are discarded, "
+            f"because this peer already keeps {MAX_COPIES} copies with more rounds"
+        )
+        self.ports.events.emit("weights-rescued", reason=reason, round=copy.num_rounds)
+
+
+def _write_copy(ports: Ports, copy: RescuedCopy, state: ReplicaState) -> None:
+    digests = [digest for files in state.files for digest in files.digests]
+    ports.blobs.sync(*filter(ports.blobs.has, digests))
+    ports.rescued.add(copy, {STATE_FILE: state.to_bytes()}, digests)

@@ -1,0 +1,76 @@
+"""Decides which earlier states of a run led to its current weights. No I/O.
+
+A run's history can branch in two ways:
+
+- A rollback discards rounds on purpose and begins a new *branch*. Branches are numbered from 0.
+- A term that starts from an old backup does not have the commits that were made after the backup.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from decentra.protocol.bounds import Count, Label
+
+MAX_EARLIER_TERMS = 32
+
+
+@dataclass(frozen=True, slots=True)
+class BranchPoint:
+    """A rollback of the whole model.
+
+    Attributes:
+        restored_round: The round whose weights were restored.
+        first_round: The run's round directly after the rollback. It equals `restored_round` in a
+            sync run, while an async run never lowers its round.
+    """
+
+    restored_round: Count
+    first_round: Count
+
+
+@dataclass(frozen=True, slots=True)
+class CommitId:
+    """Identifies a commit by the `Term.id` that wrote it and the number of commits up to it."""
+
+    term_id: Label = ""
+    num_commits: Count = 0
+
+
+def is_ancestor(
+    branch_points: Sequence[BranchPoint], branch: int, number: int, *, of_round: int
+) -> bool:
+    """Returns whether the weights of round `number` on `branch` led to those of `of_round`.
+
+    Args:
+        branch_points: The run's rollbacks, oldest first.
+        branch: The number of rollbacks that preceded the weights in question.
+        number: The round of these weights.
+        of_round: A round of the run. A round is its own ancestor.
+    """
+    last_round = of_round
+    for later_branch, point in reversed(list(enumerate(branch_points, start=1))):
+        if last_round < point.first_round:
+            continue
+        if branch == later_branch:
+            return number <= last_round
+        last_round = point.restored_round
+    return branch == 0 and number <= last_round
+
+
+def includes_commit(last_commits: Sequence[CommitId], commit: CommitId) -> bool:
+    """Returns whether a log includes a commit.
+
+    This is the check that Raft and Kafka make with a term and an offset. A commit that is older
+    than all recorded terms is assumed to be included.
+
+    Args:
+        last_commits: The log's last commit in each of its recent terms, oldest first.
+        commit: A commit of any log of the same run.
+    """
+    for last in last_commits:
+        if last.term_id == commit.term_id:
+            return commit.num_commits <= last.num_commits
+    is_truncated = len(last_commits) >= MAX_EARLIER_TERMS
+    return commit.num_commits <= (last_commits[0].num_commits if is_truncated else 0)
