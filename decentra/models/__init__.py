@@ -1,1 +1,1 @@
-"""Models of transformers whose experts are trained or frozen one by one, and their adapters."""
+"""Support for transformers models, including per-expert MoE training and LoRA adapters."""

@@ -1,11 +1,12 @@
-"""LoRA adapters on single experts, and their conversion to and from the file that PEFT loads.
+"""Per-expert LoRA adapters, with conversion to and from the PEFT file format.
 
-PEFT adapts all experts of a fused tensor or none (`target_parameters`), and forms the adapted
-tensor in each forward pass. Peers therefore train adapters of our own, and PEFT gets the result.
+PEFT adapts either all or none of the experts in a fused tensor (`target_parameters`), and it
+materialises the adapted tensor in every forward pass. Peers therefore train with this module's
+LoRA implementation, and the result is exported in PEFT format.
 
-Only B is trained (FFA-LoRA, arXiv 2403.12313). A follows from a layer's name, so it is the same at
-all peers, and the mean of their adapters is the mean of what they change. The experts of a layer
-share one A for each projection.
+Only B is trained (FFA-LoRA, arXiv 2403.12313). A is seeded by the layer name, so it is identical
+on all peers, and averaging the B matrices is equivalent to averaging the weight updates `B @ A`.
+All experts in a layer share one A per projection.
 
 Shapes: T tokens, E experts, R rank, O outputs, I inputs.
 """
@@ -54,14 +55,14 @@ if TYPE_CHECKING:
 
     from decentra.models.hf.types import Model
 
-# With a fixed alpha, one learning rate serves all ranks (LoRA, arXiv 2106.09685, section 4.1).
+# A fixed alpha lets one learning rate work for all ranks (LoRA, arXiv 2106.09685, section 4.1).
 DENSE_ALPHA = 16
 
 _EXPERT_NUMBER = re.compile(r"\.\d+(?=\.(gate_up|up|down)_proj$)")
 
 
 class LoRA(nn.Module):
-    """The adapter of a linear layer outside the experts: `x @ A.T @ B.T`."""
+    """A LoRA adapter for a non-expert linear layer, computing `x @ A.T @ B.T`."""
 
     A: Tensor
 
@@ -72,7 +73,7 @@ class LoRA(nn.Module):
         self.is_enabled = True
 
     def forward(self, x_TI: Tensor, y_TO: Tensor) -> Tensor:
-        """Returns the output `y_TO` of the base layer plus the adapter's."""
+        """Returns the base layer output `y_TO` plus the adapter output."""
         if not self.is_enabled:
             return y_TO
         low_rank_TR = F.linear(x_TI.to(self.A.dtype), self.A)
@@ -86,20 +87,20 @@ def make_lora_config(
     *,
     with_dense: bool = False,
 ) -> LoraConfig:
-    """Returns the `peft.LoraConfig` of a new adapter.
+    """Returns the `peft.LoraConfig` for a new adapter.
 
-    A dense model can have it on the linear layers of its blocks, and a mixture on the projections
-    of its experts and of attention.
+    In a dense model, the adapter can target the linear layers of the transformer blocks. In an MoE
+    model, it can target the expert projections and the attention projections.
 
     Args:
-        meta_model: The model with its fused experts, usually on the meta device.
-        rank: The adapter's rank. In a mixture its scale is 1, and else `DENSE_ALPHA / rank`.
-        targets: The ends of the names of the layers to adapt; default: all that can be.
-        with_dense: Layers outside the experts must be among them. Without it, they are not among
-            the default targets.
+        meta_model: The model with fused experts, usually on the meta device.
+        rank: The LoRA rank. The scale is 1 for MoE models and `DENSE_ALPHA / rank` otherwise.
+        targets: Name suffixes of the layers to adapt. Defaults to all supported layers.
+        with_dense: If True, the targets must include a non-expert layer. If False, non-expert
+            layers are excluded from the default targets.
 
     Raises:
-        ConfigError: The rank or the targets do not fit the model.
+        ConfigError: If the rank is out of range or the targets do not match the model.
     """
     from peft import LoraConfig
     from transformers import Conv1D
@@ -113,9 +114,9 @@ def make_lora_config(
         for target in targets:
             _require_match([*projections, *layers], [target], "layers of this model")
         if has_experts:
-            _require_match(projections, targets, "a projection of the experts among them")
+            _require_match(projections, targets, "at least one expert projection")
         if with_dense:
-            _require_match(layers, targets, "a layer that all peers train among them")
+            _require_match(layers, targets, "at least one layer that all peers train")
         projections = _matching(projections, targets)
         layers = _matching(layers, targets)
     elif not with_dense:
@@ -146,7 +147,7 @@ def _require_match(names: Collection[str], targets: Collection[str], expected: s
 
 
 def _expert_projections(meta_model: PreTrainedModel) -> list[str]:
-    """Returns names such as "experts.down_proj", which stand for all layers."""
+    """Returns the expert projection names without a layer prefix, such as "experts.down_proj"."""
     names = set()
     for path, fused in fused_modules(meta_model).items():
         module_name = path.rpartition(".")[2]
@@ -156,10 +157,10 @@ def _expert_projections(meta_model: PreTrainedModel) -> list[str]:
 
 
 def build_adapted_meta_model(model_config: PreTrainedConfig, config: LoraConfig) -> Model:
-    """Returns the model on the meta device, with an adapter from `make_lora_config`.
+    """Builds the model on the meta device and adds the adapter defined by `make_lora_config`.
 
     Raises:
-        ConfigError: The model cannot have this adapter.
+        ConfigError: If the adapter is not compatible with the model.
     """
     if config.target_parameters:
         model = build_empty(model_config, device=META)
@@ -169,16 +170,17 @@ def build_adapted_meta_model(model_config: PreTrainedConfig, config: LoraConfig)
         return add_lora(build_meta_model(model_config), config)
     except ValueError as error:
         raise ConfigError(
-            f"PEFT has no adapter for this model, --full trains all of its weights: {error!s:.300}"
+            "PEFT cannot add an adapter to this model; use --full to train all of its weights: "
+            f"{error!s:.300}"
         ) from None
 
 
 def _attention_layers(model: PreTrainedModel) -> list[str]:
-    """Returns the names of the linear layers in the attention of the text decoder."""
+    """Returns the names of the linear layers in the text decoder's attention modules."""
     linear_layers: set[nn.Module] = set()
     for module in model.get_decoder().modules():
         if type(module).__name__.endswith("Attention"):
-            # The exact type, since a subclass may compute something else.
+            # Match the exact type, because a subclass may override `forward`.
             linear_layers.update(layer for layer in module.children() if type(layer) is nn.Linear)
     return [name for name, module in model.named_modules() if module in linear_layers]
 
@@ -186,19 +188,20 @@ def _attention_layers(model: PreTrainedModel) -> list[str]:
 def add_adapters(
     model: PreTrainedModel, config: LoraConfig, max_parameters: int | None = None
 ) -> None:
-    """Freezes a model with separated experts, and adds adapters whose B is zero and trainable.
+    """Freezes a model with per-expert modules and adds adapters with a trainable, all-zero B.
 
-    As with PEFT, `model.save_pretrained` then writes the adapter, and `model.disable_adapter()` is
-    a context in which the base model answers.
+    As in PEFT, `model.save_pretrained` then saves only the adapter, and `model.disable_adapter()`
+    is a context manager that temporarily restores the base model's behaviour.
 
     Args:
-        model: From `building.build_empty` or `building.replace_experts`.
-        config: From `make_lora_config`.
-        max_parameters: The most that the adapters may have, if others wrote the configuration.
+        model: A model created by `building.build_empty` or converted by `building.replace_experts`.
+        config: The configuration returned by `make_lora_config`.
+        max_parameters: The maximum number of adapter parameters. Set this limit when the
+            configuration is untrusted.
 
     Raises:
-        ConfigError: The configuration does not fit this model.
-        IntegrityError: The adapters would have more than `max_parameters`.
+        ConfigError: If the configuration does not match the model.
+        IntegrityError: If the adapters would have more than `max_parameters` parameters.
     """
     if not isinstance(config.r, int) or not 1 <= config.r <= MAX_RANK:
         raise ConfigError(f"expected an adapter of rank 1 to {MAX_RANK}, got {config.r!r:.40}")
@@ -227,20 +230,20 @@ def _linear_layers(model: PreTrainedModel, names: Collection[str]) -> dict[str, 
     for name in names:
         if not isinstance(modules.get(name), nn.Linear):
             raise ConfigError(
-                f"the adapter is for a linear layer that the model lacks: {name:.200}"
+                f"the adapter targets a linear layer that is not in the model: {name:.200}"
             )
     return {name: modules[name] for name in names}
 
 
 def _matrix_a_like(weight: Tensor, path: str, rank: int, num_inputs: int) -> Tensor:
-    """Returns `_matrix_a` on the device of a layer's weight."""
+    """Returns the result of `_matrix_a` on the same device as `weight`."""
     if weight.is_meta:
         return torch.empty(rank, num_inputs, device=META)
     return _matrix_a(path, rank, num_inputs).to(weight.device)
 
 
 def _matrix_a(path: str, rank: int, num_inputs: int) -> Tensor:
-    """Returns the fixed A of the layer or the expert's matrix with this name, fp32 [R, I]."""
+    """Returns the fixed A matrix (fp32 [R, I]) for the layer or expert projection at `path`."""
     return draw_lora_a(f"{_EXPERT_NUMBER.sub('', path)}.lora.A", (rank, num_inputs))
 
 
@@ -264,7 +267,7 @@ def _adapters_disabled(model: nn.Module) -> Iterator[None]:
 def _save_adapter(
     model: PreTrainedModel, config: LoraConfig, save_directory: str | Path, **_ignored: Any
 ) -> None:
-    """Stands in for `save_pretrained`, which `Trainer.save_model` calls."""
+    """Saves the adapter in PEFT format. Replaces `save_pretrained` for `Trainer.save_model`."""
     folder = Path(save_directory)
     replace(config, **peft_loader_settings(model.config.to_dict())).save_pretrained(str(folder))
     b_matrices = {}
@@ -280,19 +283,19 @@ def write_adapter(
     config: LoraConfig,
     b_matrices: Mapping[str, Tensor],
 ) -> None:
-    """Writes the adapters' weights as PEFT loads them. It does not write adapter_config.json.
+    """Writes the adapter weights in PEFT format, without adapter_config.json.
 
     Args:
-        folder: An existing folder.
-        model_config: The configuration of the base model.
-        config: From `make_lora_config`.
-        b_matrices: Each B, [O, R], by its name in a model with `add_adapters`.
+        folder: The output folder, which must exist.
+        model_config: The base model's configuration.
+        config: The configuration returned by `make_lora_config`.
+        b_matrices: The B matrices [O, R], keyed by the parameter names from `add_adapters`.
     """
     tensors = {}
     for layer in peft_layers(model_config, config):
         a_RI = _matrix_a(layer.paths[0], config.r, layer.num_inputs)
         b_ORE = torch.stack([b_matrices[f"{path}.lora.B"].float() for path in layer.paths], dim=-1)
-        # In PEFT the expert is the slowest index of A and the fastest index of B.
+        # In PEFT's layout, the expert index varies slowest in A and fastest in B.
         tensors[f"{layer.name}.lora_A.weight"] = a_RI.repeat(len(layer.paths), 1)
         tensors[f"{layer.name}.lora_B.weight"] = b_ORE.flatten(1, 2)
     save_tensors(folder / ADAPTER_WEIGHTS, tensors)
@@ -301,19 +304,19 @@ def write_adapter(
 def read_b_matrices(
     tensors: Mapping[str, Tensor], model_config: PreTrainedConfig, config: LoraConfig
 ) -> dict[str, Tensor] | None:
-    """Reverses `write_adapter`.
+    """Extracts the B matrices from PEFT adapter tensors (the inverse of `write_adapter`).
 
     Args:
-        tensors: Those in the adapter's file, in fp32.
-        model_config: The configuration of the base model.
+        tensors: The tensors in the adapter file, in fp32.
+        model_config: The base model's configuration.
         config: The adapter's `peft.LoraConfig`.
 
     Returns:
-        Each B, [O, R], by its name in a model with `add_adapters`. None if the adapter has another
-        A, rank or scale than such a model.
+        The B matrices [O, R], keyed by the parameter names from `add_adapters`. Returns None if the
+        adapter's A matrices, ranks or scale differ from what `add_adapters` would create.
 
     Raises:
-        ConfigError: A tensor of the adapter has no place in the model, or one is missing.
+        ConfigError: If an adapter tensor is missing or does not match the model.
     """
     layers = list(peft_layers(model_config, config))
     if config.rank_pattern or any(layer.scale != 1 for layer in layers):
@@ -333,17 +336,17 @@ def read_b_matrices(
 
 @torch.no_grad()
 def load_adapter(model: PreTrainedModel, config: LoraConfig, folder: Path) -> None:
-    """Reads what `write_adapter` or PEFT wrote into a model.
+    """Loads an adapter saved by `write_adapter` or PEFT into a model.
 
     Args:
-        model: A model that has been through `add_adapters`.
-        config: From `make_lora_config`.
+        model: A model on which `add_adapters` has been called.
+        config: The configuration returned by `make_lora_config`.
         folder: The adapter's folder.
 
     Raises:
-        ConfigError: A tensor of the adapter has no place in the model, or one is missing.
+        ConfigError: If an adapter tensor is missing or does not match the model.
     """
-    # `add_adapters` gives all layers one rank.
+    # `add_adapters` uses the same rank for all layers.
     layers = [replace(layer, rank=config.r) for layer in peft_layers(model.config, config)]
     tensors = safetensors.torch.load_file(folder / ADAPTER_WEIGHTS)
     check_peft_tensors(tensors, layers, str(folder))
@@ -364,16 +367,16 @@ def load_adapter(model: PreTrainedModel, config: LoraConfig, folder: Path) -> No
 
 @dataclass(frozen=True)
 class PeftLayer:
-    """A layer with an adapter, as PEFT sees it.
+    """Describes one adapted layer in PEFT's layout.
 
     Attributes:
-        name: Its name in PEFT's file.
-        paths: Our modules in it: one for each expert, or a single linear layer.
-        num_inputs: The inputs of each of these, I.
-        num_outputs: Their outputs, O.
-        rank: The rank of each, R.
+        name: The layer's name in the PEFT file.
+        paths: The corresponding decentra module paths: one per expert, or a single linear layer.
+        num_inputs: The number of input features per module, I.
+        num_outputs: The number of output features per module, O.
+        rank: The LoRA rank per module, R.
         scale: The factor by which PEFT multiplies `B @ A`.
-        is_transposed: Its weight is [I, O], as in GPT-2.
+        is_transposed: Whether the weight has shape [I, O], as in GPT-2.
     """
 
     name: str
@@ -386,7 +389,10 @@ class PeftLayer:
 
 
 def peft_layers(model_config: PreTrainedConfig, config: LoraConfig) -> Iterator[PeftLayer]:
-    """Asks PEFT how it names its layers, which depends on the order in which it wraps them."""
+    """Yields the layers that PEFT adapts for this configuration.
+
+    PEFT is applied to a meta model, because its layer names depend on the wrapping order.
+    """
     from peft import get_peft_model
     from peft.tuners.lora.layer import LoraLayer, ParamWrapper
 
@@ -414,7 +420,7 @@ def peft_layers(model_config: PreTrainedConfig, config: LoraConfig) -> Iterator[
 def check_peft_tensors(
     tensors: Mapping[str, Tensor], layers: Collection[PeftLayer], origin: str
 ) -> None:
-    """Raises ConfigError unless these are exactly the A and B of each layer."""
+    """Raises ConfigError unless `tensors` holds exactly one correctly shaped A and B per layer."""
     expected = {}
     for layer in layers:
         total_rank = len(layer.paths) * layer.rank
@@ -425,10 +431,10 @@ def check_peft_tensors(
 
 
 def changes_of_b_matrices(b_matrices: Mapping[str, Tensor]) -> dict[str, ChangeTensor]:
-    """Returns for the name of each adapted weight W a function that makes `W + B @ A` of it.
+    """Maps the name of each adapted weight W to a function that computes `W + B @ A`.
 
     Args:
-        b_matrices: Each B, [O, R], by its name in a model with `add_adapters`.
+        b_matrices: The B matrices [O, R], keyed by the parameter names from `add_adapters`.
     """
 
     def merge(path: str, weight_OI: Tensor) -> Tensor:
@@ -441,6 +447,6 @@ def changes_of_b_matrices(b_matrices: Mapping[str, Tensor]) -> dict[str, ChangeT
 
 
 def add_product(left: Tensor, right: Tensor, weight: Tensor) -> Tensor:
-    """Computes in fp32, and rounds once to the dtype of the weight."""
+    """Returns `weight + left @ right`, computed in fp32 and cast to the weight's dtype."""
     merged = weight.to(torch.float32, copy=True).addmm_(left, right)
     return merged.to(weight.dtype)

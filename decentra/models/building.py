@@ -1,7 +1,7 @@
-"""Builds a model of transformers with separated experts, and fills it one tensor at a time.
+"""Builds a transformers model with one module per expert and loads it one tensor at a time.
 
-The fused tensors of transformers are never allocated, so loading needs no more memory than the
-model takes afterwards.
+The fused expert tensors that transformers uses are never allocated, so peak memory during loading
+does not exceed the size of the loaded model.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from decentra.models.moe.frozen import FrozenStorage
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
 
-EXACT = FrozenStorage(bits=32)  # frozen experts without rounding
+EXACT = FrozenStorage(bits=32)  # stores frozen experts in full precision
 CPU = torch.device("cpu")
 META = torch.device("meta")
 
@@ -44,19 +44,19 @@ def build_empty(
     dtype: torch.dtype = torch.float32,
     **arguments: Any,
 ) -> PreTrainedModel:
-    """Returns the model of a configuration, with parameters that are zero and frozen experts.
+    """Builds a model with zero-initialised parameters and frozen experts.
 
-    Its `save_pretrained` writes an ordinary checkpoint.
+    The model's `save_pretrained` method writes a standard Hugging Face checkpoint.
 
     Args:
-        config: A configuration of transformers. The model need not be a mixture.
-        storage: The format and place of frozen experts.
-        device: Where the model computes. On `META` it takes no memory.
+        config: A transformers configuration for a dense or MoE model.
+        storage: The storage format and location of frozen experts.
+        device: The compute device. No memory is allocated on `META`.
         dtype: The dtype of the dense parameters.
-        **arguments: For `from_config`, such as `attn_implementation`.
+        **arguments: Keyword arguments for `from_config`, such as `attn_implementation`.
 
     Raises:
-        ConfigError: transformers cannot build this model.
+        ConfigError: If transformers cannot build the model.
     """
     model = build_meta_model(config, dtype=dtype, **arguments)
     if fused_modules(model):
@@ -68,7 +68,7 @@ def build_empty(
 
 
 def replace_experts(model: PreTrainedModel, storage: FrozenStorage = EXACT) -> None:
-    """Separates the fused experts of a loaded model, and keeps their values."""
+    """Splits a loaded model's fused experts into separate modules, preserving their weights."""
     tensors = list(fused_tensors(model))
     stacks = {fused.name: model.get_parameter(fused.name) for fused in tensors}
     separate_experts(model, storage, device=None)
@@ -79,12 +79,12 @@ def replace_experts(model: PreTrainedModel, storage: FrozenStorage = EXACT) -> N
 
 
 def load_tensors(model: nn.Module, names: Iterable[str], read: ReadTensor) -> None:
-    """Reads tensors into a model one at a time, and packs frozen experts at once.
+    """Loads tensors into a model one at a time, converting frozen experts to their storage format.
 
     Args:
-        model: A model with separated experts.
-        names: Some or all names of `checkpoints.tensor_shapes`.
-        read: Returns the tensor with a name.
+        model: A model with one module per expert.
+        names: The tensors to load, a subset of the names in `checkpoints.tensor_shapes`.
+        read: A function that returns the tensor for a given name.
     """
     for name in names:
         write_tensor(model, name, read(name))
@@ -92,7 +92,7 @@ def load_tensors(model: nn.Module, names: Iterable[str], read: ReadTensor) -> No
 
 @torch.no_grad()
 def write_tensor(model: nn.Module, name: str, values: Tensor) -> None:
-    """Replaces the values of one tensor of `checkpoints.tensor_shapes`."""
+    """Overwrites one model tensor, identified by its name in `checkpoints.tensor_shapes`."""
     path, _, key = name.rpartition(".")
     owner = model.get_submodule(path)
     if isinstance(owner, Projection) and key == "weight":
@@ -102,7 +102,7 @@ def write_tensor(model: nn.Module, name: str, values: Tensor) -> None:
 
 
 def read_tensor(model: nn.Module, name: str) -> Tensor:
-    """Returns one tensor of `checkpoints.tensor_shapes`, on the CPU. Do not write to it."""
+    """Returns a tensor named in `checkpoints.tensor_shapes` on the CPU. Treat it as read-only."""
     path, _, key = name.rpartition(".")
     owner = model.get_submodule(path)
     if isinstance(owner, Projection) and key == "weight":
@@ -112,15 +112,17 @@ def read_tensor(model: nn.Module, name: str) -> Tensor:
 
 
 def _save_pretrained(model: PreTrainedModel, save_directory: str | Path, **_ignored: Any) -> None:
-    """Stands in for `save_pretrained`, which would write the names of separated experts.
+    """Saves the model as a standard Hugging Face checkpoint.
 
-    Frozen experts are written with the rounding of their format. `decentra pull` gives exact ones.
+    This function replaces `save_pretrained`, which would write the per-expert tensor names. Frozen
+    experts are saved at the reduced precision of their storage format. Use `decentra pull` to get
+    the exact weights.
     """
     matrices = named_projections(model).values()
     if any(matrix.is_frozen and matrix.frozen_bits < 32 for matrix in matrices):
         warnings.warn(
-            "other peers' experts are saved with the rounding of their frozen copies; "
-            "'decentra pull' gives the exact model",
+            "other peers' experts are saved from their reduced-precision frozen copies; "
+            "use 'decentra pull' to get the exact model",
             stacklevel=2,
         )
     folder = Path(save_directory)
@@ -132,7 +134,7 @@ def _save_pretrained(model: PreTrainedModel, save_directory: str | Path, **_igno
 
 
 def _allocate_dense_tensors(model: PreTrainedModel, device: torch.device) -> None:
-    """Allocates the tensors that are on the meta device, and has transformers fill the buffers."""
+    """Allocates all meta tensors on `device` and lets transformers initialise the buffers."""
     fp32_patterns = transformers_internals.fp32_patterns(model)
     for path, module in model.named_modules():
         parameters = list(module.named_parameters(recurse=False))
@@ -147,6 +149,6 @@ def _allocate_dense_tensors(model: PreTrainedModel, device: torch.device) -> Non
                 zeros = nn.Parameter(zeros, tensor.requires_grad)
             setattr(module, key, zeros)
     model.tie_weights()
-    # Drawing values that are replaced would take minutes.
+    # Skip random initialisation, which takes minutes, because the weights will be overwritten.
     transformers_internals.mark_initialised(model.parameters(), is_initialised=True)
     model.initialize_weights()

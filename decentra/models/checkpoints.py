@@ -1,9 +1,13 @@
-"""Reads and writes the weights of a Hugging Face folder under the names that peers use.
+"""Reads and writes Hugging Face checkpoints using decentra's per-expert tensor names.
 
-A tensor can have three names. A file may call it `block_sparse_moe.experts.3.w2.weight`.
-transformers loads that into a slice of `mlp.experts.down_proj`. Peers call the slice
-`mlp.experts.3.down_proj.weight`. This module goes between the first and the last, through the
-conversion mapping of transformers, and never holds more than one layer.
+An expert tensor can have three names:
+
+- The name in the checkpoint file, such as `block_sparse_moe.experts.3.w2.weight`.
+- The fused transformers tensor that contains it, such as `mlp.experts.down_proj`.
+- The per-expert name that peers use, such as `mlp.experts.3.down_proj.weight`.
+
+This module converts between checkpoint names and per-expert names with the transformers conversion
+mapping. It holds at most one layer in memory.
 """
 
 from __future__ import annotations
@@ -54,13 +58,14 @@ _LAYER = re.compile(r".*?\.\d+\.")
 
 
 def tensor_shapes(meta_model: PreTrainedModel) -> Shapes:
-    """Returns the name and shape of each tensor that a checkpoint must have.
+    """Returns the name and shape of each tensor that a checkpoint must contain.
 
     Args:
-        meta_model: A model of transformers with its fused experts, usually on the meta device.
+        meta_model: A transformers model with fused experts, usually on the meta device.
 
     Returns:
-        Parameters and persistent buffers, with each expert by itself, and tied weights once.
+        The shapes of all parameters and persistent buffers, keyed by name. Each expert is listed
+        separately, and tied weights are listed once.
     """
     fused = {tensor.name: tensor for tensor in fused_tensors(meta_model)}
     shapes: Shapes = {}
@@ -73,21 +78,22 @@ def tensor_shapes(meta_model: PreTrainedModel) -> Shapes:
 
 
 class CheckpointReader:
-    """The weights in a folder. Calling it with a name reads that tensor in the file's dtype.
+    """Reads tensors from a checkpoint folder on demand.
 
-    A tensor in FP8 or MXFP4 is read in bf16.
+    Call the reader with a tensor name to load that tensor in its stored dtype. FP8 and MXFP4
+    tensors are dequantized to bf16.
 
     Args:
         folder: A Hugging Face folder with safetensors files.
 
     Attributes:
         config: The model's configuration.
-        shapes: The tensors of the model, see `tensor_shapes`.
-        weights: The files, for tensors under the names that they have there.
+        shapes: The model's tensor shapes, keyed by name. See `tensor_shapes`.
+        weights: The underlying file reader, which uses the tensor names stored in the files.
 
     Raises:
-        ConfigError: The folder has no weights, or transformers does not know the model.
-        IntegrityError: A tensor is missing or damaged.
+        ConfigError: If the folder has no weights or transformers does not support the model.
+        IntegrityError: If a tensor is missing or corrupt.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -99,8 +105,8 @@ class CheckpointReader:
             self.weights = DequantizedFiles(folder, saved_quantization(self.config) or {})
         self._meta_model = build_meta_model(self.config)
         self._sources = _find_sources(self._meta_model, self.weights)
-        self._converted: dict[str, Tensor] = {}  # the result of the newest conversion
-        self._slices: dict[str, tuple[FusedTensor, int]] = {}  # by the name of an expert's tensor
+        self._converted: dict[str, Tensor] = {}  # caches the most recent conversion
+        self._slices: dict[str, tuple[FusedTensor, int]] = {}  # keyed by per-expert tensor name
         for fused in fused_tensors(self._meta_model):
             for number, name in enumerate(fused.expert_names):
                 self._slices[name] = (fused, number)
@@ -111,8 +117,8 @@ class CheckpointReader:
         missing = sorted(needed.keys() - self._sources.keys())
         if missing:
             raise IntegrityError(
-                f"{folder} lacks {len(missing)} tensors of its model, such as {missing[0]}: "
-                "the download is incomplete, or config.json is that of another model"
+                f"{folder} is missing {len(missing)} tensors, such as {missing[0]}: "
+                "the download is incomplete, or config.json belongs to another model"
             )
         check_fits_weights(self._meta_model, self.weights)
 
@@ -123,16 +129,16 @@ class CheckpointReader:
         self.weights.close()
 
     def __call__(self, name: str) -> Tensor:
-        """Returns the tensor of this name in `shapes`. Do not write to it.
+        """Returns the tensor called `name`, a key of `shapes`. Treat the result as read-only.
 
         Raises:
-            IntegrityError: Its shape is not the one that config.json implies.
+            IntegrityError: If the tensor's shape does not match config.json.
         """
         try:
             tensor = self._read_expert(name) if name in self._slices else self._read(name)
         except (IndexError, RuntimeError) as error:
             raise IntegrityError(
-                f"{self.folder}: the tensors for {name} do not fit its config.json: {error}"
+                f"{self.folder}: the tensors for {name} do not match its config.json: {error}"
             ) from None
         if tuple(tensor.shape) != self.shapes[name]:
             raise IntegrityError(
@@ -142,11 +148,11 @@ class CheckpointReader:
         return tensor
 
     def state(self) -> StateDict:
-        """Returns all tensors in fp32, by the names of `shapes`."""
+        """Returns all tensors in fp32, keyed by the names in `shapes`."""
         return {name: self(name).float() for name in self.shapes}
 
     def untie(self) -> None:
-        """Treats tied tensors, such as embeddings and head, as separate ones of equal values."""
+        """Unties shared tensors, such as the embedding and output head, into separate copies."""
         for copy, original in self._meta_model.all_tied_weights_keys.items():
             self._sources.setdefault(copy, self._sources[original])
         self.config.tie_word_embeddings = False
@@ -162,7 +168,7 @@ class CheckpointReader:
         return self._converted[name]
 
     def _read_expert(self, name: str) -> Tensor:
-        """Reads only this expert where the files allow it, and else the layer's fused tensor."""
+        """Reads one expert's tensor, loading the whole fused tensor only if necessary."""
         fused, number = self._slices[name]
         source = self._sources[fused.name]
         if source.converter is None:
@@ -174,7 +180,11 @@ class CheckpointReader:
         return fused.orient(self._read(fused.name)[number])
 
     def _resolve_tied_weights(self) -> None:
-        """Follows transformers: either of two tied tensors will do, and unequal ones are untied."""
+        """Resolves tied weights as transformers does.
+
+        The checkpoint may contain either of two tied tensors. If it contains both and their values
+        differ, the weights are untied.
+        """
         for copy, original in self._meta_model.all_tied_weights_keys.items():
             if copy not in self._sources:
                 continue
@@ -191,14 +201,14 @@ def write_model(
     *,
     named_like: Iterable[str] | None = None,
 ) -> None:
-    """Writes safetensors files that transformers loads. It does not write config.json.
+    """Writes model weights as transformers-compatible safetensors files, without config.json.
 
     Args:
-        folder: An existing folder.
+        folder: The output folder, which must exist.
         config: The model's configuration.
-        read: Returns each tensor of `tensor_shapes`, in the dtype in which it is to be written.
-        named_like: The tensor names in another checkpoint of this model, whose convention is kept.
-            Default: the names that `save_pretrained` gives to a new model.
+        read: A function that returns each tensor in `tensor_shapes`, in the dtype to save.
+        named_like: The tensor names of another checkpoint of this model whose naming convention
+            to follow. Defaults to the names that `save_pretrained` uses for a new model.
     """
     fused = {tensor.name: tensor for tensor in fused_tensors(build_meta_model(config))}
 
@@ -212,15 +222,17 @@ def write_model(
 def _to_saved_names(
     config: PreTrainedConfig, read: ReadTensor, saved_names: Collection[str]
 ) -> Iterator[tuple[str, Tensor]]:
-    """Yields a model's tensors with the names and shapes that they have in another checkpoint.
+    """Yields a model's tensors, converted to the names and shapes of a reference checkpoint.
 
-    It converts one layer at a time, since a file may join several of its tensors.
+    The conversion runs one layer at a time, because a saved tensor may combine several tensors
+    from the same layer.
 
     Args:
         config: The model's configuration.
-        read: Returns each tensor of the `state_dict` of transformers, except for tied copies.
-        saved_names: The names in the checkpoint. A tied copy is yielded only if it is among them.
-            Without any, tensors get the names that `save_pretrained` gives to a new model.
+        read: A function that returns each tensor in the transformers `state_dict`, excluding tied
+            copies.
+        saved_names: The tensor names in the reference checkpoint. A tied copy is yielded only if it
+            is listed here. If empty, the default `save_pretrained` names are used.
     """
     meta_model = build_meta_model(config)
     sources = _find_sources(meta_model, saved_names) if saved_names else {}
@@ -238,17 +250,18 @@ def _to_saved_names(
 def rewrite_tensors(
     config: PreTrainedConfig, weights: TensorFiles, changes: Mapping[str, ChangeTensor]
 ) -> Iterator[tuple[str, Tensor]]:
-    """Yields all tensors of a checkpoint under their names there, with some of them changed.
+    """Yields all checkpoint tensors under their saved names, with `changes` applied.
 
-    It holds one at a time, or the few that transformers joins into one matrix.
+    Only one tensor is held in memory at a time, except when transformers concatenates several
+    saved tensors into one matrix.
 
     Args:
         config: The model's configuration.
-        weights: The checkpoint.
-        changes: For some names of `tensor_shapes`, a function that returns the new values.
+        weights: The checkpoint files.
+        changes: Maps names in `tensor_shapes` to functions that return the modified tensor.
 
     Raises:
-        IntegrityError: A tensor to change is missing, or does not fit the configuration.
+        IntegrityError: If a tensor to modify is missing or does not match the configuration.
     """
     meta_model = build_meta_model(config)
     sources = _find_sources(meta_model, weights)
@@ -268,15 +281,15 @@ def rewrite_tensors(
     for name in dict.fromkeys(stack_of.get(name, name) for name in changes):
         source = sources.get(name)
         if source is None:
-            raise IntegrityError(f"{weights.folder} lacks {name}; download the model again")
-        if source.saved_names[0] not in remaining:  # a saved tensor may hold several of the model
+            raise IntegrityError(f"{weights.folder} is missing {name}; download the model again")
+        if source.saved_names[0] not in remaining:  # several model tensors can share one source
             continue
         num_experts = len(fused[name].expert_names) if name in fused else 0
         try:
             yield from source.rewrite(meta_model, weights, change, num_experts)
         except (IndexError, RuntimeError) as error:
             raise IntegrityError(
-                f"{weights.folder}: the tensors for {name} do not fit its config.json: {error}"
+                f"{weights.folder}: the tensors for {name} do not match its config.json: {error}"
             ) from None
         for saved_name in source.saved_names:
             del remaining[saved_name]
@@ -303,12 +316,12 @@ def _untied_state(meta_model: PreTrainedModel) -> dict[str, Tensor]:
 
 @dataclass
 class _TensorSource:
-    """The tensors in files from which transformers makes one or more tensors of the model.
+    """A group of checkpoint tensors that transformers converts into one or more model tensors.
 
     Attributes:
-        target: The name of the first of these in the model.
-        converter: None where the tensor is only renamed.
-        names_by_pattern: The names in the files, by the converter's pattern that they match.
+        target: The name of the first resulting model tensor.
+        converter: The transformers weight converter, or None if the tensor is only renamed.
+        names_by_pattern: The checkpoint tensor names, grouped by the converter pattern they match.
     """
 
     target: str
@@ -320,7 +333,7 @@ class _TensorSource:
         return list(chain.from_iterable(self.names_by_pattern.values()))
 
     def stacks_experts(self, num_experts: int) -> bool:
-        """Returns whether the files have separate tensors for each expert."""
+        """Returns whether the checkpoint stores separate tensors per expert."""
         counts = {len(names) for names in self.names_by_pattern.values()}
         return isinstance(self.converter.operations[0], MergeModulelist) and counts == {num_experts}
 
@@ -330,7 +343,7 @@ class _TensorSource:
         weights: TensorFiles,
         experts: slice = slice(None),
     ) -> dict[str, Tensor]:
-        """Reads the source and returns the model's tensors, or only some experts of them."""
+        """Reads the checkpoint tensors of the selected experts and returns the model tensors."""
         converter = deepcopy(self.converter)
         for pattern, names in self.names_by_pattern.items():
             for name in names[experts]:
@@ -348,9 +361,9 @@ class _TensorSource:
         change: Callable[[str, Tensor, int], Tensor],
         num_experts: int,
     ) -> Iterator[tuple[str, Tensor]]:
-        """Yields the saved tensors after a change to those of the model.
+        """Applies `change` to the model tensors and yields the results in checkpoint format.
 
-        `change` gets a tensor's name, its values, and the number of the first expert in them.
+        `change` is called with the tensor name, the tensor, and the index of its first expert.
         """
         if self.converter is None:
             for saved_name in self.saved_names:
@@ -362,7 +375,7 @@ class _TensorSource:
         for part in parts:
             tensors = self.convert(meta_model, weights, part)
             changed = {name: change(name, tensor, part.start) for name, tensor in tensors.items()}
-            # transformers numbers the experts of each part from 0.
+            # transformers restarts the expert index at 0 for each slice.
             renamed = {names[0]: names[part.start] for names in self.names_by_pattern.values()}
             for name, tensor in revert_weight_conversion(meta_model, changed).items():
                 saved_name = find_saved_name(name, self.saved_names) or name
@@ -372,10 +385,10 @@ class _TensorSource:
 def _find_sources(
     meta_model: PreTrainedModel, saved_names: Iterable[str]
 ) -> dict[str, _TensorSource]:
-    """Returns the source of each tensor of the model, as `from_pretrained` would find it.
+    """Maps each model tensor name to its checkpoint tensors, as `from_pretrained` would.
 
-    Like `from_pretrained`, it notes in the model which conversions applied, so that
-    `revert_weight_conversion` undoes exactly those.
+    Like `from_pretrained`, this function records the applied conversions on the model so that
+    `revert_weight_conversion` can undo them.
     """
     state = meta_model.state_dict()
     transforms = get_model_conversion_mapping(meta_model)

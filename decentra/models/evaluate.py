@@ -1,6 +1,6 @@
-"""Computes the loss of a model on held-out tokens. It does not change the model.
+"""Computes a model's loss on held-out tokens without modifying the model.
 
-Shapes: N tokens of a text, W windows, B batch, T tokens that the model reads, V vocabulary.
+Shapes: N tokens in the text, W windows, B batch, T sequence length, V vocabulary.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ if TYPE_CHECKING:
 
 Tokens = Tensor | Sequence[int]  # token ids [N]
 
-DEFAULT_LENGTH = 128  # what a run from scratch trains on by default
+DEFAULT_LENGTH = 128  # the default sequence length for training from scratch
 
 
 def window_length(config: PreTrainedConfig) -> int:
-    """Returns the tokens of plain text that a model reads at a time."""
+    """Returns the sequence length for plain text, capped at the model's context length."""
     return min(DEFAULT_LENGTH, count_positions(config) or DEFAULT_LENGTH)
 
 
@@ -40,15 +40,16 @@ def evaluate(
     """Returns the mean loss over the windows of a text, in nats per token.
 
     Args:
-        model: A causal language model of transformers.
+        model: A transformers causal language model.
         tokens_N: The text's token ids.
-        seq_len: The tokens that the model reads at a time, T.
-        batch_size: The windows in one forward pass.
-        max_windows: The most windows to read, evenly spaced over the text. None reads all.
+        seq_len: The sequence length, T.
+        batch_size: The number of windows per forward pass.
+        max_windows: The maximum number of windows to evaluate, evenly spaced over the text. If
+            None, all windows are evaluated.
 
     Raises:
-        ConfigError: The model has no embedding for one of the tokens.
-        DataError: The text is shorter than one window.
+        ConfigError: If a token id is outside the model's vocabulary.
+        DataError: If the text is shorter than one window.
     """
     all_windows_WT1 = split_into_windows(tokens_N, seq_len)
     windows_WT1 = all_windows_WT1[evenly_spaced_indices(len(all_windows_WT1), max_windows)]
@@ -56,7 +57,7 @@ def evaluate(
     was_training = model.training
     model.eval()
     try:
-        with torch.no_grad():  # FSDP2 could not train on weights gathered in inference mode
+        with torch.no_grad():  # FSDP2 cannot train on weights gathered in inference mode
             for batch_BT1 in torch.split(windows_WT1, batch_size):
                 total_nats += float(window_losses(model, batch_BT1).sum())
     finally:
@@ -71,25 +72,27 @@ def window_losses(model: Model, tokens_BT1: Tensor) -> Tensor:
     logits_BTV = model(tokens_BT1[:, :-1], use_cache=False).logits.float()
     targets_BT = tokens_BT1[:, 1:]
     nats = F.cross_entropy(logits_BTV.flatten(0, 1), targets_BT.flatten(), reduction="none")
-    return nats.view_as(targets_BT).cpu().double().mean(dim=1)  # Apple's GPU has no float64
+    return nats.view_as(targets_BT).cpu().double().mean(dim=1)  # MPS does not support float64
 
 
 def check_tokens(model: Model, tokens: Tensor) -> None:
-    """Raises ConfigError if the model has no embedding for one of these tokens."""
+    """Raises ConfigError if a token id is outside the model's vocabulary."""
     vocab_size = model.config.get_text_config().vocab_size
     largest = int(tokens.max())
     if largest >= vocab_size:
         raise ConfigError(
-            f"the text has token {largest}, the model has embeddings of {vocab_size}; "
-            "is its tokenizer another model's?"
+            f"the text contains token id {largest}, but the vocabulary size is {vocab_size}; "
+            "check that the tokenizer belongs to this model"
         )
 
 
 def split_into_windows(tokens_N: Tokens, seq_len: int) -> Tensor:
-    """Returns windows whose targets do not overlap, int64 [W, T + 1]. A shorter tail is dropped.
+    """Splits tokens into windows (int64 [W, T + 1]) whose targets do not overlap.
+
+    An incomplete final window is dropped.
 
     Raises:
-        DataError: The text is shorter than one window.
+        DataError: If the text is shorter than one window.
     """
     if not isinstance(tokens_N, Tensor):
         tokens_N = torch.tensor(list(tokens_N))
@@ -102,6 +105,6 @@ def split_into_windows(tokens_N: Tokens, seq_len: int) -> Tensor:
 
 
 def evenly_spaced_indices(length: int, max_count: int | None) -> Tensor:
-    """Returns at most `max_count` indices below `length`, or for None all of them."""
+    """Returns up to `max_count` evenly spaced indices in `range(length)`, or all if None."""
     count = length if max_count is None else min(length, max_count)
     return torch.arange(count) * length // count

@@ -1,4 +1,4 @@
-"""Opens and saves the folder of a whole model, for the commands that make one from others."""
+"""Reads and writes full model folders for the commands that derive new models from checkpoints."""
 
 from __future__ import annotations
 
@@ -29,24 +29,24 @@ if TYPE_CHECKING:
 
 
 def open_checkpoint(folder: Path) -> CheckpointReader:
-    """Opens the folder of a causal language model. Use the result in a `with` block.
+    """Opens a causal language model checkpoint. Use the result as a context manager.
 
     Raises:
-        ConfigError: The folder holds no model that transformers knows, or a quantised one.
-        IntegrityError: A file or a tensor is missing or damaged.
+        ConfigError: If the folder has no supported transformers model, or the model is quantized.
+        IntegrityError: If a file or tensor is missing or corrupt.
     """
     if not folder.is_dir():
         raise ConfigError(
-            f"{folder} is no folder; give the folder of a Hugging Face model, "
-            "such as one that 'decentra pull' wrote"
+            f"{folder} is not a folder; pass the folder of a Hugging Face model, "
+            "such as the output of 'decentra pull'"
         )
     with ExitStack() as on_error:
         checkpoint = on_error.enter_context(CheckpointReader(folder))
         check_is_causal_lm(checkpoint.config)
         if saved_quantization(checkpoint.config) is not None:
             raise ConfigError(
-                f"{folder} has quantised weights (quantization_config in its config.json); "
-                "give the model in 16 or 32 bits"
+                f"{folder} has quantized weights (quantization_config in its config.json); "
+                "use a 16-bit or 32-bit version of the model"
             )
         on_error.pop_all()
     return checkpoint
@@ -60,17 +60,17 @@ def save_checkpoint(
     *,
     named_like: Iterable[str] | None = None,
 ) -> None:
-    """Writes a new folder that transformers loads. It gets its name only once it is complete.
+    """Atomically writes a new model folder that transformers can load.
 
     Args:
-        folder: Must not exist, or be empty.
-        config: The model's configuration, which becomes config.json.
-        read: Returns each tensor of `tensor_shapes`, in the dtype in which it is to be written.
-        files: The small files that go with the model, such as its tokenizer, by name.
-        named_like: The tensor names in another checkpoint, whose convention is kept.
+        folder: The output folder, which must be empty or not exist.
+        config: The model configuration, saved as config.json.
+        read: A function that returns each tensor in `tensor_shapes`, in the dtype to save.
+        files: The contents of auxiliary files, such as tokenizer files, keyed by file name.
+        named_like: The tensor names of another checkpoint whose naming convention to follow.
 
     Raises:
-        ConfigError: The folder is not empty, or a tensor has the wrong shape.
+        ConfigError: If the folder is not empty or a tensor has the wrong shape.
     """
     check_target(folder)
     shapes = tensor_shapes(build_meta_model(config))
@@ -89,10 +89,10 @@ def save_checkpoint(
 
 @contextmanager
 def atomic_folder(folder: Path) -> Iterator[Path]:
-    """Yields an empty folder that becomes `folder` if the block succeeds, and else is removed.
+    """Yields a temporary folder that is renamed to `folder` on success and deleted on error.
 
     Args:
-        folder: Must not exist, or be empty. See `check_target`.
+        folder: The destination, which must be empty or not exist. See `check_target`.
     """
     folder.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=f".{folder.name}.", dir=folder.parent) as temporary:
@@ -108,13 +108,13 @@ def check_target(folder: Path) -> None:
     """Raises ConfigError if writing a model to `folder` would overwrite anything."""
     if folder.resolve() == Path.cwd():
         raise ConfigError(
-            f"{folder} is the current folder, which cannot be replaced; name a new one"
+            f"{folder} is the current folder, which cannot be replaced; specify a new folder"
         )
     is_empty = folder.is_dir() and not any(folder.iterdir())
     if folder.is_symlink() or (folder.exists() and not is_empty):
         raise ConfigError(
-            f"{folder} is there already; nothing is written over: "
-            "give a new folder, or remove that one"
+            f"{folder} already exists and will not be overwritten; "
+            "remove it or specify a new folder"
         )
 
 

@@ -1,6 +1,6 @@
-"""Continues a text with transformers' `generate`, also beyond the positions that a model has.
+"""Text generation with transformers' `generate`, including beyond the model's context length.
 
-Shapes: T tokens of the text so far, N new tokens, B prompts.
+Shapes: T tokens in the current sequence, N new tokens, B prompts.
 """
 
 from __future__ import annotations
@@ -31,19 +31,20 @@ def generate(
     temperature: float,
     top_k: int | None,
 ) -> Tensor:
-    """Returns up to `num_tokens` new tokens, int64 [N]. An EOS token ends them earlier.
+    """Generates up to `num_tokens` new tokens (int64 [N]), stopping early at an EOS token.
 
-    When the text fills the model's positions, generation continues from the last half of it.
+    When the sequence reaches the model's context length, generation continues with the most recent
+    half of the context.
 
     Args:
-        model: A causal language model of transformers.
-        prompt_T: int64 [T], at least one token.
-        num_tokens: The most tokens to add.
-        temperature: 0 always takes the likeliest token.
-        top_k: Sample from this many of the likeliest tokens. None: from all.
+        model: A transformers causal language model.
+        prompt_T: The prompt token ids (int64 [T]). Must not be empty.
+        num_tokens: The maximum number of tokens to generate.
+        temperature: The sampling temperature. 0 selects greedy decoding.
+        top_k: The number of most likely tokens to sample from, or None for the whole vocabulary.
 
     Raises:
-        ConfigError: The model has no embedding for a token of the prompt.
+        ConfigError: If a prompt token id is outside the model's vocabulary.
     """
     check_tokens(model, prompt_T)
     sampling = _sampling_arguments(model, temperature, top_k)
@@ -70,18 +71,18 @@ def generate(
 def generate_batch(
     model: Model, prompts: Sequence[Sequence[int]], num_tokens: int, *, is_greedy: bool
 ) -> list[list[int]]:
-    """Returns up to `num_tokens` new tokens for each prompt, up to and with its first EOS token.
+    """Generates up to `num_tokens` new tokens per prompt, including the first EOS token.
 
-    All texts also end when the longest prompt's fills the model's positions.
+    Generation stops for the whole batch when the longest sequence reaches the context length.
 
     Args:
-        model: A causal language model of transformers.
-        prompts: Each has at least one token.
-        num_tokens: The most tokens to add.
-        is_greedy: Take the likeliest token, instead of sampling among the `BATCH_TOP_K` likeliest.
+        model: A transformers causal language model.
+        prompts: The token ids of each prompt. No prompt may be empty.
+        num_tokens: The maximum number of tokens to generate per prompt.
+        is_greedy: Whether to use greedy decoding instead of top-k sampling with `BATCH_TOP_K`.
 
     Raises:
-        ConfigError: The model has no embedding for a token of a prompt.
+        ConfigError: If a prompt token id is outside the model's vocabulary.
     """
     length = max(map(len, prompts), default=0)
     num_tokens = min(num_tokens, (count_positions(model.config) or length + num_tokens) - length)
@@ -95,9 +96,9 @@ def generate_batch(
         input_ids=tokens_BT.to(model.device),
         attention_mask=mask_BT.to(model.device),
         max_new_tokens=num_tokens,
-        pad_token_id=0,  # it follows only an EOS token
+        pad_token_id=0,  # any id works, because padding only follows an EOS token
         use_cache=True,
-        remove_invalid_values=True,  # sampling would fail for all if one row overflows
+        remove_invalid_values=True,  # otherwise an overflow in one row fails the whole batch
         **_sampling_arguments(model, 0.0 if is_greedy else 1.0, BATCH_TOP_K),
     )
     eos_tokens = _eos_tokens(model)
@@ -112,10 +113,10 @@ def _sampling_arguments(model: Model, temperature: float, top_k: int | None) -> 
     arguments: dict[str, Any] = {"do_sample": False, "repetition_penalty": 1.0}
     if temperature:
         arguments = {"do_sample": True, "temperature": temperature, "top_k": top_k or 0}
-    # A model's own settings may ask for several texts, or for what needs a tokenizer.
+    # Override generation config options that return multiple sequences or require a tokenizer.
     arguments |= {"num_return_sequences": 1, "stop_strings": None, "token_healing": False}
     if getattr(model.config, "output_router_logits", False):
-        arguments["output_router_logits"] = False  # the router's loss fails with cached tokens
+        arguments["output_router_logits"] = False  # the router loss fails with a KV cache
     return arguments
 
 

@@ -1,4 +1,4 @@
-"""A plain LoRA adapter as the change of each weight, whatever its ranks, scales and layout in PEFT.
+"""Represents a PEFT LoRA adapter as per-weight low-rank updates, for any rank, scale or layout.
 
 Shapes: E experts, R rank, O outputs, I inputs.
 """
@@ -24,13 +24,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class LowRankChange:
-    """An adapter's update to one matrix, in fp32. B includes the adapter's scale.
+    """The low-rank update `B @ A` to one weight matrix, stored in fp32.
 
     Attributes:
-        a_RI: The first factor.
-        b_OR: The second.
-        is_transposed: The weight is [I, O], as in GPT-2.
-        is_of_expert: The matrix is one expert's part of a fused tensor.
+        a_RI: The LoRA A matrix.
+        b_OR: The LoRA B matrix, multiplied by the adapter's scale.
+        is_transposed: Whether the weight has shape [I, O], as in GPT-2.
+        is_of_expert: Whether the weight is one expert's slice of a fused tensor.
     """
 
     a_RI: Tensor
@@ -39,26 +39,28 @@ class LowRankChange:
     is_of_expert: bool = False
 
     def added_to(self, weight: Tensor) -> Tensor:
-        """Returns the changed weight. It computes in fp32, and rounds once."""
+        """Returns `weight` plus the update, computed in fp32 and cast to the weight's dtype."""
         factors = (self.a_RI.T, self.b_OR.T) if self.is_transposed else (self.b_OR, self.a_RI)
         return add_product(*factors, weight)
 
     def scaled(self, factor: float) -> LowRankChange:
-        """Returns a multiple of the change."""
+        """Returns a copy of the update multiplied by `factor`."""
         return replace(self, b_OR=factor * self.b_OR)
 
 
-LoraFactors = Mapping[str, LowRankChange]  # by the names of `checkpoints.tensor_shapes`
+LoraFactors = Mapping[str, LowRankChange]  # keyed by the names in `checkpoints.tensor_shapes`
 
 
 def with_changes(checkpoint: CheckpointReader, changes: LoraFactors) -> ReadTensor:
-    """Returns the tensors of a model with an adapter merged in. The changed ones are in fp32.
+    """Returns a function that reads checkpoint tensors with the adapter merged in.
+
+    Adapted weights are returned in fp32.
 
     Raises:
-        ConfigError: The adapter changes only one of two tied weights.
+        ConfigError: If the adapter modifies only one of two tied weights.
     """
     if tied := changes.keys() - checkpoint.shapes.keys():
-        raise ConfigError(f"an adapter on {min(tied)} gives no whole model: that weight is tied")
+        raise ConfigError(f"cannot merge an adapter on {min(tied)}, because that weight is tied")
 
     def read(name: str) -> Tensor:
         weight = checkpoint(name)
@@ -68,7 +70,11 @@ def with_changes(checkpoint: CheckpointReader, changes: LoraFactors) -> ReadTens
 
 
 def add_changes(changes: Sequence[LowRankChange]) -> LowRankChange:
-    """Returns the exact sum. The ranks add up, unless all have the same A, as our experts do."""
+    """Returns the exact sum of several low-rank updates.
+
+    If all updates share the same A, as decentra's expert adapters do, the rank is unchanged.
+    Otherwise the factors are concatenated, and the result's rank is the sum of the input ranks.
+    """
     first = changes[0]
     if all(torch.equal(each.a_RI, first.a_RI) for each in changes):
         return replace(first, b_OR=torch.stack([each.b_OR for each in changes]).sum(dim=0))
@@ -80,16 +86,16 @@ def add_changes(changes: Sequence[LowRankChange]) -> LowRankChange:
 def read_factors(
     tensors: Mapping[str, Tensor], model_config: PreTrainedConfig, config: LoraConfig, origin: str
 ) -> LoraFactors:
-    """Converts the contents of an adapter's file.
+    """Converts the tensors of a PEFT adapter file to per-weight low-rank updates.
 
     Args:
-        tensors: Each A and B in fp32, by its name in PEFT's file.
-        model_config: The configuration of the base model.
-        config: That of the adapter.
-        origin: Names the adapter in errors.
+        tensors: The A and B matrices in fp32, keyed by their names in the PEFT file.
+        model_config: The base model's configuration.
+        config: The adapter's configuration.
+        origin: The adapter name to use in error messages.
 
     Raises:
-        ConfigError: A tensor has no place in the model, or one is missing.
+        ConfigError: If a tensor is missing or does not match the model.
     """
     layers = list(peft_layers(model_config, config))
     check_peft_tensors(tensors, layers, origin)
@@ -111,10 +117,12 @@ def read_factors(
 def to_peft(
     changes: LoraFactors, model_config: PreTrainedConfig
 ) -> tuple[LoraConfig, dict[str, Tensor]]:
-    """Reverses `read_factors`. Zeros pad all layers to one rank, which servers expect.
+    """Converts low-rank updates to a PEFT config and tensors (the inverse of `read_factors`).
+
+    All layers are zero-padded to the same rank, because inference servers expect a uniform rank.
 
     Raises:
-        ConfigError: That rank is too high.
+        ConfigError: If the padded rank exceeds `MAX_RANK`.
     """
     config = _make_config(changes)
     tensors = {}

@@ -1,7 +1,8 @@
-"""Merges an adapter into its base model, and writes the result in the format of the base.
+"""Merges an adapter into its base model and saves the result in the base model's format.
 
-Other programs read a folder by its tensor names and the keys of its config.json. `save_pretrained`
-would write those of the installed transformers, and Ollama, for one, then misses `rope_theta`.
+The original tensor names and config.json keys are preserved because other programs depend on
+them. `save_pretrained` would use the conventions of the installed transformers version instead,
+and Ollama, for example, would then fail to find `rope_theta`.
 """
 
 from __future__ import annotations
@@ -28,19 +29,20 @@ if TYPE_CHECKING:
 
 
 def merge_adapter(changes: Mapping[str, ChangeTensor], base: Path, folder: Path) -> None:
-    """Writes the weights of a base model with an adapter merged into them, tensor by tensor.
+    """Merges an adapter into the base model's weights and writes them one tensor at a time.
 
-    A quantised model is dequantised, since rounding the merged weights again would lose much of
-    what the adapter has learnt.
+    A quantized model is saved dequantized, because requantizing the merged weights would lose
+    much of the adapter's update.
 
     Args:
-        changes: What the adapter does to each weight, see `adapters.changes_of_b_matrices`.
-        base: The base model's folder, with its weights.
-        folder: Gets the weights.
+        changes: Maps each weight name to a function that applies the adapter to that weight.
+            See `adapters.changes_of_b_matrices`.
+        base: The folder that contains the base model and its weights.
+        folder: The output folder.
 
     Raises:
-        ConfigError: The base model's format cannot be read.
-        IntegrityError: Its files are damaged, or do not pass the sanitiser.
+        ConfigError: If the base model's format is not supported.
+        IntegrityError: If the base model's files are corrupt or fail the sanitiser's checks.
     """
     config = load_model_config(base)
     with _open_as_plain(base, config) as weights:
@@ -49,7 +51,7 @@ def merge_adapter(changes: Mapping[str, ChangeTensor], base: Path, folder: Path)
 
 
 def merged_config(base: Path) -> bytes:
-    """Returns the config.json of a base model, without its quantisation."""
+    """Returns the base model's config.json with `quantization_config` removed."""
     settings = json.loads(sanitiser.read(base, CONFIG_FILE))
     for section in _sections(settings):
         section.pop("quantization_config", None)
@@ -57,7 +59,7 @@ def merged_config(base: Path) -> bytes:
 
 
 def _sections(settings: dict[str, Any]) -> list[dict[str, Any]]:
-    """A multimodal checkpoint may describe its quantisation in `text_config`."""
+    """Returns the top-level config and its sub-configs, such as a multimodal `text_config`."""
     return [settings, *(value for value in settings.values() if isinstance(value, dict))]
 
 
@@ -72,7 +74,7 @@ def _open_as_plain(base: Path, config: PreTrainedConfig) -> TensorFiles:
         return DequantizedFiles(base, settings, dtype)
     if not is_bitsandbytes(config):
         raise ConfigError(
-            f"--merge cannot read the quantised weights in {base}; pull the adapter without it"
+            f"--merge cannot read the quantized weights in {base}; pull the adapter without --merge"
         )
     layers = build_meta_model(config).modules()
     is_transposed = any(isinstance(layer, Conv1D) for layer in layers)

@@ -1,6 +1,6 @@
-"""The initial weights of a new LoRA adapter, which follow from the names of its tensors. No I/O.
+"""Deterministic initialisation of a new LoRA adapter, seeded by its tensor names.
 
-Shapes: N elements of a fragment, R rank, I inputs.
+Shapes: N elements in a fragment, R rank, I inputs.
 """
 
 from __future__ import annotations
@@ -18,22 +18,23 @@ from decentra.deltas.fragments.layout import Fragment
 
 
 def draw_lora_a(name: str, shape: Sequence[int]) -> Tensor:
-    """Returns the initial A of an adapter in fp32, uniform within 1 / sqrt(inputs) of zero.
+    """Returns an initial LoRA A matrix in fp32, drawn from U(-1 / sqrt(I), 1 / sqrt(I)).
 
-    It has the same bits on every CPU: the draw is exact, and IEEE 754 fixes how the rest rounds.
+    The result is bitwise identical on every CPU, because the random draw is exact and IEEE 754
+    specifies the rounding of the remaining operations.
 
     Args:
-        name: The matrix's name, which seeds its values.
-        shape: (rank, inputs).
+        name: The tensor name, which is used as the seed.
+        shape: The matrix shape, (R, I).
     """
-    # Unlike numpy's newer generators, this one gives the same values in every version.
+    # Unlike NumPy's newer generators, `RandomState` produces the same values in every version.
     generator = np.random.RandomState(zlib.crc32(name.encode(errors="replace")))
     values_RI = generator.uniform(-1.0, 1.0, tuple(shape)) / math.sqrt(shape[1])
     return torch.from_numpy(values_RI).float()
 
 
 def new_adapter_vector(fragment: Fragment) -> Tensor:
-    """Returns a fragment's initial values, fp32 [N]: each A is drawn, and all else is zero."""
+    """Returns a fragment's initial values (fp32 [N]): random for A matrices, zero elsewhere."""
     flat_N = torch.zeros(fragment.num_elements)
     for slot, values in slot_views(flat_N, fragment):
         if ".lora_A." in slot.name and len(slot.shape) == 2:

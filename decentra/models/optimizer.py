@@ -1,7 +1,6 @@
-"""The inner optimizer of runs from scratch: torch's AdamW, with nearly orthogonal steps.
+"""The inner optimizer for training from scratch: AdamW with approximately orthogonalised updates.
 
-Shapes: B blocks that are processed together, R rows of a block, N its columns, V vocabulary,
-D hidden.
+Shapes: B blocks per batch, R rows per block, N columns per block, V vocabulary, D hidden.
 """
 
 from __future__ import annotations
@@ -17,23 +16,23 @@ from torch import Tensor
 from decentra.deltas.fragments.tensor_kinds import is_hidden_matrix
 from decentra.models.sharing.sharding import local_part
 
-# These three were chosen in trials: tests/bench/LOG.md, "orthogonal inner steps".
+# The next three constants were tuned empirically (tests/bench/LOG.md, "orthogonal inner steps").
 PERIOD_STEPS = 4
 STEP_LENGTH_FACTOR = 2.5
 BLOCK_ROWS = 32
 NEWTON_SCHULZ_STEPS = 2
-HEAD_MOMENT_FLOOR = 0.1  # tests/bench/LOG.md, "a language at each peer"
+HEAD_MOMENT_FLOOR = 0.1  # see "a language at each peer" in tests/bench/LOG.md
 MUON_COEFFICIENTS = (3.4445, -4.7750, 2.0315)
-CPU_BATCH_ELEMENTS = 1 << 16  # few enough to stay in the cache
+CPU_BATCH_ELEMENTS = 1 << 16  # small enough to fit in the CPU cache
 DEVICE_BATCH_ELEMENTS = 1 << 22
 
-# Squares of values below 1e-19 underflow in fp32, so a computed norm below this may be far too
-# small. The iteration diverges if a matrix is divided by less than its norm.
+# Squares of values below 1e-19 underflow in fp32, so a norm below this threshold may be severely
+# underestimated. Newton-Schulz iteration diverges if a matrix is divided by less than its norm.
 _MIN_NORM = 1e-12
 
 
 class _RowBlock(NamedTuple):
-    """Some rows of a matrix, with their state in AdamW."""
+    """A block of rows from a weight matrix, with the corresponding AdamW state."""
 
     num_steps: Tensor
     weights_RN: Tensor
@@ -44,15 +43,17 @@ class _RowBlock(NamedTuple):
 def make_optimizer(
     model: Any, arguments: Mapping[str, Any], *, is_orthogonal: bool
 ) -> torch.optim.AdamW:
-    """Returns AdamW (arXiv 1711.05101) for all parameters that have `requires_grad`.
+    """Returns an AdamW optimizer (arXiv 1711.05101) for all parameters with `requires_grad`.
 
-    That includes frozen experts, which get state only once they have a gradient. Matrices decay;
-    norms and biases do not. Each step frees the gradients.
+    Frozen experts are included, but their optimizer state is allocated only once they receive a
+    gradient. Weight decay applies to matrices but not to normalisation weights or biases.
+    Gradients are freed after each step.
 
     Args:
         model: The model to train.
-        arguments: Of `SFTConfig`: the rate, the decay, and those of Adam.
-        is_orthogonal: Add `BlockOrthogonalizer` and `raise_head_moments` to each step.
+        arguments: The `SFTConfig` values for the learning rate, weight decay, betas and epsilon.
+        is_orthogonal: Whether to register `BlockOrthogonalizer` and `raise_head_moments` as step
+            hooks.
     """
     trainable = {name: value for name, value in model.named_parameters() if value.requires_grad}
     matrices = {name: value for name, value in trainable.items() if value.ndim >= 2}
@@ -74,35 +75,38 @@ def make_optimizer(
         for index, matrix in enumerate(matrices.values()):
             if head is not None and matrix is head.weight:
                 optimizer.register_step_post_hook(partial(raise_head_moments, index))
-    # This hook runs before the swarm's, whose exchange reuses the memory of the gradients.
+    # This hook runs before the swarm's hook, so synchronisation can reuse the gradient memory.
     optimizer.register_step_post_hook(lambda *_: optimizer.zero_grad())
     return optimizer
 
 
 def has_overflowed(optimizer: torch.optim.Optimizer) -> bool:
-    """Returns, inside a step hook, whether this step is skipped because its gradients overflowed.
+    """Returns whether the current step is skipped due to gradient overflow. Call from a step hook.
 
-    A `GradScaler` does not call other optimizers then. It does call a fused one, and with that its
-    hooks, and tells it through this attribute to change nothing.
+    On overflow, `GradScaler` does not call `step` on non-fused optimizers. It still calls `step`
+    on a fused optimizer, which runs the hooks, and sets `found_inf` to make the step a no-op.
     """
     return bool(getattr(optimizer, "found_inf", False))
 
 
 @torch.no_grad()
 def raise_head_moments(index: int, optimizer: torch.optim.Optimizer, *_: object) -> None:
-    """A hook after the step of AdamW that slows down the output head's rows of unseen tokens.
+    """AdamW post-step hook that damps updates to the output head rows of unseen tokens.
 
-    Such a row has a tiny but steady gradient, which AdamW scales up to a full step. So all peers
-    that lack a language push its tokens down, and outvote the peer that has it. Here each row's
-    second moment also gets a part of the mean over the vocabulary:
+    These rows have a tiny but consistent gradient, which AdamW normalises to a full-size step. As a
+    result, peers with no data in a language lower the logits of that language's tokens and outweigh
+    the peer that does have such data. To prevent this, the hook adds a fraction of the mean squared
+    gradient over the vocabulary to each row's second moment:
 
         v_ij <- beta2 v_ij + (1 - beta2) (g_ij^2 + HEAD_MOMENT_FLOOR * mean over i of g_ij^2)
 
-    Coupled Adam (arXiv 2502.08441) takes only that mean, which costs peers with equal data 1.5 %.
+    Coupled Adam (arXiv 2502.08441) uses only the mean, which is 1.5 % worse when peers have
+    identically distributed data.
 
     Args:
-        index: The head's place in the optimizer's first group. FSDP2 replaces the matrix itself.
-        optimizer: AdamW, whose gradients are still there.
+        index: The index of the output head in the first parameter group. An index is used because
+            FSDP2 replaces the parameter objects.
+        optimizer: The AdamW optimizer, before its gradients are cleared.
     """
     group = optimizer.param_groups[0]
     head_VD = group["params"][index]
@@ -114,15 +118,17 @@ def raise_head_moments(index: int, optimizer: torch.optim.Optimizer, *_: object)
 
 
 class BlockOrthogonalizer:
-    """A hook after the step of AdamW that makes the steps of hidden matrices nearly orthogonal.
+    """AdamW post-step hook that approximately orthogonalises the updates of hidden matrices.
 
-    It replaces a matrix's last `PERIOD_STEPS` steps, as the moments estimate them, by an orthogonal
-    step that is `STEP_LENGTH_FACTOR` times as long. Muon (kellerjordan.github.io/posts/muon)
-    orthogonalises whole matrices in every step. Here matrices take turns, in blocks of
-    `BLOCK_ROWS`, so the cost of a parameter does not grow with the width of the model.
+    The hook estimates a matrix's last `PERIOD_STEPS` updates from the Adam moments and replaces
+    them with an orthogonalised update scaled by `STEP_LENGTH_FACTOR`. Muon
+    (kellerjordan.github.io/posts/muon) orthogonalises whole matrices in every step. This hook
+    instead processes matrices round-robin, in blocks of `BLOCK_ROWS` rows, so the cost per
+    parameter does not grow with the model width.
 
     Args:
-        names: Those of the optimizer's first group. FSDP2 replaces the matrices themselves.
+        names: The parameter names in the optimizer's first group. Names are stored instead of
+            parameters because FSDP2 replaces the parameter objects.
     """
 
     def __init__(self, names: Sequence[str]) -> None:
@@ -151,7 +157,7 @@ class BlockOrthogonalizer:
 
 
 def _split_into_blocks(matrix: Tensor, state: dict[str, Tensor]) -> list[_RowBlock]:
-    """Each rank takes its own rows of a sharded matrix."""
+    """Splits a matrix, or this rank's shard of it, into row blocks with their optimizer state."""
     tensors = [local_part(each) for each in (matrix.data, state["exp_avg"], state["exp_avg_sq"])]
     if not tensors[0].numel():
         return []
@@ -168,13 +174,13 @@ def _orthogonalize(blocks: list[_RowBlock], group: dict[str, Any]) -> None:
     denominator_BRN = exp_avg_sq_BRN.sqrt_().add_(group["eps"])
     step_BRN = exp_avg_BRN.mul_(bias_correction_B11).div_(denominator_BRN)
     orthogonal_BRN = _newton_schulz(step_BRN).mul_(STEP_LENGTH_FACTOR)
-    change_BRN = orthogonal_BRN.sub_(step_BRN)  # AdamW has already made its own steps
+    change_BRN = orthogonal_BRN.sub_(step_BRN)  # undo the updates that AdamW already applied
     for block, change_RN in zip(blocks, change_BRN, strict=True):
         block.weights_RN.sub_(change_RN, alpha=group["lr"] * PERIOD_STEPS)
 
 
 def _newton_schulz(matrices_BRN: Tensor) -> Tensor:
-    """Returns about U V^T for each matrix U S V^T, times its mean singular value.
+    """Approximates U V^T for each matrix U S V^T, scaled by the matrix's mean singular value.
 
     This is the Newton-Schulz iteration of Muon (kellerjordan.github.io/posts/muon):
 

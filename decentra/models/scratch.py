@@ -1,4 +1,4 @@
-"""A model that is trained from scratch: its default shape, initial weights and training loss.
+"""Default configuration, weight initialisation and loss for training a model from scratch.
 
 Shapes: B batch, T tokens, V vocabulary, D hidden, N = B * T.
 """
@@ -29,7 +29,7 @@ from decentra.models.seeding import make_generator
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
 
-# A Qwen3-MoE of 1.45 M parameters that reads bytes.
+# A byte-level Qwen3-MoE with 1.45 M parameters.
 DEFAULT_CONFIG: Mapping[str, Any] = {
     "model_type": "qwen3_moe",
     "vocab_size": 256,
@@ -45,25 +45,26 @@ DEFAULT_CONFIG: Mapping[str, Any] = {
     "max_position_embeddings": 1024,
     "router_aux_loss_coef": routers.BALANCING_WEIGHT,
 }
-# The standard deviation of a hidden matrix, in units of 1 / sqrt(inputs). It was the best of
-# those tried: tests/bench/LOG.md, "initial weights".
+# Standard deviation of hidden weight matrices, in units of 1 / sqrt(fan_in). This value performed
+# best in the benchmark; see "initial weights" in tests/bench/LOG.md.
 HIDDEN_SCALE = 0.5
-EMBEDDING_STD_DIVISOR = 128  # an untied embedding has a standard deviation of sqrt(D) over this
+EMBEDDING_STD_DIVISOR = 128  # untied embeddings use std = sqrt(D) / EMBEDDING_STD_DIVISOR
 EARLY_EXIT_WEIGHT = 0.5
 Z_LOSS_WEIGHT = 0.001
-IGNORE_INDEX = -100  # a label that `cross_entropy` skips
+IGNORE_INDEX = -100  # the label that `cross_entropy` ignores
 
 
 def make_config(values: Mapping[str, Any]) -> PreTrainedConfig:
-    """Returns the configuration of transformers for a run's `model.config`.
+    """Builds a transformers configuration from a run's `model.config` settings.
 
-    Its weight of the balancing loss is at least `routers.BALANCING_WEIGHT`.
+    The load-balancing loss coefficient is raised to at least `routers.BALANCING_WEIGHT`.
 
     Args:
-        values: A whole config.json if it has a `model_type`; else changes to `DEFAULT_CONFIG`.
+        values: A complete config.json if it contains `model_type`, and otherwise overrides for
+            `DEFAULT_CONFIG`.
 
     Raises:
-        ConfigError: transformers has no such model, or it is not a causal language model.
+        ConfigError: If the model type is unknown or is not a causal language model.
     """
     from transformers import CONFIG_MAPPING
 
@@ -75,20 +76,20 @@ def make_config(values: Mapping[str, Any]) -> PreTrainedConfig:
         raise ConfigError(f"model.config: transformers has no model_type {model_type!r:.60}")
     config = config_from_bytes(json.dumps(values).encode())
     if not getattr(config, "is_encoder_decoder", False):
-        config = config.get_text_config()  # text trains no other part of a multimodal model
+        config = config.get_text_config()  # text data trains only the text model
     check_is_causal_lm(config)
     config.architectures = [type(build_meta_model(config)).__name__]
     config.dtype = torch.float32
     if hasattr(config, "router_aux_loss_coef"):
-        # With the 0.001 that most families name, a sixth of a new model's experts starve.
+        # With the common default of 0.001, a sixth of a new model's experts get too few tokens.
         config.router_aux_loss_coef = max(config.router_aux_loss_coef, routers.BALANCING_WEIGHT)
     return config
 
 
 def check_keys(config: Mapping[str, Any], changes: Iterable[str]) -> None:
-    """Raises ConfigError for a key that neither this config.json nor its class has.
+    """Raises ConfigError if a key in `changes` is not defined by `config` or its config class.
 
-    transformers accepts any key, so a misspelled one would silently change nothing.
+    transformers accepts arbitrary keys, so a misspelled key would otherwise be silently ignored.
     """
     defaults = config_from_bytes(json.dumps(dict(config)).encode())
     known = {*config, *defaults.to_dict(), *defaults.attribute_map}
@@ -106,15 +107,16 @@ def build_model(
     storage: FrozenStorage = EXACT,
     device: torch.device = CPU,
 ) -> PreTrainedModel:
-    """Returns a model with its initial weights, which follow from `seed`. Its experts are frozen.
+    """Returns a model with frozen experts and weights initialised from `seed`.
 
-    `decentra.Swarm` unfreezes a peer's own experts; outside a run, `unfreeze_experts` does.
+    `decentra.Swarm` unfreezes the experts assigned to a peer. Outside a run, call
+    `unfreeze_experts` instead.
 
     Args:
-        config: From `make_config`.
-        seed: The run's seed.
-        storage: The format and place of frozen experts.
-        device: Where the model computes.
+        config: The configuration returned by `make_config`.
+        seed: The run's random seed.
+        storage: The storage format and location of frozen experts.
+        device: The compute device.
     """
     model = build_empty(config, storage, device=device)
     draw_weights(model, seed)
@@ -122,12 +124,12 @@ def build_model(
 
 
 def draw_weights(model: PreTrainedModel, seed: int) -> None:
-    """Gives a model from `build_empty` the initial weights that follow from `seed`."""
+    """Initialises the weights of a model created by `build_empty`, using `seed`."""
     parts = [*model.modules(), *model.parameters()]
     transformers_internals.mark_initialised(parts, is_initialised=False)
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        model.initialize_weights()  # for norms, biases and whatever else a family has
+        model.initialize_weights()  # initialises norms, biases and model-specific parameters
     for name, shape in tensor_shapes(build_meta_model(model.config)).items():
         std = _init_std(model, name, shape)
         if std is not None:
@@ -136,7 +138,7 @@ def draw_weights(model: PreTrainedModel, seed: int) -> None:
 
 
 def _init_std(model: PreTrainedModel, name: str, shape: tuple[int, ...]) -> float | None:
-    """Returns the standard deviation of a new matrix, or None to keep transformers' values."""
+    """Returns a weight's initial standard deviation, or None to use the transformers default."""
     path, _, key = name.rpartition(".")
     if len(shape) != 2 or key != "weight":
         return None
@@ -161,8 +163,8 @@ class TrainingLoss(NamedTuple):
     """The loss of one batch.
 
     Attributes:
-        total: The cross entropy plus the auxiliary losses. Its gradient trains the model.
-        cross_entropy: The next-token loss in nats per token, which is reported.
+        total: The cross entropy plus the auxiliary losses. Call `backward` on this loss.
+        cross_entropy: The next-token loss in nats per token, used for reporting.
     """
 
     total: Tensor
@@ -176,16 +178,17 @@ def training_loss(
     has_early_exits: bool = False,
     router_aux_loss_coef: float | None = None,
 ) -> TrainingLoss:
-    """Returns the next-token loss and the total with the weighted auxiliary losses.
+    """Computes the next-token loss and the total loss, which adds weighted auxiliary losses.
 
-    These are the balancing loss and the z-loss of `moe.routers`, and the early-exit loss after a
-    random layer (arXiv 2404.16710, section 4.1.2).
+    The auxiliary losses are the load-balancing loss and z-loss from `moe.routers`, and an optional
+    early-exit loss at a randomly chosen layer (arXiv 2404.16710, section 4.1.2).
 
     Args:
-        model: A causal language model of transformers, or DDP around one.
-        batch: The model's inputs, and `labels`, int64 [B, T], which are not shifted yet.
+        model: A transformers causal language model, optionally wrapped in DDP.
+        batch: The model inputs, including unshifted `labels` (int64 [B, T]).
         has_early_exits: Whether to add the early-exit loss.
-        router_aux_loss_coef: The weight of the balancing loss; default: see `balancing_weight`.
+        router_aux_loss_coef: The load-balancing loss coefficient. Defaults to the value from
+            `routers.balancing_weight`.
     """
     unwrapped = cast("PreTrainedModel", getattr(model, "module", model))
     config = unwrapped.config.get_text_config()
@@ -198,7 +201,7 @@ def training_loss(
     with early_exit, routers.record_routing(unwrapped) as calls:
         output = model(**inputs, use_cache=False)
 
-    # In fp32 whatever autocast chose: bf16 would round the loss that people compare.
+    # Compute the loss in fp32 even under autocast, because bf16 is too coarse to compare losses.
     logits = output.logits.float().flatten(0, 1)
     last_NV, *early_exits = logits.split(len(targets_N))
     cross_entropy = F.cross_entropy(last_NV, targets_N)
@@ -214,9 +217,10 @@ def training_loss(
 
 @contextmanager
 def _early_exit(model: PreTrainedModel) -> Iterator[None]:
-    """Appends the hidden states after a random layer to the batch that leaves the last layer.
+    """Concatenates a random layer's output to the last layer's output along the batch dimension.
 
-    So the model applies its own final norm, head and scaling to both, whatever its family.
+    The model then applies its final norm, output head and logit scaling to both outputs, so no
+    architecture-specific code is needed.
     """
     layers: nn.ModuleList = model.get_decoder().layers
     exit_layer = layers[int(torch.randint(len(layers) - 1, ()))]

@@ -1,4 +1,4 @@
-"""Random generators that give each tensor of a model its own stream."""
+"""Creates an independent, deterministic random number generator per model tensor."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import torch
 
 
 def make_generator(seed: int, name: str) -> torch.Generator:
-    """Returns the generator for one tensor, so that draws do not depend on the order of tensors."""
+    """Returns a generator seeded by `seed` and the tensor name, so tensor order is irrelevant."""
     digest = hashlib.sha256(f"{seed}:{name}".encode()).digest()
     tensor_seed = int.from_bytes(digest[:8], "big") >> 1  # 63 bits
     return torch.Generator().manual_seed(tensor_seed)

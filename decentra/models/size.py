@@ -1,4 +1,4 @@
-"""Counts what a model is made of, for the forecast of a peer's memory. It needs no values."""
+"""Counts a model's parameters and activations to estimate memory use, without loading weights."""
 
 from __future__ import annotations
 
@@ -17,24 +17,27 @@ from decentra.models.moe.experts import count_experts, fused_modules, projection
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
 
-# The names that configurations have for the number of experts of a token.
+# Config keys that different model families use for the number of experts per token.
 _TOP_K_KEYS = ("num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k", "moe_top_k")
 _EXPERT_COUNT_KEYS = ("num_experts", "num_local_experts", "n_routed_experts", "moe_num_experts")
 FALLBACK_TOP_K = 8
-# A layer has two norms, and each keeps its input and its result for the backward pass.
+# Each layer has two normalisation layers, and each saves its input and output for backward.
 NORM_COPIES = 4
 
 
 def why_experts_stay_fused(meta_model: PreTrainedModel) -> str | None:
-    """Decides whether a model's experts can be separated, so that a peer trains only some.
+    """Returns the reason why a model's fused experts cannot be split into separate modules.
+
+    The experts must be split for a peer to train only a subset of them.
 
     Returns:
-        None if they can. Otherwise the reason, which is empty for a dense model.
+        None if the experts can be split, an empty string for a dense model, and otherwise a
+        description of the reason.
     """
     config = meta_model.config
     if count_experts(meta_model):
         is_readable = saved_quantization(config) is None or is_dequantized(config)
-        return None if is_readable else "its checkpoint is quantised, and not in FP8 or MXFP4"
+        return None if is_readable else "its checkpoint is quantized, but not in FP8 or MXFP4"
 
     text_config = config.get_text_config()
     counts = [getattr(text_config, key, None) for key in _EXPERT_COUNT_KEYS]
@@ -44,16 +47,17 @@ def why_experts_stay_fused(meta_model: PreTrainedModel) -> str | None:
         "expert" in name or ".moe." in name for name, _ in meta_model.named_modules()
     )
     if names_experts or (counts_experts and has_fused_tensors):
-        return "transformers does not give this family its common interface for experts"
+        return "this model family does not implement the common experts interface of transformers"
     return ""
 
 
 def measure_model_size(meta_model: PreTrainedModel, *, with_experts: bool = True) -> ModelSize:
-    """Returns the size of a model of transformers.
+    """Returns the parameter counts and dimensions of a transformers model.
 
     Args:
-        meta_model: The model with its fused experts, usually on the meta device.
-        with_experts: Whether they will be separated. If not, they count as dense.
+        meta_model: The model with fused experts, usually on the meta device.
+        with_experts: Whether the experts will be split into separate modules. If False, expert
+            parameters are counted as dense parameters.
     """
     config = meta_model.config.get_text_config()
     vocab_size, hidden_size = embedding_of(meta_model).shape
@@ -68,7 +72,7 @@ def measure_model_size(meta_model: PreTrainedModel, *, with_experts: bool = True
     expert_parameters = sum(map(_count_own_parameters, fused)) if with_experts else 0
 
     top_k = experts_per_token(config)
-    # A matrix product keeps about its input and its output for the backward pass.
+    # A matrix multiplication saves roughly its input and output for the backward pass.
     activations = sum(sum(weight.shape) for weight in linear_weights)
     for module in fused:
         matrices = [getattr(module, name) for name in projection_names(module)]
@@ -91,7 +95,7 @@ def measure_model_size(meta_model: PreTrainedModel, *, with_experts: bool = True
 
 
 def experts_per_token(config: PreTrainedConfig) -> int:
-    """Returns how many experts of a layer compute one token."""
+    """Returns the number of experts that each token is routed to in one layer (top-k)."""
     for key in _TOP_K_KEYS:
         if hasattr(config, key):
             top_k = getattr(config, key)
@@ -104,11 +108,11 @@ def _count_own_parameters(module: nn.Module) -> int:
 
 
 def assign_modules(meta_model: PreTrainedModel, names: Iterable[str]) -> dict[str, ModuleId]:
-    """Returns the module of each tensor: its expert, or the dense module.
+    """Maps each tensor name to its expert's module ID, or to `DENSE` for non-expert tensors.
 
     Args:
-        meta_model: The model with its fused experts.
-        names: The names of tensors in the same model with separated experts.
+        meta_model: The model with fused experts.
+        names: The tensor names that the same model has after its experts are split.
     """
     expert_paths = {}
     for path, fused in fused_modules(meta_model).items():

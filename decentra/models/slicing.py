@@ -1,4 +1,4 @@
-"""The smaller model that consists of a model's first layers. No I/O."""
+"""Derives the configuration of a smaller model that uses only a model's first layers."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ if TYPE_CHECKING:
 
 
 def slice_config(config: PreTrainedConfig, num_layers: int) -> PreTrainedConfig:
-    """Returns the configuration of the model that exits after its first layers.
+    """Returns a copy of `config` truncated to the first `num_layers` layers.
 
     Args:
-        config: A configuration of transformers, which is not changed.
+        config: A transformers configuration. It is not modified.
         num_layers: The number of layers to keep.
     """
     smaller = deepcopy(config)
     text_config = smaller.get_text_config()
     num_before = text_config.num_hidden_layers
     for key, value in list(vars(text_config).items()):
-        if key == "mlp_only_layers":  # holds layer numbers; other lists have an entry per layer
+        if key == "mlp_only_layers":  # holds layer indices; other lists have one entry per layer
             text_config.mlp_only_layers = [layer for layer in value or () if layer < num_layers]
         elif "layer" in key and isinstance(value, list) and len(value) == num_before:
             setattr(text_config, key, value[:num_layers])
-    if text_config.num_hidden_layers != num_layers:  # some families derive it from such a list
+    if text_config.num_hidden_layers != num_layers:  # some configs derive it from a per-layer list
         text_config.num_hidden_layers = num_layers
     return smaller

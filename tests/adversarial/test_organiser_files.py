@@ -207,9 +207,9 @@ def test_a_model_of_another_size_than_announced_is_refused(
     with pytest.raises(IntegrityError, match=message):
         run.model(bits=32)
     if changes.get("vocab_size"):
-        with pytest.raises(IntegrityError, match="that of another model"):
+        with pytest.raises(IntegrityError, match="belongs to another model"):
             load_model(run.folder)
-        decentra("eval", str(run.folder), "--data", __file__).refused(5, "that of another model")
+        decentra("eval", str(run.folder), "--data", __file__).refused(5, "belongs to another model")
 
 
 @pytest.mark.parametrize(

@@ -112,7 +112,7 @@ def check_all(rank: int, store_path: str) -> None:
 
     on_two_ranks = make_model(torch.float32)
     fully_shard(on_two_ranks, mesh=grid["shards"])
-    with pytest.raises(ConfigError, match="lies on 2 of the job's 4 ranks"):
+    with pytest.raises(ConfigError, match="is on only 2 of 4 ranks"):
         shared_tensors(on_two_ranks)
     dist.barrier()
 

@@ -1,1 +1,1 @@
-"""Loads and writes Hugging Face models, adapters and tokenizers. Their files come through `hub`."""
+"""Loads and saves Hugging Face models, adapters and tokenizers, using `hub` for file access."""

@@ -1,7 +1,7 @@
-"""Loads adapters with PEFT so that each has exactly the effect that it was trained to have.
+"""Loads PEFT adapters strictly, raising an error if any tensor does not match the base model.
 
-By itself PEFT only warns of a tensor that has no place in the model, and the base model then
-answers in the adapter's name.
+By default, PEFT only warns about unexpected tensors. A mismatched adapter then has no effect, and
+the user unknowingly gets the base model's outputs.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ if TYPE_CHECKING:
 # With other values of `init_lora_weights`, such as "pissa", PEFT rewrites the base weights.
 HARMLESS_INITS = (True, False, "gaussian", "eva", "orthogonal")
 _WRAPPERS = re.compile(r"^base_model\.model\.|\.(base_layer|original_module|token_adapter)(?=\.)")
-# PEFT saves a resized embedding that is in `modules_to_save` a second time, and never reads that.
+# PEFT saves an unused second copy of a resized embedding that is listed in `modules_to_save`.
 _SPARE_COPY = re.compile(r"\.modules_to_save\.(weight|bias)$")
 
 
 def load_single_adapter(model: Model, folder: Path) -> PeftModel:
-    """Returns a `PeftModel` with one adapter. The vocabulary grows if the adapter added tokens.
+    """Returns a `PeftModel` with one adapter, resizing the embeddings if the adapter added tokens.
 
     Args:
-        model: The base model, which is changed.
+        model: The base model, which is modified in place.
         folder: The adapter's folder.
 
     Raises:
-        ConfigError: A tensor of the adapter has no place in the model, or one is missing.
-        IntegrityError: The adapter does not pass the sanitiser.
+        ConfigError: If an adapter tensor is missing or does not match the model.
+        IntegrityError: If the adapter fails the sanitiser's checks.
     """
     with adapter_view(folder, model.config) as view:
         with TensorFiles(folder, ADAPTER_WEIGHTS) as tensors:
@@ -55,21 +55,21 @@ def check_tensors_fit(
     expected: Mapping[str, tuple[int, ...]],
     origin: str,
 ) -> None:
-    """Checks that an adapter's tensors are exactly those that its model has places for.
+    """Checks that an adapter's tensor names and shapes exactly match what the model expects.
 
     Args:
-        found: The shapes of the adapter's tensors, by name.
-        expected: The shapes of the places, by name.
-        origin: Names the adapter in errors.
+        found: The adapter's tensor shapes, keyed by name.
+        expected: The expected tensor shapes, keyed by name.
+        origin: The adapter name to use in error messages.
 
     Raises:
-        ConfigError: A tensor has no place, is missing, or has another shape.
+        ConfigError: If a tensor is unexpected, is missing, or has the wrong shape.
     """
     _check_names(found.keys() - expected.keys(), expected.keys() - found.keys(), origin)
     for name, shape in found.items():
         if shape != expected[name]:
             raise ConfigError(
-                f"{origin} is an adapter of another model: "
+                f"{origin} is an adapter for another model: "
                 f"expected {name} of shape {expected[name]}, got {shape}"
             )
 
@@ -77,13 +77,13 @@ def check_tensors_fit(
 def _check_names(unplaced: Collection[str], missing: Collection[str], origin: str) -> None:
     if unplaced:
         raise ConfigError(
-            f"{origin}: {len(unplaced)} of its tensors have no place in the base model, such as "
-            f"{min(unplaced)!r:.120}, and would have no effect. It was trained on another model, "
-            "or with another class than the one that the base model's config.json names"
+            f"{origin}: {len(unplaced)} of its tensors do not match the base model, such as "
+            f"{min(unplaced)!r:.120}, and would have no effect. The adapter was trained on another "
+            "model, or with a different class than the base model's config.json specifies"
         )
     if missing:
         raise ConfigError(
-            f"{origin} lacks {len(missing)} tensors that its configuration asks for, such as "
+            f"{origin} is missing {len(missing)} tensors that its configuration requires, such as "
             f"{min(missing)!r:.120}; get a complete copy of the adapter"
         )
 
@@ -93,12 +93,12 @@ def _load_strictly(model: Model, view: str, folder: Path) -> PeftModel:
 
     try:
         model = PeftModel.from_pretrained(model, view, strict_adapter_check="ignore")
-        # Only this method returns what did not fit, so the adapter is read twice.
+        # Load the adapter again, because only `load_adapter` reports missing and unexpected keys.
         result = model.load_adapter(view, "default", strict_adapter_check="ignore")
     except (OSError, ValueError, KeyError, TypeError, RuntimeError) as error:
         reason = " ".join(str(error).split())[:400]
         raise ConfigError(
-            f"{folder} may be an adapter of another model; PEFT cannot load it: {reason}"
+            f"{folder} may be an adapter for another model; PEFT cannot load it: {reason}"
         ) from None
     unplaced = [key for key in result.unexpected_keys if not _SPARE_COPY.search(key)]
     _check_names(unplaced, result.missing_keys, str(folder))
@@ -106,7 +106,7 @@ def _load_strictly(model: Model, view: str, folder: Path) -> PeftModel:
 
 
 def _plain_name(name: str) -> str:
-    """Returns a tensor's name without what PEFT's wrappers add to it."""
+    """Returns a tensor name without the path components that PEFT's wrappers add."""
     return _WRAPPERS.sub("", name)
 
 
@@ -115,7 +115,7 @@ def _base_tensors(model: Model) -> dict[str, Tensor]:
 
 
 def _count_tokens(model: Model, tensors: TensorFiles) -> int:
-    """Returns the size of the adapter's vocabulary. PEFT saves embeddings that were resized."""
+    """Returns the vocabulary size of the adapter's saved embedding, or else of the base model."""
     embedding_VD = embedding_of(model)
     base_tensors = _base_tensors(model)
     for name in tensors:

@@ -1,4 +1,4 @@
-"""Inspects a model's architecture for fine-tuning, from its meta model and its configuration."""
+"""Inspects a model's architecture for fine-tuning, using only its meta model and configuration."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 
     from decentra.models.hf.types import Model
 
-# The kernels of a Mamba layer read the weights of these directly, and would skip an adapter.
+# Mamba kernels read the weights of these layers directly, which would bypass an adapter.
 _READ_BY_MAMBA_KERNELS = ("out_proj", "x_proj", "dt_proj")
-# Other subclasses of `nn.Linear` compute something else, such as a router's choice.
+# Other `nn.Linear` subclasses are excluded because they may do more, such as expert routing.
 _LINEAR_CLASSES = ("Linear", "Conv1D", "FalconLinear")
 _POSITION_KEYS = ("max_position_embeddings", "max_seq_len", "max_target_positions")
 
@@ -26,9 +26,10 @@ _POSITION_KEYS = ("max_position_embeddings", "max_seq_len", "max_target_position
 
 
 def adapter_targets(meta_model: PreTrainedModel) -> list[str]:
-    """Returns the names of the linear layers that get a LoRA adapter.
+    """Returns the names of the linear layers to adapt with LoRA.
 
-    They are those in the blocks of the text model. Text never reaches a vision or audio tower.
+    Only layers inside the text model's blocks are returned. Vision and audio towers are excluded
+    because text inputs never pass through them.
     """
     layers: set[nn.Module] = set()
     _collect_linear_layers(_text_model(meta_model), layers, is_in_block=False)
@@ -36,7 +37,7 @@ def adapter_targets(meta_model: PreTrainedModel) -> list[str]:
 
 
 def _text_model(meta_model: PreTrainedModel) -> Any:
-    """Returns the innermost model of transformers that has the token embeddings."""
+    """Returns the innermost `PreTrainedModel` that contains the token embeddings."""
     from transformers import PreTrainedModel
 
     embeddings = meta_model.get_input_embeddings()
@@ -64,22 +65,22 @@ def _collect_linear_layers(module: nn.Module, layers: set[nn.Module], *, is_in_b
 def check_has_plain_head(meta_model: PreTrainedModel) -> None:
     """Raises ConfigError unless TRL can compute the model's loss.
 
-    TRL multiplies the backbone's last hidden states with the output embeddings. It would skip any
-    layer between the two, and train for other logits than the model has.
+    TRL computes logits by multiplying the backbone's last hidden states by the output embeddings.
+    Any layer in between would be skipped, so training would optimise the wrong logits.
     """
     head = meta_model.get_output_embeddings()
     backbone = meta_model.base_model
     if not isinstance(head, nn.Linear):
-        problem = "has no single output layer for tokens"
+        problem = "does not have a single linear output layer"
     elif backbone is meta_model:
-        problem = "does not name its backbone"
+        problem = "does not expose its backbone"
     elif _has_layers_before_head(meta_model, backbone, head):
-        problem = "has further layers between its backbone and its output layer"
+        problem = "has additional layers between its backbone and its output layer"
     else:
         return
     raise ConfigError(
         f"{type(meta_model).__name__} {problem}, so TRL cannot compute its loss. "
-        "Take another model, or train this one in a script of your own, with decentra.Swarm"
+        "Choose another model, or train this model in a custom script with decentra.Swarm"
     )
 
 
@@ -98,7 +99,7 @@ def _has_layers_before_head(
 
 
 def count_positions(config: PreTrainedConfig) -> int | None:
-    """Returns the number of tokens that a model reads at once, or None if it names no limit."""
+    """Returns the model's context length in tokens, or None if the config specifies no limit."""
     text_config = config.get_text_config(decoder=True)
     for key in _POSITION_KEYS:
         num_positions = getattr(text_config, key, None)
@@ -110,14 +111,16 @@ def count_positions(config: PreTrainedConfig) -> int | None:
 def limit_length(
     config: PreTrainedConfig, arguments: Mapping[str, Any], default_length: int
 ) -> dict[str, Any]:
-    """Returns arguments of `trl.SFTConfig` whose `max_length` the model has positions for.
+    """Returns `trl.SFTConfig` arguments with `max_length` capped at the model's context length.
 
-    Rotary positions have no hard end, so a length that the user chose for such a model stays.
+    An explicit `max_length` is left unchanged for models with rotary position embeddings, which
+    have no hard length limit.
 
     Args:
         config: The model's configuration.
-        arguments: They may lack `max_length`. None as its value means that rows are not cut.
-        default_length: The length that applies if they lack it.
+        arguments: The `SFTConfig` arguments. `max_length` is optional, and a value of None
+            disables truncation.
+        default_length: The length to assume if `arguments` does not contain `max_length`.
     """
     num_positions = count_positions(config)
     length = arguments.get("max_length", default_length)
@@ -128,12 +131,12 @@ def limit_length(
         return dict(arguments)
     warnings.warn(
         f"the model has {num_positions} positions, so max_length is {num_positions} "
-        f"instead of {length}; longer rows are cut",
+        f"instead of {length}; longer rows are truncated",
         stacklevel=2,
     )
     return {**arguments, "max_length": num_positions}
 
 
 def embedding_of(model: Model) -> Tensor:
-    """Returns the matrix of a model's input embeddings, [vocabulary, hidden size]."""
+    """Returns the model's input embedding matrix, with shape [vocabulary size, hidden size]."""
     return cast(Tensor, model.get_input_embeddings().weight)

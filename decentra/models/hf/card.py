@@ -1,6 +1,7 @@
-"""Writes model cards, the README.md that the Hugging Face Hub shows, and reads their licence.
+"""Writes Hugging Face model cards (README.md) and reads licence information from them.
 
-Names and descriptions come from a run, so they are escaped: they add no markup, metadata or code.
+Names and descriptions from a run are untrusted, so they are escaped to prevent injection of markup,
+metadata or code.
 """
 
 from __future__ import annotations
@@ -21,26 +22,26 @@ from decentra.hub.files import CONFIG_FILE, README_FILE, WEIGHTS_FILE, read_json
 from decentra.hub.sanitiser import ADAPTER_CONFIG, TOKENIZER_CONFIG
 from decentra.hub.sentence_files import MODEL_SETTINGS_FILE
 
-UNKNOWN_LICENCE = "unknown"  # the Hub's identifier
+UNKNOWN_LICENCE = "unknown"  # the Hub's identifier for an unknown licence
 MAX_FRONT_MATTER_CHARS = 1 << 16
 
 _LICENCE_ID = re.compile(r"[a-z0-9][a-z0-9.+_-]{0,63}")
 _HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}", re.ASCII)
 _FIGURE = re.compile(r"[-+]?[0-9.]*%?")
-# Markdown, HTML, and what a renderer would turn into a link.
+# Matches Markdown and HTML syntax, and characters that could trigger automatic linking.
 _MARKUP = re.compile(r"[\\`*_{}\[\]<>#|~&!$@:]|^[-+=]|(?<=www)\.", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
 class TrainingRecord:
-    """How a model was trained. All of it is plain text.
+    """The training summary in a model card. All strings are plain text.
 
     Attributes:
-        num_rounds: The round of its weights.
-        table: The titles, and then the cells of each peer.
-        remark: Explains the table.
-        warning: Says what the model lacks.
-        stages: A sentence for each stage of the run, with its data and its tokens.
+        num_rounds: The round that the exported weights come from.
+        table: A header row, followed by one row per peer.
+        remark: The caption shown below the table.
+        warning: A warning about what is missing from the exported model.
+        stages: One sentence per stage of the run, describing its dataset and token count.
     """
 
     num_rounds: int = 0
@@ -52,15 +53,15 @@ class TrainingRecord:
 
 @dataclass(frozen=True)
 class ModelCard:
-    """The facts for a card that the model's folder does not contain.
+    """Model card information that cannot be read from the model's folder.
 
     Attributes:
         name: The run's name.
         description: The run's description.
         licence: The run's licence.
-        base_model: The model that the run began with, as `owner/name[@commit]` on the Hub.
-        model_class: The class of transformers that was trained; default: the one in config.json.
-        training: The rounds and the peers.
+        base_model: The run's base model, as `owner/name[@commit]` on the Hub.
+        model_class: The transformers class that was trained. Defaults to the class in config.json.
+        training: The summary of training rounds and peers.
     """
 
     name: str = "model"
@@ -72,7 +73,7 @@ class ModelCard:
 
 
 def write_card(folder: Path, card: ModelCard) -> None:
-    """Writes README.md into a folder that already has the other files of a model or an adapter."""
+    """Writes README.md into a folder that already contains an exported model or adapter."""
     base_model = card.base_model
     has_modules = (folder / MODEL_SETTINGS_FILE).is_file()
     if has_modules:
@@ -83,7 +84,7 @@ def write_card(folder: Path, card: ModelCard) -> None:
         adapter = read_json(folder / ADAPTER_CONFIG)
         library = "peft"
         code = _peft_example(adapter)
-        if adapter.get("revision"):  # only a base model on the Hub has one
+        if adapter.get("revision"):  # only base models on the Hub have a revision
             base_model = adapter["base_model_name_or_path"]
     else:
         library, code = _model_example(card.model_class or _configured_class(folder))
@@ -105,12 +106,12 @@ def write_card(folder: Path, card: ModelCard) -> None:
 
 
 def front_matter(library: str, licences: Sequence[str], base_model: str | None = None) -> str:
-    """Returns the metadata at the top of a card.
+    """Returns the YAML front matter of a model card.
 
     Args:
         library: The library that loads the model.
-        licences: Each becomes "other" unless it has the form of the Hub's identifiers.
-        base_model: Is left out unless it is `owner/name[@commit]`.
+        licences: The licences. Any value not formatted as a Hub identifier is replaced by "other".
+        base_model: The base model. It is omitted unless it has the form `owner/name[@commit]`.
     """
     ids = [each if _LICENCE_ID.fullmatch(each) else "other" for each in map(str.lower, licences)]
     words = list(dict.fromkeys(map(_yaml_string, ids)))
@@ -123,13 +124,13 @@ def front_matter(library: str, licences: Sequence[str], base_model: str | None =
 
 
 def escape(text: str) -> str:
-    """Returns Markdown that shows a text as it is, on one line."""
+    """Escapes text so that Markdown renders it literally on a single line."""
     printable = "".join(char if char.isprintable() else " " for char in text)
     return _MARKUP.sub(lambda match: f"&#{ord(match[0])};", printable.strip())
 
 
 def read_licences(folder: Path) -> list[str]:
-    """Returns the licences in the metadata of a folder's card."""
+    """Returns the licence identifiers listed in the metadata of a folder's model card."""
     named = _read_metadata(folder).get("license")
     values = named if isinstance(named, list) else [named]
     return [
@@ -138,7 +139,7 @@ def read_licences(folder: Path) -> list[str]:
 
 
 def describe_licences(folder: Path) -> str:
-    """Returns `read_licences` in Markdown, with the name and address of a custom licence."""
+    """Returns the licences as Markdown, including the name and URL of any custom licence."""
     metadata = _read_metadata(folder)
     custom = [
         f"{metadata[key]!s:.200}" for key in ("license_name", "license_link") if key in metadata
@@ -147,13 +148,13 @@ def describe_licences(folder: Path) -> str:
 
 
 def read_licence(*folders: Path) -> str | None:
-    """Returns `read_licences` of all folders as a manifest has them, or None if there are none."""
+    """Returns the folders' licences as a comma-separated string for the manifest, or None."""
     text = ", ".join(dict.fromkeys(each for folder in folders for each in read_licences(folder)))
     return "other" if len(text) > MAX_LICENCE_CHARS else text or None
 
 
 def read_base_model(folder: Path) -> str | None:
-    """Returns the model on the Hub with which the run of a pulled folder began, or None."""
+    """Returns the Hub base model listed in a model card written by `decentra pull`, or None."""
     match _read_metadata(folder):
         case {"base_model": str(name), "tags": ["decentra", *_]} if _HUB_NAME.fullmatch(name):
             return name
@@ -161,7 +162,7 @@ def read_base_model(folder: Path) -> str | None:
 
 
 def _read_metadata(folder: Path) -> dict[str, Any]:
-    """Returns the metadata of a folder's card. If it cannot be read, a warning says so."""
+    """Returns the model card's metadata. Warns and returns an empty dict if parsing fails."""
     if not (folder / README_FILE).is_file():
         return {}
     with (folder / README_FILE).open(encoding="utf-8-sig", errors="replace") as file:
@@ -174,17 +175,17 @@ def _read_metadata(folder: Path) -> dict[str, Any]:
             raise ValueError("aliases could expand without bound")
         data: Any = RepoCard(f"{block}\n---").data
         return dict(data.to_dict())
-    except Exception as error:  # hostile YAML raises errors of many types
+    except Exception as error:  # malicious YAML can raise many exception types
         warnings.warn(
             f"the metadata of a model card cannot be read ({type(error).__name__}), so its "
-            "licence is unknown; look it up yourself",
+            "licence is unknown; check the licence manually",
             stacklevel=1,
         )
         return {}
 
 
 def _yaml_string(word: str) -> str:
-    """YAML would parse a bare "1.0" or "no" as a number or a boolean."""
+    """Quotes a string such as "1.0" or "no" that YAML would parse as a number, boolean or null."""
     is_other_type = word[0].isdigit() or word in ("null", "true", "false", "yes", "no", "on", "off")
     return json.dumps(word) if is_other_type else word
 
@@ -216,14 +217,14 @@ def _configured_class(folder: Path) -> str:
 
 
 def _model_example(class_name: str) -> tuple[str, str]:
-    """Returns the library that loads a whole model, and the code for it."""
+    """Returns the library name and example code for loading a full (non-adapter) model."""
     import transformers
 
     if not class_name:
         load = f'model.load_state_dict(safetensors.torch.load_file(f"{{FOLDER}}/{WEIGHTS_FILE}"))'
         return "pytorch", f"import safetensors.torch\n\n{load}"
     load = f"model = {class_name}.from_pretrained(FOLDER)"
-    if not hasattr(transformers, class_name):  # the peers defined this class themselves
+    if not hasattr(transformers, class_name):  # the class is user-defined
         return "transformers", load
     return "transformers", f"from transformers import {class_name}\n\n{load}"
 

@@ -1,4 +1,4 @@
-"""The format of the checkpoint that a run without an adapter began with, and exports again."""
+"""Records the base checkpoint's format so that a full fine-tuning run can export the same one."""
 
 from __future__ import annotations
 
@@ -21,27 +21,27 @@ class CheckpointFormat:
     """The contents of a run's `CHECKPOINT_FORMAT_FILE`.
 
     Attributes:
-        names: The names of the tensors in the base model's files.
-        dtype: The dtype of its weights.
+        names: The tensor names in the base model's checkpoint.
+        dtype: The dtype of the base model's weights.
     """
 
     names: frozenset[str]
     dtype: torch.dtype
 
     def warn_of_missing(self, folder: Path) -> None:
-        """Warns of tensors of the base model that an exported folder lacks."""
+        """Warns if any base model tensors are missing from the exported folder."""
         with TensorFiles(folder) as exported:
             missing = self.names - set(exported)
         if missing:
             warnings.warn(
-                f"the result lacks {len(missing)} tensors of the base model that training does not "
+                f"the export omits {len(missing)} tensors of the base model that training does not "
                 f"use, such as {min(missing)!r:.120}",
                 stacklevel=2,
             )
 
 
 def describe_format(weights: TensorFiles, hub: str | None) -> bytes:
-    """Returns `CHECKPOINT_FORMAT_FILE` for a base model's files, and its `name@commit` if any."""
+    """Serializes a base model's tensor names, dtype and Hub name as `CHECKPOINT_FORMAT_FILE`."""
     description = {
         "names": sorted(weights),
         "dtype": str(weights.main_dtype()).removeprefix("torch."),
@@ -51,7 +51,7 @@ def describe_format(weights: TensorFiles, hub: str | None) -> bytes:
 
 
 def read_format(files: Mapping[str, bytes]) -> CheckpointFormat:
-    """Returns the format in a run's small files. A run from scratch names none, and has fp32."""
+    """Reads the format from a run's auxiliary files, defaulting to fp32 for runs from scratch."""
     if CHECKPOINT_FORMAT_FILE not in files:
         return CheckpointFormat(frozenset(), torch.float32)
     description = json.loads(files[CHECKPOINT_FORMAT_FILE])

@@ -1,4 +1,4 @@
-"""Recognises the classes of libraries without importing them, which would take seconds."""
+"""Identifies third-party model classes without importing their libraries, which load slowly."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from torch import nn
 
 
 def class_path(instance: object) -> str:
-    """Returns the module and the name of an object's class, as one would import it."""
+    """Returns the fully qualified name of an object's class."""
     return f"{type(instance).__module__}.{type(instance).__name__}"
 
 
 def is_transformers_model(module: object) -> bool:
-    """Returns whether `from_pretrained` loads a module. Having a `config` does not suffice."""
+    """Returns whether `module` is an instance of `transformers.PreTrainedModel`."""
     return any(
         base.__name__ == "PreTrainedModel" and base.__module__.startswith("transformers.")
         for base in type(module).__mro__
@@ -19,6 +19,6 @@ def is_transformers_model(module: object) -> bool:
 
 
 def is_sentence_model(module: object) -> bool:
-    """Returns whether a module is a whole model of sentence-transformers."""
+    """Returns whether `module` is a top-level sentence-transformers model."""
     packages = {base.__module__.partition(".")[0] for base in type(module).__mro__}
     return "sentence_transformers" in packages and isinstance(module, nn.Sequential)

@@ -1,11 +1,11 @@
-"""Reads a quantised checkpoint as a plain one, one tensor or one expert at a time.
+"""Dequantizes a quantized checkpoint on the fly, one tensor or one expert at a time.
 
-| format | a tensor NAME is saved as |
-|---|---|
-| FP8 | NAME in 8 bits, and NAME_scale_inv with a factor for each block (arXiv 2412.19437, 3.3.2) |
-| MXFP4 | NAME_blocks, [E, O, I / 32, 16] bytes, and NAME_scales, [E, O, I / 32] exponents |
-| bitsandbytes, 4 bits | NAME in bytes, with NAME.absmax, NAME.quant_state.* and others |
-| bitsandbytes, 8 bits | NAME in int8, and beside it SCB, [O], the largest magnitude of each row |
+Each format stores a tensor called NAME as follows:
+
+- FP8: NAME in 8 bits, plus NAME_scale_inv with one scale per block (arXiv 2412.19437, 3.3.2).
+- MXFP4: NAME_blocks with [E, O, I / 32, 16] bytes, plus NAME_scales with [E, O, I / 32] exponents.
+- bitsandbytes 4-bit: NAME as packed bytes, plus NAME.absmax, NAME.quant_state.* and other state.
+- bitsandbytes 8-bit: NAME in int8, plus SCB with the absolute maximum of each row, shape [O].
 
 Shapes: E experts, O outputs, I inputs.
 """
@@ -29,21 +29,21 @@ FP8_SCALES = "_scale_inv"
 MXFP4_BLOCKS = "_blocks"
 MXFP4_SCALES = "_scales"
 MXFP4_BLOCK_BYTES = 16
-EXPONENT_BIAS = 127  # A scale that is saved as one byte (E8M0) is 2 ** (byte - 127).
+EXPONENT_BIAS = 127  # A one-byte (E8M0) scale encodes the value 2 ** (byte - 127).
 INT8_MAX = 127
 _BITSANDBYTES_STATE = re.compile(r"\.(weight\..+|SCB|weight_format)$")
 _FP8_DTYPES = (torch.float8_e4m3fn, torch.float8_e5m2)
-_OTHER_FP8_SCALES = (".scale", ".qscale_weight")  # in the place of ".weight_scale_inv"
-_UNUSED_SUFFIXES = ("activation_scale", ".qscale_act")  # for kernels that quantise their input
+_OTHER_FP8_SCALES = (".scale", ".qscale_weight")  # alternatives to ".weight_scale_inv"
+_UNUSED_SUFFIXES = ("activation_scale", ".qscale_act")  # used only for activation quantization
 
 
 class DequantizedFiles(TensorFiles):
-    """The tensors of a quantised folder, under the names that they have in a plain one.
+    """Exposes an FP8 or MXFP4 checkpoint as dequantized tensors with their unquantized names.
 
     Args:
         folder: The model's folder.
-        settings: Its `quantization_config`.
-        dtype: The dtype of dequantised tensors.
+        settings: The model's `quantization_config`.
+        dtype: The dtype of the dequantized tensors.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class DequantizedFiles(TensorFiles):
         self._dtype = dtype
         self._block_size = settings.get("weight_block_size")
         self._saved = dict.fromkeys(super().__iter__())
-        self._fp8_scales: dict[str, str] = {}  # the name of a tensor's scales, by its own
+        self._fp8_scales: dict[str, str] = {}  # maps each tensor name to its scale tensor's name
         self._names: dict[str, None] = {}
         for name in self._saved:
             scaled = _scaled_by(name)
@@ -69,10 +69,10 @@ class DequantizedFiles(TensorFiles):
         return iter(self._names)
 
     def __call__(self, name: str, rows: slice | None = None) -> Tensor:
-        """Reads a tensor, or only some of its rows.
+        """Reads and dequantizes a tensor, or the given slice of its rows.
 
         Raises:
-            IntegrityError: Its scales are missing, or do not fit it.
+            IntegrityError: If the tensor's scales are missing or have the wrong shape.
         """
         if name not in self._saved:
             return self._read_mxfp4(name, rows)
@@ -93,10 +93,10 @@ class DequantizedFiles(TensorFiles):
         return num_experts, 2 * num_blocks * block_bytes, num_outputs
 
     def _read_mxfp4(self, name: str, experts: slice | None) -> Tensor:
-        """Returns [E, I, O], as GPT-OSS keeps its matrices."""
+        """Dequantizes an MXFP4 tensor to shape [E, I, O], the layout that GPT-OSS uses."""
         from transformers.integrations.mxfp4 import convert_moe_packed_tensors
 
-        self.shape(name)  # checks it
+        self.shape(name)  # validates the shape
         expected = super().shape(name + MXFP4_BLOCKS)[:-1]
         has_scales = name + MXFP4_SCALES in self._saved
         found = super().shape(name + MXFP4_SCALES) if has_scales else "none"
@@ -128,7 +128,11 @@ class DequantizedFiles(TensorFiles):
         return tensor if is_stack or rows is None else tensor[rows]
 
     def _block_length(self, name: str, dim: int, num_blocks: int) -> int:
-        """The last block may be short, so the configuration's length comes first."""
+        """Returns the FP8 block size along `dim`.
+
+        The configured block size is preferred over one inferred from the shapes, because the last
+        block may be incomplete.
+        """
         size = self.shape(name)[dim]
         match self._block_size:
             case [int(), int()] as lengths if 0 < lengths[dim] <= size:
@@ -140,25 +144,28 @@ class DequantizedFiles(TensorFiles):
 
     def _error(self, name: str, expected: str, found: object) -> IntegrityError:
         return IntegrityError(
-            f"{self.folder}: {name} cannot be dequantised: expected {expected}, got {found}. "
-            "Take the model that it was made from"
+            f"{self.folder}: {name} cannot be dequantized: expected {expected}, got {found}. "
+            "Use the original unquantized model"
         )
 
 
 class BitsAndBytesFiles(TensorFiles):
-    """Like `DequantizedFiles`, for bitsandbytes. `shape` is that of the packed tensor.
+    """Exposes a bitsandbytes checkpoint as dequantized tensors.
+
+    Unlike in `DequantizedFiles`, `shape` returns the shape of the packed tensor.
 
     Args:
         folder: The model's folder.
-        dtype: The dtype of dequantised tensors.
-        is_transposed: The plain model has [I, O], as GPT-2 does. bitsandbytes always has [O, I].
+        dtype: The dtype of the dequantized tensors.
+        is_transposed: Whether the unquantized model stores weights as [I, O], as GPT-2 does.
+            bitsandbytes always stores them as [O, I].
     """
 
     def __init__(self, folder: Path, dtype: torch.dtype, *, is_transposed: bool) -> None:
         super().__init__(folder)
         self._dtype = dtype
         self._is_transposed = is_transposed
-        self._states: dict[str, list[str]] = {}  # the names of what is saved with each tensor
+        self._states: dict[str, list[str]] = {}  # names of the quantization state per tensor
         for name in super().__iter__():
             owner = _BITSANDBYTES_STATE.sub(".weight", name)
             if owner == name or not super().__contains__(owner):
@@ -173,10 +180,10 @@ class BitsAndBytesFiles(TensorFiles):
         return iter(self._states)
 
     def __call__(self, name: str, rows: slice | None = None) -> Tensor:
-        """Reads a tensor, or only some of its rows.
+        """Reads and dequantizes a tensor, or the given slice of its rows.
 
         Raises:
-            IntegrityError: Its scales are missing, or do not fit it.
+            IntegrityError: If the tensor's quantization state is missing or invalid.
         """
         read = super().__call__
         if not self._states[name]:
@@ -188,10 +195,10 @@ class BitsAndBytesFiles(TensorFiles):
                 weight_OI = _dequantize_4_bits(read(name), state)
             else:
                 weight_OI = read(name).float().mul_(row_scales_O[:, None] / INT8_MAX)
-        except Exception as error:  # the library meets a wrong state in many ways
+        except Exception as error:  # invalid quantization state can raise any exception type
             raise IntegrityError(
-                f"{self.folder}: {name} cannot be dequantised: {error!s:.300}. "
-                "Take the model that it was made from"
+                f"{self.folder}: {name} cannot be dequantized: {error!s:.300}. "
+                "Use the original unquantized model"
             ) from None
         weight = weight_OI.T if self._is_transposed else weight_OI
         return weight[rows or slice(None)].to(self._dtype)
@@ -201,19 +208,19 @@ def _dequantize_4_bits(packed: Tensor, saved_state: dict[str, Tensor]) -> Tensor
     from bitsandbytes.functional import QuantState, dequantize_4bit
 
     state: Any = QuantState.from_dict(saved_state, packed.device)
-    # The library's kernels trust these sizes.
+    # Validate the sizes here, because the bitsandbytes kernels do not check them.
     num_values = prod(state.shape)
     fits = packed.nbytes == ceil(num_values / 2)
     fits &= state.absmax.numel() == ceil(num_values / state.blocksize)
     if state.nested:
         fits &= state.state2.absmax.numel() == ceil(state.absmax.numel() / state.state2.blocksize)
     if not fits:
-        raise ValueError(f"its bytes or scales are not those of shape {tuple(state.shape)}")
+        raise ValueError(f"the packed data or scales do not match shape {tuple(state.shape)}")
     return dequantize_4bit(packed, state)
 
 
 def _scaled_by(name: str) -> str:
-    """Returns the FP8 tensor whose scales would have this name; "" if there can be none."""
+    """Returns the FP8 tensor name for the scale tensor `name`, or "" if `name` is not a scale."""
     if name.endswith(_OTHER_FP8_SCALES):
         return f"{name.rpartition('.')[0]}.weight"
     return name.removesuffix(FP8_SCALES) if name.endswith(FP8_SCALES) else ""

@@ -1,8 +1,8 @@
-"""Exports the model of a run whose peers brought a model of their own.
+"""Exports the trained model of a run in which peers supply a custom model.
 
-When the run is created, `list_saved_tensors` and `collect_model_files` record how the model saves
-itself. `write_listed_tensors` then writes the trained tensors under those names. It builds no
-model, so it also exports an architecture that no library knows.
+When the run is created, `list_saved_tensors` and `collect_model_files` record the tensor names and
+files that the model would save. `write_listed_tensors` later writes the trained tensors under those
+names. It never instantiates the model, so the export also works for custom architectures.
 """
 
 from __future__ import annotations
@@ -51,18 +51,18 @@ if TYPE_CHECKING:
 FROZEN_WEIGHTS_FILE = (
     "frozen.safetensors"  # the tensors of the exported model that peers do not train
 )
-# An exported model has tied tensors several times, and an A for each B of an adapter.
+# An export can exceed the trained size, because it repeats tied tensors and includes LoRA A.
 MAX_EXPORT_FACTOR = 16
 _NOT_EXPORTED = (EXPORTED_TENSORS_FILE, sanitiser.CHECKPOINT_FORMAT_FILE, sanitiser.HELD_OUT_FILE)
 
 
 class ExportedTensor(NamedTuple):
-    """How one tensor of the exported model is made: a list in `EXPORTED_TENSORS_FILE`.
+    """Describes one exported tensor. It is serialized as a list in `EXPORTED_TENSORS_FILE`.
 
     Attributes:
-        run_name: Its name in the run.
-        dtype: The name of its dtype in torch.
-        shape: Its shape.
+        run_name: The tensor's name in the run.
+        dtype: The name of the torch dtype to export.
+        shape: The tensor's shape.
     """
 
     run_name: str
@@ -70,18 +70,19 @@ class ExportedTensor(NamedTuple):
     shape: Sequence[int]
 
 
-# ---------------------------------------------------------------- when a run is created
+# ---------------------------------------------------------------- run creation
 
 
 def saved_state(model: Any) -> dict[str, Any]:
-    """Returns what the model's `save_pretrained` would write, or else its state dict.
+    """Returns the tensors that `save_pretrained` would write, or the state dict for other models.
 
     Args:
-        model: Any model. It may be compiled, distributed, or adapted by PEFT.
+        model: Any model, optionally wrapped by `torch.compile`, data parallelism or PEFT.
 
     Returns:
-        The model's own tensors by their saved names; only of a trained prompt does PEFT make a
-        copy. A name such as "2_Dense/linear.bias" begins with the folder of its file.
+        The tensors, keyed by their saved names. They are references to the model's tensors, except
+        for prompt-tuning embeddings, which PEFT copies. Tensors saved in a subfolder have the
+        folder as a prefix, as in "2_Dense/linear.bias".
     """
     model = _unwrap(model)
     if _is_peft_model(model):
@@ -106,19 +107,19 @@ def list_saved_tensors(
     shared: Mapping[str, Tensor],
     personal: Iterable[Tensor] = (),
 ) -> tuple[dict[str, ExportedTensor], dict[str, Tensor]]:
-    """Returns the tensors that the model's `save_pretrained` would write.
+    """Splits the tensors that `save_pretrained` would write into trained and frozen tensors.
 
     Args:
-        model: Any model. It may be compiled, distributed, or adapted by PEFT.
-        shared: The model's tensors that peers train, by their names in the run.
-        personal: Those that the result lacks.
+        model: Any model, optionally wrapped by `torch.compile`, data parallelism or PEFT.
+        shared: The tensors that peers train together, keyed by their names in the run.
+        personal: The tensors that stay local to each peer. They are excluded from the result.
 
     Returns:
-        The contents of `EXPORTED_TENSORS_FILE`, and those of `FROZEN_WEIGHTS_FILE`. Both use the
-        names in the saved files.
+        A tuple with the contents of `EXPORTED_TENSORS_FILE` and `FROZEN_WEIGHTS_FILE`, both keyed
+        by saved tensor name.
 
     Raises:
-        ConfigError: PEFT saves a tensor that it computes from the trained ones.
+        ConfigError: If PEFT saves a tensor that is derived from the trained tensors.
     """
     model = _unwrap(model)
     state = saved_state(model)
@@ -135,7 +136,7 @@ def list_saved_tensors(
         if id(value) in personal_ids:
             continue
         run_name = run_name_by_id.get(id(value))
-        if _is_peft_model(model) and id(value) not in model_tensor_ids:  # a trained prompt
+        if _is_peft_model(model) and id(value) not in model_tensor_ids:  # prompt-tuning embedding
             run_name = _find_original(saved_name, value, shared)
 
         if run_name is not None:
@@ -147,14 +148,16 @@ def list_saved_tensors(
 
 
 def check_base_is_loaded(model: nn.Module, frozen: Mapping[str, Tensor]) -> None:
-    """Checks that a PEFT adapter does not depend on random layers, which no export would have.
+    """Checks that a PEFT adapter does not depend on randomly initialised frozen layers.
+
+    Such layers are not exported, so the adapter would not work after reloading the base model.
 
     Args:
-        model: Any model. Only an adapter on a model of `from_pretrained` can fail.
-        frozen: The matrices that peers do not share, by name.
+        model: Any model. The check applies only to adapters on a `from_pretrained` model.
+        frozen: The matrices that peers do not synchronise, keyed by name.
 
     Raises:
-        ConfigError: The base model's checkpoint lacks one of them.
+        ConfigError: If a frozen matrix was not loaded from the base model's checkpoint.
     """
     adapted = _unwrap(model)
     is_loaded = transformers_internals.is_from_checkpoint
@@ -171,29 +174,29 @@ def check_base_is_loaded(model: nn.Module, frozen: Mapping[str, Tensor]) -> None
     }
     random_names = []
     for name, matrix in sorted(frozen.items()):
-        # Quantizing, sharding and offloading replace a parameter, which hides its origin.
+        # Quantization, sharding and offloading replace parameters, so their origin is unknown.
         is_replaced = type(matrix) is not nn.Parameter or matrix.is_meta or matrix is head_weight
         if not (id(matrix) in adapter_ids or is_replaced or is_loaded(matrix)):
             random_names.append(name.removeprefix("base_model.model."))
     if random_names:
         raise ConfigError(
             f"these frozen weights are not from the checkpoint: {', '.join(random_names):.300}. "
-            "Each load draws other values, so the adapter would work only in this process. Add "
-            "their modules to the adapter's modules_to_save, or save the base model with "
-            "save_pretrained and have all peers load that copy"
+            "They are initialised randomly on every load, so the adapter would work only in this "
+            "process. Add their modules to the adapter's modules_to_save, or save the base model "
+            "with save_pretrained and have all peers load that copy"
         )
 
 
 def collect_model_files(
     model: Any, tokenizer: PreTrainedTokenizerBase | None = None
 ) -> dict[str, bytes]:
-    """Returns the configuration files of a model and the files of its tokenizer, by name.
+    """Returns a model's configuration files and tokenizer files, keyed by file name.
 
     Args:
-        model: Only a model of transformers, PEFT or sentence-transformers has configuration files.
-            Any other gets none, so that no library takes its export for a model of its own.
-        tokenizer: A tokenizer of transformers, if the model has one. A model of
-            sentence-transformers brings its own.
+        model: Any model. Configuration files are returned only for transformers, PEFT and
+            sentence-transformers models, so that these libraries do not try to load other exports.
+        tokenizer: An optional transformers tokenizer. A sentence-transformers model uses its
+            built-in tokenizer instead.
     """
     model = _unwrap(model)
     if _is_peft_model(model):
@@ -219,11 +222,11 @@ def collect_model_files(
 
 
 def _save_components(model: Any, tokenizer: Any) -> dict[str, bytes]:
-    """Returns the files of a model of transformers and of a tokenizer. Either may be None."""
+    """Serializes a transformers model's configs and a tokenizer. Either argument may be None."""
     components = [tokenizer]
     if model is not None:
         config = deepcopy(model.config)
-        # The model's own `save_pretrained` sets these two as well.
+        # Set the same two fields that `PreTrainedModel.save_pretrained` sets.
         config.architectures = [type(model).__name__]
         config.dtype = _dtype_name(model.dtype)
         components += [config, getattr(model, "generation_config", None)]
@@ -235,7 +238,7 @@ def _save_components(model: Any, tokenizer: Any) -> dict[str, bytes]:
 
 
 def _transformers_core(model: Any) -> Any:
-    """Returns the model of transformers that is saved at the top of the folder, or None."""
+    """Returns the transformers model that is saved in the export's root folder, or None."""
     core = model
     if sentence_models.can_export_modules(model):
         core = _unwrap(model[0].auto_model)
@@ -246,7 +249,7 @@ def _transformers_core(model: Any) -> Any:
 
 
 def _unwrap(model: nn.Module) -> Any:
-    """Removes the wrappers of `torch.compile` and of data parallelism."""
+    """Removes `torch.compile`, `DataParallel` and `DistributedDataParallel` wrappers."""
     if hasattr(model, "_orig_mod"):
         return _unwrap(model.get_submodule("_orig_mod"))
     if isinstance(model, nn.DataParallel | nn.parallel.DistributedDataParallel):
@@ -268,13 +271,13 @@ def _find_original(saved_name: str, copy: Tensor, shared: Mapping[str, Tensor]) 
         if tensor.shape == copy.shape and torch.equal(tensor.detach().cpu(), copy.cpu()):
             return run_name
     raise ConfigError(
-        f"PEFT saves {saved_name}, which it computes from what is trained: "
+        f"PEFT saves {saved_name}, which is derived from the trained tensors: "
         "choose an adapter without a projection"
     )
 
 
 def _serialize_adapter(adapter: LoraConfig, base: Any) -> bytes:
-    """The result names the base model only if that is on the Hub, where other peers can get it."""
+    """Serializes the adapter config, including the base model name only if it is on the Hub."""
     name = adapter.base_model_name_or_path or getattr(base, "name_or_path", "") or ""
     base_config = getattr(base, "config", None)
     revision = adapter.revision or transformers_internals.revision_of(base_config)
@@ -284,7 +287,7 @@ def _serialize_adapter(adapter: LoraConfig, base: Any) -> bytes:
     return serialize_adapter_config(adapter)
 
 
-# ---------------------------------------------------------------- when its model is pulled
+# ---------------------------------------------------------------- export (`decentra pull`)
 
 
 def write_listed_tensors(
@@ -296,14 +299,14 @@ def write_listed_tensors(
     """Writes the weights of a run's model or adapter into a folder.
 
     Args:
-        folder: An empty folder.
-        files: The run's small files by name, with `EXPORTED_TENSORS_FILE` among them.
-        state: The tensors that peers trained, by their names in the run.
-        frozen: The run's file `FROZEN_WEIGHTS_FILE`, if it has one.
+        folder: The output folder, which must be empty.
+        files: The run's auxiliary files, keyed by name. Must include `EXPORTED_TENSORS_FILE`.
+        state: The trained tensors, keyed by their names in the run.
+        frozen: The path of the run's `FROZEN_WEIGHTS_FILE`, or None if there is no such file.
 
     Raises:
-        IntegrityError: `EXPORTED_TENSORS_FILE` lists tensors that the run lacks, or far more than
-            it has.
+        IntegrityError: If `EXPORTED_TENSORS_FILE` lists a tensor that is not in the run, or lists
+            far more elements than were trained.
     """
     entries = json.loads(files[EXPORTED_TENSORS_FILE])
     exported = {saved_name: ExportedTensor(*entry) for saved_name, entry in entries.items()}
@@ -334,17 +337,18 @@ def write_listed_tensors(
 
 
 def write_small_files(folder: Path, files: Mapping[str, bytes], base: str | None) -> str | None:
-    """Writes a run's small files beside its weights.
+    """Writes a run's auxiliary files into the folder that contains its weights.
 
     Args:
-        folder: The folder with the weights.
-        files: The run's small files by name. With `ADAPTER` among them, the result is an adapter.
+        folder: The folder that contains the weights.
+        files: The run's auxiliary files, keyed by name. If they include `ADAPTER`, the folder is
+            written as an adapter.
         base: The adapter's base model, as an absolute path or as `owner/name@commit` on the Hub.
-            None keeps the one that the adapter names.
+            If None, the base model in the adapter's configuration is left unchanged.
 
     Returns:
-        The name of the adapter's base model, which is empty if it is unknown. None for a model that
-        is not an adapter.
+        The name of the adapter's base model, an empty string if the base model is unknown, or None
+        if the model is not an adapter.
     """
     files = {name: data for name, data in files.items() if name not in _NOT_EXPORTED}
     model_config = json.loads(files.get(CONFIG_FILE, b"{}"))
@@ -357,15 +361,15 @@ def write_small_files(folder: Path, files: Mapping[str, bytes], base: str | None
 
     adapter_config = export_adapter_config(files.pop(ADAPTER), model_config, base)
     files[ADAPTER_CONFIG] = json.dumps(adapter_config, indent=2).encode()
-    files.pop(CONFIG_FILE, None)  # transformers would take the folder for a whole model
+    files.pop(CONFIG_FILE, None)  # otherwise transformers would treat the folder as a full model
     sanitiser.write(folder, files)
     return adapter_config["base_model_name_or_path"] or ""
 
 
 def with_older_rope_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a config.json that has its `rope_parameters` also under the keys of transformers 4.
+    """Returns a copy of config.json with `rope_parameters` duplicated under transformers 4 keys.
 
-    Ollama reads only `rope_theta` and `rope_scaling`, and silently takes defaults without them.
+    Ollama reads only `rope_theta` and `rope_scaling`, and silently uses defaults if they are unset.
     """
     result = dict(settings)
     if isinstance(settings.get("text_config"), dict):
@@ -375,12 +379,12 @@ def with_older_rope_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
         return result
     result["rope_theta"] = rope["rope_theta"]
     if rope.get("rope_type", "default") != "default" and not settings.get("rope_scaling"):
-        result["rope_scaling"] = rope  # transformers takes it instead, so it must be complete
+        result["rope_scaling"] = rope  # copy every key, because transformers prefers this entry
     return result
 
 
 def copy_model(source: Path, target: Path) -> None:
-    """Copies a model's folder. Its weights become hard links where the file system allows it."""
+    """Copies a model folder, hard-linking the weight files if the file system supports it."""
     sanitiser.write(target, sanitiser.read_auxiliary_files(source))
     if (source / INDEX_FILE).is_file():
         sanitiser.write(target, {INDEX_FILE: sanitiser.read(source, INDEX_FILE)})
@@ -400,24 +404,24 @@ def _check_exported(exported: Mapping[str, ExportedTensor], state: Mapping[str, 
         if tensor.run_name not in state:
             raise IntegrityError(
                 f"the run's {EXPORTED_TENSORS_FILE} lists {tensor.run_name!r:.80}, "
-                "which the run lacks"
+                "which is not in the run"
             )
         num_exported += state[tensor.run_name].numel()
     num_trained = sum(values.numel() for values in state.values())
     if num_exported > MAX_EXPORT_FACTOR * num_trained:
         raise IntegrityError(
             f"the run's {EXPORTED_TENSORS_FILE} lists far more than the {num_trained} values "
-            "that were trained; tell its organiser"
+            "that were trained; contact the run's organiser"
         )
 
 
 def _sort_into_folders(
     saved_names: Sequence[str], files: Mapping[str, bytes]
 ) -> dict[str, dict[str, str]]:
-    """Returns the saved names by their folder, and then by their name in its file.
+    """Groups saved tensor names by subfolder, as `{subfolder: {name in file: saved name}}`.
 
-    A run chooses these names, so only the folder of a config.json that has passed the sanitiser
-    counts as one. Any other slash is part of a name at the top, whose folder is "".
+    The names are untrusted, so a prefix is treated as a subfolder only if that subfolder has a
+    sanitised config.json. All other names are assigned unchanged to the root folder, "".
     """
     names_by_folder: dict[str, dict[str, str]] = defaultdict(dict)
     for saved_name in saved_names:
@@ -434,14 +438,14 @@ def export_adapter_config(
     model_config: Mapping[str, Any],
     base: str | None,
 ) -> dict[str, Any]:
-    """Returns an adapter's configuration with a base model, as in `write_small_files`."""
+    """Returns the adapter config to export, with `base` applied as in `write_small_files`."""
     config: dict[str, Any] = json.loads(run_adapter)
     if config.get("task_type") == "CAUSAL_LM":
         config |= peft_loader_settings(model_config)
     if base is None:
         config.setdefault("base_model_name_or_path", None)
         return config
-    if Path(base).is_absolute():  # a path may hold "@"
+    if Path(base).is_absolute():  # a local path may contain "@"
         return config | {"base_model_name_or_path": base, "revision": None}
     name, _, revision = base.partition("@")
     return config | {"base_model_name_or_path": name, "revision": revision or None}

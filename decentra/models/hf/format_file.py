@@ -1,4 +1,4 @@
-"""Reads and writes the file that says in which format a model's folder was trained."""
+"""Saves and loads the prompt format that a model was trained with."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from decentra.hub.sanitiser import PROMPT_FORMAT_FILE
 
 
 def write_prompt_format(folder: Path, prompt_format: PromptFormat | None) -> None:
-    """Writes the format into a model's folder, if it is known."""
+    """Writes the prompt format to a model folder. Does nothing if the format is None."""
     if prompt_format is not None:
         (folder / PROMPT_FORMAT_FILE).write_text(json.dumps(asdict(prompt_format), indent=2))
 
 
 def read_prompt_format(folder: Path) -> PromptFormat | None:
-    """Returns the format that a model's folder names, or None.
+    """Returns the prompt format saved in a model folder, or None if the file does not exist.
 
     Raises:
-        IntegrityError: The file is damaged.
+        IntegrityError: If the file is corrupt.
     """
     if not (folder / PROMPT_FORMAT_FILE).is_file():
         return None

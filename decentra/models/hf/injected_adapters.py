@@ -1,10 +1,11 @@
-"""Separates an adapter that lives inside a model of transformers from that model. No I/O.
+"""Splits the state dict of a transformers model with an injected adapter into adapter and base.
 
-`add_adapter` of transformers and of sentence-transformers puts an adapter's layers into the model
-itself. A run stores all tensors of such a model, so its export has the base model in a folder below
-the adapter.
+In transformers and sentence-transformers, `add_adapter` injects the adapter layers directly into
+the model. A run stores all tensors of such a model, so the export contains the adapter at the top
+level and the base model in a subfolder.
 
-The pulled `adapter_config.json` names its base by an absolute path, which a move makes wrong.
+The exported `adapter_config.json` refers to the base model by absolute path, so the reference
+breaks if the folder is moved.
 """
 
 from __future__ import annotations
@@ -15,25 +16,26 @@ from torch import Tensor
 
 from decentra.hub.files import BASE_FOLDER
 
-PEFT_PREFIX = "base_model.model."  # before each name in an adapter's file
-# PEFT moves a layer that it adapts into an attribute with one of these names.
+PEFT_PREFIX = "base_model.model."  # prefix of every tensor name in an adapter file
+# PEFT stores the original layer under one of these attribute names when it wraps the layer.
 _WRAPPED_LAYERS = ("base_layer", "original_module")
 
 
 def injected_adapters(model: Any) -> list[str]:
-    """Returns the names of the adapters in a model of transformers."""
+    """Returns the names of the adapters injected into a transformers model."""
     return list(getattr(model, "peft_config", None) or ())
 
 
 def split_state(model: Any, adapter: str) -> dict[str, Tensor]:
-    """Returns the tensors of an adapter by their names in its file, and those of its base model.
+    """Returns the adapter and base model tensors, keyed by their names in the exported files.
 
     Args:
-        model: A model of transformers.
-        adapter: The name of its only adapter.
+        model: A transformers model.
+        adapter: The name of the model's only adapter.
 
     Returns:
-        The model's own tensors. The names of the base model's begin with its folder and a slash.
+        References to the model's tensors, not copies. Base model tensor names are prefixed with
+        `BASE_FOLDER` and a slash.
     """
     from peft import get_peft_model_state_dict
 
@@ -43,7 +45,7 @@ def split_state(model: Any, adapter: str) -> dict[str, Tensor]:
     adapter_ids = {id(tensor) for tensor in adapter_state.values()}
     for name, tensor in state.items():
         path = name.split(".")
-        # An adapter may also save the base model's biases, or be named like one of its layers.
+        # Check both, because an adapter may save base model biases or share its name with a layer.
         belongs_to_adapter = id(tensor) in adapter_ids and adapter in path
         if not belongs_to_adapter:
             base_name = ".".join(part for part in path if part not in _WRAPPED_LAYERS)

@@ -1,12 +1,12 @@
-"""Lists the settings of a model that decide what its weights mean. No I/O.
+"""Extracts the model settings that must match across peers for their weights to be compatible.
 
-Two models with equal shapes may still number their labels differently, or split their attention
-into other heads. A run records these settings, and `ipc.model_check` compares a peer's with them.
+Two models with identical tensor shapes can still differ in label order or in the number of
+attention heads. A run records such settings, and `ipc.model_check` compares each peer's settings
+with the recorded values. Only keys that are present on both sides are compared.
 
-Every setting counts that transformers reads, unless it is listed here. A wrong refusal names its
-key and is easy to resolve, whereas a missed difference spoils the run in silence.
-
-Only keys that both sides have are compared.
+Every setting that transformers reads is included unless this module explicitly excludes it. A false
+mismatch is easy to fix because the error reports the key, whereas an undetected mismatch silently
+corrupts training.
 """
 
 from __future__ import annotations
@@ -24,26 +24,26 @@ from decentra.hub.sentence_files import HEAD_CLASSES, TRANSFORMER_CLASS
 from decentra.models.hf.classes import class_path, is_sentence_model, is_transformers_model
 from decentra.models.hf.sentence_models import module_settings
 
-# Patterns of the keys in which peers may differ.
+# Regular expressions for config keys that may differ between peers.
 _FREE_KEYS = (
-    # Where the model is from, and how it is stored and computed.
+    # Model origin, storage format and implementation options.
     r"_.*|architectures|transformers_version|tokenizer_class|(.*_)?dtype",
     r"use_cache|.*_kernels|.*flash_att.*|.*_compile|.*checkpoint(ing)?|pretraining_tp",
     r"chunk_size_(feed_forward|lm_head)|unpad_inputs",
-    # These choose the further outputs of a call.
+    # Optional outputs of the forward pass.
     r"return_dict|output_(attentions|hidden_states|router_logits|past)",
-    # How the first weights were drawn.
+    # Weight initialisation.
     r"(.*_)?init(ializer)?(_.*)?",
-    # The loss, and noise that only training adds.
+    # Loss settings and training-only noise.
     r"(.*_)?loss(_.*)?|.*_cost|label_smoothing|ctc_zero_infinity|(.*_)?ignore_index",
     r"(class|dice|mask|no_object|cross_entropy|contrastive)_weight|eos_coefficient|focal_alpha",
     r".*jitter.*|apply_spec_augment|mask_(time|feature)_(prob|length|min_masks)",
-    # `Trainer` takes the first three from the tokenizer. The others matter only in `generate`.
+    # `Trainer` copies the pad, BOS and EOS ids from the tokenizer. The rest affect only `generate`.
     r"(pad|bos|eos|forced_bos|forced_eos)_token_id",
     r"forced_decoder_ids|(begin_)?suppress_tokens|max_length",
-    # The tensors show these, where they matter.
+    # Any relevant difference in these settings already shows up in the tensor names and shapes.
     r"(.*_)?vocab_size|tie_word_embeddings|embedding_dimension",
-    # How sentence-transformers cuts and pads its inputs.
+    # Input truncation and padding in sentence-transformers.
     r"processing_kwargs|query_length|document_length",
 )
 _FREE_KEY = re.compile("|".join(_FREE_KEYS))
@@ -54,20 +54,22 @@ _LABEL_KEYS = ("id2label", "label2id", "problem_type")
 
 
 def meaning_of_weights(model: nn.Module, personal: Collection[Tensor] = ()) -> dict[str, str]:
-    """Returns the settings in which the peers of a run have to agree.
+    """Returns the model settings that must be identical on all peers of a run.
 
     Args:
-        model: Any model. Only its parts from transformers and sentence-transformers have settings.
-        personal: Tensors of which each peer has its own. A part that has no others is left out, and
-            so are a classifier's labels if one of them has a row for each.
+        model: Any model. Settings are collected only from its transformers and
+            sentence-transformers submodules.
+        personal: The tensors that stay local to each peer. A submodule is skipped if all of its
+            parameters are personal. Label settings are skipped if a personal tensor has one row
+            per label.
 
     Returns:
-        The JSON text of each value, by a path such as "config.text_config.hidden_act".
+        The JSON-encoded values, keyed by a path such as "config.text_config.hidden_act".
     """
     personal_ids = {id(tensor) for tensor in personal}
     meaning = {}
     for path, settings in _settings_of_parts(model, "", personal_ids):
-        prefix = unwrapped_name(path).removeprefix("base_model.model.")  # PEFT's wrappers
+        prefix = unwrapped_name(path).removeprefix("base_model.model.")  # strip the PEFT prefix
         for key, value in settings.items():
             if not _is_free(key.rpartition(".")[2], value):
                 meaning[prefix + key] = json.dumps(value, sort_keys=True, ensure_ascii=False)
@@ -77,7 +79,7 @@ def meaning_of_weights(model: nn.Module, personal: Collection[Tensor] = ()) -> d
 def _settings_of_parts(
     module: nn.Module, path: str, personal_ids: Collection[int]
 ) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yields the path of each part that has settings, with a dot at its end, and its settings."""
+    """Yields a (dot-terminated path, settings) pair for each submodule that has settings."""
     if is_transformers_model(module):
         if not _is_personal(module, personal_ids):
             yield f"{path}config.", _transformers_settings(module, personal_ids)
@@ -98,7 +100,7 @@ def _is_personal(module: nn.Module, personal_ids: Collection[int]) -> bool:
 
 
 def _is_free(key: str, value: object) -> bool:
-    # A flag such as ESM's `token_dropout` also changes what a trained model computes.
+    # Boolean dropout flags, such as ESM's `token_dropout`, also affect inference and must match.
     is_dropout_rate = _DROPOUT_KEY.fullmatch(key) is not None and not isinstance(value, bool)
     return is_dropout_rate or _FREE_KEY.fullmatch(key) is not None
 
@@ -117,7 +119,7 @@ def _transformers_settings(model: Any, personal_ids: Collection[int]) -> dict[st
 
 
 def _as_json(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns settings as plain data, without quantisation. Equal numbers get equal types."""
+    """Converts settings to JSON types, dropping `quantization_config` and normalising 1.0 to 1."""
 
     def parse_float(text: str) -> float:
         number = float(text)
@@ -134,7 +136,7 @@ def _as_json(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _flatten(config: Any, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Gives the entries of sections such as `text_config` keys of their own."""
+    """Flattens sub-configs such as `text_config` into dotted keys."""
     settings = {}
     for key, value in _without_undecided(values).items():
         section = getattr(config, key, None) if key in config.sub_configs else None
@@ -147,7 +149,7 @@ def _flatten(config: Any, values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _without_undecided(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Leaves out the entries of one configuration whose present value decides nothing."""
+    """Returns the settings without entries that are unset, placeholders, or have no effect."""
     settings = dict(values)
     for key in _SET_BY_FIRST_CALL:
         if settings.get(key) is None:
@@ -157,8 +159,8 @@ def _without_undecided(values: Mapping[str, Any]) -> dict[str, Any]:
 
     rope = settings.get("rope_parameters")
     if isinstance(rope, dict) and "rope_type" in rope:
-        # Older files say `type`, and transformers keeps that beside `rope_type`.
+        # Older configs use the key `type`, which transformers retains alongside `rope_type`.
         settings["rope_parameters"] = {key: rope[key] for key in rope if key != "type"}
-        if rope["rope_type"] == "default":  # only scaled frequencies depend on the length
+        if rope["rope_type"] == "default":  # only scaled RoPE depends on the context length
             settings.pop("max_position_embeddings", None)
     return settings

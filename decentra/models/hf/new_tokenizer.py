@@ -1,4 +1,4 @@
-"""Makes the tokenizer of a model that is trained from scratch. It always has an EOS token."""
+"""Creates or loads the tokenizer for training from scratch, ensuring that it has an EOS token."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 EOS_TOKEN = "<|endoftext|>"
-BYTE_EOS_ID = 0xFF  # UTF-8 never has this byte
-MAX_BYTE_VOCAB = 512  # a model with more tokens was meant for a real tokenizer
+BYTE_EOS_ID = 0xFF  # this byte never occurs in valid UTF-8
+MAX_BYTE_VOCAB = 512  # a larger vocabulary implies that the model expects a subword tokenizer
 
 
 def make_byte_tokenizer() -> PreTrainedTokenizerBase:
-    """Returns a tokenizer of transformers with 256 tokens, whose ids are the bytes of UTF-8."""
+    """Returns a byte-level transformers tokenizer whose 256 token ids are UTF-8 byte values."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
     from transformers import PreTrainedTokenizerFast
     from transformers.convert_slow_tokenizer import bytes_to_unicode
@@ -34,16 +34,17 @@ def make_byte_tokenizer() -> PreTrainedTokenizerBase:
 
 
 def open_tokenizer(source: str | Path, eos_token_id: Any = None) -> PreTrainedTokenizerBase:
-    """Returns an existing tokenizer for a new model.
+    """Loads an existing tokenizer for a new model and sets its EOS token.
 
     Args:
-        source: A tokenizer.json, a model's folder, or its name on the Hugging Face Hub.
-        eos_token_id: The id in the model's configuration, or a list that begins with it. Default:
-            the tokenizer's own EOS token, or else `EOS_TOKEN`, which is added if it is missing.
+        source: A tokenizer.json file, a model folder, or a model name on the Hugging Face Hub.
+        eos_token_id: The EOS id from the model's configuration. If it is a list, the first id is
+            used. Defaults to the tokenizer's EOS token, or to `EOS_TOKEN` (added if necessary) if
+            the tokenizer does not define one.
 
     Raises:
-        ConfigError: There is no such tokenizer, or it has no special token with that id.
-        IntegrityError: Its files do not pass the sanitiser.
+        ConfigError: If the tokenizer is not found or has no special token with id `eos_token_id`.
+        IntegrityError: If the tokenizer files fail the sanitiser's checks.
     """
     tokenizer = _load(source)
     if isinstance(eos_token_id, list):
@@ -56,7 +57,7 @@ def open_tokenizer(source: str | Path, eos_token_id: Any = None) -> PreTrainedTo
     if not isinstance(eos_token_id, int) or eos_token_id not in special:
         raise ConfigError(
             f"the model's eos_token_id is {eos_token_id!r:.40}, but the special tokens of {source} "
-            f"are {special!r:.200}. Name one with --set model.config.eos_token_id=ID"
+            f"are {special!r:.200}. Select one with --set model.config.eos_token_id=ID"
         )
     tokenizer.add_special_tokens({"eos_token": special[eos_token_id]})
     return tokenizer
@@ -80,15 +81,15 @@ def _load(source: str | Path) -> PreTrainedTokenizerBase:
 def check_vocabulary(
     tokenizer: PreTrainedTokenizerBase, vocab_size: int, *, reads_bytes: bool
 ) -> None:
-    """Raises ConfigError unless a new model with `vocab_size` embeddings fits its tokenizer."""
+    """Raises ConfigError if a new model's `vocab_size` is incompatible with its tokenizer."""
     num_tokens = 1 + max(tokenizer.get_vocab().values())
     if num_tokens > vocab_size:
         raise ConfigError(
-            f"the tokenizer has {num_tokens} tokens with its EOS {tokenizer.eos_token!r:.40}, "
-            f"and the model only {vocab_size}; give --set model.config.vocab_size={num_tokens}"
+            f"the tokenizer has {num_tokens} tokens including EOS {tokenizer.eos_token!r:.40}, but "
+            f"the model has only {vocab_size}; pass --set model.config.vocab_size={num_tokens}"
         )
     if reads_bytes and vocab_size > MAX_BYTE_VOCAB:
         raise ConfigError(
-            f"the model has {vocab_size} tokens and no tokenizer. Give --tokenizer, "
-            f"or --set model.config.vocab_size={num_tokens} to make bytes the tokens"
+            f"the model has {vocab_size} tokens and no tokenizer. Pass --tokenizer, "
+            f"or --set model.config.vocab_size={num_tokens} to use byte-level tokens"
         )

@@ -1,7 +1,8 @@
 """Loads pretrained models and adapters with transformers and PEFT, from a folder or the Hub.
 
-All files pass `sanitiser` first, and a configuration is built under limits before it is used. A
-meta model is on the meta device: it has the names and shapes of its tensors, and takes no memory.
+All files are validated by `sanitiser` first, and each configuration is test-built under CPU time
+and memory limits before use. A "meta model" is a model on the meta device, which provides tensor
+names and shapes without allocating memory.
 """
 
 from __future__ import annotations
@@ -35,14 +36,14 @@ if TYPE_CHECKING:
 MAX_LAYERS = 2048
 BUILD_CPU_S = 60
 BUILD_MEMORY_BYTES = 1 << 30
-MAX_PARAMETERS_PER_BYTE = 4  # a 4-bit checkpoint has two
+MAX_PARAMETERS_PER_BYTE = 4  # a 4-bit checkpoint stores two parameters per byte
 SPARE_PARAMETERS = 1 << 20
-# Checkpoints have fp32 at most, and may have tensors that the model does not use.
+# Checkpoints use at most 4 bytes per parameter (fp32), but may also contain unused tensors.
 MAX_BYTES_PER_PARAMETER = 8
 SPARE_CHECKPOINT_BYTES = 64 << 20
-SPARE_BUFFER_BYTES = 1 << 29  # for masks and tables of positions
+SPARE_BUFFER_BYTES = 1 << 29  # allowance for attention masks and position tables
 MAX_HEADER_BYTES = 100 << 20  # the safetensors library has the same limit
-MAX_SAMPLE_BYTES = 100 << 20  # the first rows of one matrix
+MAX_SAMPLE_BYTES = 100 << 20  # limit on the rows sampled from one matrix
 
 _HEADER_LENGTH_BYTES = 8
 _SAFETENSORS_DTYPES = {
@@ -53,16 +54,16 @@ _SAFETENSORS_DTYPES = {
 }
 
 
-# ---------------------------------------------------------------- samples of weights
+# ---------------------------------------------------------------- weight samples
 
 
 def find_saved_name(name: str, saved_names: Collection[str]) -> str | None:
-    """Returns the name that a model's tensor has in a checkpoint, or None if it is not there.
+    """Returns the checkpoint name of a model tensor, or None if the tensor is not in the file.
 
     Args:
         name: The tensor's name in the model.
-        saved_names: The names in the checkpoint. A model that was saved without its head lacks the
-            first part of each name.
+        saved_names: The tensor names in the checkpoint. If the model was saved without its head,
+            these names omit the first path component.
     """
     for candidate in (name, name.partition(".")[2]):
         if candidate in saved_names:
@@ -77,21 +78,21 @@ def read_first_rows(
     num_rows: int,
     first_row: int = 0,
 ) -> dict[str, Tensor]:
-    """Reads the first rows of some matrices, without reading or downloading the other weights.
+    """Reads a range of rows from selected matrices without reading or downloading other weights.
 
     Args:
-        folder: The model's folder. It need not have the weights if `hub` is given.
+        folder: The model's folder. The weights may be absent if `hub` is given.
         hub: The model's `owner/name@commit` on the Hub, or None.
-        names: The matrices' names in the model.
-        num_rows: The most rows to read of each.
-        first_row: The number of rows to skip.
+        names: The names of the matrices in the model.
+        num_rows: The maximum number of rows to read per matrix.
+        first_row: The index of the first row to read.
 
     Returns:
-        The rows by name, in the dtype of the file. A name is left out if no file has a
-        floating-point matrix for it.
+        The rows in their stored dtype, keyed by name. A name is omitted if the checkpoint has no
+        floating-point matrix with that name.
 
     Raises:
-        ConfigError: The model has no weights in safetensors.
+        ConfigError: If the model has no safetensors weights.
     """
     rows_by_name = {}
     for file_name, names_in_file in _group_by_file(folder, names).items():
@@ -126,7 +127,7 @@ def _group_by_file(folder: Path, names: Sequence[str]) -> dict[str, list[str]]:
 
 @contextmanager
 def _open_weights(path: Path, hub: str | None) -> Iterator[Any]:
-    """Opens a file in the folder, or else the one on the Hub, which is read in ranges."""
+    """Opens a local weights file, falling back to HTTP range requests to the Hub."""
     from huggingface_hub import HfFileSystem
 
     if path.is_file():
@@ -136,7 +137,7 @@ def _open_weights(path: Path, hub: str | None) -> Iterator[Any]:
     if hub is None:
         raise ConfigError(
             f"{path.parent} has no weights in safetensors; "
-            "convert them, since other formats can hold code"
+            "convert them to safetensors, because other formats can contain executable code"
         )
     with map_hub_errors(hub, NO_WEIGHTS):
         with HfFileSystem().open(f"{hub}/{path.name}", "rb", cache_type="none") as file:
@@ -150,7 +151,7 @@ def _read_rows(
     first_row: int,
     max_rows: int,
 ) -> Tensor | None:
-    """Reads the tensor that an entry of a safetensors header describes, if it is a matrix."""
+    """Reads rows of the tensor in a safetensors header entry, or returns None for non-matrices."""
     dtype = _SAFETENSORS_DTYPES.get(entry.get("dtype", ""))
     if dtype is None or len(entry["shape"]) != 2:
         return None
@@ -169,7 +170,7 @@ def _read_rows(
 
 
 def check_is_causal_lm(config: PreTrainedConfig) -> None:
-    """Raises ConfigError unless this is the configuration of a causal language model."""
+    """Raises ConfigError unless `config` describes a causal language model."""
     from transformers.models.auto.modeling_auto import MODEL_FOR_MASKED_LM_MAPPING_NAMES
 
     model_class = _model_class(config)
@@ -177,20 +178,24 @@ def check_is_causal_lm(config: PreTrainedConfig) -> None:
     is_encoder = is_masked_lm and not getattr(config, "is_decoder", False)
     has_other_head = hasattr(model_class, "can_generate") and not model_class.can_generate()
     if getattr(config, "is_encoder_decoder", False):
-        task = "reads one text with an encoder and writes another"
+        task = "is an encoder-decoder model"
     elif is_encoder or has_other_head:
-        task = "classifies text, or fills gaps in it"
+        task = "is a classifier or masked language model"
     else:
         return
     name = (config.architectures or [config.model_type])[0]
     raise ConfigError(
-        f"{name} {task}; 'init --model' fine-tunes causal models, which continue a text. "
-        "Train others in a script of your own, with decentra.Swarm"
+        f"{name} {task}; 'init --model' fine-tunes only causal language models. "
+        "Train other models in a custom script with decentra.Swarm"
     )
 
 
 def _model_class(config: PreTrainedConfig, *, has_head: bool = True) -> Any:
-    """Returns the class that config.json names, as TRL does, if that class has a head."""
+    """Returns the model class to instantiate.
+
+    Like TRL, this function prefers the class listed in config.json if that class has a head, and
+    otherwise uses `AutoModelForCausalLM`. With `has_head=False`, it returns `AutoModel`.
+    """
     import transformers
     from transformers.models.auto.modeling_auto import MODEL_MAPPING_NAMES
 
@@ -207,27 +212,27 @@ def _model_class(config: PreTrainedConfig, *, has_head: bool = True) -> Any:
 def build_meta_model(
     config: PreTrainedConfig, *, has_head: bool = True, **arguments: Any
 ) -> PreTrainedModel:
-    """Returns the meta model of a configuration: its model on the meta device.
+    """Builds the model described by `config` on the meta device.
 
     Args:
-        config: A configuration of transformers, which is not changed.
-        has_head: With False, the model only returns hidden states.
-        **arguments: For `from_config`, such as `dtype`.
+        config: A transformers configuration. It is not modified.
+        has_head: If False, build only the backbone, which returns hidden states.
+        **arguments: Keyword arguments for `from_config`, such as `dtype`.
 
     Raises:
-        ConfigError: transformers cannot build this model.
+        ConfigError: If transformers cannot build the model.
     """
     from_config = transformers_internals.from_config(_model_class(config, has_head=has_head))
     try:
         with torch.device("meta"):
             return from_config(deepcopy(config), **arguments)
-    except Exception as error:  # a constructor meets a wrong configuration in many ways
+    except Exception as error:  # an invalid configuration can raise any exception type
         reason = str(error).strip()[:500]
-        raise ConfigError(f"transformers cannot make this model: {reason}") from None
+        raise ConfigError(f"transformers cannot build this model: {reason}") from None
 
 
 def build_without_weights(config: PreTrainedConfig) -> PreTrainedModel:
-    """Returns a meta model in fp32 whose buffers, such as those of RoPE, are real."""
+    """Builds an fp32 model with meta parameters but allocated buffers, such as RoPE frequencies."""
     from accelerate import init_empty_weights
 
     from_config = transformers_internals.from_config(_model_class(config))
@@ -236,14 +241,15 @@ def build_without_weights(config: PreTrainedConfig) -> PreTrainedModel:
 
 
 def load_model_config(source: Path | str) -> PreTrainedConfig:
-    """Returns the configuration of the model in a folder, or `owner/name@commit` on the Hub.
+    """Loads a model configuration from a local folder or from `owner/name@commit` on the Hub.
 
     Raises:
-        ConfigError: There is none, or transformers refuses it.
-        IntegrityError: It does not pass the sanitiser, or building its model exceeds the limits.
+        ConfigError: If config.json is missing or transformers rejects it.
+        IntegrityError: If config.json fails the sanitiser's checks, or building the model exceeds
+            the resource limits.
     """
     folder = download_config(source)
-    read_json(folder / CONFIG_FILE)  # for its errors, which name the folder
+    read_json(folder / CONFIG_FILE)  # called only to raise errors that include the folder path
     try:
         config = config_from_bytes((folder / CONFIG_FILE).read_bytes())
     except ConfigError as error:
@@ -253,18 +259,19 @@ def load_model_config(source: Path | str) -> PreTrainedConfig:
 
 
 def _display_name(source: Path | str) -> str:
-    """Returns a folder's path, or a name on the Hub without its commit."""
+    """Returns the path of a local folder, or the Hub name without the `@commit` suffix."""
     if Path(source).is_dir():
         return str(source)
     return str(source).partition("@")[0]
 
 
 def config_from_bytes(data: bytes) -> PreTrainedConfig:
-    """Returns the configuration that a config.json describes.
+    """Validates and parses the contents of a config.json file.
 
     Raises:
-        ConfigError: transformers refuses it.
-        IntegrityError: It does not pass the sanitiser, or building its model exceeds the limits.
+        ConfigError: If transformers rejects the configuration.
+        IntegrityError: If the file fails the sanitiser's checks, or building the model exceeds the
+            resource limits.
     """
     allowed = sanitiser.sanitise(CONFIG_FILE, data)
     _check_build_limits(allowed)
@@ -286,17 +293,17 @@ def _parse_config(allowed: bytes) -> PreTrainedConfig:
 
 @lru_cache(maxsize=64)
 def _check_build_limits(allowed: bytes) -> None:
-    """Raises IntegrityError for a config.json whose meta model takes much time or memory."""
+    """Raises IntegrityError if building the configured model needs too much time or memory."""
     values = json.loads(allowed)
     num_layers = values.get("num_hidden_layers")
     if isinstance(num_layers, int) and num_layers > MAX_LAYERS:
         raise IntegrityError(f"expected a model of {MAX_LAYERS} layers at most, got {num_layers}")
     if _names_backbone(values):
         raise IntegrityError(
-            f"this {CONFIG_FILE} names another model as its backbone, "
-            "which transformers would load; ask whoever gave you this model"
+            f"this {CONFIG_FILE} specifies another model as its backbone, "
+            "which transformers would load; contact the model's provider"
         )
-    _import_model_code(values)  # otherwise both the child and this process would import it
+    _import_model_code(values)  # import before forking so that the subprocess need not repeat it
 
     def has_large_buffers() -> bool:
         meta_model = build_meta_model(_parse_config(allowed))
@@ -306,7 +313,7 @@ def _check_build_limits(allowed: bytes) -> None:
     if _build_with_limits(f"building the model of this {CONFIG_FILE}", has_large_buffers):
         raise IntegrityError(
             f"the model of this {CONFIG_FILE} has far larger masks or tables than weights; "
-            "ask whoever gave you this model"
+            "contact the model's provider"
         )
 
 
@@ -315,7 +322,7 @@ def _build_with_limits(description: str, build: Callable[[], Any]) -> Any:
 
 
 def _import_model_code(values: Mapping[str, Any]) -> None:
-    """transformers imports a model's module when its class is first looked up."""
+    """Triggers the lazy import of the model's transformers module by looking up its class."""
     import transformers
     from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING
 
@@ -326,7 +333,10 @@ def _import_model_code(values: Mapping[str, Any]) -> None:
 
 
 def _names_backbone(values: Any) -> bool:
-    """Vision models take even a plain word there for a folder or a name on the Hub."""
+    """Returns whether the config or any nested section sets `backbone` to a string.
+
+    Vision models interpret any string in this field as a local folder or a Hub model name.
+    """
     if not isinstance(values, dict):
         return False
     return isinstance(values.get("backbone"), str) or any(map(_names_backbone, values.values()))
@@ -336,37 +346,40 @@ def _names_backbone(values: Any) -> bool:
 
 
 def max_checkpoint_bytes(num_parameters: int) -> int:
-    """Returns an upper bound for the size of the weights files of such a model."""
+    """Returns an upper bound on the checkpoint size of a model with `num_parameters` parameters."""
     return MAX_BYTES_PER_PARAMETER * num_parameters + SPARE_CHECKPOINT_BYTES
 
 
 def download_weights_for(source: Path | str, meta_model: PreTrainedModel) -> Path:
-    """Calls `download_weights`, and limits the download to the size of `meta_model`."""
+    """Calls `download_weights` with a size limit derived from the model's parameter count."""
     return download_weights(source, max_checkpoint_bytes(count_parameters(meta_model)))
 
 
 def count_parameters(model: torch.nn.Module) -> int:
-    """Returns the number of a model's parameters, in which tied ones count once."""
+    """Returns the number of parameters in a model, counting tied parameters once."""
     return sum(parameter.numel() for parameter in model.parameters())
 
 
 def check_fits_weights(meta_model: PreTrainedModel, weights: TensorFiles) -> None:
-    """Raises IntegrityError for a model far larger than its files, which would fill memory."""
+    """Raises IntegrityError if the model is far larger than its weight files.
+
+    This check prevents an incorrect config.json from exhausting memory.
+    """
     num_bytes = sum((weights.folder / name).stat().st_size for name in weights.files)
     num_parameters = count_parameters(meta_model)
     if num_parameters > MAX_PARAMETERS_PER_BYTE * num_bytes + SPARE_PARAMETERS:
         raise IntegrityError(
-            f"{weights.folder}: its {CONFIG_FILE} has {num_parameters} parameters, and its weights "
-            f"have only {num_bytes} bytes; it is that of another model"
+            f"{weights.folder}: its {CONFIG_FILE} has {num_parameters} parameters, but its weights "
+            f"have only {num_bytes} bytes; the configuration belongs to another model"
         )
 
 
 def load_generation_config(folder: Path) -> GenerationConfig | None:
-    """Returns a folder's settings for generating text; None if it has none.
+    """Returns the generation config stored in a folder, or None if the file does not exist.
 
     Raises:
-        ConfigError: transformers refuses them.
-        IntegrityError: Their file is damaged.
+        ConfigError: If transformers rejects the settings.
+        IntegrityError: If the file is corrupt.
     """
     from transformers import GenerationConfig
 
@@ -383,17 +396,18 @@ def load_generation_config(folder: Path) -> GenerationConfig | None:
 def precision_arguments(
     bits: int, device: torch.device | None = None, compute_dtype: torch.dtype = torch.float32
 ) -> dict[str, Any]:
-    """Returns the arguments of `from_pretrained` for weights of this size.
+    """Returns the `from_pretrained` arguments that load weights at the given precision.
 
     Args:
-        bits: 32 (fp32), 16, or 4 (NF4 with double quantisation, arXiv 2305.14314).
-        device: Where the model computes; default: the CPU.
-        compute_dtype: What the device computes in. Weights of 16 bits are bf16 unless it is fp16.
+        bits: 32 (fp32), 16, or 4 (NF4 with double quantization, arXiv 2305.14314).
+        device: The compute device. Defaults to the CPU.
+        compute_dtype: The compute dtype. 16-bit weights are loaded in fp16 if this dtype is fp16,
+            and in bf16 otherwise.
 
     Raises:
-        ConfigError: bitsandbytes is needed and not installed.
+        ConfigError: If `bits` is 4 and bitsandbytes is not installed.
     """
-    # Without a map, transformers would put a quantised model on whichever accelerator it finds.
+    # Without `device_map`, transformers would place a quantized model on any available accelerator.
     placement = {"device_map": {"": device or torch.device("cpu")}}
     if bits != 4:
         half = torch.float16 if compute_dtype == torch.float16 else torch.bfloat16
@@ -402,7 +416,7 @@ def precision_arguments(
     from transformers import BitsAndBytesConfig
 
     if find_spec("bitsandbytes") is None:
-        raise ConfigError("4 bits need the package bitsandbytes: pip install bitsandbytes")
+        raise ConfigError("4-bit weights require bitsandbytes: pip install bitsandbytes")
     quantization = BitsAndBytesConfig(
         load_in_4bit=True,
         bnb_4bit_quant_type="nf4",
@@ -413,16 +427,17 @@ def precision_arguments(
 
 
 def load_model(source: Path | str, *, has_head: bool = True, **arguments: Any) -> PreTrainedModel:
-    """Returns the model in a folder, or `owner/name@commit` on the Hub.
+    """Loads a pretrained model from a local folder or from the Hub.
 
     Args:
-        source: The folder or the name.
-        has_head: With False, the model only returns hidden states.
-        **arguments: For `from_pretrained`, such as those of `precision_arguments`.
+        source: A local folder, or `owner/name@commit` on the Hub.
+        has_head: If False, load only the backbone, which returns hidden states.
+        **arguments: Keyword arguments for `from_pretrained`. See `precision_arguments`.
 
     Raises:
-        ConfigError: transformers cannot load it, or its checkpoint lacks a matrix.
-        IntegrityError: Its files do not pass the sanitiser, or config.json is of a larger model.
+        ConfigError: If transformers cannot load the model or a weight matrix is missing.
+        IntegrityError: If the files fail the sanitiser's checks, or config.json describes a much
+            larger model than the checkpoint contains.
     """
     config = load_model_config(source)
     meta_model = build_meta_model(config, has_head=has_head)
@@ -453,11 +468,11 @@ def load_model(source: Path | str, *, has_head: bool = True, **arguments: Any) -
             raise ConfigError(f"{source}: transformers cannot load this model: {reason}") from None
     model: PreTrainedModel = loaded
     matrices = {name for name, parameter in model.named_parameters() if parameter.ndim > 1}
-    matrices.discard("pooler.dense.weight")  # no hidden state depends on it
+    matrices.discard("pooler.dense.weight")  # the pooler does not affect the hidden states
     if missing := sorted(matrices.intersection(loading_info["missing_keys"])):
         raise ConfigError(
-            f"{source} lacks the weights {', '.join(missing):.300}, which would be random in each "
-            "process; choose a complete checkpoint of a language model"
+            f"{source} is missing the weights {', '.join(missing):.300}, which each process would "
+            "initialise randomly; choose a complete checkpoint of a language model"
         )
     model.name_or_path = _display_name(source)
     model.config.name_or_path = model.name_or_path
@@ -471,8 +486,8 @@ def load_adapter_config(folder: Path) -> LoraConfig:
     """Returns the PEFT configuration in an adapter's folder.
 
     Raises:
-        ConfigError: There is none, or PEFT refuses it.
-        IntegrityError: It does not pass the sanitiser.
+        ConfigError: If the configuration is missing or PEFT rejects it.
+        IntegrityError: If the file fails the sanitiser's checks.
     """
     from peft import get_peft_config
 
@@ -486,20 +501,21 @@ def load_adapter_config(folder: Path) -> LoraConfig:
 def check_adapter_limits(
     config: PreTrainedConfig, adapter: LoraConfig, max_parameters: int
 ) -> None:
-    """Checks the size of an adapter by building it on a meta model, under limits.
+    """Checks an adapter's size by building it on a meta model under resource limits.
 
     Args:
         config: The base model's configuration.
-        adapter: From `load_adapter_config`.
-        max_parameters: The most that the adapter may add to the model.
+        adapter: The configuration returned by `load_adapter_config`.
+        max_parameters: The maximum number of parameters that the adapter may add.
 
     Raises:
-        ConfigError: PEFT cannot build it.
-        IntegrityError: It adds more, or exceeds the limits.
+        ConfigError: If PEFT cannot build the adapter.
+        IntegrityError: If the adapter has too many parameters or exceeds the resource limits.
     """
     from peft import get_peft_model
 
-    # PEFT would import it in the child, which must not touch a GPU's driver after the fork.
+    # Import before forking. Otherwise PEFT would import bitsandbytes in the forked subprocess,
+    # which must not access the GPU driver.
     with suppress(ImportError):
         import_module("bitsandbytes")
 
@@ -512,42 +528,43 @@ def check_adapter_limits(
 
     num_added = _build_with_limits("building the adapter", count_added)
     if num_added is None:
-        # The child met an error. Find it on the meta model, since on a real model PEFT would fill
-        # the memory first.
+        # The subprocess raised an exception. Reproduce it on the meta model, because on a real
+        # model PEFT could exhaust memory before failing.
         try:
             num_added = count_added()
-        except Exception as error:  # PEFT meets a wrong configuration in many ways
+        except Exception as error:  # an invalid configuration can raise any exception type
             raise ConfigError(
-                f"PEFT cannot build this adapter; it may be of another model: {error!s:.500}"
+                f"PEFT cannot build this adapter; it may be for another model: {error!s:.500}"
             ) from None
     check_adapter_size(num_added, max_parameters)
 
 
 def check_adapter_size(num_added: int, max_parameters: int) -> None:
-    """Raises IntegrityError if an adapter adds more parameters to its model than it may."""
+    """Raises IntegrityError if `num_added` exceeds `max_parameters` plus a fixed tolerance."""
     if num_added > max_parameters + SPARE_PARAMETERS:
         raise IntegrityError(
-            f"the adapter's configuration has {num_added} parameters, and its weights allow for "
-            f"{max_parameters} at most; ask whoever gave you this adapter"
+            f"the adapter's configuration has {num_added} parameters, but its weights allow for "
+            f"{max_parameters} at most; contact the adapter's provider"
         )
 
 
 @contextmanager
 def adapter_view(folder: Path, config: PreTrainedConfig) -> Iterator[str]:
-    """Yields a folder from which PEFT can load the adapter in `folder`.
+    """Yields a temporary folder with a validated view of the adapter for PEFT to load.
 
     Args:
         folder: The adapter's folder.
         config: The base model's configuration.
 
     Raises:
-        ConfigError: The folder has no adapter with weights in safetensors.
-        IntegrityError: The adapter does not pass the sanitiser, or exceeds the limits.
+        ConfigError: If the folder does not contain an adapter with safetensors weights.
+        IntegrityError: If the adapter fails the sanitiser's checks or exceeds the resource limits.
     """
     weights = folder / sanitiser.ADAPTER_WEIGHTS
     if not weights.is_file():
         raise ConfigError(
-            f"{folder} has no {weights.name}; convert its weights, other formats can hold code"
+            f"{folder} has no {weights.name}; convert its weights to safetensors, "
+            "because other formats can contain executable code"
         )
     check_adapter_limits(config, load_adapter_config(folder), weights.stat().st_size)
     files = {sanitiser.ADAPTER_CONFIG: sanitiser.read(folder, sanitiser.ADAPTER_CONFIG)}
@@ -556,13 +573,13 @@ def adapter_view(folder: Path, config: PreTrainedConfig) -> Iterator[str]:
 
 
 def add_lora(model: PreTrainedModel, config: LoraConfig) -> PeftModel:
-    """Returns the model with an ordinary LoRA adapter. A peer gets its values when it joins.
+    """Wraps a model with a standard LoRA adapter. Peers load the adapter weights when they join.
 
-    Both factors are trained. Adding up their deltas is exact only to first order, but a fixed A
-    learns much less (tests/bench/LOG.md, 27 December 2026).
+    Both A and B are trained. Summing the peers' deltas is then exact only to first order, but
+    freezing A gives much worse results (tests/bench/LOG.md, 27 December 2026).
 
     Args:
-        model: A model of transformers, which PEFT changes in place.
+        model: A transformers model, which PEFT modifies in place.
         config: A `peft.LoraConfig`.
     """
     from peft import get_peft_model
@@ -572,10 +589,10 @@ def add_lora(model: PreTrainedModel, config: LoraConfig) -> PeftModel:
 
 
 def peft_loader_settings(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the entries of adapter_config.json that make PEFT load the class that was trained.
+    """Returns adapter_config.json entries that make PEFT load the model class used in training.
 
-    For a multimodal checkpoint `AutoPeftModelForCausalLM` builds the text model alone. Its tensors
-    have other names, so the adapter would be loaded without any effect.
+    For a multimodal checkpoint, `AutoPeftModelForCausalLM` builds only the text model. That model
+    has different tensor names, so the adapter would load but have no effect.
 
     Args:
         config: The base model's config.json.
@@ -595,11 +612,11 @@ def peft_loader_settings(config: Mapping[str, Any]) -> dict[str, Any]:
 def serialize_adapter_config(
     config: LoraConfig, base: str | None = None, revision: str | None = None
 ) -> bytes:
-    """Returns the JSON file in which a run stores an adapter's configuration.
+    """Serializes an adapter configuration to the JSON file that is stored with a run.
 
     Args:
-        config: A configuration of PEFT.
-        base: The base model's name on the Hub. None if it is not there.
+        config: A PEFT configuration.
+        base: The base model's name on the Hub, or None if the model is not on the Hub.
         revision: The base model's commit on the Hub.
     """
     values = {}

@@ -1,12 +1,12 @@
-"""How a checkpoint that was saved with quantised weights is loaded and trained. No I/O.
+"""Determines how a quantized checkpoint is loaded and whether it can be fine-tuned.
 
-| saved with | a peer holds its weights | fine-tuning |
-|---|---|---|
-| bitsandbytes | as they are, in 4 or 8 bits | adapters |
-| FP8, MXFP4 | dequantised, since the kernels need certain GPUs and code from the Hub | adapters |
-| others | through a package that decentra does not install | none |
+- bitsandbytes checkpoints stay in 4 or 8 bits and support adapter training.
+- FP8 and MXFP4 checkpoints also support adapter training. They are dequantized on load, because
+  their kernels require specific GPUs and code downloaded from the Hub.
+- Other formats cannot be fine-tuned, because they need packages that decentra does not install.
 
-The experts of a mixture in FP8 or MXFP4 are then packed and shared out like those of a plain one.
+After dequantization, the experts of an FP8 or MXFP4 MoE model are packed and assigned to peers in
+the same way as for an unquantized model.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ DEQUANTIZED_METHODS = ("fp8", "mxfp4")
 
 
 def saved_quantization(config: PreTrainedConfig) -> dict[str, Any] | None:
-    """Returns the `quantization_config` of a configuration, or None for plain weights."""
+    """Returns the model's `quantization_config`, or None if the checkpoint is not quantized."""
     for section in (config, config.get_text_config(decoder=True)):
         settings = getattr(section, "quantization_config", None)
         if settings:
@@ -35,11 +35,11 @@ def saved_quantization(config: PreTrainedConfig) -> dict[str, Any] | None:
 
 
 def _method(settings: Mapping[str, Any]) -> str:
-    return str(settings.get("quant_method", BITSANDBYTES))  # its older files name none
+    return str(settings.get("quant_method", BITSANDBYTES))  # old bitsandbytes configs omit the key
 
 
 def is_dequantized(config: PreTrainedConfig) -> bool:
-    """Returns whether a checkpoint is in a format that `dequantized.py` reads."""
+    """Returns whether a checkpoint uses an FP8 or MXFP4 format that is dequantized on load."""
     settings = saved_quantization(config)
     if settings is None or _method(settings) not in DEQUANTIZED_METHODS:
         return False
@@ -47,13 +47,13 @@ def is_dequantized(config: PreTrainedConfig) -> bool:
 
 
 def is_bitsandbytes(config: PreTrainedConfig) -> bool:
-    """Returns whether a checkpoint has the 4 or 8 bits of bitsandbytes."""
+    """Returns whether a checkpoint is quantized to 4 or 8 bits with bitsandbytes."""
     settings = saved_quantization(config)
     return settings is not None and _method(settings) == BITSANDBYTES
 
 
 def possible_bits(config: PreTrainedConfig) -> tuple[Bits, ...]:
-    """Returns the precisions in which a quantised checkpoint loads. Empty for other checkpoints."""
+    """Returns the bit widths at which a quantized checkpoint can load, or () if not quantized."""
     settings = saved_quantization(config)
     if settings is None:
         return ()
@@ -64,15 +64,16 @@ def possible_bits(config: PreTrainedConfig) -> tuple[Bits, ...]:
 
 
 def check_can_finetune(config: PreTrainedConfig, name: str, *, is_full: bool) -> None:
-    """Checks that peers can train a checkpoint, if it is quantised.
+    """Checks that the checkpoint's quantization, if any, supports the requested fine-tuning.
 
     Args:
-        config: Its configuration.
-        name: Names it in the error.
-        is_full: Peers are to train the weights themselves.
+        config: The model's configuration.
+        name: The model name to use in error messages.
+        is_full: Whether the run uses full fine-tuning instead of an adapter.
 
     Raises:
-        ConfigError: They cannot.
+        ConfigError: If the quantization method is unsupported, or if `is_full` is set for a
+            quantized checkpoint.
     """
     settings = saved_quantization(config)
     if settings is None:
@@ -80,25 +81,25 @@ def check_can_finetune(config: PreTrainedConfig, name: str, *, is_full: bool) ->
     method = _method(settings)
     if method not in (BITSANDBYTES, *DEQUANTIZED_METHODS):
         raise ConfigError(
-            f"{name} is quantised with {method}, which decentra does not fine-tune. Take the "
-            "model that it was made from; peers with little memory load that in 4 bits"
+            f"{name} is quantized with {method}, which decentra does not fine-tune. Use the "
+            "original unquantized model; peers with little memory will load it in 4 bits"
         )
     if is_full:
         raise ConfigError(
-            f"{name} is quantised with {method}, and --full trains weights of 16 or 32 bits. "
-            "Leave out --full to train an adapter, or take the model that it was made from"
+            f"{name} is quantized with {method}, but --full requires 16-bit or 32-bit weights. "
+            "Omit --full to train an adapter, or use the original unquantized model"
         )
 
 
 def prepare_loading(config: PreTrainedConfig, arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Sets in a configuration how its quantised checkpoint is loaded.
+    """Updates `config` and the `from_pretrained` arguments for loading a quantized checkpoint.
 
     Args:
-        config: It is changed in place, unless the checkpoint has plain weights.
-        arguments: For `from_pretrained`.
+        config: The model's configuration. It is modified in place if the checkpoint is quantized.
+        arguments: The keyword arguments for `from_pretrained`.
 
     Returns:
-        The arguments, without one that would quantise the weights a second time.
+        A copy of `arguments`, without `quantization_config` if the weights are already quantized.
     """
     settings = saved_quantization(config)
     if settings is None:
@@ -106,20 +107,20 @@ def prepare_loading(config: PreTrainedConfig, arguments: Mapping[str, Any]) -> d
     if _method(settings) in DEQUANTIZED_METHODS:
         settings["dequantize"] = True
     elif settings.get("load_in_4bit") and arguments.get("dtype") not in (None, "auto"):
-        # The saved dtype suits the machine that wrote the checkpoint.
+        # Override the saved compute dtype, which was chosen for the checkpoint author's hardware.
         settings["bnb_4bit_compute_dtype"] = arguments["dtype"]
     config.quantization_config = settings
     return {key: value for key, value in arguments.items() if key != "quantization_config"}
 
 
 def keep_differentiable(model: nn.Module) -> None:
-    """Keeps the 4-bit layers of a model fit for training.
+    """Disables bitsandbytes' inference-only CPU repacking so that 4-bit layers stay trainable.
 
-    On a CPU with AVX512-BF16, bitsandbytes would repack their weights at the first evaluation, for
-    a kernel without a backward pass. The layers below them would then get wrong gradients.
+    On CPUs with AVX512-BF16, bitsandbytes repacks 4-bit weights during the first evaluation for a
+    kernel that has no backward pass. Earlier layers would then receive incorrect gradients.
 
     Raises:
-        ConfigError: That has happened already.
+        ConfigError: If the weights have already been repacked.
     """
     layer: Any  # bitsandbytes adds attributes that nn.Module does not declare
     for layer in model.modules():
@@ -129,6 +130,6 @@ def keep_differentiable(model: nn.Module) -> None:
         if getattr(layer.weight.quant_state, "packing_format_for_cpu", False):
             raise ConfigError(
                 "this 4-bit model was evaluated on the CPU, so bitsandbytes has repacked it and "
-                "its gradients would be wrong. Load it again, and evaluate it only once the Swarm "
-                "is made; for a Trainer, set eval_on_start=True"
+                "its gradients would be wrong. Load it again, and evaluate it only after creating "
+                "the Swarm; for a Trainer, set eval_on_start=True"
             )

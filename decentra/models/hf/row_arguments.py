@@ -1,4 +1,4 @@
-"""Reads and writes the file that says with which arguments a model's rows were encoded."""
+"""Saves and loads the arguments that were used to tokenize a model's training examples."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from decentra.hub.files import ROW_ARGUMENTS_FILE, read_json
 
 
 def write_row_arguments(folder: Path, arguments: Mapping[str, Any]) -> None:
-    """Writes those of a run's arguments for `trl.SFTConfig` that decide how a row is read."""
+    """Saves the `trl.SFTConfig` arguments that affect how dataset rows are tokenized."""
     if chosen := _for_rows(arguments):
         (folder / ROW_ARGUMENTS_FILE).write_text(json.dumps(chosen, indent=2))
 
 
 def read_row_arguments(folder: Path) -> dict[str, Any]:
-    """Returns what `write_row_arguments` wrote into a model's folder, if anything.
+    """Returns the arguments saved by `write_row_arguments`, or an empty dict if there is no file.
 
     Raises:
-        IntegrityError: The file is damaged.
+        IntegrityError: If the file is corrupt or contains invalid arguments.
     """
     path = folder / ROW_ARGUMENTS_FILE
     arguments = _for_rows(read_json(path)) if path.is_file() else {}

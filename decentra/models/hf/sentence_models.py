@@ -1,9 +1,9 @@
-"""Describes a model of sentence-transformers as its own `save` would, without writing weights.
+"""Generates the config files that a sentence-transformers model's `save` method would write.
 
-Such a model is a sequence of modules. The first holds a model of transformers, which is saved at
-the top of the folder. Each of the others has a folder of its own. The library is never imported.
+A sentence-transformers model is a sequence of modules. The first module wraps a transformers model,
+which is saved in the root folder, and each later module is saved in a separate subfolder.
 
-It was tested only with version 6.3 of sentence-transformers.
+This module never imports sentence-transformers and has been tested only with version 6.3.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from decentra.hub import sanitiser, sentence_files
 from decentra.hub.files import CONFIG_FILE
 from decentra.models.hf.classes import class_path, is_sentence_model
 
-# These attributes of a model have the same names in its file. No class has all of them.
+# Model attributes that are saved under the same name. Each class defines only a subset of them.
 _MODEL_ATTRIBUTES = (
     "model_type",
     "prompts",
@@ -32,7 +32,7 @@ _MODEL_ATTRIBUTES = (
 
 
 def can_export_modules(model: nn.Module) -> bool:
-    """Returns whether this is a model of sentence-transformers whose files pass the sanitiser."""
+    """Returns whether `model` is a sentence-transformers model that the sanitiser accepts."""
     try:
         return is_sentence_model(model) and bool(module_files(model))
     except IntegrityError:
@@ -40,21 +40,21 @@ def can_export_modules(model: nn.Module) -> bool:
 
 
 def warn_of_unknown_modules(model: nn.Module) -> None:
-    """Warns if sentence-transformers made a model, but will not be able to open its export."""
+    """Warns if the export of a sentence-transformers model will not be loadable by that library."""
     if not is_sentence_model(model):
         return
     try:
         module_files(model)
     except IntegrityError as error:
         warnings.warn(
-            f"{error}. So 'decentra pull' will write only a state dict: build the model as you "
-            "did here, and call its load_state_dict",
+            f"{error}. As a result, 'decentra pull' will write only a state dict; to load it, "
+            "build the same model and call load_state_dict",
             stacklevel=4,
         )
 
 
 def head_folders(model: nn.Module) -> dict[str, nn.Module]:
-    """Returns the modules that follow the transformer, by the name of their folder."""
+    """Returns the modules that follow the transformer, keyed by folder name."""
     heads = {}
     for index, module in enumerate(model.children()):
         if index > 0:
@@ -63,12 +63,12 @@ def head_folders(model: nn.Module) -> dict[str, nn.Module]:
 
 
 def module_files(model: Any) -> dict[str, bytes]:
-    """Returns the files that sentence-transformers reads beside those of transformers, by name.
+    """Returns the config files that are specific to sentence-transformers, keyed by file name.
 
     Raises:
-        IntegrityError: The model has a module or a setting that the sanitiser does not allow.
+        IntegrityError: If the model has a module or setting that the sanitiser does not allow.
     """
-    # This file comes first, since a module that it refuses may have no settings to ask for.
+    # Validate the module list first, because an unsupported module may not expose its settings.
     modules_file = _encode(sentence_files.MODULES_FILE, _list_modules(model))
     files = {sentence_files.MODULES_FILE: modules_file}
     contents = {
@@ -81,7 +81,7 @@ def module_files(model: Any) -> dict[str, bytes]:
 
 
 def module_settings(module: Any) -> dict[str, Any]:
-    """Returns the arguments from which sentence-transformers builds one of its modules again."""
+    """Returns the constructor arguments that sentence-transformers needs to rebuild a module."""
     settings = dict(module.get_config_dict())
     if callable(getattr(module, "activation_function", None)):
         settings["activation_function"] = _describe_activation(module.activation_function)
@@ -116,7 +116,7 @@ def _model_settings(model: Any) -> dict[str, Any]:
 
 
 def _describe_activation(activation: Any) -> str:
-    """Returns an activation's class only if that, called without arguments, makes it again."""
+    """Returns an activation's class path if it has default arguments, else its name or repr."""
     path = class_path(activation)
     if path not in sentence_files.ACTIVATION_CLASSES:
         return str(getattr(activation, "__name__", path))

@@ -1,7 +1,8 @@
-"""Loads tokenizers through the sanitiser, and tries them and their chat templates under limits.
+"""Loads tokenizers through the sanitiser and tests them under CPU time and memory limits.
 
-A chat template is a program. Jinja's sandbox keeps it from files and modules, but not from taking
-all time or memory. A tokenizer's normalizers and padding can do the same.
+A chat template is executable code. The Jinja sandbox blocks access to files and modules, but it
+does not limit CPU time or memory. A tokenizer's normalizers and padding settings can also exhaust
+these resources.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 Chat = list[dict[str, Any]]
 
-# The chat template for models without one. It has no special tokens, which would be new to them.
+# Fallback chat template. It adds no special tokens, because the model was not trained on them.
 PLAIN_TEMPLATE = (
     "{% for message in messages %}{{ message['role'].capitalize() }}: {{ message['content'] }}"
     "{{ eos_token if message['role'] == 'assistant' else '' }}\n{% endfor %}"
@@ -37,7 +38,7 @@ TEMPLATE_CPU_S = 3
 TEMPLATE_MEMORY_BYTES = 256 << 20
 TOKENIZER_CPU_S = 30
 TOKENIZER_MEMORY_BYTES = 2 << 30
-# A template or a tokenizer may make a text this many times as long, and add a system prompt.
+# A template or tokenizer may expand its input by this factor, plus room for a system prompt.
 MAX_GROWTH_FACTOR = 16
 MAX_ADDED_LENGTH = 1 << 15
 
@@ -53,16 +54,17 @@ _SAMPLE_CHATS: list[Chat] = [
 
 
 def load_tokenizer(folder: Path) -> PreTrainedTokenizerBase:
-    """Returns the tokenizer of transformers in a folder, with its chat template.
+    """Loads a transformers tokenizer and its chat template from a folder.
 
     Raises:
-        ConfigError: transformers cannot load it.
-        IntegrityError: Its files do not pass the sanitiser, or it exceeds the limits.
+        ConfigError: If transformers cannot load the tokenizer.
+        IntegrityError: If the files fail the sanitiser's checks or the tokenizer exceeds the
+            resource limits.
     """
     from transformers import AutoTokenizer, PreTrainedConfig
 
     files = sanitiser.read_auxiliary_files(folder, _is_needed_by_tokenizer)
-    if files.keys() <= {CONFIG_FILE}:  # transformers would make one with an empty vocabulary
+    if files.keys() <= {CONFIG_FILE}:  # transformers would create an empty tokenizer
         raise ConfigError(
             f"{folder} has no tokenizer; put the model's {sanitiser.TOKENIZER_FILE} there"
         )
@@ -85,7 +87,7 @@ def load_tokenizer(folder: Path) -> PreTrainedTokenizerBase:
             raise ConfigError(
                 f"{folder}: transformers cannot load this model's tokenizer: {reason}"
             ) from None
-        # Some tokenizers copy their vocabulary's file when they are saved.
+        # Keep the temporary files, because some tokenizers copy their vocabulary file on save.
         weakref.finalize(tokenizer, stack.pop_all().close)
     tokenizer.name_or_path = str(folder)
     check_chat_template(tokenizer)
@@ -93,7 +95,7 @@ def load_tokenizer(folder: Path) -> PreTrainedTokenizerBase:
 
 
 def tokenizer_files(tokenizer: PreTrainedTokenizerBase) -> dict[str, bytes]:
-    """Returns the files from which `load_tokenizer` loads this tokenizer again, by name."""
+    """Serializes a tokenizer to the files that `load_tokenizer` reads, keyed by file name."""
     with tempfile.TemporaryDirectory() as folder:
         tokenizer.save_pretrained(folder)
         return sanitiser.read_auxiliary_files(Path(folder))
@@ -108,11 +110,11 @@ def _max_output_length(input_length: int) -> int:
 
 
 def check_growth(description: str, input_length: int, output_length: int) -> None:
-    """Raises IntegrityError if a template or a tokenizer made far too much of its input."""
+    """Raises IntegrityError if template or tokenizer output is too long relative to its input."""
     if output_length > _max_output_length(input_length):
         raise IntegrityError(
             f"{description} makes a text more than {MAX_GROWTH_FACTOR} times as long; "
-            "ask whoever gave you this model"
+            "contact the model's provider"
         )
 
 
@@ -125,16 +127,16 @@ def _check_encoding_limits(encode: Callable[[str], list[int]]) -> None:
     )
     if num_tokens is not None and num_tokens > _max_output_length(len(_SAMPLE_TEXT)):
         raise IntegrityError(
-            f"the tokenizer makes {num_tokens} tokens of {len(_SAMPLE_TEXT)} characters; "
-            "ask whoever gave you this model"
+            f"the tokenizer produces {num_tokens} tokens from {len(_SAMPLE_TEXT)} characters; "
+            "contact the model's provider"
         )
 
 
 def check_chat_template(tokenizer: PreTrainedTokenizerBase) -> None:
-    """Renders sample chats with each of a tokenizer's templates, under limits.
+    """Validates a tokenizer's chat templates by rendering sample chats under resource limits.
 
     Raises:
-        IntegrityError: A template exceeds the limits.
+        IntegrityError: If a template exceeds the CPU time, memory or output length limit.
     """
     templates = tokenizer.chat_template or {}
     texts = list(templates.values()) if isinstance(templates, dict) else [templates]
@@ -142,13 +144,14 @@ def check_chat_template(tokenizer: PreTrainedTokenizerBase) -> None:
 
 
 def check_chat_template_files(files: Mapping[str, bytes]) -> None:
-    """Renders sample chats with each template in a model's files, under limits.
+    """Validates the chat templates in a model's files by rendering samples under resource limits.
 
     Args:
-        files: Files that have passed the sanitiser, by name. They are written but never loaded.
+        files: Sanitised file contents, keyed by file name. The caller writes these files without
+            loading them as a tokenizer.
 
     Raises:
-        IntegrityError: A template exceeds the limits.
+        IntegrityError: If a template exceeds the CPU time, memory or output length limit.
     """
     templates = []
     for name, data in files.items():
@@ -166,7 +169,7 @@ def check_chat_template_files(files: Mapping[str, bytes]) -> None:
 def _check_template_limits(templates: list[str], special_tokens: Mapping[str, Any]) -> None:
     from transformers.utils.chat_template_utils import render_jinja_template
 
-    render: Any = render_jinja_template  # its annotation is that of an older version
+    render: Any = render_jinja_template  # the upstream type annotation is outdated
 
     def rendered_length(template: str, chat: Chat) -> int:
         try:
@@ -176,7 +179,7 @@ def _check_template_limits(templates: list[str], special_tokens: Mapping[str, An
                 add_generation_prompt=chat[-1].get("role") != "assistant",
                 **special_tokens,
             )
-        except Exception as error:  # templates refuse chats, such as those with a system prompt
+        except Exception as error:  # a template may reject a chat, e.g. one with a system prompt
             if is_out_of_memory(error):
                 raise
             return 0
@@ -200,22 +203,22 @@ def _check_template_limits(templates: list[str], special_tokens: Mapping[str, An
     if exceeds_length:
         raise IntegrityError(
             f"the chat template makes a chat more than {MAX_GROWTH_FACTOR} times as long; "
-            "ask whoever gave you this model"
+            "contact the model's provider"
         )
 
 
 def find_tokenizer_differences(folder: Path, original: Path) -> list[str]:
-    """Returns the files in which a run's tokenizer differs from that of the original model.
+    """Returns the names of the run's tokenizer files that differ from the original model's files.
 
-    Files that the run lacks do not count, nor does what `init` adds: the name of the class, and
-    `PLAIN_TEMPLATE`.
+    Files that are missing from the run are ignored. The tokenizer class name and `PLAIN_TEMPLATE`
+    are also ignored, because `decentra init` adds them.
 
     Args:
-        folder: The folder with the run's files.
-        original: The folder of the model that the run names.
+        folder: The folder that contains the run's files.
+        original: The folder of the run's base model.
 
     Raises:
-        IntegrityError: A file does not pass the sanitiser.
+        IntegrityError: If a file fails the sanitiser's checks.
     """
     run_files = sanitiser.read_auxiliary_files(folder, sanitiser.is_tokenizer_file)
     original_files = sanitiser.read_auxiliary_files(original, sanitiser.is_tokenizer_file)
@@ -236,5 +239,5 @@ def find_tokenizer_differences(folder: Path, original: Path) -> list[str]:
 
 
 def decode(tokenizer: PreTrainedTokenizerBase, tokens: list[int] | Tensor, **options: bool) -> str:
-    """Returns the text of one sequence, with the spaces that it has before punctuation."""
+    """Decodes one token sequence to text, preserving spaces before punctuation."""
     return cast(str, tokenizer.decode(tokens, clean_up_tokenization_spaces=False, **options))

@@ -1,8 +1,8 @@
-"""Every use of a private attribute of transformers, with its reason.
+"""Wrappers around the private transformers attributes that decentra uses.
 
-tests/unit/models/hf/test_transformers_internals.py checks that the installed version has them all,
-and ruff that no other module of `models` uses one. Beside them, `hub.config_keys` searches the
-source of transformers for the keys that it reads.
+tests/unit/models/hf/test_transformers_internals.py checks that the installed version provides all
+of these attributes, and ruff checks that no other module in `models` accesses private attributes.
+`hub.config_keys` also depends on transformers internals: it scans the source for config keys.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def from_config(model_class: Any) -> Callable[..., PreTrainedModel]:
-    """Returns what builds a model without weights. Only the Auto classes have a public method."""
+    """Returns the class's `from_config` method, which is public only for the Auto classes."""
     is_auto_class = model_class.__name__.startswith("Auto")
     build: Callable[..., PreTrainedModel] = (
         model_class.from_config if is_auto_class else model_class._from_config
@@ -25,33 +25,36 @@ def from_config(model_class: Any) -> Callable[..., PreTrainedModel]:
 
 
 def fp32_patterns(model: Any) -> Collection[str]:
-    """Returns patterns of the tensors that `from_pretrained` would keep in fp32."""
+    """Returns name patterns for the tensors that `from_pretrained` would keep in fp32."""
     return model._keep_in_fp32_modules_strict or ()
 
 
 def mark_initialised(parts: Iterable[Any], *, is_initialised: bool) -> None:
-    """Decides whether `initialize_weights` skips these modules or parameters."""
+    """Sets the flag that makes `initialize_weights` skip the given modules or parameters."""
     for part in parts:
         part._is_hf_initialized = is_initialised
 
 
 def is_from_checkpoint(parameter: Tensor) -> bool:
-    """Returns whether `from_pretrained` has loaded a parameter. It tells only its own caller."""
+    """Returns whether `from_pretrained` loaded a parameter from a checkpoint.
+
+    The public API reports this information only to the caller of `from_pretrained`.
+    """
     return getattr(parameter, "_is_hf_initialized", False)
 
 
 def record_conversions(model: Any, transforms: list[Any]) -> None:
-    """Notes how a checkpoint's names were converted, so that saving reverts exactly that."""
+    """Records the weight conversions applied during loading so that saving can revert them."""
     model._weight_conversions = transforms
 
 
 def choose_experts_implementation(config: Any, name: str) -> None:
-    """Chooses the forward pass of one layer. The public method changes the whole model."""
+    """Sets the experts implementation for one layer. The public API sets it for the whole model."""
     config._experts_implementation = name
 
 
 def gate_of(experts: Any) -> Callable[[Tensor], Tensor]:
-    """Returns the activation between an expert's projections, which differs by architecture."""
+    """Returns the architecture-specific activation applied between an expert's projections."""
     gate: Callable[[Tensor], Tensor] = (
         experts._apply_gate if experts.has_gate else experts.act_fn.forward
     )
@@ -59,10 +62,10 @@ def gate_of(experts: Any) -> Callable[[Tensor], Tensor]:
 
 
 def output_norm_of(experts: Any) -> Callable[[Tensor, Tensor], Tensor] | None:
-    """Returns the norm on an expert's output, if the architecture has one."""
+    """Returns the normalisation applied to an expert's output, or None if there is none."""
     return experts._apply_post_expert_norm if experts.has_post_expert_norm else None
 
 
 def revision_of(config: Any) -> str | None:
-    """Returns the commit of the Hub that a configuration was loaded from, if any."""
+    """Returns the Hub commit hash that a configuration was loaded from, or None."""
     return getattr(config, "_commit_hash", None)

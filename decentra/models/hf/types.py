@@ -1,8 +1,8 @@
-"""A type for annotations. PEFT is slow to import, so import it only under `TYPE_CHECKING`."""
+"""Model type alias. Import this module only under `TYPE_CHECKING`, because PEFT loads slowly."""
 
 from __future__ import annotations
 
 from peft import PeftModel
 from transformers import PreTrainedModel
 
-Model = PreTrainedModel | PeftModel  # with or without an adapter of PEFT
+Model = PreTrainedModel | PeftModel  # a model with or without a PEFT adapter

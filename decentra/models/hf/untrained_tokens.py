@@ -1,10 +1,10 @@
-"""Finds out whether a pretrained model can write the token that ends its answers.
+"""Detects untrained tokens, such as an end-of-turn token that a base model cannot generate.
 
-Base models often come with the chat template of their instruction-tuned version, whose special
-tokens were never in their training text. All such tokens end up with nearly the same row in the
-output layer. An adapter does not change that layer, so it cannot prefer one of them to the others.
+Base models often ship with the chat template of their instruction-tuned variant, whose special
+tokens never appeared in the pretraining data. These tokens have nearly identical rows in the output
+layer. An adapter does not modify that layer, so it cannot learn to distinguish between them.
 
-Shapes: R rows of the output layer, D its width.
+Shapes: R rows of the output layer, D hidden size.
 """
 
 from __future__ import annotations
@@ -20,24 +20,25 @@ from decentra.models.hf.pretrained import read_first_rows
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
-NUM_COMPARED_ROWS = 32  # around the token, and at the end of the vocabulary
-# Relative to the length of a typical row (tests/bench/LOG.md, "untrained tokens").
+NUM_COMPARED_ROWS = 32  # number of rows read around the token and at the end of the vocabulary
+# The threshold is relative to the median row norm (tests/bench/LOG.md, "untrained tokens").
 MAX_UNTRAINED_DISTANCE = 0.05
 
 
 def is_untrained(token: int, meta_model: PreTrainedModel, folder: Path, hub: str | None) -> bool:
-    """Returns whether a token's row in the output layer is almost zero, or almost another token's.
+    """Returns whether a token's output embedding is nearly zero or nearly equal to another token's.
 
-    It reads a few rows, and downloads no file. The result is False if the rows cannot be found.
+    Only a few rows are read, and no full file is downloaded. Returns False if the rows are not
+    found in the checkpoint.
 
     Args:
-        token: The token's id, which is within the model's vocabulary.
+        token: The token id, which must be within the model's vocabulary.
         meta_model: The model on the meta device.
-        folder: The model's folder. It need not have the weights if `hub` is given.
+        folder: The model's folder. The weights may be absent if `hub` is given.
         hub: The model's `owner/name@commit` on the Hub, or None.
 
     Raises:
-        ConfigError: The weights cannot be read.
+        ConfigError: If the weights cannot be read.
     """
     names = _names_of_head(meta_model)
 
@@ -50,7 +51,7 @@ def is_untrained(token: int, meta_model: PreTrainedModel, folder: Path, hub: str
     first_near = max(0, token - NUM_COMPARED_ROWS // 2)
     first_last = max(first_near + NUM_COMPARED_ROWS, vocab_size - NUM_COMPARED_ROWS)
     near_RD = read(first_near)
-    typical_RD = read(vocab_size // 8)  # special and unused tokens are at the two ends
+    typical_RD = read(vocab_size // 8)  # avoid the special and unused tokens at either end
     index = token - first_near
     if near_RD is None or typical_RD is None or index >= len(near_RD):
         return False
@@ -65,12 +66,12 @@ def is_untrained(token: int, meta_model: PreTrainedModel, folder: Path, hub: str
 
 
 def _names_of_head(meta_model: PreTrainedModel) -> list[str]:
-    """Returns the names that the output layer's matrix may have in a checkpoint, the best first."""
+    """Returns candidate checkpoint names for the output layer's weight, in order of preference."""
     weight = meta_model.get_output_embeddings().weight
     names = []
     for name, parameter in meta_model.named_parameters(remove_duplicate=False):
         if parameter is weight:
-            # Multimodal checkpoints often keep the text model under another prefix.
+            # Multimodal checkpoints often store the text model under a different prefix.
             in_text_model = name.replace("model.language_model.", "model.")
             names += [name, f"language_model.{in_text_model}"]
-    return names[::-1]  # the head comes after the embeddings that it may be tied to
+    return names[::-1]  # prefer the head, which is listed after any tied input embedding

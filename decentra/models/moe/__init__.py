@@ -1,1 +1,1 @@
-"""The experts of an MoE layer, each of which is trained or frozen. Begin with `experts`."""
+"""MoE layers whose experts can be trained or frozen individually. See `experts` for an overview."""

@@ -1,13 +1,13 @@
-"""The experts of one layer, each of which is trained or frozen by itself.
+"""Splits an MoE layer into per-expert modules that can be trained or frozen individually.
 
-transformers keeps a layer's experts in fused tensors, so that all of them have a gradient or none
-has. `separate_experts` keeps their module, and gives it other tensors and another forward pass.
-Each expert has parameters of its own, named `<experts>.<number>.<projection>.weight`, `.bias` and
-`.lora.B`; the forward pass multiplies with those of all experts at once (`grouped.py`). A matrix is
-always [O, I], also where transformers keeps it transposed.
+transformers stores a layer's experts in fused tensors, so `requires_grad` applies to all experts at
+once. `separate_experts` keeps the transformers module but replaces its tensors and forward pass.
+Each expert gets separate parameters named `<experts>.<number>.<projection>.weight`, `.bias` and
+`.lora.B`, and the forward pass computes all experts with a grouped matmul (see `grouped.py`).
+Weights always have shape [O, I], even if transformers stores them transposed.
 
-Shapes: T tokens, D hidden, E experts, K experts of a token, S = T * K slots sorted by expert,
-O outputs and I inputs of a projection, F inputs of the second one, R rank of an adapter, L layers.
+Shapes: T tokens, D hidden, E experts, K experts per token, S = T * K token-expert pairs sorted by
+expert, O outputs, I inputs, F inputs of the down projection, R adapter rank, L layers.
 """
 
 from __future__ import annotations
@@ -27,22 +27,23 @@ from decentra.models.moe.frozen import FrozenExperts, FrozenMatrix, FrozenStorag
 from decentra.models.moe.grouped import Grouping, Stack, best_grouping
 from decentra.models.moe.offloading import Prefetcher
 
-IMPLEMENTATION = "decentra"  # our name in transformers' interface for experts
+IMPLEMENTATION = "decentra"  # the name registered with the transformers `ExpertsInterface`
 
 
 class Projection(nn.Module):
-    """One matrix of one expert: fp32 weights, or a frozen copy and perhaps an adapter's B.
+    """One projection of one expert, stored either as trainable fp32 weights or as a frozen copy.
 
-    `weight` is the same Parameter in both states, and has no rows while the matrix is frozen.
-    So an optimizer that was made earlier trains an expert that is unfrozen later.
+    `weight` is the same Parameter object in both states and has zero rows while frozen, so an
+    existing optimizer can train an expert that is unfrozen later. The projection may also have a
+    LoRA B matrix.
 
     Args:
-        copy: The place of the frozen copy, with which the matrix begins.
-        has_bias: Whether a bias is added. It is small, and always fp32.
-        device: Where the model computes.
+        copy: The storage for the frozen copy. The projection is initially frozen.
+        has_bias: Whether to add a bias. The bias is small, so it is always stored in fp32.
+        device: The compute device.
     """
 
-    lora: Any  # with an adapter, it has the parameter B
+    lora: Any  # holds the parameter B once an adapter is added
 
     def __init__(self, copy: FrozenMatrix, has_bias: bool, device: torch.device) -> None:
         super().__init__()
@@ -58,14 +59,14 @@ class Projection(nn.Module):
         return self.copy.place not in self.copy.layer.trained
 
     def read(self) -> Tensor:
-        """Returns the matrix without its adapter, fp32 [O, I]. Do not write to it."""
+        """Returns the base weight (fp32 [O, I]) without the adapter. Treat it as read-only."""
         if self.is_frozen:
             return self.copy.read().to(self.weight.device)
         return self.weight.detach()
 
     @torch.no_grad()
     def write(self, values: Tensor, rows: slice = slice(None)) -> None:
-        """Replaces some rows of the matrix, in whichever state it is."""
+        """Overwrites the given rows of the weight, whether it is frozen or trainable."""
         values = values.to(self.weight.device)
         if self.is_frozen:
             self.copy.write(values, rows)
@@ -73,7 +74,7 @@ class Projection(nn.Module):
             self.weight[rows] = values
 
     def freeze(self) -> None:
-        """Packs the weights, and frees them and their gradient."""
+        """Converts the weight to its frozen storage format and frees the fp32 data and gradient."""
         if self.is_frozen:
             return
         self.copy.layer.mark_frozen(self.copy.place, self.weight.device)
@@ -82,24 +83,29 @@ class Projection(nn.Module):
         self.weight.data = self.weight.new_empty(0, self.shape[1])
 
     def unfreeze(self) -> None:
-        """Makes fp32 weights of the frozen copy. `write` the exact ones before training them."""
+        """Restores a trainable fp32 weight from the frozen copy.
+
+        The frozen copy may be quantized, so call `write` with the exact values before training.
+        """
         if self.is_frozen:
             self.weight.data = self.read().contiguous().clone()
             self.copy.layer.mark_trained(self.copy.place)
 
 
 class ProjectionStack(nn.Module):
-    """Computes one projection of all experts of a layer.
+    """Computes one projection for all experts in a layer.
 
-    Its adapter is `x @ A.T @ B.T`, with one fixed A for all experts and a B for each.
+    The optional LoRA adapter computes `x @ A.T @ B.T`, with a fixed A shared by all experts and a
+    separate B per expert.
 
     Args:
-        matrices: That of each expert. They are not submodules of this one.
+        matrices: One `Projection` per expert. They are not registered as submodules.
 
     Attributes:
-        A: fp32 [R, I], or None without an adapter. One that PEFT has trained has [E, R, I].
+        A: The LoRA A matrix (fp32 [R, I]), or None if there is no adapter. Adapters trained with
+            PEFT have one A per expert, with shape [E, R, I].
         is_enabled: Whether the adapter is applied.
-        widths: O, I, and with an adapter R.
+        widths: The dimensions (O, I), or (O, I, R) if there is an adapter.
     """
 
     A: Tensor | None
@@ -113,7 +119,7 @@ class ProjectionStack(nn.Module):
         self.is_enabled = True
 
     def add_adapter(self, a_RI: Tensor) -> None:
-        """Gives each expert a trainable B that is zero."""
+        """Sets the shared A matrix and adds a trainable, zero-initialised B to each expert."""
         self.A = a_RI
         self.widths = (*self.shape, len(a_RI))
         for matrix in self.matrices:
@@ -125,7 +131,7 @@ class ProjectionStack(nn.Module):
         y_SO = grouping.linear(x_SI, self._weights())
         if self.matrices[0].bias is not None:
             bias_EO = torch.stack([each.get_parameter("bias") for each in self.matrices])
-            # Selected in fp32, in which the backward pass then sums each expert's rows.
+            # Index in fp32 so that the backward pass accumulates the bias gradients in fp32.
             y_SO = y_SO + bias_EO.index_select(0, grouping.expert_S).to(y_SO.dtype)
         if self.A is not None and self.is_enabled:
             if self.A.ndim == 2:
@@ -149,19 +155,20 @@ class ProjectionStack(nn.Module):
 
 
 class ExpertStacks(nn.Module):
-    """The forward pass of a layer's experts. It is the submodule `stacks` of transformers' module.
+    """Implements the forward pass for all experts in a layer.
 
-    The activation, and the norm that some families have after an expert, remain those of that
-    module.
+    This module is attached to the transformers experts module as `stacks`. It reuses that module's
+    activation function and, if the architecture has one, its post-expert normalisation.
 
     Args:
-        module: The module of transformers. It gets a submodule for each expert.
-        frozen: The frozen copies of its matrices.
-        device: Where the model computes.
+        module: The transformers experts module. One submodule per expert is added to it.
+        frozen: The storage for the layer's frozen expert weights.
+        device: The compute device.
 
     Attributes:
-        grouping_type: Set it to choose how rows are multiplied. Default: `best_grouping`.
-        num_tokens_E: The tokens that each expert has passed gradients for.
+        grouping_type: Overrides the grouped matmul implementation. If None, `best_grouping`
+            selects the implementation.
+        num_tokens_E: The number of tokens backpropagated through each expert.
     """
 
     def __init__(self, module: Any, frozen: FrozenExperts, device: torch.device) -> None:
@@ -181,17 +188,17 @@ class ExpertStacks(nn.Module):
             own = {name: stack.matrices[number] for name, stack in stacks.items()}
             module.add_module(str(number), nn.ModuleDict(own))
 
-        # Bound methods, so that transformers' module is not a submodule of this one.
+        # Store bound methods to avoid registering the transformers module as a submodule.
         self._activate = transformers_internals.gate_of(module)
         self._normalize = transformers_internals.output_norm_of(module)
 
     def forward(self, x_TD: Tensor, experts_TK: Tensor, weights_TK: Tensor) -> Tensor:
-        """Returns the weighted sum of each token's experts, [T, D].
+        """Returns the weighted sum of the expert outputs for each token, with shape [T, D].
 
         Args:
-            x_TD: The tokens.
-            experts_TK: The experts that the router chose, int64.
-            weights_TK: Their weights.
+            x_TD: The hidden states.
+            experts_TK: The indices of the experts selected by the router (int64).
+            weights_TK: The routing weights of the selected experts.
         """
         if not len(x_TD):
             return x_TD
@@ -207,11 +214,11 @@ class ExpertStacks(nn.Module):
         if self._normalize is not None:
             y_SD = self._normalize(y_SD, expert_S)
 
-        # Tokens are summed in a fixed order: index_add would use atomic additions on a GPU.
+        # Sum in a fixed order, because `index_add` uses nondeterministic atomic adds on GPUs.
         y_TKD = y_SD.index_select(0, order_S.argsort()).view(*experts_TK.shape, -1)
         y_TD: Tensor = (y_TKD * weights_TK[..., None]).sum(dim=1).to(x_TD.dtype)
         if y_TD.requires_grad:
-            # Checkpointing repeats the forward pass, but there is only one backward pass.
+            # Count in the backward pass, because activation checkpointing repeats the forward pass.
             y_TD.register_hook(partial(self._count, grouping.counts_E))  # type: ignore[no-untyped-call]
         return y_TD
 
@@ -220,12 +227,12 @@ class ExpertStacks(nn.Module):
 
 
 def separate_experts(model: nn.Module, storage: FrozenStorage, device: torch.device | None) -> None:
-    """Gives each expert of a model parameters of its own. All begin frozen and zero.
+    """Replaces a model's fused experts with per-expert parameters, initially frozen and zero.
 
     Args:
-        model: A model of transformers. It loses its fused tensors, which are not copied.
-        storage: The format and place of frozen matrices.
-        device: Where the model computes. Default: where each layer's fused tensors are.
+        model: A transformers model. Its fused tensors are discarded without copying their values.
+        storage: The storage format and location of frozen weights.
+        device: The compute device. Defaults to the device of each layer's fused tensors.
     """
     from transformers.integrations.moe import ExpertsInterface
 
@@ -240,11 +247,11 @@ def separate_experts(model: nn.Module, storage: FrozenStorage, device: torch.dev
         module.stacks = ExpertStacks(module, frozen, place)
 
         for name in _fused_parameter_names(module):
-            # Empty tensors remain, because a family's `_init_weights` writes to them.
+            # Leave empty placeholders, because the model's `_init_weights` writes to these tensors.
             no_experts = torch.empty(0, *getattr(module, name).shape[1:], device="cpu")
             delattr(module, name)
             setattr(module, name, no_experts)
-        # Its own copy, since other models may be built from the configuration that it shares.
+        # Copy the config before modifying it, because other models may be built from the original.
         module.config = deepcopy(module.config)
         transformers_internals.choose_experts_implementation(module.config, IMPLEMENTATION)
 
@@ -252,7 +259,7 @@ def separate_experts(model: nn.Module, storage: FrozenStorage, device: torch.dev
 def _forward(
     module: Any, hidden_states: Tensor, top_k_index: Tensor, top_k_weights: Tensor
 ) -> Tensor:
-    """The forward pass in transformers' interface, which names the arguments."""
+    """Runs the experts' forward pass. The transformers interface dictates the argument names."""
     y_TD: Tensor = module.stacks(hidden_states, top_k_index, top_k_weights)
     return y_TD
 
@@ -266,13 +273,13 @@ def _compute_dtype(x: Tensor) -> torch.dtype:
 
 @dataclass(frozen=True)
 class FusedTensor:
-    """A tensor in which transformers keeps one matrix or bias of all experts of a layer.
+    """Describes a transformers tensor that stacks one weight or bias for all experts in a layer.
 
     Attributes:
-        name: Its name in the model of transformers.
+        name: The tensor's name in the transformers model.
         expert_names: The name of each expert's slice after `separate_experts`.
-        shape: The shape of such a slice.
-        is_transposed: The fused tensor is [E, I, O].
+        shape: The shape of one expert's tensor.
+        is_transposed: Whether the fused tensor has shape [E, I, O] instead of [E, O, I].
     """
 
     name: str
@@ -281,12 +288,12 @@ class FusedTensor:
     is_transposed: bool
 
     def orient(self, values: Tensor) -> Tensor:
-        """Turns a slice of the fused tensor into an expert's own matrix, or back."""
+        """Converts between the layout of a fused tensor slice and the per-expert layout."""
         return values.T if self.is_transposed else values
 
 
 def fused_modules(model: nn.Module) -> dict[str, Any]:
-    """Returns the modules with the fused experts interface of transformers, by name."""
+    """Returns the modules that implement transformers' fused experts interface, keyed by name."""
     return {name: module for name, module in model.named_modules() if _is_fused(module)}
 
 
@@ -306,14 +313,14 @@ def fused_tensors(model: nn.Module) -> Iterator[FusedTensor]:
 
 
 def count_experts(model: nn.Module) -> int:
-    """Returns the experts in a layer, fused or separated; 0 for a model without such layers."""
+    """Returns the number of experts per layer, fused or separated, or 0 for a dense model."""
     fused = [len(module.down_proj) for module in fused_modules(model).values()]
     separated = [layer.num_experts for layer in expert_layers(model).values()]
     return max(fused + separated, default=0)
 
 
 def expert_layers(model: nn.Module) -> dict[str, ExpertStacks]:
-    """Returns the layers with separated experts, by the name of transformers' module."""
+    """Returns the layers with separated experts, keyed by the transformers module name."""
     layers = {}
     for name, module in model.named_modules():
         if isinstance(module, ExpertStacks):
@@ -322,7 +329,7 @@ def expert_layers(model: nn.Module) -> dict[str, ExpertStacks]:
 
 
 def projection_stacks(model: nn.Module) -> dict[str, ProjectionStack]:
-    """Returns the projections of all layers, by the name of the fused tensor that each replaces."""
+    """Returns all projection stacks, keyed by the name of the fused tensor that each replaces."""
     stacks: dict[str, Any] = {}
     for path, layer in expert_layers(model).items():
         stacks |= {f"{path}.{name}": stack for name, stack in layer.projections.items()}
@@ -330,32 +337,32 @@ def projection_stacks(model: nn.Module) -> dict[str, ProjectionStack]:
 
 
 def named_projections(model: nn.Module) -> dict[str, Projection]:
-    """Returns the matrices of all experts, by the name of their module."""
+    """Returns all expert projections, keyed by module name."""
     modules = model.named_modules()
     return {name: module for name, module in modules if isinstance(module, Projection)}
 
 
 def unfreeze_experts(model: nn.Module) -> None:
-    """Gives all experts fp32 weights, for a model that is trained outside a run."""
+    """Converts all experts to trainable fp32 weights, for training a model outside a run."""
     for projection in named_projections(model).values():
         projection.unfreeze()
 
 
 def count_routed_tokens(model: nn.Module) -> Tensor:
-    """Returns the tokens that each expert of each layer has got, int64 [L, E] on the CPU."""
-    device = next(model.parameters()).device  # a layer that never ran has its zeros on the CPU
+    """Returns the number of training tokens per layer and expert (int64 [L, E] on the CPU)."""
+    device = next(model.parameters()).device  # unused layers still have their counters on the CPU
     layers = expert_layers(model).values()
     return torch.stack([layer.num_tokens_E.to(device) for layer in layers]).cpu()
 
 
 def tokens_per_expert(model: nn.Module) -> list[int]:
-    """Returns the tokens that each expert was trained on, as a mean over layers."""
+    """Returns the number of tokens that each expert was trained on, averaged over layers."""
     counts_LE = count_routed_tokens(model)
     return (counts_LE.sum(dim=0) // len(counts_LE)).tolist()
 
 
 def projection_names(fused: Any) -> tuple[str, str]:
-    """Returns the names of an expert's first and second matrix."""
+    """Returns the names of an expert's up and down projections."""
     first = "gate_up_proj" if fused.has_gate else "up_proj"
     return first, "down_proj"
 
@@ -367,7 +374,7 @@ def _fused_parameter_names(fused: Any) -> list[str]:
 
 
 def _is_fused(module: nn.Module) -> bool:
-    """A fused module has the flags of `use_experts_implementation`, and no other weights."""
+    """Returns whether a module has the `use_experts_implementation` flags and no extra weights."""
     flags = ("has_gate", "has_bias", "is_transposed", "has_post_expert_norm")
     if not all(hasattr(module, flag) for flag in flags):
         return False

@@ -1,9 +1,10 @@
-"""The matrices of a layer's experts that are not trained, in 32, 16, 8 or 4 bits.
+"""Stores the weights of a layer's frozen experts in 32, 16, 8 or 4 bits.
 
-They lie in one tensor of bytes, so that an offloaded layer goes to the device in one copy.
+All frozen weights of a layer share one byte buffer, so an offloaded layer can be transferred to the
+device with a single copy.
 
-Shapes: E experts, G some of them, O outputs, I inputs, R rows that are written together,
-W stored values and C scales of a row, N bytes of a layer.
+Shapes: E experts, G selected experts, O outputs, I inputs, R rows per write, W stored values per
+row, C scales per row, N bytes per layer.
 """
 
 from __future__ import annotations
@@ -22,24 +23,26 @@ from decentra.models.moe.offloading import Prefetcher
 from decentra.runtime import devices
 from decentra.storage.mapped import mapped_zeros
 
-NF4_BLOCK_SIZE = 64  # values that share one scale
+NF4_BLOCK_SIZE = 64  # number of values per quantization scale
 INT8_MAX = 127
 DTYPES_BY_BITS = {32: torch.float32, 16: torch.bfloat16, 8: torch.int8, 4: torch.uint8}
-# Kernels read several values at once, so values and scales start at a multiple of this.
+# Values and scales are aligned to this many bytes, because kernels use vectorised loads.
 ALIGNMENT_BYTES = 256
 
-ExpertIndex = int | slice | Tensor  # one expert, a range, or the numbers of some as int64 [G]
+ExpertIndex = int | slice | Tensor  # an expert index, a slice, or an int64 [G] index tensor
 
 
 @dataclass(frozen=True)
 class FrozenStorage:
-    """How and where frozen matrices are kept.
+    """The storage format and location of frozen expert weights.
 
     Attributes:
-        bits: 32 (fp32), 16 (bf16), 8 (int8 with a scale for each row), or 4 (NF4 with a scale
-            for each 64 values; arXiv 2305.14314, section 3).
-        is_offloaded: They stay in host memory, and the device has two layers at a time.
-        folder: They are mapped from files in this folder. That implies `is_offloaded`.
+        bits: 32 (fp32), 16 (bf16), 8 (int8 with one scale per row), or 4 (NF4 with one scale per
+            64 values; arXiv 2305.14314, section 3).
+        is_offloaded: Whether to offload the weights to host memory, with only two layers on the
+            device at a time.
+        folder: If set, the weights are memory-mapped from files in this folder, which implies
+            offloading.
     """
 
     bits: int = 32
@@ -48,19 +51,19 @@ class FrozenStorage:
 
     @property
     def stays_on_host(self) -> bool:
-        """Whether the matrices are off the device while other layers compute."""
+        """Whether the weights are offloaded to host memory or to memory-mapped files."""
         return self.is_offloaded or self.folder is not None
 
 
 @dataclass(frozen=True)
 class PackedStack:
-    """One projection of all experts of a layer, as views of the layer's bytes.
+    """The packed weights of one projection for all experts, as views into the layer's buffer.
 
     Attributes:
-        values_EOW: In the dtype of `DTYPES_BY_BITS`.
-        scales_EOC: fp32. C is 0 for 32 and 16 bits.
-        bits: As in `FrozenStorage`.
-        num_inputs: I.
+        values_EOW: The packed values, with the dtype given by `DTYPES_BY_BITS`.
+        scales_EOC: The fp32 quantization scales. C is 0 for 32-bit and 16-bit storage.
+        bits: The storage precision. See `FrozenStorage`.
+        num_inputs: The number of input features, I.
     """
 
     values_EOW: Tensor
@@ -69,7 +72,10 @@ class PackedStack:
     num_inputs: int
 
     def unpack(self, experts: ExpertIndex, dtype: torch.dtype) -> Tensor:
-        """Returns [O, I] or [G, O, I]. It may be the stored tensor itself: do not write to it."""
+        """Returns the selected experts' dequantized weights, with shape [O, I] or [G, O, I].
+
+        The result may be a view of the stored tensor, so treat it as read-only.
+        """
         values = self.values_EOW[experts]
         if self.bits >= 16:
             return values.to(dtype)
@@ -80,16 +86,19 @@ class PackedStack:
 
 
 class FrozenExperts(nn.Module):
-    """Has a place for every matrix of a layer's experts, and frees its memory while none is used.
+    """Holds the packed frozen weights of all experts in one layer.
+
+    The buffer reserves space for every expert matrix. It is freed while no matrix is frozen.
 
     Args:
-        shapes: (E, O, I) of each projection, by its name. All matrices begin frozen and zero.
-        storage: Their format and place.
-        device: Where the model computes.
-        prefetcher: Brings the model's offloaded layers to the device.
+        shapes: The shape (E, O, I) of each projection, keyed by name. All matrices are initially
+            frozen and zero.
+        storage: The storage format and location.
+        device: The compute device.
+        prefetcher: The model's prefetcher, which copies offloaded layers to the device.
 
     Attributes:
-        trained: The projection and the expert of each matrix that is trained.
+        trained: The (projection name, expert index) pairs of the matrices that are not frozen.
     """
 
     packed_N: nn.Parameter | None
@@ -108,7 +117,7 @@ class FrozenExperts(nn.Module):
         self._layer = prefetcher.add_layer(self._bytes)
         self.trained: set[tuple[str, int]] = set()
 
-        self._spans: dict[str, tuple[slice, slice]] = {}  # the bytes of the values and the scales
+        self._spans: dict[str, tuple[slice, slice]] = {}  # byte ranges of the values and scales
         self._num_bytes = 0
         value_bytes = DTYPES_BY_BITS[storage.bits].itemsize
         for name, (num_experts, num_outputs, num_inputs) in shapes.items():
@@ -120,7 +129,7 @@ class FrozenExperts(nn.Module):
         self.packed_N = self._allocate(device)
 
     def stack(self, name: str, device: torch.device | None = None) -> PackedStack:
-        """Returns a projection where it is kept, or on the model's device for one product."""
+        """Returns a projection's packed weights, fetching them to `device` if one is given."""
         packed_N = self._bytes()
         if device is not None and device != packed_N.device:
             packed_N = self._prefetcher.fetch(self._layer, device)
@@ -138,19 +147,19 @@ class FrozenExperts(nn.Module):
         )
 
     def stack_to_write(self, name: str) -> PackedStack:
-        """Returns a projection where it is kept. The device then has no outdated copy."""
+        """Returns a projection's packed weights for writing and invalidates the device copy."""
         self._prefetcher.forget(self._layer)
         return self.stack(name)
 
     def mark_frozen(self, place: tuple[str, int], device: torch.device) -> None:
-        """Begins to use the place of a projection and an expert. `device` is the model's."""
+        """Marks a (projection, expert) pair as frozen, reallocating the buffer if it was freed."""
         if self.packed_N is None:
             self._prefetcher.forget(self._layer)
             self.packed_N = self._allocate(device)
         self.trained.remove(place)
 
     def mark_trained(self, place: tuple[str, int]) -> None:
-        """Stops using a place."""
+        """Marks a (projection, expert) pair as trained, and frees the buffer if none is frozen."""
         self.trained.add(place)
         if len(self.trained) == sum(num_experts for num_experts, _, _ in self.shapes.values()):
             self._prefetcher.forget(self._layer)
@@ -168,7 +177,7 @@ class FrozenExperts(nn.Module):
         return slice(start, start + num_bytes)
 
     def _allocate(self, device: torch.device) -> nn.Parameter:
-        """Returns a parameter, because DDP would broadcast a buffer in each forward pass."""
+        """Allocates the storage as a parameter, because DDP broadcasts buffers on every forward."""
         if self.storage.folder is not None:
             zeros_N = mapped_zeros(self.storage.folder, (self._num_bytes,), torch.uint8)
         else:
@@ -180,7 +189,7 @@ class FrozenExperts(nn.Module):
         return packed_N
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Self:
-        """Keeps `model.to(device)` from moving matrices that are to stay on the host."""
+        """Applies `fn` unless the weights are offloaded, so `model.to` leaves them on the host."""
         if not self.storage.stays_on_host:
             super()._apply(fn, recurse)  # type: ignore[no-untyped-call]
         return self
@@ -188,7 +197,7 @@ class FrozenExperts(nn.Module):
 
 @dataclass(frozen=True)
 class FrozenMatrix:
-    """The place of one matrix in `FrozenExperts`: that of a projection and an expert."""
+    """A handle to one expert's projection matrix within `FrozenExperts`."""
 
     layer: FrozenExperts
     name: str
@@ -196,7 +205,7 @@ class FrozenMatrix:
 
     @property
     def shape(self) -> tuple[int, int]:
-        """(O, I)."""
+        """The matrix shape, (O, I)."""
         return self.layer.shapes[self.name][1:]
 
     @property
@@ -204,33 +213,33 @@ class FrozenMatrix:
         return self.name, self.number
 
     def read(self) -> Tensor:
-        """Returns the matrix where it is kept, fp32 [O, I]. Do not write to it."""
+        """Returns the dequantized matrix (fp32 [O, I]) on its storage device. Do not modify it."""
         return self.layer.stack(self.name).unpack(self.number, torch.float32)
 
     def write(self, exact_RI: Tensor, rows: slice = slice(None)) -> None:
-        """Replaces some rows by the nearest values that the format has."""
+        """Quantizes `exact_RI` to the storage format and writes it to the given rows."""
         values, scales = pack_rows(exact_RI.detach(), self.layer.storage.bits)
         self.write_packed(values, scales, rows)
 
     def write_packed(self, values: Tensor, scales: Tensor, rows: slice) -> None:
-        """Replaces some rows by what `pack_rows` has returned for them."""
+        """Overwrites the given rows with values and scales returned by `pack_rows`."""
         stack = self.layer.stack_to_write(self.name)
         stack.values_EOW[self.number, rows] = values
         stack.scales_EOC[self.number, rows] = scales
 
 
 def packed_widths(num_columns: int, bits: int) -> tuple[int, int]:
-    """Returns how many values and scales are stored for a row of this length."""
+    """Returns the number of stored values and scales per row for a matrix with `num_columns`."""
     if bits >= 16:
         return num_columns, 0
     if bits == 8:
         return num_columns, 1
     num_scales = math.ceil(num_columns / NF4_BLOCK_SIZE)
-    return num_scales * NF4_BLOCK_SIZE // 2, num_scales  # two values in a byte
+    return num_scales * NF4_BLOCK_SIZE // 2, num_scales  # two 4-bit values per byte
 
 
 def pack_rows(exact_RI: Tensor, bits: int) -> tuple[Tensor, Tensor]:
-    """Returns the values and the scales of rows, with their `packed_widths`."""
+    """Quantizes rows and returns (values, scales), with the widths given by `packed_widths`."""
     if bits >= 16:
         return exact_RI.to(DTYPES_BY_BITS[bits]), exact_RI[:, :0]
     pack = _pack_nf4 if bits == 4 else _pack_int8
@@ -244,7 +253,7 @@ def _pack_int8(exact_RI: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _pack_nf4(exact_RI: Tensor) -> tuple[Tensor, Tensor]:
-    """Pads rows to whole blocks, so that any rows can be written without their neighbours."""
+    """Quantizes rows to NF4, padding each to whole blocks so rows can be written separately."""
     from bitsandbytes.functional import quantize_4bit
 
     num_rows, num_columns = exact_RI.shape

@@ -1,15 +1,17 @@
-"""Multiplies each row of a batch with the matrix of its expert, with a gradient for some experts.
+"""Grouped matrix multiplication for MoE layers, with weight gradients for a subset of experts.
 
-The rows are sorted by expert. There are three ways, which give the same result and drop no row:
+Each input row is multiplied by its expert's weight matrix. The rows must be sorted by expert. There
+are three equivalent implementations, none of which drops tokens:
 
-| | where | products | waits for the device |
-|---|---|---|---|
-| `Loop` | a CPU; large products on most GPUs | one for each expert | once in a layer |
-| `Tiles` | small products on most GPUs | four batched ones, on at most twice the rows | never |
-| `Grouped` | GPUs with a kernel for it | one | never |
+- `Loop` runs one matmul per expert and needs one device sync per layer. It is used on CPUs and for
+  large matmuls on most GPUs.
+- `Tiles` runs four batched matmuls on at most twice as many rows and needs no device sync. It is
+  used for small matmuls on most GPUs.
+- `Grouped` runs a single grouped matmul and needs no device sync. It is used on GPUs that have a
+  grouped matmul kernel.
 
-Shapes: S rows, E experts, O outputs, I inputs, G tiles, g some of them, C rows of a tile,
-N experts with exact matrices or with a gradient.
+Shapes: S rows, E experts, O outputs, I inputs, G tiles, g tiles or experts per chunk, C rows per
+tile, N experts that have fp32 weights or require gradients.
 """
 
 from __future__ import annotations
@@ -29,21 +31,23 @@ from torch import Tensor
 from decentra.models.moe.frozen import PackedStack
 from decentra.runtime import devices
 
-NUM_SLICES = 4  # a GPU unpacks a quarter of the matrices at a time
+NUM_SLICES = 4  # on a GPU, a quarter of the matrices are dequantized at a time
 MIN_LOOP_FLOPS = 1.6e8  # see `best_grouping`
-# On a CPU, `Loop` unpacks small matrices together: a call costs as much as 50,000 values.
-UNPACKED_VALUES = 1 << 18  # few enough to stay in a CPU's cache
-GROUPED_ALIGNMENT = 8  # the grouped kernel takes rows of whole 16 bytes
+# On a CPU, `Loop` dequantizes small matrices in batches, because the overhead of one call equals
+# the cost of dequantizing 50,000 values.
+UNPACKED_VALUES = 1 << 18  # small enough to fit in the CPU cache
+GROUPED_ALIGNMENT = 8  # the grouped kernel requires row sizes that are multiples of 16 bytes
 
 
 @dataclass(frozen=True)
 class Stack:
-    """One matrix [O, I] for each expert of a layer.
+    """The weight matrices [O, I] of one projection for all experts in a layer.
 
     Attributes:
-        num_experts: E.
-        exact: The fp32 parameters of some experts, by their number.
-        frozen: Returns the matrices of the others on a device. None if there are no others.
+        num_experts: The number of experts, E.
+        exact: The unquantized fp32 weights, keyed by expert index. May cover only some experts.
+        frozen: A function that returns the remaining experts' packed weights on a given device, or
+            None if `exact` covers all experts.
     """
 
     num_experts: int
@@ -52,7 +56,7 @@ class Stack:
 
 
 class _Matrices:
-    """Reads a stack in the dtype and on the device of `like`. It lives for one product."""
+    """Provides a `Stack`'s matrices for one matmul, with the dtype and device of `like`."""
 
     def __init__(self, stack: Stack, like: Tensor, *, is_transposed: bool) -> None:
         self._stack = stack
@@ -65,7 +69,7 @@ class _Matrices:
         return self._orient(self._read(experts))
 
     def each(self, numbers: Iterable[int]) -> Iterator[Tensor]:
-        """Yields the matrices of these experts, whose numbers ascend."""
+        """Yields the matrices of the given experts. The indices must be in ascending order."""
         exact = self._stack.exact
         unpacked = range(0)
         for number in numbers:
@@ -106,36 +110,36 @@ class _Matrices:
 
 @lru_cache(maxsize=64)
 def _positions(numbers: tuple[int, ...], num_experts: int, device: torch.device) -> Tensor:
-    """Returns each expert's position in `numbers`, or -1. Copying it to a device is a wait."""
+    """Returns each expert's index in `numbers`, or -1. Cached to avoid a blocking device copy."""
     positions = {number: position for position, number in enumerate(numbers)}
     return torch.tensor([positions.get(each, -1) for each in range(num_experts)], device=device)
 
 
 class Grouping(ABC):
-    """The rows of one forward pass of a layer.
+    """Base class that groups input rows by expert for one forward pass of an MoE layer.
 
     Args:
-        expert_S: The expert of each row, int64, ascending.
-        num_experts: E.
+        expert_S: The expert index of each row (int64), in ascending order.
+        num_experts: The number of experts, E.
 
     Attributes:
-        ends_E: The row after the last one of each expert.
-        counts_E: The rows of each expert.
+        ends_E: The exclusive end index of each expert's rows.
+        counts_E: The number of rows per expert.
     """
 
     def __init__(self, expert_S: Tensor, num_experts: int) -> None:
         self.expert_S = expert_S
         self.num_experts = num_experts
         numbers_E = torch.arange(num_experts, device=expert_S.device)
-        # Not `bincount`, which waits for the device to learn the length of its result.
+        # Avoid `bincount`, which synchronises with the device to determine its output size.
         self.ends_E = torch.searchsorted(expert_S, numbers_E, right=True)
         self.counts_E = self.ends_E - torch.searchsorted(expert_S, numbers_E)
 
     def linear(self, x_SI: Tensor, stack: Stack) -> Tensor:
-        """Returns `x @ W.T` with each row's own W, [S, O], in the dtype of x.
+        """Returns `x @ W.T` with shape [S, O] and the dtype of x, using each row's expert weight W.
 
-        Every exact matrix with `requires_grad` gets a gradient, also if its expert has no rows.
-        Otherwise DistributedDataParallel would wait for the missing ones.
+        Every matrix in `stack.exact` with `requires_grad` receives a gradient, even if its expert
+        has no rows. Otherwise DistributedDataParallel would wait for the missing gradients.
         """
         trained = {number: matrix for number, matrix in stack.exact.items() if matrix.requires_grad}
         y_SO: Tensor = _GroupedLinear.apply(  # type: ignore[no-untyped-call]
@@ -145,15 +149,15 @@ class Grouping(ABC):
 
     @abstractmethod
     def multiply(self, x_SI: Tensor, matrices_EIO: _Matrices) -> Tensor:
-        """Returns the product of each row with its expert's matrix, [S, O]."""
+        """Multiplies each row by its expert's matrix and returns the result, with shape [S, O]."""
 
     @abstractmethod
     def gradients(self, grad_SO: Tensor, x_SI: Tensor, numbers: tuple[int, ...]) -> list[Tensor]:
-        """Returns `grad.T @ x` over the rows of each of these experts, fp32 [O, I]."""
+        """Returns the weight gradient `grad.T @ x` (fp32 [O, I]) for each expert in `numbers`."""
 
 
 class Loop(Grouping):
-    """One product for each expert that has rows. Its matrix stays in a CPU's cache meanwhile."""
+    """Runs one matmul per expert that has rows, which keeps that expert's weights in CPU cache."""
 
     def multiply(self, x_SI: Tensor, matrices_EIO: _Matrices) -> Tensor:
         busy = {number: count for number, count in enumerate(self._counts) if count}
@@ -171,11 +175,11 @@ class Loop(Grouping):
 
 
 class Tiles(Grouping):
-    """Batched products on tiles of equal size, as in MegaBlocks (arXiv 2211.15841, section 5).
+    """Runs batched matmuls on equally sized tiles, as in MegaBlocks (arXiv 2211.15841, section 5).
 
-    A tile has the mean number of rows of an expert. An expert fills as many tiles as it needs, and
-    pads its last one with zeros. So no routing needs more than 2 E tiles, and the shapes do not
-    depend on it.
+    The tile size is the mean number of rows per expert. Each expert uses as many tiles as needed,
+    and its last tile is zero-padded. At most 2 * E tiles are therefore required, and the tensor
+    shapes do not depend on the routing.
     """
 
     def __init__(self, expert_S: Tensor, num_experts: int) -> None:
@@ -188,7 +192,7 @@ class Tiles(Grouping):
         num_tiles_E = (self.counts_E + (self._tile_size - 1)) // self._tile_size
         tile_ends_E = num_tiles_E.cumsum(dim=0)
         tiles_G = torch.arange(num_tiles, device=expert_S.device)
-        # The tiles that are left over go to the last expert.
+        # Unused tiles are assigned to the last expert.
         self._expert_G = torch.searchsorted(tile_ends_E[:-1], tiles_G, right=True)
 
         padding_E = num_tiles_E * self._tile_size - self.counts_E
@@ -208,7 +212,7 @@ class Tiles(Grouping):
         sums_NOI = x_SI.new_zeros(shape, dtype=torch.float32)
         for expert_g, grad_gCO, x_gCI in self._slices(self._pad(grad_SO), self._pad(x_SI)):
             by_tile_gOI = grad_gCO.mT @ x_gCI
-            # A product sums an expert's tiles in a fixed order; `index_add` would not on a GPU.
+            # Sum each expert's tiles with a matmul, because GPU `index_add` is nondeterministic.
             is_own_Ng = (positions_E[expert_g] == positions_N1).to(x_SI.dtype)
             sums_NOI += torch.tensordot(is_own_Ng, by_tile_gOI, dims=1)
         return list(sums_NOI.unbind())
@@ -219,19 +223,19 @@ class Tiles(Grouping):
         return x_GCI
 
     def _slices(self, *by_tile: Tensor) -> Iterator[tuple[Tensor, ...]]:
-        """Yields the experts of some tiles, and those tiles of each argument."""
+        """Splits the tiles into chunks and yields each chunk's expert indices and tensors."""
         return zip(*(each.chunk(NUM_SLICES) for each in (self._expert_G, *by_tile)), strict=True)
 
 
 class Grouped(Grouping):
-    """torch's grouped product. Where it is not one kernel, it loops and waits for the device."""
+    """Uses `F.grouped_mm`, which falls back to a loop with a device sync if there is no kernel."""
 
     def multiply(self, x_SI: Tensor, matrices_EIO: _Matrices) -> Tensor:
         return F.grouped_mm(x_SI.contiguous(), matrices_EIO[:], offs=self._offsets_E)
 
     def gradients(self, grad_SO: Tensor, x_SI: Tensor, numbers: tuple[int, ...]) -> list[Tensor]:
         all_EOI = F.grouped_mm(grad_SO.contiguous().T, x_SI.contiguous(), offs=self._offsets_E)
-        # The kernel does not write the result of an expert without rows (pytorch issue 172439).
+        # The kernel leaves the output uninitialised for experts with no rows (pytorch#172439).
         all_EOI.masked_fill_(self.counts_E[:, None, None] == 0, 0)
         return list(torch.stack([all_EOI[number] for number in numbers]).float().unbind())
 
@@ -243,22 +247,23 @@ class Grouped(Grouping):
 def best_grouping(
     x_SI: Tensor, num_experts: int, widths: Sequence[tuple[int, ...]]
 ) -> type[Grouping]:
-    """Returns the way that should be fastest for these rows, and for matrices of these widths.
+    """Returns the `Grouping` class that is expected to be fastest for the given problem size.
 
-    Without the grouped kernel, `Tiles` computes about twice the needed products, and `Loop` pays a
-    call for each. A call takes about 8 us, in which a gaming GPU of 20 TFLOP/s makes 1.6e8
-    operations. So `Loop` is chosen if an expert's mean product, of 2 (S / E) O I operations, has at
-    least so many: the GPU then computes one product while the next is being launched. Both figures
-    are assumed; `decentra doctor --train` measures them.
+    On GPUs without a grouped kernel, `Tiles` performs about twice the necessary computation,
+    whereas `Loop` incurs one kernel launch per expert. A launch takes about 8 us, which equals
+    1.6e8 FLOPs on a 20 TFLOP/s consumer GPU. `Loop` is selected if the average per-expert matmul,
+    2 * (S / E) * O * I FLOPs, is at least that large, because computation then hides the launch
+    overhead. The launch time and throughput are assumptions; `decentra doctor --train` measures
+    the actual values.
 
     Args:
-        x_SI: The rows, on their device.
-        num_experts: E.
-        widths: Of each projection: O, I, and the rank of its adapter if it has one.
+        x_SI: The input rows, on the compute device.
+        num_experts: The number of experts, E.
+        widths: The dimensions of each projection: (O, I), followed by the adapter rank if any.
     """
     if x_SI.is_cpu:
         return Loop
-    if len(x_SI) < num_experts:  # as in generation: only the chosen experts are then unpacked
+    if len(x_SI) < num_experts:  # e.g. in generation; `Tiles` unpacks only the selected experts
         return Tiles
     is_aligned = all(width % GROUPED_ALIGNMENT == 0 for each in widths for width in each)
     if is_aligned and x_SI.dtype == torch.bfloat16 and devices.has_grouped_kernel(x_SI.device):
@@ -268,7 +273,11 @@ def best_grouping(
 
 
 class _GroupedLinear(torch.autograd.Function):
-    """Unpacks the matrices again in the backward pass, and keeps x only for trained ones."""
+    """Autograd function for the grouped linear layer.
+
+    To save memory, frozen weights are dequantized again in the backward pass, and the input is
+    saved only if at least one weight requires a gradient.
+    """
 
     @staticmethod
     def forward(

@@ -1,6 +1,6 @@
-"""Brings the frozen experts of offloaded layers to the device, one layer ahead of their use.
+"""Prefetches offloaded frozen experts to the device one layer before they are needed.
 
-Shapes: N bytes of a layer.
+Shapes: N bytes per layer.
 """
 
 from __future__ import annotations
@@ -14,24 +14,25 @@ from decentra.runtime import devices
 
 
 class Prefetcher:
-    """Keeps two layers on the device: the one that computes, and the next one.
+    """Caches two layers on the device: the current layer and the prefetched next layer.
 
-    The next one lies in the direction in which the model last moved, so the backward pass is served
-    like the forward pass. A layer's recomputation and its backward pass share one copy.
+    The prefetch direction follows the order of recent accesses, so prefetching works in both the
+    forward and the backward pass. With activation checkpointing, a layer's recomputation and its
+    backward pass use the same device copy.
     """
 
     def __init__(self) -> None:
         self._layers: list[Callable[[], Tensor]] = []
-        self._copies: dict[int, Tensor] = {}  # by layer
+        self._copies: dict[int, Tensor] = {}  # device copies, keyed by layer index
         self._current = -1
 
     def add_layer(self, read: Callable[[], Tensor]) -> int:
-        """Appends a layer and returns its number. `read` returns its bytes in host memory."""
+        """Registers a layer and returns its index. `read` must return the layer's host buffer."""
         self._layers.append(read)
         return len(self._layers) - 1
 
     def fetch(self, layer: int, device: torch.device) -> Tensor:
-        """Returns a layer's bytes on the device, for kernels that are launched from now on."""
+        """Returns a layer's buffer on the device, ready for subsequently launched kernels."""
         if layer != self._current:
             following = self._layer_after(layer)
             devices.use_background_copies(device)
@@ -46,7 +47,7 @@ class Prefetcher:
         return self._copies[layer]
 
     def forget(self, layer: int) -> None:
-        """Drops the copy of a layer. Call it before its bytes in host memory change."""
+        """Evicts a layer's device copy. Call this before modifying the layer's host buffer."""
         if layer in self._copies:
             devices.finish_background_copies(self._copies[layer].device)
             del self._copies[layer]

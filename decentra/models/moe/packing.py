@@ -1,11 +1,12 @@
-"""A fragment of frozen experts in the few bits that its trainer keeps them in. No I/O.
+"""Packs a fragment of frozen experts into the quantized format that the trainer stores them in.
 
-Packing takes a CPU many times as long as a copy, so the sidecar does it, and the trainer copies the
-result. A packed fragment is a sequence of *words* of four bytes, so that it can travel in the start
-of the fragment's fp32 vector. Its slots follow each other: a frozen matrix has its scales and then
-its values, and any other tensor stays fp32.
+On a CPU, quantizing is much slower than copying, so the sidecar process quantizes the weights and
+the trainer only copies the result. A packed fragment is a sequence of 4-byte words, so it can be
+passed in the leading elements of the fragment's fp32 vector. The fragment's tensors ("slots") are
+stored consecutively: a frozen matrix as its scales followed by its values, and any other tensor in
+fp32.
 
-Shapes: N elements of a fragment, W words of a packed one or of a slot.
+Shapes: N elements in a fragment, W words in a packed fragment or slot.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from decentra.models.moe.frozen import DTYPES_BY_BITS, pack_rows, packed_widths
 
 
 def is_worth_packing(shape: tuple[int, ...], bits: int) -> bool:
-    """Returns whether a frozen matrix has scales, and any of its rows shrink when packed."""
+    """Returns whether `bits` is a quantized format that is smaller than fp32 for a single row."""
     one_row = (1, shape[1])
     return bits <= 8 and _num_words(one_row, bits) < shape[1]
 
@@ -32,12 +33,12 @@ def pack_fragment(fragment: Fragment, exact_N: Tensor, bits: Mapping[str, int]) 
     """Packs a fragment's weights.
 
     Args:
-        fragment: Says what lies where in `exact_N`.
-        exact_N: The weights, fp32.
-        bits: The bits of each matrix that is to be packed, by name.
+        fragment: The fragment, which defines the layout of `exact_N`.
+        exact_N: The fragment's weights in fp32.
+        bits: The bit width of each matrix to quantize, keyed by name.
 
     Returns:
-        The words, as fp32 [W] with W <= N.
+        The packed words as an fp32 tensor of shape [W], where W <= N.
     """
     sizes = slot_sizes(fragment.slots, bits)
     packed_W = torch.zeros(sum(sizes), dtype=torch.float32)
@@ -54,12 +55,12 @@ def pack_fragment(fragment: Fragment, exact_N: Tensor, bits: Mapping[str, int]) 
 
 
 def slot_sizes(slots: Sequence[Slot], bits: Mapping[str, int]) -> list[int]:
-    """Returns the number of words that each slot has in a packed fragment."""
+    """Returns the size of each slot in a packed fragment, in 4-byte words."""
     return [_num_words(slot.shape, bits.get(slot.name)) for slot in slots]
 
 
 def packed_views(words_W: Tensor, shape: tuple[int, ...], bits: int) -> tuple[Tensor, Tensor]:
-    """Returns the values and the scales in a slot's words, as `pack_rows` shapes them."""
+    """Returns views of a packed slot's values and scales, shaped like the `pack_rows` output."""
     num_rows, num_columns = shape
     row_bytes, row_scales = packed_widths(num_columns, bits)
     num_scales = num_rows * row_scales

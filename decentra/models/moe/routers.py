@@ -1,9 +1,9 @@
-"""Records what the routers of a mixture choose, and computes their auxiliary losses.
+"""Records MoE routing decisions and computes the auxiliary router losses.
 
-It works at the routers' own modules, so it needs nothing else of a family: neither a loss of
-transformers nor separated experts.
+Routing is recorded with forward hooks on the router modules. This module therefore does not depend
+on an architecture's built-in auxiliary loss, and it works with both fused and per-expert modules.
 
-Shapes: T tokens, E experts, K experts of a token.
+Shapes: T tokens, E experts, K experts per token.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from torch import Tensor, nn
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
 
-BALANCING_WEIGHT = 0.01  # that of the Switch Transformer (arXiv 2101.03961, section 2.2)
-CHECKPOINT_BALANCING_WEIGHT = 0.001  # what most families of transformers name
+BALANCING_WEIGHT = 0.01  # the Switch Transformer value (arXiv 2101.03961, section 2.2)
+CHECKPOINT_BALANCING_WEIGHT = 0.001  # the default in most transformers MoE configs
 
 
 class RouterLayer(NamedTuple):
-    """A router with its name in the model, and the block that has it and its experts."""
+    """A router module, its name in the model, and the MoE block that contains it."""
 
     name: str
     router: Any
@@ -34,13 +34,13 @@ class RouterLayer(NamedTuple):
 
 @dataclass(frozen=True)
 class Routing:
-    """One call of one router.
+    """The recorded output of one router forward pass.
 
     Attributes:
-        layer: The router.
-        outputs: What it returned. In transformers' interface for experts, these are the scores
-            [T, E], the weights [T, K] and the chosen experts [T, K]. Older families return the
-            scores last.
+        layer: The router that was called.
+        outputs: The router's outputs. In the transformers experts interface, these are the scores
+            [T, E], the routing weights [T, K] and the selected experts [T, K]. Older architectures
+            return the scores last.
     """
 
     layer: RouterLayer
@@ -48,25 +48,25 @@ class Routing:
 
     @property
     def has_common_interface(self) -> bool:
-        """Whether `outputs` begins with the scores, the weights and the chosen experts."""
+        """Whether `outputs` starts with the scores, routing weights and selected experts."""
         return len(self.outputs) >= 3 and not self.outputs[2].is_floating_point()
 
     @cached_property
     def logits_TE(self) -> Tensor:
-        """The logits of the experts, in fp32."""
+        """The router logits in fp32, with shape [T, E]."""
         scores: Tensor = self.outputs[0 if self.has_common_interface else -1]
         scores_TE = scores.flatten(0, -2).float()
-        # Gemma 4 returns probabilities. This tells them from logits without waiting for the device.
+        # Gemma 4 returns probabilities instead of logits. Detect that case without a device sync.
         has_unit_sums = ((scores_TE.sum(dim=-1) - 1).abs() < 1e-3).all()
         are_probabilities = has_unit_sums & (scores_TE >= 0).all()
         log_scores_TE = scores_TE.clamp_min(torch.finfo(torch.float32).tiny).log()
         logits_TE = torch.where(are_probabilities, log_scores_TE, scores_TE)
-        # Further columns, such as one for skipping the layer, belong to no expert.
+        # Drop extra columns that do not correspond to an expert, such as a layer-skip option.
         experts = getattr(self.layer.block, "experts", None)
         return logits_TE[:, : getattr(experts, "num_experts", None)]
 
     def chosen_experts(self) -> Tensor:
-        """Returns the numbers of each token's experts, int64 [T, K]."""
+        """Returns the indices of the experts selected for each token (int64 [T, K])."""
         if self.has_common_interface:
             chosen: Tensor = self.outputs[2]
             return chosen.flatten(0, -2)
@@ -75,7 +75,7 @@ class Routing:
 
 
 def find_routers(module: nn.Module, prefix: str = "") -> Iterator[RouterLayer]:
-    """Yields the routers of a model. It passes over the experts, which may be thousands."""
+    """Yields a model's routers. Expert modules, which can number in the thousands, are skipped."""
     children = dict(module.named_children())
     for name, child in children.items():
         if name == "router" or (name == "gate" and "experts" in children):
@@ -85,14 +85,14 @@ def find_routers(module: nn.Module, prefix: str = "") -> Iterator[RouterLayer]:
 
 
 def has_routers(model: nn.Module) -> bool:
-    """Returns whether a model is a mixture whose routing can be recorded."""
+    """Returns whether a model has MoE routers that `record_routing` can record."""
     return any(find_routers(model))
 
 
 def find_balancing_bias(model: nn.Module) -> str | None:
-    """Returns the name of a bias that steers a router and has no gradient, if there is one.
+    """Returns the name of a router's non-trainable load-balancing bias, or None if there is none.
 
-    Such a bias is meant to be updated by the trainer (arXiv 2408.15664).
+    The training loop is expected to update this bias directly (arXiv 2408.15664).
     """
     for _, router, block in find_routers(model):
         tensors = [*block.named_buffers(recurse=False), *router.named_buffers()]
@@ -105,9 +105,10 @@ def find_balancing_bias(model: nn.Module) -> str | None:
 
 @contextmanager
 def record_routing(model: nn.Module) -> Iterator[list[Routing]]:
-    """Yields a list that gets each call of a router.
+    """Yields a list to which a `Routing` record is appended on every router forward pass.
 
-    The hooks compute nothing, so activation checkpointing can repeat the pass without them.
+    The hooks perform no tensor operations, so activation checkpointing can safely recompute the
+    forward pass after they are removed.
     """
     calls: list[Routing] = []
 
@@ -121,22 +122,23 @@ def record_routing(model: nn.Module) -> Iterator[list[Routing]]:
 
 
 def balancing_weight(config: PreTrainedConfig, *, is_pretrained: bool = False) -> float:
-    """Returns the weight of the balancing loss that a model names, or else the usual one."""
+    """Returns the load-balancing loss coefficient from `config`, or a default if it is unset."""
     usual = CHECKPOINT_BALANCING_WEIGHT if is_pretrained else BALANCING_WEIGHT
     own: float | None = getattr(config.get_text_config(), "router_aux_loss_coef", None)
     return usual if own is None else own
 
 
 def balancing_loss(calls: Sequence[Routing], attention_mask: Tensor | None = None) -> Tensor:
-    """Returns the mean over the layers of E * sum over e of f_e * P_e (arXiv 2101.03961, eq. 4-6).
+    """Returns the load-balancing loss, averaged over layers (arXiv 2101.03961, eq. 4-6).
 
-    f_e is the fraction of the tokens that go to expert e, and P_e its mean probability. The loss is
-    K for even routing. transformers takes both means over all layers together, which an expert
-    satisfies by being busy in one layer and idle in the next.
+    The per-layer loss is E * sum_e(f_e * P_e), where f_e is the fraction of tokens routed to expert
+    e and P_e is that expert's mean router probability. It equals K for uniform routing.
+    transformers instead pools f_e and P_e over all layers, which does not penalise an expert that
+    is overloaded in one layer and idle in another.
 
     Args:
-        calls: At least one, from `record_routing`.
-        attention_mask: 0 for padding, which does not count. It has T elements.
+        calls: A non-empty list of records from `record_routing`.
+        attention_mask: A mask with T elements. Padding tokens, marked with 0, are ignored.
     """
     losses = []
     for call in calls:
@@ -157,5 +159,5 @@ def balancing_loss(calls: Sequence[Routing], attention_mask: Tensor | None = Non
 
 
 def z_loss(calls: Sequence[Routing]) -> Tensor:
-    """Returns the mean squared logsumexp of the routers' logits (arXiv 2202.08906, eq. 5)."""
+    """Returns the router z-loss, the mean squared logsumexp of logits (arXiv 2202.08906, eq. 5)."""
     return torch.stack([call.logits_TE.logsumexp(dim=-1).square().mean() for call in calls]).mean()

@@ -1,1 +1,1 @@
-"""Moves weights between a trainer's model and its sidecar. Begin with `shared`."""
+"""Transfers weights between a trainer's model and its sidecar. See `shared` for an overview."""

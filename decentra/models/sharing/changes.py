@@ -1,6 +1,6 @@
-"""Notices changes to tensors by samples of their values, so it costs little for any model.
+"""Detects tensor changes by comparing samples of their values, which is cheap for any model size.
 
-A rank samples only its own part of a sharded tensor, and asks no other rank.
+For sharded tensors, each rank samples only its local shard and does not communicate.
 
 Shapes: K sampled values.
 """
@@ -17,23 +17,23 @@ from torch import Tensor
 from decentra.models.sharing import sharding
 from decentra.models.sharing.shared import ModelTensor
 
-# Multiples of a large prime spread over all columns, which a fixed stride would not.
+# Offsets based on a large prime spread the samples over all columns, unlike a fixed stride.
 _PRIME = 2_654_435_761
 
 MIN_SAMPLED_VALUES = 1024
 MAX_SAMPLED_VALUES = 1 << 18
 NUM_COMPARED_VALUES = 16
-# 16 bits round a value by at most 0.4 %, and fp16 ends at 65,504.
+# 16-bit rounding changes a value by at most 0.4 %, and the largest fp16 value is 65,504.
 MAX_ROUNDING = 0.01
 MAX_COMPARED_VALUE = 6e4
 
 
 class ChangeWatch:
-    """Compares some tensors with the values that they had at the last `remember`.
+    """Detects which tensors have changed since the last call to `remember`.
 
     Args:
-        tensors: By name. Each `has_plain_values`.
-        count_values: Returns the size of a tensor's sample, such as `Tensor.numel`.
+        tensors: The tensors to watch, keyed by name. Each must satisfy `has_plain_values`.
+        count_values: A function that returns the sample size for a tensor, such as `Tensor.numel`.
     """
 
     def __init__(
@@ -47,11 +47,11 @@ class ChangeWatch:
         return len(self._tensors)
 
     def remember(self) -> None:
-        """Takes new samples. They stay on their device, so this does not wait for a GPU."""
+        """Records new reference samples. They stay on their device to avoid a GPU sync."""
         self._samples = {name: self._sample(entry) for name, entry in self._tensors.items()}
 
     def find_changed(self) -> list[str]:
-        """Returns the names of the tensors whose samples differ now."""
+        """Returns the names of the tensors whose values differ from the reference samples."""
         changed = []
         for name, entry in self._tensors.items():
             sample_K = self._sample(entry)
@@ -61,40 +61,43 @@ class ChangeWatch:
 
     def _sample(self, entry: ModelTensor) -> Tensor:
         tensor = getattr(entry.owner, entry.key, None)
-        if tensor is None:  # the loop has removed it
+        if tensor is None:  # the training loop removed the tensor
             return torch.empty(0)
         values = sharding.local_part(entry.tensor).detach()
         return take_sample(values, self._count_values(values))
 
 
 def some_of_each_row(tensor: Tensor) -> int:
-    """Returns a size of sample that shows a change to one row, such as a new token's."""
+    """Returns a sample size that covers every row, to detect e.g. a changed token embedding.
+
+    The sample size is capped at `MAX_SAMPLED_VALUES`.
+    """
     num_rows = max(1, len(tensor)) if tensor.ndim > 1 else 1
     return min(MAX_SAMPLED_VALUES, num_rows * math.ceil(MIN_SAMPLED_VALUES / num_rows))
 
 
 def portable_sample(tensor: Tensor) -> tuple[float, ...]:
-    """Returns a few finite values of a tensor, for `is_rounding_of` on another machine."""
+    """Returns a small, finite sample of a tensor to compare across peers with `is_rounding_of`."""
     sample_K = take_sample(tensor.detach(), NUM_COMPARED_VALUES).flatten().cpu().double()
     return tuple(sample_K.nan_to_num().clamp(-MAX_COMPARED_VALUE, MAX_COMPARED_VALUE).tolist())
 
 
 def is_rounding_of(first: Sequence[float], second: Sequence[float]) -> bool:
-    """Returns whether two results of `portable_sample` differ no more than dtypes explain."""
+    """Returns whether two `portable_sample` results are equal up to dtype rounding error."""
     if len(first) != len(second):
         return False
     return math.dist(first, second) <= MAX_ROUNDING * math.hypot(*first)
 
 
 def has_equal_values(first: Tensor, second: Tensor) -> bool:
-    """Works like `torch.equal`, but NaN equals NaN."""
+    """Returns whether two tensors are equal, like `torch.equal` but treating NaNs as equal."""
     if first.shape != second.shape:
         return False
     return bool(((first == second) | (first.isnan() & second.isnan())).all())
 
 
 def take_sample(values: Tensor, size: int) -> Tensor:
-    """Returns a copy of at most `size` values. Their places depend only on their number."""
+    """Returns a copy of up to `size` elements, at indices that depend only on the two sizes."""
     if values.numel() <= size:
         return values.clone()
     return values.take(_positions(values.numel(), size, values.device))
@@ -102,7 +105,7 @@ def take_sample(values: Tensor, size: int) -> Tensor:
 
 @lru_cache(maxsize=1024)
 def _positions(num_elements: int, size: int, device: torch.device) -> Tensor:
-    """Returns one position in each of `size` equal stretches."""
+    """Returns one index from each of `size` equal intervals of `range(num_elements)`."""
     index_K = torch.arange(size, device="cpu")
     offsets_K = index_K * _PRIME % (num_elements // size)
     return (index_K * num_elements // size + offsets_K).to(device)

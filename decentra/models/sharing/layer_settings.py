@@ -1,7 +1,8 @@
-"""Lists the classes and a few settings of a model's layers from `torch.nn`. No I/O.
+"""Records the classes and key settings of a model's `torch.nn` layers to compare across peers.
 
-Two such models may have equal shapes and compute something else, as with other attention heads.
-Nothing is read from a user's class, nor from transformers' models, which have a configuration.
+Two models can have identical tensor shapes but compute different functions, for example if they
+use different numbers of attention heads. Attributes of user-defined classes are not inspected.
+transformers models are skipped, because their configurations are compared instead.
 """
 
 from __future__ import annotations
@@ -20,17 +21,18 @@ from decentra.runtime.units import format_some
 SETTINGS = ("num_heads", "activation", "norm_first", "eps", "stride", "padding")
 MAX_NAMED_SETTINGS = 5
 MAX_VALUE_CHARS = 60
-# Containers compute nothing, and dropout adds only noise to the training.
+# These classes are ignored: containers do no computation, and dropout only adds training noise.
 _FREE_CLASS = re.compile(r"Sequential|(Module|Parameter)(List|Dict)|Module|.*Dropout.*")
 _BATCH_NORM = re.compile(r"(Sync)?BatchNorm(\dd)?")
 
 
 def settings_of_layers(model: nn.Module, personal: Collection[Tensor] = ()) -> dict[str, str]:
-    """Returns each value as text, by a key such as "the num_heads of encoder.self_attn".
+    """Returns the layer settings as strings, with keys like "the num_heads of encoder.self_attn".
 
     Args:
-        model: Any model.
-        personal: Tensors of which each peer has its own. A module that has no others is left out.
+        model: The model to inspect.
+        personal: The tensors that stay local to each peer. A module is skipped if all of its
+            parameters are personal.
     """
     settings = {}
     for path, layer in _layers_of(model, "", set(map(id, personal))):
@@ -47,7 +49,7 @@ def settings_of_layers(model: nn.Module, personal: Collection[Tensor] = ()) -> d
 
 
 def warn_of_other_layers(ours: dict[str, str], theirs: Iterable[tuple[str, str]]) -> None:
-    """Warns of the settings that both a model and its run have, with different values."""
+    """Warns if a layer setting has different values in the local model and in the run."""
     differences = [
         f"{key} is {ours[key]} here and {value:.{MAX_VALUE_CHARS}} in the run"
         for key, value in theirs
@@ -56,8 +58,8 @@ def warn_of_other_layers(ours: dict[str, str], theirs: Iterable[tuple[str, str]]
     if differences:
         listed = without_escapes(format_some(differences, MAX_NAMED_SETTINGS, "; "))
         warnings.warn(
-            f"your model gives the run's weights another meaning: {listed}. So it computes "
-            "something else than the others' models. Build it as the organiser did",
+            f"your model's layers differ from the run's: {listed}. Your model will compute "
+            "different outputs from the same weights. Build it with the organiser's settings",
             stacklevel=2,
         )
 
@@ -74,9 +76,12 @@ def _layers_of(
 
 
 def _describe(value: object) -> str | None:
-    """Returns None for a value that may differ in name alone, such as the padding "same"."""
+    """Formats a setting for comparison, or returns None for values like the padding "same".
+
+    Such values are not compared, because different spellings can be equivalent.
+    """
     if isinstance(value, tuple | list) and len(set(map(repr, value))) == 1:
-        value = value[0]  # a stride of (2, 2) is one of 2
+        value = value[0]  # a stride of (2, 2) is equivalent to 2
     if isinstance(value, int | float | tuple | list):
         return str(list(value) if isinstance(value, tuple) else value)
     module_name = str(getattr(value, "__module__", ""))

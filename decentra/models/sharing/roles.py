@@ -1,7 +1,8 @@
-"""Gives each tensor of a model's state dict one role: shared, frozen or personal. No I/O.
+"""Assigns each tensor in a model's state dict a role: shared, frozen or personal.
 
-`deltas.fragments.unshared` defines the roles. A model first proposes its own, in `assign_roles`.
-Those of the organiser's model become the run's, and a peer then follows them with `Roles.in_run`.
+Shared tensors are averaged across peers, frozen tensors are constant, and personal tensors stay
+local to each peer (see `deltas.fragments.unshared`). `assign_roles` derives the roles from a local
+model. The organiser's roles are recorded in the run, and peers adopt them with `Roles.in_run`.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from decentra.models.sharing.shared import (
 )
 
 Selector = nn.Module | type[nn.Module] | Tensor | str
-"""Selects tensors: a module, all modules of a class, a tensor, or a pattern such as "head.*"."""
+"""Selects tensors by module, module class, tensor object, or name pattern such as "head.*"."""
 
 Personal = Selector | Iterable[Selector]
 
@@ -39,13 +40,13 @@ _INTEGER_DTYPES = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32
 
 @dataclass(frozen=True)
 class Roles:
-    """The tensors of a model by their roles. A tied tensor has its first name only.
+    """A model's tensors, grouped by role. Tied tensors are listed only under their first name.
 
     Attributes:
-        shared: The parameters and the float buffers that rounds average.
+        shared: The parameters and floating-point buffers that are averaged in each round.
         frozen: The tensors that training is not expected to change.
-        personal: The tensors that never leave this peer.
-        personal_prefixes: See `UnsharedTensors`.
+        personal: The tensors that are never sent to other peers.
+        personal_prefixes: The name prefixes of personal modules. See `UnsharedTensors`.
     """
 
     shared: dict[str, SharedTensor]
@@ -69,15 +70,15 @@ class Roles:
         return [*self.shared, *self.frozen, *self.personal]
 
     def with_frozen(self, names: Collection[str]) -> Roles:
-        """Returns the roles in which these shared tensors are frozen instead."""
+        """Returns a copy in which the shared tensors listed in `names` are frozen instead."""
         shared = {name: entry for name, entry in self.shared.items() if name not in names}
         frozen = {name: entry for name, entry in self.shared.items() if name in names}
         return replace(self, shared=shared, frozen=self.frozen | frozen)
 
     def in_run(self, layout: Layout) -> Roles:
-        """Returns the roles in a run whose `check_model` this model has passed."""
+        """Returns the roles under a run's layout. The model must have passed `check_model`."""
         run_shapes = layout.shapes
-        # A tensor that a run shares stays shared, even if its layout also calls it personal.
+        # A tensor that the run shares stays shared, even if the layout also marks it as personal.
         personal_names = layout.unshared.personal_among(self.names) - run_shapes.keys()
         roles = self.with_frozen(self.shared.keys() - run_shapes.keys())
         frozen = {name: entry for name, entry in roles.frozen.items() if name not in personal_names}
@@ -86,10 +87,10 @@ class Roles:
         return Roles(roles.shared, frozen, self.personal | personal, prefixes)
 
     def with_stand_ins(self, layout: Layout) -> dict[str, SharedTensor]:
-        """Returns a tensor for each name of the run's fragments.
+        """Returns a `SharedTensor` for every tensor in the run's fragments, adding placeholders.
 
-        For a buffer that the run shares and this peer keeps, that is a tensor outside the model.
-        It follows the run, so its deltas are zero.
+        If the run shares a buffer that this peer keeps local, a placeholder outside the model is
+        used instead. The placeholder only receives the run's updates, so its deltas are zero.
         """
         tensors = dict(self.shared)
         for name, shape in layout.shapes.items():
@@ -103,16 +104,17 @@ class Roles:
 def assign_roles(
     model: nn.Module, parameters: Iterable[Tensor] | None = None, personal: Personal = ()
 ) -> Roles:
-    """Returns the roles that follow from a model and from the user's arguments.
+    """Determines the role of each tensor from the model and the user's arguments.
 
     Args:
-        model: The model. The names in the result do not depend on wrappers such as DDP.
-        parameters: The parameters to share. Default: all that have `requires_grad`. Those that
-            have it and are left out are personal, and so is a module that has no others.
-        personal: Further personal tensors.
+        model: The model. The returned names do not include wrapper prefixes, such as DDP's.
+        parameters: The parameters to share. Defaults to all parameters with `requires_grad`.
+            Trainable parameters that are omitted become personal, as does any module that contains
+            only omitted trainable parameters.
+        personal: Selectors for additional personal tensors.
 
     Raises:
-        ConfigError: A selector matches nothing, or `shared_tensors` refuses the model.
+        ConfigError: If a selector matches nothing or `shared_tensors` rejects the model.
     """
     sharding.reshard(model)
     chosen_ids = ids_of_chosen(model, parameters)
@@ -140,7 +142,7 @@ def assign_roles(
 
 
 def state_tensors(model: nn.Module) -> dict[str, ModelTensor]:
-    """Returns a model's parameters and persistent buffers. A tied one has its first name only."""
+    """Returns a model's parameters and persistent buffers by name, listing tied tensors once."""
     remaining_ids = set(map(id, model.parameters()))
     remaining_ids.update(map(id, model.state_dict(keep_vars=True).values()))
     tensors = {}
@@ -153,7 +155,7 @@ def state_tensors(model: nn.Module) -> dict[str, ModelTensor]:
 
 
 def unsaved_buffers(model: nn.Module, roles: Roles) -> dict[str, Tensor]:
-    """Returns the buffers of real numbers that are outside the state dict and personal modules."""
+    """Returns the real-valued, non-persistent buffers that are not in a personal module."""
     entries = [*roles.shared.values(), *roles.frozen.values(), *roles.personal.values()]
     saved_ids = {id(entry.tensor) for entry in entries}
     unsaved = {}
@@ -171,9 +173,9 @@ def is_of_norm(entry: ModelTensor) -> bool:
 
 
 def has_plain_values(tensor: Tensor) -> bool:
-    """Returns whether a tensor's elements can be read and written as the model computes with them.
+    """Returns whether a tensor's elements can be read and written directly.
 
-    That excludes quantised weights, sparse tensors, and those that are offloaded.
+    This is false for quantized weights, sparse tensors and offloaded (meta) tensors.
     """
     if tensor.is_meta or tensor.layout != torch.strided:
         return False
@@ -194,13 +196,13 @@ def _own_tensors(module: nn.Module) -> list[tuple[str, Tensor]]:
 
 
 def _modules(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
-    """Yields each module with the prefix of its tensors' names, once for each place that it has."""
+    """Yields (name prefix, module) pairs. A reused module is yielded once per occurrence."""
     for path, module in model.named_modules(remove_duplicate=False):
         yield tensor_name(path, ""), module
 
 
 def _modules_of_only(model: nn.Module, parameter_ids: set[int]) -> list[nn.Module]:
-    """Returns the modules that have some of these parameters, and no others."""
+    """Returns the modules that have parameters, all of which are in `parameter_ids`."""
     if not parameter_ids:
         return []
     modules = []
@@ -212,7 +214,7 @@ def _modules_of_only(model: nn.Module, parameter_ids: set[int]) -> list[nn.Modul
 
 
 def _select(model: nn.Module, personal: Personal) -> tuple[list[nn.Module], set[int]]:
-    """Returns the modules that `personal=` selects, and the ids of the single tensors."""
+    """Returns the modules and the ids of the individual tensors that `personal` selects."""
     is_single = isinstance(personal, nn.Module | Tensor | str) or not isinstance(personal, Iterable)
     selectors: list[object] = [personal] if is_single else list(personal)  # type: ignore[arg-type]
     if not selectors:
@@ -234,7 +236,7 @@ def _select(model: nn.Module, personal: Personal) -> tuple[list[nn.Module], set[
 
 def _matches(selector: object, name: str, part: nn.Module | Tensor) -> bool:
     if isinstance(selector, str):
-        forms = [name, f"{name}."] if isinstance(part, nn.Module) else [name]  # as for "head.*"
+        forms = [name, f"{name}."] if isinstance(part, nn.Module) else [name]  # to match "head.*"
         return bool(name) and any(fnmatchcase(form, unwrapped_name(selector)) for form in forms)
     if isinstance(selector, type):
         return isinstance(part, nn.Module) and isinstance(part, selector)
@@ -245,7 +247,7 @@ def _describe_no_match(selector: object, names: list[str]) -> str:
     if isinstance(selector, str):
         similar = get_close_matches(selector, names, n=1)
         hint = f"did you mean {similar[0]!r}?" if similar else "see model.state_dict().keys()"
-        return f"personal={selector!r}: no module or tensor of the model has such a name; {hint}"
+        return f"personal={selector!r}: no module or tensor of the model matches this name; {hint}"
     if isinstance(selector, type):
         return f"personal={selector.__name__}: the model has no module of this class"
     return (

@@ -1,6 +1,6 @@
-"""Finds the part of a sharded tensor that this rank has. FSDP2 makes such tensors, DTensors.
+"""Utilities for accessing this rank's shard of an FSDP2 DTensor.
 
-Only `gather_corner` communicates.
+Only `gather_corner` performs collective communication.
 """
 
 from __future__ import annotations
@@ -14,25 +14,25 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-Box = tuple[slice, ...]  # a range in each of a tensor's first dimensions
+Box = tuple[slice, ...]  # one slice per leading dimension of a tensor
 
 
 def is_sharded(tensor: Tensor) -> bool:
-    """Returns whether this is a DTensor, without the slow import of that class."""
+    """Returns whether `tensor` is a DTensor, avoiding the slow import of the DTensor class."""
     return hasattr(tensor, "device_mesh")
 
 
 def local_part(tensor: Tensor) -> Tensor:
-    """Returns this rank's values of a tensor as a view: its shard, or else all of it."""
+    """Returns a view of this rank's shard of a DTensor, or the tensor itself if not sharded."""
     sharded: Any = tensor
     return sharded.detach().to_local() if is_sharded(tensor) else tensor
 
 
 def reshard(model: nn.Module) -> None:
-    """Puts the shards back into a model of FSDP2.
+    """Reshards all FSDP2 modules in a model.
 
-    After a forward pass without a backward pass, FSDP2 leaves gathered copies in their place.
-    What is written to those is lost, and what is written to the shards would go unnoticed.
+    After a forward pass with no backward pass, FSDP2 leaves the parameters unsharded. Writes to the
+    unsharded copies would be lost, and writes to the shards would not be visible to the model.
     """
     fsdp = sys.modules.get("torch.distributed.fsdp")
     if fsdp is None:
@@ -43,24 +43,24 @@ def reshard(model: nn.Module) -> None:
 
 
 def describe_unsupported(tensor: Any) -> str:
-    """Returns why a DTensor cannot be shared, or "" for one of FSDP2, with or without replicas."""
+    """Returns why a DTensor's layout is unsupported, or "" for FSDP2 or hybrid sharding."""
     from torch.distributed.tensor import Shard
 
     splits = [placement for placement in tensor.placements if not placement.is_replicate()]
     if len(splits) > 1 or any(type(placement) is not Shard for placement in splits):
         return f"has the placements {tensor.placements}, of which only one may be a Shard"
     if tensor.device_mesh.size() != dist.get_world_size():
-        return f"lies on {tensor.device_mesh.size()} of the job's {dist.get_world_size()} ranks"
+        return f"is on only {tensor.device_mesh.size()} of {dist.get_world_size()} ranks"
     return ""
 
 
 @dataclass(frozen=True)
 class Overlap:
-    """Where a box of a DTensor meets this rank's shard. It may be empty.
+    """The possibly empty intersection of a DTensor region (a `Box`) with this rank's shard.
 
     Attributes:
-        in_box: The common elements, counted from the start of the box.
-        in_shard: The same elements, counted from the start of the shard.
+        in_box: The intersection as slices relative to the start of the region.
+        in_shard: The intersection as slices relative to the start of the shard.
     """
 
     in_box: Box
@@ -68,7 +68,7 @@ class Overlap:
 
 
 def find_overlap(tensor: Any, box: Box) -> Overlap:
-    """Returns the elements of `tensor[box]` that this rank has."""
+    """Returns the intersection of `tensor[box]` with this rank's shard."""
     in_box = []
     in_shard = []
     for dim, shard_size in enumerate(local_part(tensor).shape):
@@ -83,7 +83,7 @@ def find_overlap(tensor: Any, box: Box) -> Overlap:
 
 
 def _shard_start(tensor: Any, dim: int) -> int:
-    """Shards are cut as by `torch.chunk`, so the last ones may be shorter or empty."""
+    """Returns the offset of this rank's shard along `dim`, following `torch.chunk` semantics."""
     mesh = tensor.device_mesh
     for mesh_dim, placement in enumerate(tensor.placements):
         if placement.is_shard(dim):
@@ -94,7 +94,7 @@ def _shard_start(tensor: Any, dim: int) -> int:
 
 
 def copy_whole(values: Tensor, tensor: Tensor) -> None:
-    """Copies the values of a whole tensor into this rank's part of it."""
+    """Copies the full tensor `values` into `tensor`, or into this rank's shard of a DTensor."""
     if not is_sharded(tensor):
         tensor.copy_(values)
         return
@@ -103,13 +103,13 @@ def copy_whole(values: Tensor, tensor: Tensor) -> None:
 
 
 def is_first_replica(tensor: Any) -> bool:
-    """Returns whether this rank is the first of those that have the same shard of a DTensor."""
+    """Returns whether this rank holds the first replica of its DTensor shard."""
     places = zip(tensor.placements, tensor.device_mesh.get_coordinate(), strict=True)
     return all(index == 0 for placement, index in places if placement.is_replicate())
 
 
 def gather_corner(tensor: Tensor, size: int) -> Tensor:
-    """Returns the first `size` entries in each dimension. For a DTensor, all ranks must call it."""
+    """Returns the first `size` entries in each dimension. This is a collective for DTensors."""
     box = (slice(size),) * tensor.ndim
     if not is_sharded(tensor):
         return tensor[box]

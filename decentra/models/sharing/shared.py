@@ -1,6 +1,9 @@
-"""The tensors of a trainer's model that peers share, and how values get out of and into them.
+"""Reads and writes the shared tensors of a trainer's model, which are synchronised across peers.
 
-No I/O. Shapes: M elements of all shared tensors, N of a fragment, W words of a packed one.
+Shared tensors are grouped into fragments, and each fragment is exchanged with the sidecar process
+as a flat fp32 vector. This module performs no I/O.
+
+Shapes: M elements in all shared tensors, N elements in a fragment, W words in a packed fragment.
 """
 
 from __future__ import annotations
@@ -31,27 +34,27 @@ from decentra.models.sharing import sharding
 from decentra.models.sharing.staging import copy_to_host, to_device
 from decentra.runtime.ranks import Ranks
 
-# Samples of frozen matrices reveal a trainer with another base model.
-MAX_SAMPLED_MATRICES = 4096  # only mixtures have more
-NUM_SAMPLED_ROWS = 16  # sampled of each
+# Samples of the frozen matrices are compared to detect a trainer with a different base model.
+MAX_SAMPLED_MATRICES = 4096  # only MoE models exceed this limit
+NUM_SAMPLED_ROWS = 16  # rows sampled per matrix
 
 FLOAT_DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
-# The attribute that marks a parameter of each framework whose shards cannot be shared.
+# Maps the marker attribute of each unsupported sharding framework to the framework's name.
 _SHARDING_ATTRIBUTES = {"_fsdp_flattened": "FSDP1", "ds_id": "DeepSpeed ZeRO-3"}
 
-Rows = slice | EllipsisType | sharding.Box  # some rows of a tensor, or `...` for all
+Rows = slice | EllipsisType | sharding.Box  # a row range or region, or `...` for the whole tensor
 
 
 @dataclass
 class ModelTensor:
-    """A parameter or buffer of a model.
+    """A reference to a model parameter or buffer.
 
-    The tensor is looked up at each use, because `model.to` replaces buffers and
+    The tensor is looked up on every access, because `model.to` replaces buffers and
     `load_state_dict(assign=True)` replaces parameters.
 
     Attributes:
-        owner: The `nn.Module` that has the tensor.
-        key: Its attribute name there.
+        owner: The `nn.Module` that owns the tensor.
+        key: The tensor's attribute name in `owner`.
     """
 
     owner: nn.Module
@@ -67,9 +70,10 @@ class ModelTensor:
         return tuple(self.tensor.shape)
 
     def writable(self) -> Tensor:
-        """Returns the tensor. A buffer first gets memory of its own, if it needs that.
+        """Returns the tensor, first cloning it if it is a buffer that is unsafe to write in place.
 
-        A buffer may be expanded, a view of the loop's data, or a result of `inference_mode`.
+        This applies to buffers that are expanded, are views of other data in the training loop, or
+        were created under `inference_mode`.
         """
         tensor = self.tensor
         if isinstance(tensor, nn.Parameter) or sharding.is_sharded(tensor):
@@ -83,32 +87,32 @@ class ModelTensor:
 
 @dataclass
 class SharedTensor(ModelTensor):
-    """A tensor that peers share.
+    """A model tensor that is synchronised across peers.
 
     Attributes:
-        module: `DENSE` for a parameter, and one of `BUFFER_MODULES` for a buffer.
-        carry: For a 16-bit tensor, the fp32 remainder that rounding has lost. Without it, the next
-            delta would undo the part of an update that the tensor is too coarse to hold. It is in
-            host memory, because it is twice as large as the tensor.
+        module: `DENSE` for a parameter, or one of `BUFFER_MODULES` for a buffer.
+        carry: The fp32 rounding residual of a 16-bit tensor. Without the residual, the next delta
+            would undo the part of an update that was lost to rounding. The residual is stored in
+            host memory because it is twice as large as the tensor.
     """
 
     module: ModuleId
     carry: Tensor | None = field(init=False, default=None)
 
     def prepare_training(self) -> None:
-        """Called when this peer trains the tensor and is about to load its exact values."""
+        """Hook called before exact values are loaded into a tensor that this peer trains."""
 
     def end_training(self) -> None:
-        """Called when only other peers train the tensor from now on."""
+        """Hook called when this peer stops training the tensor and leaves it to other peers."""
 
     def copy_to(self, values: Tensor, rows: Rows) -> None:
-        """Copies the exact values of the rows into `values`, fp32 of the rows' shape."""
+        """Copies the given rows, including the rounding residual, into the fp32 tensor `values`."""
         values.copy_(self.tensor[rows])
         if self.carry is not None:
             values.add_(to_device(self.carry[rows], values.device))
 
     def shift(self, values: Tensor, rows: Rows) -> None:
-        """Adds fp32 values to the rows."""
+        """Adds fp32 values to the given rows in place."""
         tensor = self.tensor
         if self.carry is None and tensor.dtype == torch.float32:
             tensor[rows].add_(values.to(tensor.device))
@@ -119,7 +123,7 @@ class SharedTensor(ModelTensor):
         self.load(exact, rows)
 
     def load(self, values: Tensor, rows: Rows) -> None:
-        """Replaces the rows with fp32 values."""
+        """Overwrites the given rows with fp32 values, storing the residual for 16-bit tensors."""
         tensor = self.tensor
         exact = values.to(tensor.device)
         tensor[rows] = self._within_range(exact)
@@ -130,7 +134,7 @@ class SharedTensor(ModelTensor):
         copy_to_host(exact - tensor[rows], self.carry[rows])
 
     def swap(self, values: Tensor, rows: Rows) -> None:
-        """Exchanges the rows with `values`."""
+        """Swaps the contents of the given rows with `values`."""
         own_values = torch.empty_like(values)
         self.copy_to(own_values, rows)
         self.load(values, rows)
@@ -142,10 +146,10 @@ class SharedTensor(ModelTensor):
 
 @dataclass
 class SharedBuffer(SharedTensor):
-    """A float buffer that peers share."""
+    """A floating-point buffer that is synchronised across peers."""
 
     def shift(self, values: Tensor, rows: Rows) -> None:
-        """A variance does not go below zero."""
+        """Adds fp32 values to the given rows, clamping `running_var` to be non-negative."""
         self.writable()
         super().shift(values, rows)
         if self.key == "running_var":
@@ -156,7 +160,7 @@ class SharedBuffer(SharedTensor):
         super().load(values, rows)
 
     def _within_range(self, values: Tensor) -> Tensor:
-        """A mask of fp32's lowest number must not become infinite at a peer with 16 bits."""
+        """Clamps values to the buffer's dtype range so that fp32 mask values do not overflow."""
         dtype = self.tensor.dtype
         if dtype.itemsize >= values.dtype.itemsize:
             return values
@@ -165,7 +169,7 @@ class SharedBuffer(SharedTensor):
 
 @dataclass
 class SharedExpertMatrix(SharedTensor):
-    """An expert's full weight matrix. It is a frozen copy unless this peer trains the expert."""
+    """An expert's weight matrix, stored as a frozen copy unless this peer trains the expert."""
 
     owner: Projection
 
@@ -181,13 +185,16 @@ class SharedExpertMatrix(SharedTensor):
 
     @property
     def packed_bits(self) -> int | None:
-        """The bits of its frozen copy, if the sidecar is to pack it. A GPU is faster by itself."""
+        """The bit width to which the sidecar quantizes this matrix, or None if it does not.
+
+        The sidecar quantizes only for CPU trainers, because a GPU quantizes faster locally.
+        """
         bits = self.owner.frozen_bits
         is_on_cpu = self.owner.weight.device.type == "cpu"
         return bits if is_on_cpu and is_worth_packing(self.shape, bits) else None
 
     def load_packed(self, values: Tensor, scales: Tensor, rows: Rows) -> None:
-        """Replaces rows of the frozen copy."""
+        """Overwrites rows of the frozen copy with already quantized values and scales."""
         assert self.owner.is_frozen, "a trained expert gets exact weights"
         self.owner.copy.write_packed(
             values, scales, rows if isinstance(rows, slice) else slice(None)
@@ -200,7 +207,7 @@ class SharedExpertMatrix(SharedTensor):
             values.copy_(self.owner.read()[rows])
 
     def shift(self, values: Tensor, rows: Rows) -> None:
-        # Shifting a frozen copy would add up its rounding. The exact weights come as a load.
+        # Skip frozen copies, where rounding errors would accumulate. They are updated by `load`.
         if not self.owner.is_frozen:
             super().shift(values, rows)
 
@@ -213,7 +220,7 @@ class SharedExpertMatrix(SharedTensor):
 
 @dataclass
 class _Shard(SharedTensor):
-    """This rank's part of a DTensor, as a tensor of its own."""
+    """Exposes this rank's shard of a DTensor as a regular `SharedTensor`."""
 
     @property
     def tensor(self) -> Tensor:
@@ -222,10 +229,10 @@ class _Shard(SharedTensor):
 
 @dataclass
 class ShardedTensor(SharedTensor):
-    """A parameter of FSDP2. Each rank reads and writes only its own part, and asks no other rank.
+    """A shared FSDP2 parameter. Each rank accesses only its local shard, without communication.
 
     Attributes:
-        model: The model that has the parameter.
+        model: The model that contains the parameter.
     """
 
     model: nn.Module
@@ -241,7 +248,7 @@ class ShardedTensor(SharedTensor):
         return super().tensor
 
     def copy_to(self, values: Tensor, rows: Rows) -> None:
-        """Leaves zeros for the other ranks' values, as `Ranks.assemble` expects."""
+        """Copies the local shard into `values` and zeroes the rest, as `Ranks.assemble` expects."""
         values.zero_()
         if sharding.is_first_replica(self.tensor):
             overlap = self._overlap(rows)
@@ -262,19 +269,21 @@ class ShardedTensor(SharedTensor):
 def shared_tensors(
     model: nn.Module, parameters: Iterable[Tensor] | None = None, *, may_be_empty: bool = False
 ) -> dict[str, SharedTensor]:
-    """Returns the parameters that peers train together. `roles` adds an own model's buffers.
+    """Returns the parameters that peers train together, keyed by name.
+
+    Buffers are not included. For custom models, `roles.assign_roles` adds them.
 
     Args:
-        model: The model. The names in the result do not depend on wrappers such as DDP.
-        parameters: The parameters to share. Default: all that have `requires_grad`.
-        may_be_empty: Accepts tensors on the meta device.
+        model: The model. The returned names do not include wrapper prefixes, such as DDP's.
+        parameters: The parameters to share. Defaults to all parameters with `requires_grad`.
+        may_be_empty: Whether to allow tensors on the meta device.
 
     Raises:
-        ConfigError: There is nothing to share, or a tensor is complex, without values, or sharded
-            in another way than by FSDP2.
+        ConfigError: If there are no parameters to share, or if a parameter is complex, is on the
+            meta device, or is sharded by a framework other than FSDP2.
     """
     sharding.reshard(model)
-    remaining_ids = ids_of_chosen(model, parameters)  # a tied weight has only its first name
+    remaining_ids = ids_of_chosen(model, parameters)  # tied weights use their first name only
     shared: dict[str, SharedTensor] = {}
     for path, owner in model.named_modules():
         for key, parameter in owner.named_parameters(recurse=False):
@@ -307,7 +316,7 @@ def _shared_parameter(model: nn.Module, owner: nn.Module, key: str) -> SharedTen
 
 
 def ids_of_chosen(model: nn.Module, parameters: Iterable[object] | None) -> set[int]:
-    """Returns the ids of `parameters`, or else of all that have `requires_grad`."""
+    """Returns the `id` of each tensor in `parameters`, or of each trainable parameter if None."""
     if parameters is None:
         return {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
     chosen = list(parameters)
@@ -321,7 +330,7 @@ def ids_of_chosen(model: nn.Module, parameters: Iterable[object] | None) -> set[
 
 
 def tensor_name(module_path: str, key: str) -> str:
-    """Returns the name in a run of a module's tensor. With an empty key it is a prefix."""
+    """Returns a tensor's name without wrapper prefixes, or the module prefix if `key` is empty."""
     return unwrapped_name(f"{module_path}.{key}".removeprefix("."))
 
 
@@ -346,15 +355,17 @@ def _check_shareable(name: str, tensor: Tensor, *, may_be_empty: bool) -> None:
 def frozen_matrices(
     model: nn.Module, shared: Mapping[str, ModelTensor]
 ) -> dict[str, tuple[Any, Tensor]]:
-    """Lists the matrices outside `shared`, in the same shuffled order in every precision.
+    """Returns up to `MAX_SAMPLED_MATRICES` weight matrices that are not in `shared`.
+
+    The matrices are ordered by a hash of their names, so the order does not depend on precision.
 
     Returns:
-        Each matrix's module and parameter, by the parameter's name.
+        A (module, parameter) pair per matrix, keyed by parameter name.
     """
     shared_ids = {id(tensor.tensor) for tensor in shared.values()}
     matrices = {}
     for path, owner in model.named_modules():
-        if "original_module" in path.split("."):  # PEFT uses its copy from `modules_to_save`
+        if "original_module" in path.split("."):  # unused, PEFT runs the `modules_to_save` copy
             continue
         for key, parameter in owner.named_parameters(recurse=False):
             if id(parameter) not in shared_ids and parameter.ndim > 1 and parameter.numel():
@@ -365,10 +376,10 @@ def frozen_matrices(
 
 @torch.no_grad()
 def frozen_samples(model: nn.Module, shared: Mapping[str, ModelTensor]) -> dict[str, str]:
-    """Returns a sample of each of the `frozen_matrices`, in the format of `sample_matrix`.
+    """Returns a sample of each matrix in `frozen_matrices`, in the format of `sample_matrix`.
 
-    A quantized layer is sampled through its outputs for unit vectors. Such a sample begins with
-    `APPROXIMATE_MARK`. A matrix that `device_map` has offloaded has no values, and so no sample.
+    A quantized layer is sampled by applying it to unit vectors, and its sample is prefixed with
+    `APPROXIMATE_MARK`. Matrices offloaded by `device_map` are on the meta device and are skipped.
     """
     samples = sample_lora_scale(model)
     for name, (layer, parameter) in frozen_matrices(model, shared).items():
@@ -379,14 +390,14 @@ def frozen_samples(model: nn.Module, shared: Mapping[str, ModelTensor]) -> dict[
             samples[name] = sample_matrix(sharding.gather_corner(parameter, NUM_SAMPLED_ROWS))
         elif isinstance(width, int):
             unit_vectors = torch.eye(min(NUM_SAMPLED_ROWS, width), width, device=parameter.device)
-            unit_vectors.requires_grad_()  # or bitsandbytes may repack the weights on a CPU
+            unit_vectors.requires_grad_()  # prevents bitsandbytes from repacking weights on a CPU
             bias = 0.0 if layer.bias is None else layer.bias
             samples[name] = APPROXIMATE_MARK + sample_matrix(layer(unit_vectors) - bias)
     return samples
 
 
 def sample_lora_scale(model: nn.Module) -> dict[str, str]:
-    """Returns the factor on PEFT's first LoRA layer as a sample, since no tensor shows it."""
+    """Returns the first PEFT LoRA layer's scale as a sample, because no tensor stores the scale."""
     for layer in model.modules():
         scales = getattr(layer, "scaling", None)
         if isinstance(scales, dict) and scales:
@@ -396,9 +407,9 @@ def sample_lora_scale(model: nn.Module) -> dict[str, str]:
 
 
 def sample_matrix(matrix: Tensor) -> str:
-    """Returns the start of a matrix's diagonal as bf16 in hexadecimal.
+    """Returns the first diagonal elements of a matrix as a hex string of bf16 values.
 
-    The diagonal is the same for a layer that stores the matrix transposed.
+    The diagonal is used because it is the same whether or not the matrix is stored transposed.
     """
     diagonal = matrix.detach().flatten(1)[:NUM_SAMPLED_ROWS, :NUM_SAMPLED_ROWS].diagonal()
     bits = diagonal.to("cpu", torch.bfloat16).contiguous().view(torch.int16)
@@ -407,7 +418,7 @@ def sample_matrix(matrix: Tensor) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _AttachedSlot:
-    """The rows of a shared tensor that one fragment has."""
+    """A row range of a shared tensor, with its offset in a fragment's vector."""
 
     name: str
     rows: Rows
@@ -427,22 +438,23 @@ class _AttachedSlot:
 
 @dataclass(frozen=True)
 class _AttachedFragment:
-    """A fragment's vector in the shared memory, and what lies where in it."""
+    """A fragment's vector in shared memory, with the layout of its tensors."""
 
     vector_N: Tensor
     slots: list[_AttachedSlot]
-    packed_sizes: list[int]  # the words of each slot in a "load-packed"
+    packed_sizes: list[int]  # size of each slot in a "load-packed" transfer, in 4-byte words
 
 
 class SharedModel:
-    """Moves weights between a trainer's model and the flat vectors of its fragments.
+    """Transfers weights between a trainer's model and the flat vectors of its fragments.
 
     Attributes:
         model: The trainer's model.
-        shared: Its shared tensors, by their names in the run.
-        optimizers: Its optimizers, as far as they are known. State that would be stale is dropped.
-        foreign_fragments: From `leave_to_others`.
-        packed_bits: The bits of each matrix that the sidecar packs while it is frozen, by name.
+        shared: The model's shared tensors, keyed by their names in the run.
+        optimizers: The registered optimizers. Their state is discarded when it becomes stale.
+        foreign_fragments: The fragments that only other peers train, set by `leave_to_others`.
+        packed_bits: The bit width of each matrix that the sidecar quantizes while the matrix is
+            frozen, keyed by name.
     """
 
     def __init__(
@@ -460,33 +472,36 @@ class SharedModel:
             if isinstance(tensor, SharedExpertMatrix) and tensor.packed_bits is not None:
                 self.packed_bits[name] = tensor.packed_bits
         self._fragments: dict[FragmentId, _AttachedFragment] = {}
-        self._foreign_names: frozenset[str] = frozenset()  # only other peers train these
-        self._frozen_names: set[str] = set()  # this class has cleared their `requires_grad`
+        self._foreign_names: frozenset[str] = frozenset()  # tensors that only other peers train
+        self._frozen_names: set[str] = set()  # tensors whose `requires_grad` this class disabled
 
     @property
     def is_attached(self) -> bool:
-        """Whether the fragments have vectors."""
+        """Whether fragment vectors are currently attached."""
         return bool(self._fragments)
 
     @property
     def is_on_cpu(self) -> bool:
-        """Whether a step takes host memory, and not that of an accelerator."""
+        """Whether any shared parameter is on the CPU, so that training steps use host memory."""
         parameters = [shared for shared in self.shared.values() if shared.module == DENSE]
         return any(shared.tensor.device.type == "cpu" for shared in parameters)
 
     def attach(self, fragments: Sequence[Fragment], vectors: Sequence[Tensor]) -> None:
-        """Gives each fragment its vector, fp32 [N]."""
+        """Associates each fragment with its shared-memory vector (fp32 [N])."""
         for fragment, vector_N in zip(fragments, vectors, strict=True):
             slots = [_AttachedSlot.of(slot) for slot in fragment.slots]
             packed_sizes = slot_sizes(fragment.slots, self.packed_bits)
             self._fragments[fragment.id] = _AttachedFragment(vector_N, slots, packed_sizes)
 
     def detach(self) -> None:
-        """Drops all references to the memory."""
+        """Drops all references to the shared memory."""
         self._fragments = {}
 
     def release(self) -> None:
-        """Detaches, and restores `requires_grad` for the next join. Frozen copies stay frozen."""
+        """Detaches the vectors and restores `requires_grad` so that the model can join again.
+
+        Frozen experts remain in their frozen storage format.
+        """
         for name in self._frozen_names:
             self.shared[name].tensor.requires_grad_(True)
         self._frozen_names = set()
@@ -495,14 +510,15 @@ class SharedModel:
     def leave_to_others(
         self, names: Collection[str], fragments: Collection[FragmentId] = ()
     ) -> None:
-        """Stops training these tensors, and frees their gradients and optimizer state.
+        """Stops training the given tensors and frees their gradients and optimizer state.
 
-        A tensor that is no longer among them is trained from its next load on, which brings its
-        exact values.
+        If a tensor from an earlier call is no longer in `names`, its training resumes at the next
+        "load" transfer, which provides its exact values.
 
         Args:
-            names: The tensors that only other peers train.
-            fragments: The fragments that only they train. These may have rows of other tensors.
+            names: The names of the tensors that only other peers train.
+            fragments: The fragments that only other peers train. These fragments may also contain
+                rows of tensors that are not in `names`.
         """
         self.foreign_fragments = frozenset(fragments)
         self._foreign_names = frozenset(names)
@@ -517,12 +533,15 @@ class SharedModel:
 
     @torch.no_grad()
     def transfer(self, transfer: Transfer, fragment: FragmentId, ranks: Ranks) -> None:
-        """Moves weights between the model and a fragment's vector.
+        """Transfers weights between the model and a fragment's vector.
 
         Args:
-            transfer: What to do.
-            fragment: The fragment to do it with.
-            ranks: All of them make this call. The vector that counts is rank 0's.
+            transfer: The operation. "snapshot" copies the weights into the vector, "shift" adds the
+                vector to the weights, "load" and "load-packed" overwrite the weights, and "swap"
+                exchanges the two.
+            fragment: The ID of the fragment to transfer.
+            ranks: This peer's ranks, all of which must call this method. Rank 0's vector is the
+                authoritative copy.
         """
         if transfer == "load-packed":
             self._load_packed(self._fragments[fragment], ranks)
@@ -534,7 +553,7 @@ class SharedModel:
         if transfer == "load":
             self._resume_training(slots)
 
-        # A GPU gets or gives the vector in one piece.
+        # Move the whole vector to or from the GPU at once instead of one tensor at a time.
         device = self.shared[slots[0].name].tensor.device
         if transfer == "snapshot" and device != vector_N.device:
             on_device_N = torch.empty_like(vector_N, device=device)
@@ -551,7 +570,7 @@ class SharedModel:
                     shared.shift(values, slot.rows)
                 case "load":
                     shared.load(values, slot.rows)
-                    if fragment not in self.foreign_fragments:  # those are loaded in each round
+                    if fragment not in self.foreign_fragments:  # foreign ones load every round
                         self._drop_diverged_state(shared.tensor)
                 case "swap":
                     shared.swap(values, slot.rows)
@@ -563,7 +582,7 @@ class SharedModel:
     def _assemble_shards(
         self, vector_N: Tensor, slots: Sequence[_AttachedSlot], ranks: Ranks
     ) -> None:
-        """Completes rank 0's vector. Of tensors that every rank has whole, it keeps its own."""
+        """Gathers all shards into rank 0's vector. Replicated tensors keep rank 0's values."""
         whole = [slot for slot in slots if not isinstance(self.shared[slot.name], ShardedTensor)]
         if len(whole) == len(slots):
             return
@@ -595,7 +614,7 @@ class SharedModel:
                 self._frozen_names.remove(slot.name)
 
     def _drop_diverged_state(self, tensor: Tensor) -> None:
-        """Drops optimizer state that is not finite, or the next step would diverge again."""
+        """Discards non-finite optimizer state, which would make the next step diverge again."""
         for optimizer in self.optimizers:
             state = optimizer.state.get(tensor, {})
             moments = [value for value in state.values() if isinstance(value, Tensor)]

@@ -1,10 +1,10 @@
-"""Copies vectors between host memory and a device, through pinned memory where that is faster.
+"""Copies vectors between host memory and a device, using pinned memory where it is faster.
 
-The memory that the sidecar shares is pageable, and a GPU cannot reach it by itself. So a vector
-travels in pieces through two small pinned buffers: the CPU copies one while the GPU copies the
-other.
+The memory shared with the sidecar process is pageable, so a GPU cannot access it directly. Vectors
+are therefore copied in chunks through two small pinned buffers (double buffering): the CPU copies
+one chunk while the GPU transfers another.
 
-Shapes: N elements of a vector, n of a piece, P of a buffer.
+Shapes: N elements per vector, n elements per chunk, P elements per buffer.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ BUFFER_ELEMENTS = 1 << 20
 
 
 class StagingBuffers:
-    """Two host buffers that take turns. At most one copy to or from the device is under way.
+    """A pair of host buffers for double buffering, with at most one device copy in flight.
 
     Args:
-        buffers_2P: fp32 [2, P].
-        wait_for_device: Returns when the device has made all copies that it was given.
+        buffers_2P: The two host buffers (fp32 [2, P]).
+        wait_for_device: A function that blocks until all pending device copies have finished.
     """
 
     def __init__(self, buffers_2P: Tensor, wait_for_device: Callable[[], None]) -> None:
@@ -32,16 +32,16 @@ class StagingBuffers:
         self._turn = 0
 
     def upload(self, host_N: Tensor, device_N: Tensor) -> None:
-        """Copies to the device. `host_N` may be overwritten as soon as this returns."""
+        """Copies `host_N` to `device_N`. It is safe to overwrite `host_N` once this returns."""
         for host_n, device_n in self._pieces(host_N, device_N):
             buffer_n = self._next_buffer(len(host_n))
             buffer_n.copy_(host_n)
-            self._wait_for_device()  # frees the other buffer
+            self._wait_for_device()  # wait until the other buffer can be reused
             device_n.copy_(buffer_n, non_blocking=True)
 
     def download(self, device_N: Tensor, host_N: Tensor) -> None:
-        """Copies to the host. `host_N` is complete when this returns."""
-        previous: tuple[Tensor, Tensor] | None = None  # a piece that is in its buffer
+        """Copies `device_N` to `host_N` and blocks until the copy is complete."""
+        previous: tuple[Tensor, Tensor] | None = None  # the previous chunk's destination and buffer
         for host_n, device_n in self._pieces(host_N, device_N):
             buffer_n = self._next_buffer(len(host_n))
             buffer_n.copy_(device_n, non_blocking=True)
@@ -62,7 +62,7 @@ class StagingBuffers:
 
 
 def to_device(on_host: Tensor, device: torch.device) -> Tensor:
-    """Returns an fp32 tensor on the device. For the CPU that is the tensor itself."""
+    """Copies an fp32 host tensor to `device`, or returns it unchanged if `device` is the CPU."""
     buffers = _pinned_buffers(device)
     if buffers is None:
         return on_host.to(device)
@@ -82,7 +82,7 @@ def copy_to_host(on_device: Tensor, on_host: Tensor) -> None:
 
 @cache
 def _pinned_buffers(device: torch.device) -> StagingBuffers | None:
-    """Returns None for a device that uses the host's memory, or if no memory can be pinned."""
+    """Returns a device's pinned staging buffers, or None for CPU and MPS or if pinning fails."""
     if device.type in ("cpu", "mps"):
         return None
     accelerator = torch.accelerator.current_accelerator()
@@ -92,6 +92,6 @@ def _pinned_buffers(device: torch.device) -> StagingBuffers | None:
         buffers_2P = torch.empty(
             (2, BUFFER_ELEMENTS), dtype=torch.float32, device="cpu", pin_memory=True
         )
-    except RuntimeError:  # plain copies give the same values
+    except RuntimeError:  # fall back to unpinned copies
         return None
     return StagingBuffers(buffers_2P, partial(torch.accelerator.synchronize, device))

@@ -1,6 +1,7 @@
-"""Gives a peer's model the frozen tensors that its run stores. All ranks make each call.
+"""Loads the frozen tensors stored with a run into a peer's model.
 
-A peer that differs in any of them, or in its dtype, downloads them all, once for each machine.
+If any local frozen tensor differs from the run's in value or dtype, the peer downloads all stored
+tensors, once per machine. The functions here are collectives, so all ranks must call them.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from decentra.runtime.ranks import Ranks
 
 
 def digest_of_tensor(tensor: Tensor) -> Digest:
-    """Returns the digest of a tensor's bytes. A sharded one is gathered for it."""
+    """Returns the digest of a tensor's bytes, gathering the tensor first if it is sharded."""
     sharded: Any = tensor.detach()
     whole = sharded.full_tensor() if sharding.is_sharded(tensor) else tensor.detach()
     return digest_of(_as_bytes(whole.cpu().contiguous()).numpy().data)
@@ -33,12 +34,12 @@ def digest_of_tensor(tensor: Tensor) -> Digest:
 def find_differing(
     frozen: Mapping[str, ModelTensor], stored: Sequence[StoredTensor], ranks: Ranks
 ) -> list[StoredTensor]:
-    """Returns the stored tensors that the model can load, and has other values of on any rank.
+    """Returns the loadable stored tensors whose values differ from the model's on any rank.
 
     Args:
-        frozen: The model's frozen tensors.
-        stored: The run's.
-        ranks: The ranks of this peer.
+        frozen: The model's frozen tensors, keyed by name.
+        stored: The descriptions of the frozen tensors stored with the run.
+        ranks: This peer's ranks.
     """
     loadable = []
     differs = []
@@ -54,16 +55,16 @@ def find_differing(
 def load_stored(
     frozen: Mapping[str, ModelTensor], stored: Sequence[StoredTensor], path: Path, ranks: Ranks
 ) -> None:
-    """Copies stored tensors into the model, one at a time, in the model's own dtypes.
+    """Copies stored tensors into the model one at a time, casting them to the model's dtypes.
 
     Args:
-        frozen: The model's frozen tensors.
-        stored: From `find_differing`.
-        path: The run's file of frozen tensors. Only rank 0 reads it.
-        ranks: The ranks of this peer.
+        frozen: The model's frozen tensors, keyed by name.
+        stored: The tensors to load, as returned by `find_differing`.
+        path: The file that contains the run's frozen tensors. Only rank 0 reads it.
+        ranks: This peer's ranks.
 
     Raises:
-        IntegrityError: The file does not have what the run's layout says.
+        IntegrityError: If the file is unreadable or does not match the run's layout.
     """
     try:
         with ExitStack() as stack:
@@ -80,14 +81,14 @@ def load_stored(
     except (safetensors.SafetensorError, OSError, ValueError) as error:
         raise IntegrityError(
             f"the run's frozen tensors cannot be read: {error!s:.200}. Delete {path} and join "
-            "again; if that does not help, tell the run's organiser"
+            "again; if that does not help, contact the run's organiser"
         ) from None
 
 
 def _read(file: Any, entry: StoredTensor) -> Tensor:
     values: Tensor = file.get_tensor(entry.saved_name)
     if values.shape != entry.shape or digest_of_tensor(values) != entry.digest:
-        raise ValueError(f"{entry.name} is not the tensor that the run announces")
+        raise ValueError(f"{entry.name} does not match the shape or digest recorded in the run")
     return values
 
 

@@ -150,7 +150,7 @@ def test_a_wrong_adapter_is_refused_and_changes_nothing(
     decentra("library", "add", library, other).refused(2, "was trained on", "narrow")
     with pytest.warns(UserWarning, match="was trained on"):
         result = add(inputs, library, other, "--data", inputs / "anna.jsonl")
-    result.refused(2, f"{other} may be an adapter of another model")
+    result.refused(2, f"{other} may be an adapter for another model")
     add(inputs, library, f"whole={inputs / 'base'}").refused(2, "is not an adapter")
     add(inputs, library, f"ANNA={inputs / 'ben'}").refused(2, "is taken")
     add(inputs, library, f"../x={inputs / 'ben'}").refused(2, "letters, digits")

@@ -115,7 +115,7 @@ def test_wrong_input_is_explained_in_one_line(base: Path, tmp_path: Path) -> Non
     check_refused(["merge", out, base, base, "--method", "ties"], "--base")
     check_refused(["merge", out, base, base, "--weights", "a,b"], "0.5,0.5")
     check_refused(["merge", out, base], "is not merged with anything")
-    check_refused(["merge", base, moe, moe], "nothing is written over")
+    check_refused(["merge", base, moe, moe], "will not be overwritten")
     check_refused(["merge", out, moe, moe, "--method", "soup"], "--eval-data")
     check_refused(["merge", out, base, base, "--only", "*", "--only", "mlp"], "matches no tensor")
     check_refused(["merge", out, base, base, "--base", base], "--base has no effect")

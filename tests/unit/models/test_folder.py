@@ -40,7 +40,7 @@ def test_a_sharded_folder_round_trips_and_is_not_overwritten(
     torch.testing.assert_close(reference(TOKENS_BT).logits, model(TOKENS_BT).logits)
 
     before = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
-    with pytest.raises(ConfigError, match="nothing is written over"):
+    with pytest.raises(ConfigError, match="will not be overwritten"):
         save_model(tmp_path, tiny_model(seed=4))
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
 
@@ -133,7 +133,7 @@ def write_index(folder: Path, weight_map: dict[str, str]) -> None:
 
 
 def test_a_missing_or_empty_folder_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="is no folder"):
+    with pytest.raises(ConfigError, match="is not a folder"):
         open_checkpoint(tmp_path / "nothing")
     with pytest.raises(ConfigError, match="no finished model"):
         open_checkpoint(tmp_path)
@@ -148,13 +148,13 @@ def test_truncated_weights_are_refused(folder: Path) -> None:
 
 def test_a_missing_tensor_is_refused(folder: Path) -> None:
     remove_tensors(folder, "lm_head")
-    with pytest.raises(IntegrityError, match="lacks 1 tensors"):
+    with pytest.raises(IntegrityError, match="is missing 1 tensors"):
         open_checkpoint(folder)
 
 
 def test_a_missing_expert_is_refused(folder: Path) -> None:
     remove_tensors(folder, "experts.3")
-    with pytest.raises(IntegrityError, match="do not fit"), open_checkpoint(folder) as checkpoint:
+    with pytest.raises(IntegrityError, match="do not match"), open_checkpoint(folder) as checkpoint:
         checkpoint.state()
 
 

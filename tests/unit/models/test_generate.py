@@ -36,5 +36,5 @@ def test_an_eos_token_ends_the_text() -> None:
 
 
 def test_a_token_without_an_embedding_is_refused() -> None:
-    with pytest.raises(ConfigError, match="embeddings of 256"):
+    with pytest.raises(ConfigError, match="vocabulary size is 256"):
         generate(tiny_model(), torch.tensor([256]), 1, temperature=0.0, top_k=None)

@@ -140,7 +140,7 @@ def test_a_token_beyond_the_embeddings_is_refused_only_when_it_occurs(folder: Pa
     with open_checkpoint(copy) as checkpoint:
         tokens_N = load_tokenizer(copy).encode("a <picture 19>")
         model = model_with(checkpoint.config, checkpoint)
-    with pytest.raises(ConfigError, match="embeddings of 330"):
+    with pytest.raises(ConfigError, match="vocabulary size is 330"):
         evaluate(model, tokens_N, seq_len=1)
 
 

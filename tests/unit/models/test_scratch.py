@@ -38,7 +38,7 @@ def family_config(family: str) -> dict[str, Any]:
         ({"hidden_size": "wide"}, "hidden_size"),
         ({"model_type": "no_such"}, "no model_type 'no_such'"),
         ({"model_type": "t5"}, "encoder"),
-        ({"model_type": "bert"}, "fills gaps"),
+        ({"model_type": "bert"}, "masked language"),
     ],
 )
 def test_a_bad_configuration_is_explained(values: dict[str, Any], message: str) -> None:

@@ -162,8 +162,8 @@ def test_a_checkpoint_in_fp8_is_dequantised_and_trained(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("settings", "is_full", "message"),
     [
-        ({"quant_method": "bitsandbytes", "load_in_4bit": True}, True, "Leave out --full"),
-        ({"quant_method": "fp8"}, True, "Leave out --full"),
+        ({"quant_method": "bitsandbytes", "load_in_4bit": True}, True, "Omit --full"),
+        ({"quant_method": "fp8"}, True, "Omit --full"),
         ({"quant_method": "gptq", "bits": 4}, False, "gptq, which decentra does not fine-tune"),
     ],
 )

@@ -137,5 +137,5 @@ def test_a_missing_or_another_base_model_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="Set base_model_name_or_path"):
         finetuning_run(tmp_path, adapter)
     pretrained(base, hidden_size=32)
-    with pytest.raises(ConfigError, match="adapter of another model"):
+    with pytest.raises(ConfigError, match="adapter for another model"):
         finetuning_run(tmp_path, adapter)

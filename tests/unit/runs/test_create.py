@@ -151,7 +151,7 @@ def test_an_adapter_has_the_chosen_rank_and_targets(
         ("dense", {"sharing": Sharing(placement="movable")}, "it is dense"),
         ("dense", {"settings": {"kind": "custom"}}, "is computed"),
         ("dense", {"settings": {"sft": 3}}, "expected a table"),
-        ("mixture", {"lora": Lora(4, ("q_proj",))}, "a projection of the experts"),
+        ("mixture", {"lora": Lora(4, ("q_proj",))}, "at least one expert projection"),
     ],
 )
 def test_choices_that_do_not_fit_are_refused(

@@ -236,7 +236,7 @@ def test_a_trained_tensor_without_a_place_stops_the_merge(tmp_path: Path) -> Non
     base = save_mixture(tmp_path / "base")
     run = finetuning_run(tmp_path, base)
     state = initial_state(run) | {"model.layers.9.mlp.lora.B": torch.ones(4, 4)}
-    with pytest.raises(ConfigError, match="no place"):
+    with pytest.raises(ConfigError, match="do not match the base model"):
         merge(run, state, base)
 
 

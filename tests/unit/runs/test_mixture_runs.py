@@ -104,7 +104,7 @@ def test_a_mixture_of_bitsandbytes_is_fine_tuned_like_a_dense_model_with_a_warni
     quantization = {"quant_method": "bitsandbytes", "load_in_4bit": True}
     quantized = config | {"quantization_config": quantization}
     (base / "config.json").write_text(json.dumps(quantized))
-    with pytest.raises(ConfigError, match="none to share out: its checkpoint is quantised"):
+    with pytest.raises(ConfigError, match="none to share out: its checkpoint is quantized"):
         create_run(tmp_path / "run", str(base), sharing=Sharing(2, num_experts=2))
     with pytest.warns(UserWarning, match="are not shared out"):
         manifest = create_run(tmp_path / "run", str(base))

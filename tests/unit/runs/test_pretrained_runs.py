@@ -77,7 +77,7 @@ def test_pickled_weights_are_refused(source: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow_variants
-@pytest.mark.parametrize(("family", "message"), [("bert", "fills gaps"), ("t5", "encoder")])
+@pytest.mark.parametrize(("family", "message"), [("bert", "masked language"), ("t5", "encoder")])
 def test_models_that_are_not_causal_are_refused(
     family: str, message: str, source: Path, tmp_path: Path
 ) -> None:
@@ -165,7 +165,7 @@ def test_a_checkpoint_without_its_head_is_refused(tmp_path: Path) -> None:
     model = AutoModelForCausalLM.from_pretrained(source)
     model.config.tie_word_embeddings = False
     model.base_model.save_pretrained(source)
-    with pytest.raises(ConfigError, match=r"lacks the weights lm_head\.weight"):
+    with pytest.raises(ConfigError, match=r"is missing the weights lm_head\.weight"):
         load_model(source)
 
 

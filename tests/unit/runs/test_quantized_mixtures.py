@@ -113,10 +113,10 @@ def test_missing_or_misshapen_scales_are_an_error(
     if scales is not None:
         tensors[name] = scales
     safetensors.torch.save_file(tensors, tmp_path / "model.safetensors")
-    with CheckpointReader(tmp_path) as files, pytest.raises(IntegrityError, match="dequantised"):
+    with CheckpointReader(tmp_path) as files, pytest.raises(IntegrityError, match="dequantized"):
         files.state()
 
 
 def test_experts_in_fp4_are_left_to_transformers(tmp_path: Path) -> None:
     base = rewrite(tmp_path, read(save_mixture(tmp_path)), quant_method="fp8", expert_dtype="fp4")
-    assert "quantised" in why_experts_stay_fused(build_meta_model(load_model_config(base)))
+    assert "quantized" in why_experts_stay_fused(build_meta_model(load_model_config(base)))

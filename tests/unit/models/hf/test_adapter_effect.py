@@ -52,7 +52,7 @@ def save_adapter(model: Any, folder: Path, **settings: Any) -> Tensor:
 def test_an_adapter_of_another_class_is_refused(tmp_path: Path) -> None:
     base = multimodal(tmp_path / "base")
     save_adapter(AutoModelForCausalLM.from_pretrained(base), tmp_path / "anna")
-    with pytest.raises(ConfigError, match="no place"):
+    with pytest.raises(ConfigError, match="do not match the base model"):
         load_for_inference(tmp_path / "anna")
 
 
@@ -61,7 +61,7 @@ def test_an_incomplete_adapter_is_refused(base: Path, tmp_path: Path) -> None:
     tensors = safetensors.torch.load_file(tmp_path / ADAPTER_WEIGHTS)
     tensors.popitem()
     save_tensors(tmp_path / ADAPTER_WEIGHTS, tensors)
-    with pytest.raises(ConfigError, match="lacks 1 tensors"):
+    with pytest.raises(ConfigError, match="is missing 1 tensors"):
         load_for_inference(tmp_path)
 
 
@@ -94,5 +94,5 @@ def test_packed_experts_take_an_adapter_as_peft_does(tmp_path: Path) -> None:
 
     tensors = safetensors.torch.load_file(folder / ADAPTER_WEIGHTS)
     save_tensors(folder / ADAPTER_WEIGHTS, tensors | {"other.lora_B.weight": torch.ones(2)})
-    with pytest.raises(ConfigError, match="no place"):
+    with pytest.raises(ConfigError, match="do not match the base model"):
         load_adapter(model, config, folder)
