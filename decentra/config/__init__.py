@@ -1,7 +1,8 @@
-"""The two configurations, which never mix. Nothing here reads the environment.
+"""The configuration classes for a run and for a peer.
 
-`Manifest` holds the rules that all peers of a run share, and its digest is the run's id.
-`PeerConfig` holds the settings of one machine.
+`Manifest` holds the settings that all peers of a run share, and its digest is the run id.
+`PeerConfig` holds the local settings of one machine. The two configurations are kept separate,
+and this package does not read environment variables.
 """
 
 from decentra.config.columns import ColumnMap

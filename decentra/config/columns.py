@@ -14,7 +14,7 @@ MAX_PROMPT_COLUMNS = 16
 
 ColumnName = Annotated[str, Field(min_length=1, max_length=MAX_NAME_LENGTH)]
 
-# A column's name may have commas and equals signs too, as in "mood (0=sad, 1=glad)".
+# A column name may itself contain commas and equals signs, as in "mood (0=sad, 1=glad)".
 _BEFORE_NEXT_ROLE = re.compile(r",(?=\s*(?:prompt|answer|messages|system|text)\s*=)")
 _EXPECTED = (
     "expected prompt=COLUMN,answer=COLUMN or messages=COLUMN, both with an optional "
@@ -23,22 +23,28 @@ _EXPECTED = (
 
 
 def can_be_named(column: str) -> bool:
-    """Returns whether the text of `--columns` can hold this name."""
+    """Returns whether this column name can be used in a `--columns` value."""
     return 0 < len(column) <= MAX_NAME_LENGTH and not _BEFORE_NEXT_ROLE.search(column)
 
 
 class ColumnMap(FrozenConfig):
-    """The columns to train on. It also parses a text such as "prompt=Question,answer=Answer"."""
+    """The roles of the columns to train on.
+
+    A column map can also be parsed from a string such as "prompt=Question,answer=Answer".
+    """
 
     prompt: tuple[ColumnName, ...] = Field(
         (),
         max_length=MAX_PROMPT_COLUMNS,
-        description="what the user asks; several columns become paragraphs",
+        description="columns that contain the user prompt; multiple columns are joined as "
+        "paragraphs",
     )
-    answer: ColumnName | None = Field(None, description="what the model learns to answer")
-    messages: ColumnName | None = Field(None, description="a whole chat")
-    system: ColumnName | None = Field(None, description="the system prompt")
-    text: ColumnName | None = Field(None, description="a document, of which all tokens count")
+    answer: ColumnName | None = Field(None, description="column that contains the target answer")
+    messages: ColumnName | None = Field(None, description="column that contains a complete chat")
+    system: ColumnName | None = Field(None, description="column that contains the system prompt")
+    text: ColumnName | None = Field(
+        None, description="column that contains a document; the loss is computed on all tokens"
+    )
 
     @model_validator(mode="before")
     @classmethod
@@ -66,6 +72,6 @@ class ColumnMap(FrozenConfig):
 
     @property
     def names(self) -> list[str]:
-        """All columns that it names."""
+        """The names of all mapped columns."""
         columns = [self.system, *self.prompt, self.answer, self.messages, self.text]
         return [column for column in columns if column is not None]

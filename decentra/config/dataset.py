@@ -1,9 +1,10 @@
-"""The public dataset of a run, as the manifest names it. The organiser may be hostile.
+"""The manifest's specification of a public dataset, which is validated as untrusted input.
 
-Its rows are numbered in the order of reading, and `DatasetSpec.stored_row` finds each in the files.
-The last numbers are held out, and the others are cut into shards. Shard numbers never end: each
-pass has `num_shards` of them, in an order of its own. `DatasetSpec.seed` decides all orders, but
-not which rows are held out.
+Rows are numbered in reading order, and `DatasetSpec.stored_row` maps a row number to the row's
+position in the files. The highest row numbers are held out, and the remaining rows are split into
+shards. Shard numbers are unbounded: each pass over the dataset uses the next `num_shards` numbers
+and visits the shards in a different order. `DatasetSpec.seed` determines the row order and the
+shard order, but does not affect which rows are held out.
 """
 
 from __future__ import annotations
@@ -30,35 +31,37 @@ NUM_SEEDS = 1 << 32
 NUM_STRATA = 16
 
 _PINNED_HUB_NAME = re.compile(r"\w[\w.-]{0,95}/\w[\w.-]{0,95}@[0-9a-f]{40}", re.ASCII)
-# No user name, query or escape can hide the host, and no second URL can follow.
+# These patterns reject user names, queries and escapes that hide the host, and chained URLs.
 _HOST = r"(?:[A-Za-z0-9][A-Za-z0-9.-]{0,252}|\[[0-9A-Fa-f:]{2,39}\])(?::[0-9]{1,5})?"
 _FOLDER_URL = re.compile(rf"https?://{_HOST}/((?:[\w.~=+%-]+/)*)", re.ASCII)
 _SERVER = re.compile(r"([^/]*//[^/]*)?(.*)", re.DOTALL)
-_SPACES_AND_JOINERS = re.compile("[\xa0\u2000-\u200d\u202f\u3000]")  # ordinary in many scripts
+# These characters are allowed in names because they are common in many writing systems.
+_SPACES_AND_JOINERS = re.compile("[\xa0\u2000-\u200d\u202f\u3000]")
 _DRIVE = re.compile(r"[A-Za-z]:")
 
 _Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.+=-]{0,99}$")]
 
 
 def is_pinned_hub_name(text: str) -> bool:
-    """Returns whether a text is `owner/name@commit`, one revision of a repository on the Hub."""
+    """Returns whether `text` has the form `owner/name@commit`, which pins a Hub revision."""
     return _PINNED_HUB_NAME.fullmatch(text) is not None and ".." not in text
 
 
 def is_folder_url(text: str) -> bool:
-    """Returns whether a text is a plain http(s) URL that ends with a slash."""
+    """Returns whether `text` is a plain http(s) URL that ends with a slash."""
     match = _FOLDER_URL.fullmatch(text)
     return match is not None and all(map(_is_plain_name, unquote(match[1]).split("/")[:-1]))
 
 
 def is_parquet_name(text: str) -> bool:
-    """Returns whether a text is the path of a Parquet file that stays in its folder."""
+    """Returns whether `text` is a relative Parquet file path that cannot escape its folder."""
     is_parquet = text.lower().endswith(".parquet") and len(text) <= MAX_PATH_CHARS
     return is_parquet and all(map(_is_plain_name, text.split("/")))
 
 
 def _is_plain_name(name: str) -> bool:
-    """A server may take off escapes twice, and Windows drops dots and spaces at the end."""
+    """Returns whether `name` is a single printable path component that allows no traversal."""
+    # A server may percent-decode a URL twice, and Windows strips trailing dots and spaces.
     unescaped = unquote(name)
     has_separator = "/" in unescaped or "\\" in unescaped or _DRIVE.match(unescaped)
     is_printable = _SPACES_AND_JOINERS.sub("", name).isprintable()
@@ -67,24 +70,24 @@ def _is_plain_name(name: str) -> bool:
 
 
 def is_plain_text(columns: tuple[str, ...], column_map: ColumnMap | None) -> bool:
-    """Returns whether rows with these columns are documents."""
+    """Returns whether rows with these columns are plain-text documents."""
     return columns == ("text",) if column_map is None else column_map.text is not None
 
 
 def quote_path(path: str) -> str:
-    """Returns the path of a dataset's file as a part of a URL."""
+    """Percent-encodes the path of a dataset file for use in a URL."""
     return quote(path, safe="/=")
 
 
 def quote_url(url: str) -> str:
-    """Returns a typed URL, with escapes for spaces and accents in its path."""
+    """Percent-encodes spaces and non-ASCII characters in the path of a user-supplied URL."""
     match = _SERVER.fullmatch(url)
     assert match is not None
     return (match[1] or "") + quote(match[2], safe="/=+%?#", errors="replace")
 
 
 class DatasetFile(FrozenConfig):
-    """One Parquet file. A peer refuses a file with another size or number of rows."""
+    """One Parquet file of a dataset. Peers reject the file if its size or row count differs."""
 
     name: str = Field(max_length=MAX_PATH_CHARS)
     num_bytes: int = Field(ge=1, le=MAX_FILE_BYTES)
@@ -98,18 +101,20 @@ class DatasetFile(FrozenConfig):
 
 
 class DatasetSpec(FrozenConfig):
-    """A public dataset. `decentra init --dataset` computes all fields, and draws the seed."""
+    """A public dataset. `decentra init --dataset` fills in all fields and picks a random seed."""
 
     source: str = Field(
         max_length=400,
         description="owner/name@commit on the Hugging Face Hub, or the http(s) URL of a folder",
     )
-    config: _Name | None = Field(None, description="the configuration that chose the files")
-    split: _Name | None = Field(None, description="the split that chose the files")
+    config: _Name | None = Field(None, description="dataset configuration that contains the files")
+    split: _Name | None = Field(None, description="dataset split that contains the files")
     columns: tuple[ColumnName, ...] = Field(min_length=1, max_length=32)
-    column_map: ColumnMap | None = Field(None, description="what they mean, from --columns")
-    seed: int = Field(0, ge=0, lt=NUM_SEEDS, description="sets the row order; default: random")
-    is_shuffled: bool = Field(False, description="peers keep all rows in memory, and mix them")
+    column_map: ColumnMap | None = Field(None, description="column roles, as set by --columns")
+    seed: int = Field(0, ge=0, lt=NUM_SEEDS, description="seed for the row order; default: random")
+    is_shuffled: bool = Field(
+        False, description="whether peers load all rows into memory and shuffle them"
+    )
     num_held_out_rows: int = Field(0, ge=0, le=MAX_HELD_OUT_ROWS)
     num_held_out_places: int = Field(1, ge=1, le=MAX_HELD_OUT_ROWS)
     num_shards: int = Field(ge=1)
@@ -123,27 +128,27 @@ class DatasetSpec(FrozenConfig):
                 f"that ends with a slash, got {self.source!r:.80}"
             )
         if self.num_shards > self.num_training_rows:
-            raise ValueError(f"{self.num_shards} shards need as many rows that are not held out")
+            raise ValueError(f"{self.num_shards} shards need at least as many training rows")
         return self
 
     @property
     def is_url(self) -> bool:
-        """Whether the files are on a server of the organiser's choice, instead of the Hub."""
+        """Whether the files are hosted at a URL chosen by the organiser instead of on the Hub."""
         return is_folder_url(self.source)
 
     @property
     def is_plain_text(self) -> bool:
-        """Whether its rows are documents, and not chats or questions with answers."""
+        """Whether the rows are plain-text documents rather than chats or question-answer pairs."""
         return is_plain_text(self.columns, self.column_map)
 
     @property
     def name(self) -> str:
-        """Its source, with the configuration and the split, for people."""
+        """A human-readable name that consists of the source, configuration and split."""
         return ", ".join(name for name in (self.source, self.config, self.split) if name)
 
     @cached_property
     def id(self) -> str:
-        """A digest of its fields. Numbers of shards and rows are only valid together with it."""
+        """A digest of all fields. Shard and row numbers are only meaningful for a given id."""
         return digest_of(self.model_dump_json().encode())[:16]
 
     @cached_property
@@ -156,11 +161,11 @@ class DatasetSpec(FrozenConfig):
 
     @property
     def held_out_rows(self) -> range:
-        """The rows that are in no shard."""
+        """The numbers of the held-out rows, which do not belong to any shard."""
         return range(self.num_training_rows, self.num_rows)
 
     def stored_row(self, number: int) -> int:
-        """Returns the index of a row among those of all files. No two numbers give the same."""
+        """Maps a row number to the row's index in the concatenated files (a one-to-one mapping)."""
         gaps = self._held_out_gaps
         if number in self.held_out_rows:
             index = number - self.num_training_rows
@@ -172,10 +177,11 @@ class DatasetSpec(FrozenConfig):
 
     @cached_property
     def _held_out_gaps(self) -> list[int]:
-        """For each held-out row, the number of training rows before it in the files.
+        """For each held-out row, the number of training rows that precede it in the files.
 
-        The files are cut into equal parts, each with one place. It is drawn, because equal
-        distances could meet the same label each time.
+        The dataset is split into `num_held_out_places` equal parts, and held-out rows are taken
+        from one position in each part. The positions are pseudo-random, because evenly spaced
+        positions could select the same label every time.
         """
         gaps = []
         for index in range(self.num_held_out_rows):
@@ -185,10 +191,11 @@ class DatasetSpec(FrozenConfig):
         return gaps
 
     def rows_of_shard(self, number: int) -> range:
-        """Returns the rows of a shard, of which there is at least one.
+        """Returns the non-empty range of row numbers in a shard.
 
-        Files are often sorted by date or topic, so a pass goes through them in long strides.
-        Each of `NUM_STRATA` stretches is also rotated, or else two runs could have the same steps.
+        Files are often sorted by date or topic, so each pass visits the shards with a large
+        stride. The shards are also rotated by a seeded offset within each of `NUM_STRATA`
+        contiguous strata; otherwise two runs could read the same sequence of shards.
         """
         pass_number, position = divmod(number, self.num_shards)
         purpose = f"{self.seed} pass {pass_number}"
@@ -200,7 +207,7 @@ class DatasetSpec(FrozenConfig):
         return range(index * num_rows // self.num_shards, (index + 1) * num_rows // self.num_shards)
 
     def describe(self) -> str:
-        """Returns one line for people."""
+        """Returns a human-readable one-line summary of the dataset."""
         size_mb = sum(file.num_bytes for file in self.files) / 1e6
         size = f"{size_mb:.1f} MB" if size_mb < 1000 else f"{size_mb / 1000:.1f} GB"
         return f"{self.name}: {self.num_rows:,} rows in {size}, {self.num_held_out_rows} held out"
@@ -212,7 +219,8 @@ def _draw(purpose: str) -> int:
 
 
 def _even_stride(size: int) -> int:
-    """Returns a stride that visits all of `range(size)`. The golden ratio spreads most evenly."""
+    """Returns a stride that is coprime to `size`, and therefore visits all of `range(size)`."""
+    # A stride near the golden ratio of the size spreads the visits most evenly.
     stride = round(size * (math.sqrt(5) - 1) / 2)
     while math.gcd(stride, size) != 1:
         stride += 1

@@ -1,4 +1,8 @@
-"""Splits a model's experts into shares and groups. `Manifest.expert_groups` explains groups."""
+"""Partitions the experts of an MoE model into expert shares and groups.
+
+An expert share is the set of experts assigned to one peer. A group is a set of experts that are
+always assigned together and sent as one fragment (see `Manifest.expert_groups`).
+"""
 
 from __future__ import annotations
 
@@ -9,19 +13,19 @@ from math import ceil
 from decentra.config.sections import PlacementSpec
 
 USUAL_MOVABLE_GROUPS = 8
-MAX_MOVABLE_GROUP_SIZE = 4  # the smallest machine has to hold a whole group
-MAX_FIXED_GROUPS = 32  # the end of each share may add one
+MAX_MOVABLE_GROUP_SIZE = 4  # A whole group must fit in the memory of the smallest machine.
+MAX_FIXED_GROUPS = 32  # Rounding may add one extra group per expert share.
 
 Experts = tuple[int, ...]
 
 
 def even_shares(num_experts: int, placement: PlacementSpec) -> list[Experts]:
-    """Splits the experts into `num_shares` shares, none of them empty."""
+    """Splits the experts evenly into at most `placement.num_shares` non-empty expert shares."""
     return _split_evenly(range(num_experts), min(placement.num_shares or 1, num_experts))
 
 
 def fixed_groups(num_experts: int, placement: PlacementSpec, max_size: int) -> list[Experts]:
-    """Splits each share into groups, so that no group reaches into two shares."""
+    """Splits each expert share into groups, so that no group spans two shares."""
     group_size = min(max_size, ceil(num_experts / MAX_FIXED_GROUPS))
     groups = []
     for share in even_shares(num_experts, placement):
@@ -30,14 +34,14 @@ def fixed_groups(num_experts: int, placement: PlacementSpec, max_size: int) -> l
 
 
 def movable_groups(num_experts: int, max_size: int) -> list[Experts]:
-    """Fills groups of one size in order. The last one may be smaller."""
+    """Splits the experts into consecutive groups of equal size. The last group may be smaller."""
     group_size = min(max_size, MAX_MOVABLE_GROUP_SIZE, ceil(num_experts / USUAL_MOVABLE_GROUPS))
     experts = tuple(range(num_experts))
     return [experts[start : start + group_size] for start in range(0, num_experts, group_size)]
 
 
 def _split_evenly(experts: Sequence[int], num_parts: int) -> list[Experts]:
-    """Returns consecutive parts whose sizes differ by at most one, the larger ones first."""
+    """Splits `experts` into consecutive parts whose sizes differ by at most 1, largest first."""
     size, num_larger = divmod(len(experts), num_parts)
     starts = [index * size + min(index, num_larger) for index in range(num_parts + 1)]
     return [tuple(experts[start:end]) for start, end in pairwise(starts)]

@@ -1,7 +1,8 @@
-"""The manifest: the rules that all peers of a run share.
+"""The manifest, which is the immutable configuration that all peers of a run share.
 
-A run's id is the digest of the manifest's bytes as `decentra init` wrote them. So a later version
-can add a setting without changing any id, if its default is what older runs did.
+The run id is the digest of the manifest bytes exactly as `decentra init` wrote them. A later
+version can therefore add a setting without changing existing run ids, provided that the default
+preserves the earlier behaviour.
 """
 
 from __future__ import annotations
@@ -41,8 +42,8 @@ from decentra.ids import (
     experts_of,
 )
 
-ADAPTER = "adapter/adapter_config.json"  # a run has this file if its peers train an adapter
-FAST_UPLINK = "20mbit"  # from this speed on, the default codec is dense
+ADAPTER = "adapter/adapter_config.json"  # A run includes this file if its peers train an adapter.
+FAST_UPLINK = "20mbit"  # At or above this upload bandwidth, the default codec is dense.
 
 Mode = Literal["sync", "async"]
 _Library = Annotated[str, Field(pattern=r"^[a-z_-]{1,40}$")]
@@ -51,16 +52,16 @@ _Version = Annotated[str, Field(pattern=r"^[0-9][0-9A-Za-z.+]{0,63}$")]
 MAX_LICENCE_CHARS = 100
 MODE_DESCRIPTIONS: dict[Mode, str] = {
     "sync": "sync: each round waits for every peer, so the peers should be online together",
-    "async": "async: rounds go on without absent peers, so the peers may come and go",
+    "async": "async: rounds continue without absent peers, so peers can join and leave at any time",
 }
 
 
 class RunKind(StrEnum):
-    """How the peers of a run train.
+    """The way in which the peers of a run train.
 
     Attributes:
-        RECIPE: With `decentra join`, on the run's model. `creating.recipe` lists its properties.
-        CUSTOM: With their own model and scripts, around `decentra.Swarm`.
+        RECIPE: Peers train the run's model with `decentra join`. See `creating.recipe`.
+        CUSTOM: Peers use their own model and a custom training loop with `decentra.Swarm`.
     """
 
     RECIPE = "recipe"
@@ -68,39 +69,43 @@ class RunKind(StrEnum):
 
 
 class Manifest(FrozenConfig):
-    """The frozen rules of a run. Their digest is the run's id."""
+    """The immutable configuration of a run. The digest of the serialized manifest is the run id."""
 
     format: Literal[12] = 12
     nonce: int = Field(
         0,
         ge=0,
         lt=1 << 53,
-        description="random, so that two runs with the same rules and weights have different ids",
+        description="random number that gives otherwise identical runs different ids",
     )
-    name: str = Field(min_length=1, max_length=64, description="default: the name of the folder")
+    name: str = Field(
+        min_length=1, max_length=64, description="name of the run; default: the folder name"
+    )
     description: str = Field(
-        "", max_length=1000, description="what 'decentra show' says of the run"
+        "", max_length=1000, description="description of the run, displayed by 'decentra show'"
     )
     licence: str = Field(
-        "Apache-2.0", max_length=MAX_LICENCE_CHARS, description="the licence of the trained model"
+        "Apache-2.0", max_length=MAX_LICENCE_CHARS, description="licence of the trained model"
     )
-    organiser: str = Field("", max_length=200, description="how peers can contact you")
+    organiser: str = Field("", max_length=200, description="contact details of the organiser")
     seed: int = Field(
-        0, ge=0, lt=1 << 63, description="for the initial weights and the order of rows"
+        0, ge=0, lt=1 << 63, description="random seed for weight initialisation and data order"
     )
-    kind: RunKind = Field(RunKind.RECIPE, description="how peers train")
+    kind: RunKind = Field(
+        RunKind.RECIPE, description="whether peers use the recipe or a custom training loop"
+    )
     mode: Mode = Field(
         "async",
-        description="sync: each round waits for all peers; async: it takes the deltas that have "
-        "come. See --mode",
+        description="sync: each round waits for all peers; async: each round merges the deltas "
+        "that have arrived. See --mode",
     )
     memorise: bool = Field(
         False,
-        description="the rows are to be learnt by heart: peers hold none out, and the last round "
-        "is the result. See --memorise",
+        description="train the model to memorise the data: no rows are held out, and the final "
+        "model is taken from the last round. See --memorise",
     )
     model: ModelSpec = ModelSpec()
-    dataset: DatasetSpec | None = Field(None, description="the public dataset that peers read")
+    dataset: DatasetSpec | None = Field(None, description="public dataset that the peers train on")
     rounds: RoundSpec = RoundSpec()
     inner: InnerSpec = InnerSpec()
     outer: OuterSpec = OuterSpec()
@@ -114,11 +119,11 @@ class Manifest(FrozenConfig):
     )
     files: dict[str, tuple[Digest, ...]] = Field(
         default_factory=dict,
-        description="digests of the parts of each of the model's files",
+        description="digests of the parts into which each model file is split",
     )
     file_sizes: dict[str, Annotated[Count, Field(ge=0)]] = Field(
         default_factory=dict,
-        description="bytes of each file; a peer refuses a file of another size",
+        description="size of each file in bytes; peers reject a file whose size differs",
     )
     hub: str | None = Field(
         None,
@@ -126,15 +131,16 @@ class Manifest(FrozenConfig):
     )
     sft: dict[str, bool | int | float | str | None] | None = Field(
         None,
-        description="arguments of trl.SFTConfig for all peers",
+        description="arguments of trl.SFTConfig that apply to all peers",
     )
     libraries: dict[_Library, _Version] = Field(
         default_factory=dict,
         max_length=16,
-        description="versions of the libraries with which 'decentra init' built the model",
+        description="library versions that 'decentra init' used to build the model",
     )
 
-    _written: bytes | None = PrivateAttr(None)  # None if `to_bytes` would give the same anyway
+    # The original bytes, or None if serializing the fields reproduces them.
+    _written: bytes | None = PrivateAttr(None)
 
     @model_validator(mode="after")
     def _check(self) -> Manifest:
@@ -150,8 +156,8 @@ class Manifest(FrozenConfig):
         else:
             self._check_async()
         if self.kind is RunKind.CUSTOM and self.inner != InnerSpec():
-            raise ValueError("inner: the peers of this run bring their own optimizer; leave it out")
-        if self.model.layout is not None:  # the experts are unknown before `decentra init`
+            raise ValueError("inner: the peers of this run use their own optimizer; leave it out")
+        if self.model.layout is not None:  # The experts are unknown before `decentra init` runs.
             self._check_experts()
             self._check_replay()
         return self
@@ -189,26 +195,26 @@ class Manifest(FrozenConfig):
     def _check_experts(self) -> None:
         is_dense = self.kind is RunKind.RECIPE and not self.has_experts
         if is_dense and self.model.is_pretrained and self.placement.has_fixed_shares:
-            raise ValueError("placement.num_shares: the model has no experts to share out")
+            raise ValueError("placement.num_shares: the model has no experts to assign to peers")
 
     # ------------------------------------------------------------ identity
 
     def written_as(self, data: bytes) -> Self:
-        """Returns this manifest with the bytes that it was parsed from."""
+        """Returns a copy whose `to_bytes` returns `data`, the bytes that it was parsed from."""
         manifest = self.model_copy()
         if data != self.to_bytes():
             manifest._written = data
         return manifest
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        """Returns a copy. With other rules it has other bytes, and so another id."""
+        """Returns a copy. Updating fields discards the original bytes, so the run id changes."""
         manifest = super().model_copy(update=update, deep=deep)
         if update:
             manifest._written = None
         return manifest
 
     def to_bytes(self) -> bytes:
-        """Returns the bytes as they were written; for a new manifest, JSON with sorted keys."""
+        """Returns the original bytes of a parsed manifest, or otherwise JSON with sorted keys."""
         if self._written is not None:
             return self._written
         fields = self.model_dump(mode="json")
@@ -222,23 +228,26 @@ class Manifest(FrozenConfig):
 
     @property
     def layout_digest(self) -> Digest:
-        """The digest of the file that lists the tensors in the log.
+        """The digest of the layout file, which lists the tensors that the run synchronises.
 
         Raises:
-            ConfigError: This manifest is a draft, which has no layout yet.
+            ConfigError: If the manifest is a draft that does not have a layout yet.
         """
         if self.model.layout is None:
-            raise ConfigError(f"the manifest of '{self.name}' was not made by 'decentra init'")
+            raise ConfigError(f"the manifest of '{self.name}' was not created by 'decentra init'")
         return self.model.layout
 
     @property
     def is_from_scratch(self) -> bool:
-        """Whether this is a recipe run that began with random weights."""
+        """Whether this is a recipe run that starts from randomly initialised weights."""
         return self.kind is RunKind.RECIPE and not self.model.is_pretrained
 
     @property
     def is_pretraining(self) -> bool:
-        """Whether a recipe run is from scratch, or trains a model's weights on public text."""
+        """Whether a recipe run trains from scratch or continues pretraining on public text.
+
+        Training an adapter on a pretrained model is not considered pretraining.
+        """
         has_text = self.dataset is not None and self.dataset.is_plain_text
         is_continued = self.model.is_pretrained and has_text and not self.is_adapter
         return self.is_from_scratch or is_continued
@@ -250,15 +259,15 @@ class Manifest(FrozenConfig):
 
     @property
     def has_experts(self) -> bool:
-        """Whether the model of a recipe run has experts that are placed on peers."""
+        """Whether the model of a recipe run has MoE experts that are assigned to peers."""
         return self.model.size.expert_parameters > 0
 
     @property
     def is_sensitive_to_bits(self) -> bool:
-        """Whether peers choose the bits of frozen weights, and too few can harm the model.
+        """Whether peers choose the frozen weights' precision and low precision can hurt quality.
 
-        A run from scratch learns as much beside frozen copies in 4 bits as beside exact ones
-        (tests/bench/LOG.md, 2 January 2027).
+        This is False when training from scratch, where 4-bit frozen copies of experts give the
+        same quality as exact copies (tests/bench/LOG.md, 2 January 2027).
         """
         has_frozen_weights = self.is_adapter or self.has_experts
         has_choice = has_frozen_weights and not self.model.size.possible_bits
@@ -266,17 +275,17 @@ class Manifest(FrozenConfig):
 
     @property
     def is_adapter(self) -> bool:
-        """Whether peers train adapters on a frozen model instead of its weights."""
+        """Whether peers train an adapter on a frozen base model instead of the full weights."""
         return ADAPTER in self.files
 
     @property
     def file_bytes(self) -> int:
-        """The total size of the files that the host serves with the model."""
+        """The total size in bytes of the model files that the host serves."""
         return sum(self.file_sizes.values())
 
     @property
     def small_files(self) -> dict[str, tuple[Digest, ...]]:
-        """The entries of `files` that are neither weights nor an index of weights."""
+        """The entries of `files`, excluding safetensors files and their index."""
         suffixes = (".safetensors", ".safetensors.index.json")
         return {name: parts for name, parts in self.files.items() if not name.endswith(suffixes)}
 
@@ -284,16 +293,19 @@ class Manifest(FrozenConfig):
 
     @property
     def is_sync(self) -> bool:
-        """Whether each round takes a slice of every peer's rows, see `protocol.roster`."""
+        """Whether the run is synchronous: every peer contributes to each round.
+
+        See `protocol.roster`.
+        """
         return self.mode == "sync"
 
     @property
     def codec_name(self) -> CodecName:
-        """The codec of deltas, unless `codec.experts` names another for those of experts.
+        """The codec for deltas. `codec.experts` can override it for expert deltas.
 
-        On a slow link it is better to send the largest changes often than all changes rarely
-        (tests/bench/LOG.md, 22 December 2026). A sync run has too few rounds to deliver
-        what a sparse codec holds back.
+        On a slow link, frequent top-k deltas work better than infrequent dense deltas
+        (tests/bench/LOG.md, 22 December 2026). Sync runs default to a dense codec, because they
+        have too few rounds to transmit the residual that a sparse codec accumulates.
         """
         if self.codec.name is not None:
             return self.codec.name
@@ -301,7 +313,7 @@ class Manifest(FrozenConfig):
         return "topk256" if is_slow and not self.is_sync else "int2"
 
     def codec_of(self, module: ModuleId) -> CodecName:
-        """Returns the usual codec of a module's deltas."""
+        """Returns the default codec for a module's deltas."""
         return self.codec.experts if self.codec.experts and experts_of(module) else self.codec_name
 
     @property
@@ -311,23 +323,23 @@ class Manifest(FrozenConfig):
 
     @property
     def batch_size(self) -> int:
-        """The rows in a batch of one rank, unless a peer overrides it."""
+        """The number of rows per batch on each rank, unless a peer overrides it."""
         return int((self.sft or {}).get("per_device_train_batch_size") or SFT_BATCH_SIZE)
 
     @property
     def max_length(self) -> int:
-        """The tokens in a row of full length, unless a peer overrides it."""
+        """The maximum sequence length in tokens, unless a peer overrides it."""
         return int((self.sft or {}).get("max_length") or SFT_MAX_LENGTH)
 
     @property
     def step_tokens(self) -> int:
-        """The tokens in one peer's optimizer step with rows of full length, without overrides."""
+        """The tokens per optimizer step of one peer, assuming full-length rows and no overrides."""
         num_micro_batches = int((self.sft or {}).get("gradient_accumulation_steps") or 1)
         return self.batch_size * num_micro_batches * self.max_length
 
     @property
     def inner_lr(self) -> float | None:
-        """The peers' peak learning rate, or None if they bring their own optimizers."""
+        """The peak inner learning rate, or None if the peers use their own optimizers."""
         lr = (self.sft or {}).get("learning_rate")
         if isinstance(lr, float) and lr > 0:
             return lr
@@ -337,7 +349,7 @@ class Manifest(FrozenConfig):
 
     @property
     def experts_per_peer(self) -> int:
-        """The default number of experts of a peer. Of unequal shares it is the largest."""
+        """The default number of experts per peer (the largest, if expert shares differ in size)."""
         if self.placement.has_fixed_shares:
             return self.default_share_size(0)
         num_wanted = self.placement.experts_per_peer or self.model.num_experts
@@ -345,15 +357,15 @@ class Manifest(FrozenConfig):
 
     @property
     def counts_routed_tokens(self) -> bool:
-        """Whether an expert's delta claims the tokens that were routed to it, instead of all."""
+        """Whether an expert delta reports only the tokens routed to the expert, not all tokens."""
         is_movable = self.has_experts and not self.placement.has_fixed_shares
         return is_movable and self.kind is RunKind.RECIPE
 
     def default_share_size(self, owner_index: int) -> int:
-        """Returns the number of experts that a new owner gets unless it asks for another number.
+        """Returns the number of experts assigned to a new peer that does not request a number.
 
         Args:
-            owner_index: The number of peers that got a share before this one.
+            owner_index: The number of peers that have already been assigned an expert share.
         """
         shares = even_shares(self.model.num_experts, self.placement)
         if self.placement.experts_per_peer is None:
@@ -361,16 +373,19 @@ class Manifest(FrozenConfig):
         return min(self.placement.experts_per_peer, self.model.num_experts)
 
     def share_sizes(self, num_least: int, num_most: int) -> list[int]:
-        """Returns these two sizes of a share, and those between that whole groups have."""
+        """Returns candidate expert share sizes from `num_least` to `num_most`, in ascending order.
+
+        The result contains both bounds and every multiple of the group size between them.
+        """
         group_size = max(map(len, self.expert_groups()))
         between = [size for size in range(num_least, num_most) if size % group_size == 0]
         return sorted({num_least, *between, num_most})
 
     def expert_groups(self) -> tuple[tuple[int, ...], ...]:
-        """Returns the groups of experts that are placed together and travel as one fragment.
+        """Returns the groups of experts that are assigned together and sent as one fragment.
 
-        Groups keep the overhead of a round low where there are many experts. No group is larger
-        than `experts_per_peer`. A fixed share consists of complete groups.
+        Grouping reduces the per-round overhead for models with many experts. No group is larger
+        than `experts_per_peer`, and a fixed expert share consists of whole groups.
         """
         num_experts = self.model.num_experts
         if self.placement.has_fixed_shares:
@@ -379,7 +394,7 @@ class Manifest(FrozenConfig):
 
 
 def describe_wrong_mode(setting: str, mode: Mode) -> str:
-    """Returns the error message for a setting that a run of this mode does not have."""
+    """Returns the error message for a setting that is not supported in the given mode."""
     other = "async" if mode == "sync" else "sync"
     return (
         f"{setting} is only for {other} runs, and this run is {mode}. "
@@ -388,7 +403,8 @@ def describe_wrong_mode(setting: str, mode: Mode) -> str:
 
 
 def _check_printable(key: str, value: Any) -> None:
-    """Raises ValueError for text, at any depth, that could move a terminal's cursor."""
+    """Raises ValueError if any string nested in `value` contains non-printable characters."""
+    # Control characters could move the cursor of a peer's terminal.
     if isinstance(value, str) and not value.isprintable():
         raise ValueError(f"{key}: expected one line of printable text, got {value!r:.80}")
     if isinstance(value, dict):

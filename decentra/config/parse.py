@@ -1,4 +1,4 @@
-"""Reads configurations, and turns validation errors into messages that name the key."""
+"""Parses configurations and converts validation errors into messages that identify the key."""
 
 from __future__ import annotations
 
@@ -19,19 +19,20 @@ MAX_MANIFEST_BYTES = 1 << 20
 MANIFEST_FORMAT = Manifest.model_fields["format"].default
 
 ConfigT = TypeVar("ConfigT", bound=BaseModel)
-Settings = Mapping[str, Any]  # some keys of a configuration, in nested tables as in its TOML file
+Settings = Mapping[str, Any]  # A partial configuration, nested like the tables of its TOML file.
 
 
 def parse_config(cls: type[ConfigT], raw: dict[str, Any] | str, where: str) -> ConfigT:
-    """Validates a dictionary as a configuration.
+    """Validates raw values and returns them as a configuration of type `cls`.
 
     Args:
-        cls: The type of the configuration.
-        raw: Its keys and values, or a text if the type parses one.
-        where: The file or command that they came from, for the error message.
+        cls: The configuration class.
+        raw: A dictionary of keys and values, or a string if `cls` can be parsed from a string.
+        where: The file or command that the values came from, used in the error message.
 
     Raises:
-        ConfigError: It names each wrong key, what was expected, and a similar key if there is one.
+        ConfigError: If validation fails. The message lists each invalid key with what was
+            expected, and suggests a similar key for a misspelled one.
     """
     try:
         return cls.model_validate(raw)
@@ -44,7 +45,7 @@ def load_toml(cls: type[ConfigT], path: Path) -> ConfigT:
     """Reads a TOML file, in UTF-8 or UTF-16, as a configuration of type `cls`.
 
     Raises:
-        ConfigError: The file cannot be read, or is not a valid configuration.
+        ConfigError: If the file cannot be read or is not a valid configuration.
     """
     return parse_config(cls, read_toml(path), str(path))
 
@@ -53,13 +54,13 @@ def read_toml(path: Path) -> dict[str, Any]:
     """Returns the tables of a TOML file in UTF-8 or UTF-16.
 
     Raises:
-        ConfigError: The file cannot be read, or is not TOML.
+        ConfigError: If the file cannot be read or is not valid TOML.
     """
     return parse_toml(read_toml_text(path), path)
 
 
 def read_toml_text(path: Path) -> str:
-    """Returns the text of a file for `parse_toml`, and raises as `read_toml` does."""
+    """Reads a UTF-8 or UTF-16 file. Raises ConfigError if it cannot be read or decoded."""
     try:
         data = path.read_bytes()
     except OSError as error:
@@ -75,7 +76,7 @@ def read_toml_text(path: Path) -> str:
 
 
 def parse_toml(text: str, path: Path) -> dict[str, Any]:
-    """Returns the tables in the text of a file. Raises ConfigError if it is not TOML."""
+    """Parses TOML text that was read from `path`. Raises ConfigError if the text is invalid."""
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -83,10 +84,12 @@ def parse_toml(text: str, path: Path) -> dict[str, Any]:
 
 
 def parse_settings(assignments: Iterable[str]) -> dict[str, Any]:
-    """Parses each `section.key=value` of `--set`. A value that is not JSON is a string.
+    """Parses the `section.key=value` assignments of `--set` into a nested dictionary.
+
+    Each value is parsed as JSON if possible, and is otherwise treated as a string.
 
     Raises:
-        ConfigError: An assignment has no "=".
+        ConfigError: If an assignment does not contain "=".
     """
     layers = []
     for assignment in assignments:
@@ -104,7 +107,7 @@ def parse_settings(assignments: Iterable[str]) -> dict[str, Any]:
 
 
 def merge_settings(*layers: Settings) -> dict[str, Any]:
-    """Merges settings table by table. A later layer overrides the values of earlier ones."""
+    """Merges settings recursively. Values in later layers override values in earlier layers."""
     merged: dict[str, Any] = {}
     for layer in layers:
         for key, value in layer.items():
@@ -117,12 +120,12 @@ def manifest_from_bytes(data: bytes, where: str = "manifest") -> Manifest:
     """Parses a manifest from an untrusted source.
 
     Args:
-        data: The manifest as JSON.
-        where: Its source, for the error message.
+        data: The JSON-encoded manifest.
+        where: The source of the data, used in the error message.
 
     Raises:
-        ConfigError: The data is too long, or is not a valid manifest.
-        VersionMismatch: It has another format.
+        ConfigError: If the data is too large or is not a valid manifest.
+        VersionMismatch: If the manifest has a different format version.
     """
     if len(data) > MAX_MANIFEST_BYTES:
         raise ConfigError(
@@ -137,15 +140,15 @@ def manifest_from_bytes(data: bytes, where: str = "manifest") -> Manifest:
     found_format = raw.get("format", MANIFEST_FORMAT)
     if found_format != MANIFEST_FORMAT:
         raise VersionMismatch(
-            f"{where}: expected format {MANIFEST_FORMAT}, got {found_format!r:.20}, so another "
-            "version of decentra made this run. Pull its model with that version, and begin a new "
-            "run with 'decentra init NEW --model FOLDER'"
+            f"{where}: expected format {MANIFEST_FORMAT}, got {found_format!r:.20}, so "
+            "another version of decentra made this run. Pull its model with that version, and "
+            "start a new run with 'decentra init NEW --model FOLDER'"
         )
     return parse_config(Manifest, raw, where).written_as(data)
 
 
 def _explain(cls: type[BaseModel], problem: Any) -> str:
-    """Describes one entry of `ValidationError.errors`."""
+    """Returns a user-facing message for one entry of `ValidationError.errors`."""
     path = [str(part) for part in problem["loc"]]
     key = ".".join(path)
     if problem["type"] == "extra_forbidden":
@@ -163,7 +166,7 @@ def _explain(cls: type[BaseModel], problem: Any) -> str:
 
 
 def _section_at(cls: type[BaseModel], path: list[str]) -> type[BaseModel]:
-    """Follows a path of field names to the type of a nested section, which may be optional."""
+    """Returns the class of the nested section at `path`, unwrapping optional types."""
     section = cls
     for name in path:
         annotation = section.model_fields[name].annotation

@@ -17,15 +17,16 @@ _RESERVED_IN_PATHS = frozenset('/\\<>:"|?*')
 
 
 class _LinkConfig(FrozenConfig):
-    """The settings that `decentra join` and `decentra.Swarm` have in common."""
+    """The settings shared by `decentra join` and `decentra.Swarm`."""
 
     dir: Path | None = Field(
         None,
-        description="state directory; default: one for this run and name in the user's state",
+        description="state directory; default: a subdirectory of the user's state directory, "
+        "specific to the run and the peer name",
     )
     experts: tuple[int, ...] | None = Field(
         None,
-        description="the experts to train; default: the averaging service chooses",
+        description="indices of the experts to train; default: assigned by the averaging service",
     )
     listen: tuple[str, ...] = Field(
         ("/ip4/0.0.0.0/tcp/0",),
@@ -34,9 +35,9 @@ class _LinkConfig(FrozenConfig):
     announce: tuple[str, ...] = Field((), description="p2p addresses that other peers should dial")
     through_host: bool = Field(
         False,
-        description="send everything through the host's service port instead of p2p",
+        description="route all traffic through the host's service port instead of using p2p",
     )
-    up: str | None = Field(None, description="limit for uploads, such as '5mbit'")
+    up: str | None = Field(None, description="upload rate limit, such as '5mbit'")
 
     @field_validator("up")
     @classmethod
@@ -47,21 +48,22 @@ class _LinkConfig(FrozenConfig):
 
 
 class SidecarOptions(_LinkConfig):
-    """The settings of the process that exchanges the weights of a `decentra.Swarm`.
+    """The settings of the sidecar, the process that handles networking for a `decentra.Swarm`.
 
     Attributes:
-        dir: The state directory. Default: one for this run and name in the user's state.
-        experts: The experts to train. Default: the host chooses.
-        listen: The multiaddresses to listen on. With none, the peer opens no port.
-        announce: The multiaddresses at which others reach a forwarded port.
-        through_host: Use no p2p, only the host's service port.
-        up: A limit on the upload rate, such as "5mbit".
-        wait_s: How long to try for the first contact.
-        verbose: Print every event.
-        log_json: Print events as JSON lines.
+        dir: The state directory. Default: a subdirectory of the user's state directory, specific
+            to the run and the peer name.
+        experts: The indices of the experts to train. Default: assigned by the host.
+        listen: The multiaddresses to listen on. If empty, the peer does not open a port.
+        announce: The multiaddresses that other peers should dial, for use with port forwarding.
+        through_host: Whether to route all traffic through the host's service port instead of p2p.
+        up: The upload rate limit, such as "5mbit".
+        wait_s: The timeout for the initial connection, in seconds.
+        verbose: Whether to print every event.
+        log_json: Whether to print events as JSON lines.
 
     Raises:
-        ValueError: A setting is unknown or invalid.
+        ValueError: If a setting is unknown or invalid.
     """
 
     wait_s: float | None = Field(None, ge=0, allow_inf_nan=True)
@@ -70,70 +72,87 @@ class SidecarOptions(_LinkConfig):
 
 
 class PeerConfig(_LinkConfig):
-    """One machine's name, state directory, data, device and addresses. It is never shared."""
+    """The local settings of a peer, such as its name, data, device and network addresses.
+
+    This configuration is never sent to other peers.
+    """
 
     name: str | None = Field(
         None,
-        description="names the peer and its state directory; default: the invite's name, or yours",
+        description="name of the peer, also used for its state directory; default: the name in "
+        "the invite, or your user name",
     )
-    role: Literal["trainer", "storage"] = "trainer"  # the command sets it, not the user
-    device: str = Field("auto", description="such as cpu, cuda:1 or mps; auto takes the best one")
+    role: Literal["trainer", "storage"] = "trainer"  # Set by the CLI command, not by the user.
+    device: str = Field(
+        "auto",
+        description="training device, such as cpu, cuda:1 or mps; auto selects the best available "
+        "device",
+    )
     ranks: int | None = Field(
         None,
         ge=1,
         le=64,
-        description="processes that train on this machine; default: one for each GPU",
+        description="number of training processes on this machine; default: one per GPU",
     )
     strategy: Literal["ddp", "fsdp"] | None = Field(
         None,
-        description="how several ranks hold the model; default: ddp where it fits",
+        description="parallelism strategy for multiple ranks; default: ddp if the model fits in "
+        "memory",
     )
-    max_restarts: int = Field(3, ge=0, description="how often the ranks start again if one dies")
+    max_restarts: int = Field(
+        3, ge=0, description="maximum number of times to restart the ranks after a rank crashes"
+    )
     num_experts: int | None = Field(
         None,
         ge=0,
-        description="how many experts to train; default: the manifest's number",
+        description="number of experts to train; default: the number set in the manifest",
     )
     data: tuple[str, ...] = Field(
         (),
-        description="files or folders of text, JSONL or Parquet; default: the run's dataset",
+        description="training data, as files or folders of text, JSONL or Parquet; default: the "
+        "run's public dataset",
     )
     eval_data: tuple[str, ...] = Field(
         (),
-        description="rows to validate on, or 'none'; default: a tenth of the data is held out",
+        description="validation data, or 'none' to disable validation; default: a tenth of the "
+        "training data is held out",
     )
     columns: ColumnMap | None = Field(
         None,
-        description="what the columns of the data mean, such as 'prompt=Question,answer=Answer'",
+        description="roles of the data columns, such as 'prompt=Question,answer=Answer'",
     )
     dataset: str | None = Field(
         None,
-        description="where to read the run's dataset: its URL, a mirror, or a folder with a copy",
+        description="location of the run's dataset: its original URL, a mirror, or a folder with "
+        "a local copy",
     )
     sft: dict[str, Any] = Field(
         default_factory=dict,
-        description="arguments of trl.SFTConfig, which override the run's",
+        description="arguments of trl.SFTConfig that override the run's values on this peer",
     )
     trust_tokenizer: bool = Field(
         False,
-        description="use a run's tokenizer and chat template even if they differ from the Hub's",
+        description="use the run's tokenizer and chat template even if they differ from the "
+        "versions on the Hugging Face Hub",
     )
     bits: Literal[32, 16, 8, 4] | None = Field(
         None,
-        description="precision of frozen weights; default: the run's, or the highest that fits",
+        description="precision of the frozen weights, in bits; default: the run's setting, or the "
+        "highest precision that fits in memory",
     )
     max_steps: int | None = Field(
         None,
         ge=1,
-        description="stop after this many steps, and leave once the other peers have them",
+        description="stop after this many local steps, and exit once the other peers have "
+        "received the resulting changes",
     )
 
     @model_validator(mode="after")
     def _check(self) -> PeerConfig:
         if self.columns is not None and not self.data:
-            raise ValueError("columns describes this peer's own rows: give them with --data")
+            raise ValueError("columns applies only to this peer's own rows: give them with --data")
         if self.eval_data and not self.data:
-            raise ValueError("eval_data goes with this peer's own rows: give them with --data")
+            raise ValueError("eval_data requires this peer's own rows: give them with --data")
         if NO_EVAL_DATA in self.eval_data and len(self.eval_data) > 1:
             raise ValueError(f"eval_data: expected either files or '{NO_EVAL_DATA}', got both")
         return self
@@ -143,28 +162,28 @@ class PeerConfig(_LinkConfig):
     def _normalise_name(cls, name: str | None) -> str | None:
         if name is None:
             return None
-        # Some keyboards write one letter as two characters.
+        # Some keyboards produce an accented letter as two code points.
         name = unicodedata.normalize("NFC", name.strip())
         if not _is_safe_in_paths(name):
             raise ValueError(
                 f'expected 1 to {MAX_NAME_CHARS} characters, without / \\ < > : " | ? *, '
-                "the first one neither a dot nor a hyphen"
+                "not starting with a dot or a hyphen"
             )
         return name
 
     @property
     def locations(self) -> list[str]:
-        """All files and folders of rows that it reads."""
+        """The files and folders from which the peer reads training and validation data."""
         return [*self.data, *(each for each in self.eval_data if each != NO_EVAL_DATA)]
 
     @property
     def has_own_end(self) -> bool:
-        """Whether the peer leaves after its own number of steps or epochs, without waiting."""
+        """Whether the peer exits at a local step or epoch limit without waiting for other peers."""
         return bool(self.max_steps or self.sft.keys() & {"max_steps", "num_train_epochs"})
 
     @property
     def peer_name(self) -> str:
-        """The name that other peers see, which also names the default state directory."""
+        """The name shown to other peers, which is also used for the default state directory."""
         return self.name or "peer"
 
 

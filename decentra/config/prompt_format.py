@@ -1,4 +1,4 @@
-"""The format of the rows that a model was trained on, and so of the prompts that it expects."""
+"""Describes the format of a model's training data, which is the prompt format that it expects."""
 
 from __future__ import annotations
 
@@ -11,13 +11,15 @@ PromptKind = Literal["chat", "completion", "text"]
 
 @dataclass(frozen=True, slots=True)
 class PromptFormat:
-    """How rows are laid out. It has none of their text, so a peer may share it.
+    """The format of training rows. It contains no row content, so a peer can safely share it.
 
     Attributes:
-        kind: A chat in the model's template, a bare prompt with its completion, or a document.
-        has_system_prompt: The chats begin with a system prompt of their own.
-        has_reasoning: The assistant reasons before it answers.
-        enable_thinking: The chat template's variable of that name, if the rows set it.
+        kind: "chat" for messages rendered with the chat template, "completion" for a raw prompt
+            and its completion, or "text" for a document.
+        has_system_prompt: Whether the chats start with their own system prompt.
+        has_reasoning: Whether the assistant turns contain reasoning before the answer.
+        enable_thinking: The value of the chat template variable `enable_thinking`, or None if
+            the rows do not set it.
     """
 
     kind: PromptKind
@@ -27,8 +29,9 @@ class PromptFormat:
 
 
 def usual_format(counts: Counter[PromptFormat]) -> PromptFormat | None:
-    """Returns the most frequent format, or None without any.
+    """Returns the most frequent format, or None if `counts` is empty.
 
-    Documents count only if there is nothing else, since they do not teach a model to answer.
+    The "text" format is chosen only if there is no other format, because plain documents do not
+    teach a model to answer prompts.
     """
     return max(counts, key=lambda item: (item.kind != "text", counts[item]), default=None)

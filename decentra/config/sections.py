@@ -1,4 +1,7 @@
-"""The sections of a manifest. Each is a table in `run.toml`."""
+"""The sections of the manifest (the run's shared configuration), each a table in `run.toml`.
+
+Field descriptions that start with "sync:" or "async:" apply only to runs in that mode.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +13,15 @@ from pydantic import BaseModel, ConfigDict, Field, JsonValue, model_validator
 
 from decentra.ids import MAX_EXPERTS, Digest
 
-MAX_COUNT = 1 << 50  # the product of a few such counts still fits a float
+MAX_COUNT = 1 << 50  # The product of a few counts of this size does not overflow a float.
 MIN_UPLINK_BYTES_PER_S = 1000
 DEFAULT_LR_DECAY = 0.25
 DEFAULT_LR_FLOOR = 0.1
-# With fewer rounds, the same tokens give a clearly higher loss (tests/bench/LOG.md, "how many
-# rounds").
+# Fewer rounds give a clearly higher loss for the same number of tokens (tests/bench/LOG.md,
+# "how many rounds").
 MIN_PRETRAINING_ROUNDS = 100
 DEFAULT_SLICES = 20
-MAX_SLICES = 2000  # a snapshot has a figure for each peer and round
+MAX_SLICES = 2000  # Bounds the size of a log snapshot, which stores a value per peer and round.
 
 _BIT_RATE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([kmg])bit", re.IGNORECASE)
 _BITS_PER_UNIT = {"k": 1e3, "m": 1e6, "g": 1e9}
@@ -26,17 +29,17 @@ _BITS_PER_UNIT = {"k": 1e3, "m": 1e6, "g": 1e9}
 Count = Annotated[int, Field(le=MAX_COUNT)]
 _Identifier = Annotated[str, Field(pattern=r"^[a-z][a-z0-9_]{0,63}$")]
 Bits = Literal[32, 16, 8, 4]
-# From the densest to the sparsest.
+# The codecs are ordered from densest to sparsest.
 CodecName = Literal[
     "fp32", "int8", "int4", "int2", "topk512", "topk256", "topk128", "topk64", "topk32", "topk16"
 ]
 
 
 def bytes_per_s(text: str) -> float:
-    """Converts a link's speed, such as "5mbit", to bytes per second.
+    """Converts a bandwidth string, such as "5mbit", to bytes per second.
 
     Raises:
-        ValueError: The text is not a speed, or the speed is below 8kbit.
+        ValueError: If the string is malformed or the bandwidth is below 8kbit.
     """
     match = _BIT_RATE.fullmatch(text)
     if match is not None:
@@ -48,7 +51,7 @@ def bytes_per_s(text: str) -> float:
 
 
 class FrozenConfig(BaseModel):
-    """An immutable configuration that refuses unknown keys and numbers that are not finite."""
+    """Base class for immutable configurations that reject unknown keys and non-finite numbers."""
 
     model_config = ConfigDict(
         frozen=True,
@@ -59,63 +62,81 @@ class FrozenConfig(BaseModel):
 
 
 class ModelSize(FrozenConfig):
-    """The counts from which `devices.forecast` computes a run's memory, disk and traffic."""
+    """The model dimensions from which `devices.forecast` estimates memory, disk and traffic."""
 
-    dense_parameters: Count = Field(0, ge=0, description="parameters outside the experts")
-    quantizable_parameters: Count = Field(0, ge=0, description="dense parameters in linear layers")
-    expert_parameters: Count = Field(0, ge=0, description="parameters of all experts in all layers")
-    active_parameters: Count = Field(0, ge=0, description="parameters that one token uses")
+    dense_parameters: Count = Field(0, ge=0, description="number of non-expert parameters")
+    quantizable_parameters: Count = Field(
+        0, ge=0, description="number of non-expert parameters in linear layers"
+    )
+    expert_parameters: Count = Field(
+        0, ge=0, description="total number of expert parameters in all layers"
+    )
+    active_parameters: Count = Field(0, ge=0, description="number of active parameters per token")
     num_layers: Count = Field(1, ge=1)
     hidden_size: Count = Field(0, ge=0)
-    num_heads: Count = Field(0, ge=0, description="attention heads of a layer")
+    num_heads: Count = Field(0, ge=0, description="number of attention heads per layer")
     vocab_size: Count = Field(256, ge=2)
-    layer_activations: Count = Field(0, ge=0, description="activations per token and layer")
+    layer_activations: Count = Field(
+        0, ge=0, description="number of activation values per token and layer"
+    )
     possible_bits: tuple[Bits, ...] = Field(
         (),
         max_length=4,
-        description="for a quantised checkpoint: the precisions in which it loads, highest first",
+        description="precisions in which a quantized checkpoint can be loaded, highest first",
     )
-    trainable_dense: Count = Field(0, ge=0, description="values in the log that all peers train")
-    trainable_experts: Count = Field(
-        0, ge=0, description="values in the log that belong to experts"
+    trainable_dense: Count = Field(
+        0, ge=0, description="number of trainable non-expert parameters, which all peers train"
     )
-    dense_delta_bytes: Count = Field(0, ge=0, description="an encoded delta of the dense values")
-    expert_delta_bytes: Count = Field(0, ge=0, description="an encoded delta of all experts")
+    trainable_experts: Count = Field(0, ge=0, description="number of trainable expert parameters")
+    dense_delta_bytes: Count = Field(
+        0, ge=0, description="size in bytes of an encoded delta of the non-expert parameters"
+    )
+    expert_delta_bytes: Count = Field(
+        0, ge=0, description="size in bytes of an encoded delta of all experts"
+    )
 
     @property
     def trainable_bytes(self) -> int:
-        """The size of one copy of the weights in the log, which are fp32."""
+        """The size in bytes of one fp32 copy of the trainable parameters."""
         return 4 * (self.trainable_dense + self.trainable_experts)
 
 
 class ModelSpec(FrozenConfig):
-    """The run's model. Users set `config`, `early_exits` and `bits`; `init` computes the rest."""
+    """The model settings.
+
+    Users set `config`, `early_exits` and `bits`. `decentra init` computes the other fields.
+    """
 
     config: dict[str, JsonValue] = Field(
         default_factory=dict,
-        description="from scratch: a config.json of transformers, or changes to the default one",
+        description="for training from scratch: the contents of a transformers config.json, or "
+        "overrides for the default config",
     )
     layout: Digest | None = Field(
         None,
-        description="digest of the names and shapes of the tensors in the log",
+        description="digest of the names and shapes of the tensors that the run synchronises",
     )
     num_experts: int = Field(
         1,
         ge=1,
         le=MAX_EXPERTS,
-        description="experts per layer; with 1, all peers train the same weights",
+        description="number of experts per layer; if 1, all peers train the same weights",
     )
-    is_pretrained: bool = Field(False, description="the run began with trained weights")
+    is_pretrained: bool = Field(False, description="whether the run starts from pretrained weights")
     has_new_adapter: bool = Field(
         False,
-        description="the run began with an adapter without effect, whose weights peers compute",
+        description="whether the run starts from a newly initialised adapter, which does not "
+        "change the model's output and whose initial weights each peer computes locally",
     )
     early_exits: bool = Field(
         False,
-        description="also train early exits, so that the first layers are a smaller model",
+        description="also train early exits, so that the first layers can be used as a smaller "
+        "model",
     )
     bits: Bits | None = Field(
-        None, description="precision of all peers' frozen weights; default: as many as fit each"
+        None,
+        description="precision of the frozen weights on all peers, in bits; default: the highest "
+        "precision that fits in each peer's memory",
     )
     size: ModelSize = ModelSize()
 
@@ -127,48 +148,54 @@ class RoundSpec(FrozenConfig):
         5,
         ge=1,
         le=100_000,
-        description="async: inner steps between two outer steps (H in DiLoCo)",
+        description="async: number of local steps between two outer steps (H in DiLoCo)",
     )
     up: str = Field(
-        "10mbit", description="a typical peer's uplink; async rounds use at most half of it"
+        "10mbit",
+        description="upload bandwidth of a typical peer; async rounds use at most half of this "
+        "bandwidth",
     )
     host_up: str | None = Field(
-        None, description="the host's uplink, for forecasts; default: that of the peers"
+        None,
+        description="upload bandwidth of the host, used for time estimates; default: rounds.up",
     )
     host_cores: int | None = Field(
         None,
         ge=1,
         le=4096,
-        description="the host's cores, for forecasts; default: as many as it can use",
+        description="number of CPU cores on the host, used for time estimates; default: assume "
+        "as many cores as the host can use",
     )
     min_interval_s: float | None = Field(
         None,
         ge=0,
-        description="async: minimum time between rounds; default: from the uplink",
+        description="async: minimum time between rounds, in seconds; default: derived from the "
+        "upload bandwidth",
     )
     straggler_timeout_s: float = Field(
         60.0,
         gt=0,
-        description="async: maximum time that a reducer waits for missing deltas",
+        description="async: maximum time that a reducer waits for stragglers' deltas, in seconds",
     )
     heartbeat_s: float = Field(
-        5.0, gt=0, description="time between two reports of a peer to the host"
+        5.0, gt=0, description="interval between a peer's heartbeats to the host, in seconds"
     )
     lease_s: float = Field(
         15.0,
         gt=0,
-        description="a peer that has been silent for this long counts as absent",
+        description="time without a heartbeat after which a peer is considered absent, in seconds",
     )
     rollback_timeout_s: float = Field(
         60.0,
         gt=0,
-        description="the run rolls back if no peer has given the host its weights for this long",
+        description="time that the host waits for a peer to supply weights that the host is "
+        "missing, in seconds; after this timeout, the run rolls back",
     )
     history_bytes: Count = Field(
         4_000_000_000,
         ge=0,
-        description="sync: the host keeps the updates of the first rounds up to this size, for "
-        "'rollback --to' and 'pull --round'",
+        description="sync: maximum number of bytes that the host uses to store updates, starting "
+        "from the first round, for 'rollback --to' and 'pull --round'",
     )
 
     @model_validator(mode="after")
@@ -183,137 +210,153 @@ class RoundSpec(FrozenConfig):
 
     @property
     def host_uplink(self) -> str:
-        """The uplink that forecasts assume for the host."""
+        """The upload bandwidth that time estimates assume for the host."""
         return self.host_up or self.up
 
 
 class InnerSpec(FrozenConfig):
-    """The optimizer of the peers of a recipe run. Its rate and other arguments are in `sft`."""
+    """The inner (local) optimizer settings of a recipe run.
+
+    The learning rate and the other optimizer arguments are in `Manifest.sft`.
+    """
 
     optimizer: Literal["adamw", "orthogonal_adamw"] = Field(
         "adamw",
-        description="orthogonal_adamw, the default in pretraining, makes steps nearly orthogonal",
+        description="inner (local) optimizer; orthogonal_adamw, the default in pretraining, "
+        "approximately orthogonalises each optimizer step",
     )
     replay: bool = Field(
         False,
-        description="against forgetting, keep the model near the base model on texts that the "
-        "base model wrote. Default: on for a new adapter in a sync run",
+        description="reduce catastrophic forgetting by regularising the model towards the base "
+        "model on text sampled from the base model; default: enabled for a new adapter in a "
+        "sync run",
     )
     lr_decay: float | None = Field(
         None,
         ge=0,
         le=1,
-        description="the last fraction of the budget, in which the default scheduler decays the "
-        f"learning rate linearly; default: {DEFAULT_LR_DECAY}",
+        description="final fraction of the training budget during which the default scheduler "
+        f"decays the learning rate linearly; default: {DEFAULT_LR_DECAY}",
     )
     lr_floor: float | None = Field(
         None,
         ge=0,
         le=1,
-        description="the learning rate at the end of that decay, as a fraction of the peak; "
+        description="learning rate at the end of the decay, as a fraction of the peak value; "
         f"default: {DEFAULT_LR_FLOOR}",
     )
 
     @property
     def decay_fraction(self) -> float:
-        """`lr_decay`, or its default."""
+        """The value of `lr_decay`, or `DEFAULT_LR_DECAY` if it is unset."""
         return DEFAULT_LR_DECAY if self.lr_decay is None else self.lr_decay
 
     @property
     def floor_fraction(self) -> float:
-        """`lr_floor`, or its default."""
+        """The value of `lr_floor`, or `DEFAULT_LR_FLOOR` if it is unset."""
         return DEFAULT_LR_FLOOR if self.lr_floor is None else self.lr_floor
 
 
 class OuterSpec(FrozenConfig):
-    """The outer optimizer, with which a reducer turns deltas into an update, and the clipping."""
+    """The settings for clipping and for the outer optimizer, which turns deltas into an update."""
 
     optimizer: _Identifier = Field(
         "mean",
-        description="mean, whitened_mean, adaptive_sum, whitened_sum, nesterov or an installed one",
+        description="outer optimizer: mean, whitened_mean, adaptive_sum, whitened_sum, nesterov "
+        "or the name of an optimizer from an installed package",
     )
     lr: float | None = Field(
-        None, gt=0, le=10, description="outer learning rate; default: the optimizer's"
+        None, gt=0, le=10, description="outer learning rate; default: depends on the optimizer"
     )
     options: dict[_Identifier, bool | int | float | str | None] = Field(
         default_factory=dict,
         max_length=32,
-        description="the optimizer's other settings, such as momentum",
+        description="additional hyperparameters of the outer optimizer, such as momentum",
     )
     clipping: bool = Field(
         True,
-        description="limit each peer's influence; false: the peers trust each other",
+        description="clip deltas to limit each peer's influence on the model; disable clipping "
+        "only if the peers trust each other",
     )
     max_weight: float = Field(
         2.0,
         ge=1,
         le=1e6,
-        description="a peer's rows or tokens count up to this multiple of the median peer's",
+        description="maximum averaging weight of a peer (its number of rows or tokens), as a "
+        "multiple of the median weight",
     )
 
     @model_validator(mode="after")
     def _check(self) -> OuterSpec:
         if "lr" in self.options:
-            raise ValueError("options.lr: write outer.lr instead")
+            raise ValueError("options.lr: set outer.lr instead")
         return self
 
     @property
     def is_run_by_peers(self) -> bool:
-        """Whether trusted peers may reduce. Only the host has a state, or a package's optimizer."""
+        """Whether trusted peers may act as reducers.
+
+        Stateful optimizers and optimizers from installed packages run only on the host.
+        """
         return self.optimizer in ("mean", "whitened_mean")
 
 
 class CodecSpec(FrozenConfig):
-    """The compression of deltas and updates."""
+    """The compression settings for deltas and updates."""
 
     name: CodecName | None = Field(
         None,
-        description="codec of deltas; default: chosen from the uplink. With int2, a fragment with "
-        "embeddings whose width is no multiple of 128 takes int4",
+        description="codec that compresses deltas; default: chosen based on the upload bandwidth. "
+        "With int2, a fragment uses int4 if it contains embeddings whose width is not a multiple "
+        "of 128",
     )
     experts: CodecName | None = Field(
-        None, description="codec of the experts' deltas; default: that of the other deltas"
+        None, description="codec that compresses expert deltas; default: the same as codec.name"
     )
     updates: CodecName | None = Field(
         None,
-        description="codec of updates; default: the sparsest codec among an update's deltas, "
-        "or int8 for own loops in a sync run of up to 6 rounds",
+        description="codec that compresses updates; default: the sparsest codec among the merged "
+        "deltas, or int8 for custom training loops in a sync run of up to 6 rounds",
     )
     error_decay: float = Field(
         0.0,
         ge=0,
         le=1,
-        description="async: the fraction of its unmerged work that a trainer discards with each "
-        "delta, so that peers do not drift apart; a sole trainer discards none. With 0, all work "
-        "is merged in the end",
+        description="async: fraction of the error-feedback residual (local changes that are not "
+        "merged yet) that a trainer discards with each delta, to limit drift between peers. "
+        "Nothing is discarded if there is only one trainer. With 0, all changes are eventually "
+        "merged",
     )
 
 
 class PlacementSpec(FrozenConfig):
-    """The placement of experts on peers."""
+    """The settings for assigning MoE experts to peers."""
 
     num_shares: int | None = Field(
         None,
         ge=1,
         le=MAX_EXPERTS,
-        description="split the experts into this many fixed shares; default: experts can move",
+        description="split the experts into this many expert shares, which are permanently "
+        "assigned to peers; default: experts can be reassigned between peers",
     )
     experts_per_peer: int | None = Field(
         None,
         ge=1,
         le=MAX_EXPERTS,
-        description="default: in pretraining, as many as a GPU of 12 GiB and the uplink allow; for "
-        "an adapter in a sync run, as many as the uplink allows; else an even share",
+        description="number of experts that each peer trains; default: in pretraining, as many as "
+        "a 12 GiB GPU and the upload bandwidth allow; for an adapter in a sync run, as many as "
+        "the upload bandwidth allows; otherwise the experts are split evenly",
     )
     adoption_timeout_s: float = Field(
         120.0,
         gt=0,
-        description="async: an expert that no peer has trained for this long moves to another peer",
+        description="async: an expert is reassigned to another peer if it has not been trained "
+        "for this many seconds",
     )
 
     @property
     def has_fixed_shares(self) -> bool:
-        """Whether a peer keeps its experts for good, because they hold its data."""
+        """Whether experts are assigned permanently, because they encode their owner's data."""
         return self.num_shares is not None
 
 
@@ -322,67 +365,78 @@ class AdmissionSpec(FrozenConfig):
 
     mode: Literal["open", "invited"] = Field(
         "invited",
-        description="open: the run's address is enough to join; invited: each peer needs an invite",
+        description="open: anyone with the run's address can join; invited: each peer needs an "
+        "invite",
     )
     max_peers: int = Field(
-        64, ge=1, le=4096, description="the most peers that are connected at once, beside the host"
+        64,
+        ge=1,
+        le=4096,
+        description="maximum number of simultaneously connected peers, excluding the host",
     )
 
 
 class StopSpec(FrozenConfig):
-    """The run's budget. When it is used up, peers send their last deltas and leave.
+    """The training budget. When the budget is exhausted, peers send their final deltas and exit.
 
-    It counts from the start of the run. `decentra stage` replaces it in an async recipe run, and in
-    other runs it counts again from each `decentra resume`.
+    The budget is counted from the start of the run. In an async recipe run, `decentra stage`
+    replaces the budget. In other runs, each `decentra resume` restarts the count.
     """
 
     epochs: float | None = Field(
         None,
         ge=1e-3,
         le=1e5,
-        description="sync: passes of each peer over its own rows; each round takes a slice of them",
+        description="sync: number of passes that each peer makes over its local data; this "
+        "training is divided among the rounds",
     )
-    rounds: int | None = Field(None, ge=1, description="the number of rounds (see --rounds)")
-    tokens: int | None = Field(None, ge=1, description="async: tokens that all peers trained on")
+    rounds: int | None = Field(
+        None, ge=1, description="number of synchronisation rounds (see --rounds)"
+    )
+    tokens: int | None = Field(
+        None, ge=1, description="async: number of tokens to train on, summed over all peers"
+    )
     min_rounds: int | None = Field(
         None,
         ge=1,
         le=MAX_COUNT,
-        description="async: the run continues at least until this round; default: "
-        f"{MIN_PRETRAINING_ROUNDS} in pretraining on a public dataset, unless you give a budget",
+        description="async: minimum number of rounds before the run ends; default: "
+        f"{MIN_PRETRAINING_ROUNDS} in pretraining on a public dataset, unless you set a budget",
     )
     peers: int | None = Field(
         None,
         ge=1,
         le=4096,
-        description="nothing is merged before this many trainers have come; "
-        "default in a sync run: the invited names, or else 2",
+        description="number of trainers that must join before any deltas are merged; default in "
+        "a sync run: the number of peers invited by name, or 2 if there are none",
     )
     patience_s: float | None = Field(
         None,
         gt=0,
         le=1e8,
-        description="sync: excuse a peer that is disconnected this long; default: never",
+        description="sync: continue without a peer that has been disconnected for this many "
+        "seconds; default: wait indefinitely",
     )
 
     @property
     def has_budget(self) -> bool:
-        """Whether the run ends after some amount of training."""
+        """Whether a limit on epochs, rounds or tokens is set."""
         return (self.epochs, self.rounds, self.tokens) != (None, None, None)
 
     @property
     def num_slices(self) -> int:
-        """The rounds into which each peer cuts its epochs."""
+        """The number of rounds into which each peer divides its epochs in a sync run."""
         return self.rounds or DEFAULT_SLICES
 
     def limits_only(self) -> StopSpec:
-        """Returns the budget of an async run, without the settings about its peers."""
+        """Returns a copy that contains only the async limits: rounds, tokens and min_rounds."""
         return StopSpec(rounds=self.rounds, tokens=self.tokens, min_rounds=self.min_rounds)
 
     def progress(self, num_rounds: float, num_tokens: float) -> float:
-        """Returns the fraction of the budget that these counts are; 0 without a budget.
+        """Returns the fraction of the budget used after the given rounds and tokens.
 
-        The nearer of `rounds` and `tokens` counts, unless `min_rounds` ends later.
+        Progress is measured against the limit that is closer to being reached, `rounds` or
+        `tokens`, and is capped by the progress towards `min_rounds`. It is 0 without a budget.
         """
         by_rounds = num_rounds / (self.rounds or math.inf)
         by_tokens = num_tokens / (self.tokens or math.inf)
@@ -390,7 +444,7 @@ class StopSpec(FrozenConfig):
         return min(max(by_rounds, by_tokens), by_min_rounds)
 
     def expected_rounds(self, round_tokens: float) -> float:
-        """Returns the rounds that use up an async budget, if each has this many tokens."""
+        """Returns the number of rounds in an async budget, at `round_tokens` tokens per round."""
         by_tokens = min(self.tokens, MAX_COUNT) / round_tokens if self.tokens else math.inf
         by_rounds = min(self.rounds, MAX_COUNT) if self.rounds else math.inf
         return max(min(by_rounds, by_tokens), self.min_rounds or 0)

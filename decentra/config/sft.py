@@ -1,7 +1,7 @@
 """The arguments of `trl.SFTConfig` that a manifest may set for all peers.
 
-They say how to train. Arguments that name files, devices or logging services are missing on
-purpose: each peer sets those for itself.
+Only training hyperparameters are allowed. Arguments that refer to files, devices or logging
+services are deliberately excluded, because each peer sets them locally.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 from pydantic import Field, TypeAdapter, ValidationError
 
-# Adam divides by epsilon alone where a gradient is zero, or where its square underflows in fp32.
+# Adam's denominator is just epsilon if a gradient is zero or its square underflows in fp32.
 MIN_ADAM_EPSILON = 1e-20
 MAX_BATCH_SIZE = 65536
 
@@ -48,7 +48,7 @@ SHARED_SFT_ARGUMENTS: dict[str, Any] = {
     "router_aux_loss_coef": _between(float, 0, 1000) | None,
 }
 
-# The arguments that decide how a row becomes tokens.
+# These arguments determine how a row is tokenized.
 ROW_ARGUMENTS = (
     "max_length",
     "truncation_mode",
@@ -57,21 +57,21 @@ ROW_ARGUMENTS = (
     "eos_token",
 )
 
-# The defaults of `SFTConfig`, for processes that do not import TRL.
+# These constants mirror the `SFTConfig` defaults, for processes that do not import TRL.
 SFT_BATCH_SIZE = 8
 SFT_MAX_LENGTH = 1024
 
-# The steps in a round for which the defaults of a run from scratch were measured.
+# The defaults for training from scratch were benchmarked on this range of local steps per round.
 MEASURED_ROUND_STEPS = range(5, 101)
 
 
 def check_shared_arguments(arguments: Mapping[str, Any]) -> None:
-    """Raises ValueError for an argument or a value that a run may not set for its peers."""
+    """Raises ValueError if an argument may not be set for all peers or has an invalid value."""
     for name, value in sorted(arguments.items()):
         if name not in SHARED_SFT_ARGUMENTS:
             raise ValueError(
                 f"sft.{name:.80} cannot be set for all peers; {_hint(name)}. "
-                "Each peer sets others with 'join --sft'"
+                "Each peer can set other arguments with 'join --sft'"
             )
         try:
             TypeAdapter(SHARED_SFT_ARGUMENTS[name]).validate_python(value, strict=True)

@@ -1,7 +1,8 @@
-"""The stages of an async recipe run: its budget, its learning rate and its public dataset. No I/O.
+"""The specification of training stages in an async recipe run. This module performs no I/O.
 
-The manifest gives the first stage, and the organiser signs each further one. The organiser may be
-hostile, so a stage is parsed like a manifest.
+A stage sets the training budget, learning rate and public dataset from a given round onwards.
+The manifest defines the first stage, and the organiser signs each later stage. Like a manifest,
+a stage is parsed as untrusted input, because the organiser may be malicious.
 """
 
 from __future__ import annotations
@@ -18,32 +19,35 @@ from decentra.config.manifest import Manifest
 from decentra.config.sections import FrozenConfig, StopSpec
 from decentra.errors import ConfigError
 
-MAX_STAGES = 100  # every snapshot of the log contains all of them
-MAX_ENCODED_BYTES = 12_000  # this fits into an order, and holds a list of about 1,000 files
+MAX_STAGES = 100  # Every log snapshot contains all stages.
+MAX_ENCODED_BYTES = 12_000  # Fits in a signed organiser command and can list about 1,000 files.
 MAX_DECODED_BYTES = 1 << 20
 DEFAULT_SCHEDULER = "warmup_stable_decay"
-# The limit on updates grows by at most 3/8 in a round (`protocol.limits`), so it keeps up.
-WARMUP_GROWTH = 4 / 3  # A rising learning rate is multiplied by this in each round.
-MIN_COOLDOWN_ROUNDS = 10  # so that one large or false claim of tokens cannot use it up
+# During warm-up, the learning rate is multiplied by this factor per round. The update norm limit
+# can grow by up to 3/8 per round (`protocol.limits`), which is enough to keep pace.
+WARMUP_GROWTH = 4 / 3
+MIN_COOLDOWN_ROUNDS = 10  # Prevents one large or false token count from exhausting a cooldown.
 MAX_WARMUP_ROUNDS = 100
-# The learning rate stays above this fraction of its peak, because a step at 0 wastes its rows.
+# The learning rate is at least this fraction of its peak, because a zero rate wastes data.
 MIN_LR_FACTOR = 0.01
 
 _LearningRate = Annotated[float, Field(ge=0, le=10)]
 
 
 class StageSpec(FrozenConfig):
-    """The plan of one stage.
+    """The budget, learning rate schedule and dataset of one stage.
 
     Attributes:
-        number: 1 for the manifest's stage, and one more for each further stage.
-        stop: The budget, counted from the start of the stage.
-        start_lr: The learning rate before the stage. If the peak is higher, it is warmed up.
+        number: The 1-based stage number. The manifest defines stage 1.
+        stop: The training budget, counted from the start of the stage.
+        start_lr: The learning rate before the stage. If `peak_lr` is higher, the stage starts
+            with a warm-up.
         peak_lr: The learning rate between the warm-up and the decay.
         final_lr: The learning rate at the end of the budget.
-        stable_lr: The peak to which an extension returns: the newest one outside a cooldown.
-        lr_decay: The last fraction of the budget, in which the learning rate falls linearly.
-        dataset: The public dataset from now on. None keeps the previous one.
+        stable_lr: The peak learning rate of the most recent stage that is not a cooldown.
+            Extending the run restores this learning rate.
+        lr_decay: The final fraction of the budget, during which the learning rate decays linearly.
+        dataset: The public dataset for this stage, or None to keep the previous dataset.
     """
 
     number: int = Field(ge=1, le=MAX_STAGES)
@@ -63,7 +67,10 @@ class StageSpec(FrozenConfig):
 
     @staticmethod
     def first_of(manifest: Manifest) -> StageSpec:
-        """Returns the manifest's stage. Its `lr_decay` is 1 for schedulers such as "cosine"."""
+        """Returns the first stage, which the manifest defines.
+
+        The stage's `lr_decay` is 1 for schedulers that decay throughout, such as "cosine".
+        """
         peak_lr = manifest.inner_lr or 0.0
         scheduler = str((manifest.sft or {}).get("lr_scheduler_type", DEFAULT_SCHEDULER))
         lr_decay = manifest.inner.decay_fraction
@@ -81,7 +88,12 @@ class StageSpec(FrozenConfig):
         )
 
     def learning_rate(self, progress: float, num_rounds: int) -> float:
-        """Returns the learning rate after this fraction of the budget and rounds of the stage."""
+        """Returns the learning rate at the given point in the stage.
+
+        Args:
+            progress: The fraction of the stage's budget that has been used.
+            num_rounds: The number of rounds since the start of the stage.
+        """
         min_lr = MIN_LR_FACTOR * self.peak_lr
         growth = WARMUP_GROWTH ** min(num_rounds + 1, MAX_WARMUP_ROUNDS)
         warmup_lr = growth * max(self.start_lr, min_lr)
@@ -90,27 +102,30 @@ class StageSpec(FrozenConfig):
         return min(warmup_lr, max(decayed_lr, min_lr))
 
     def encode(self) -> bytes:
-        """Returns the bytes that the organiser signs.
+        """Serializes and compresses the stage into the bytes that the organiser signs.
 
         Raises:
-            ConfigError: The dataset has too many files.
+            ConfigError: If the dataset has too many files to fit in `MAX_ENCODED_BYTES`.
         """
         encoded = zlib.compress(self.model_dump_json().encode(), level=9)
         if len(encoded) > MAX_ENCODED_BYTES:
             raise ConfigError(
-                f"--dataset: its list of files takes {len(encoded):,} bytes, and a stage holds "
+                f"--dataset: its list of files takes {len(encoded):,} bytes, but the limit is "
                 f"{MAX_ENCODED_BYTES:,}, or about 1,000 files. Choose a smaller --dataset-config"
             )
         return encoded
 
     def check_fits(self, manifest: Manifest) -> None:
-        """Raises ConfigError if the stage would change what the peers of this run agreed to."""
+        """Raises ConfigError if the run does not support stages or this stage's dataset.
+
+        A stage may not change the kind of data that the peers agreed to train on.
+        """
         check_has_stages(manifest)
         if self.dataset is None:
             return
         if manifest.dataset is None:
             raise ConfigError(
-                "--dataset: the peers of this run train on their own files, and it cannot switch "
+                "--dataset: the peers of this run train on their own files, so it cannot switch "
                 "to public data. Start a new run from the pulled model instead"
             )
         if self.dataset.is_plain_text != manifest.dataset.is_plain_text:
@@ -119,7 +134,7 @@ class StageSpec(FrozenConfig):
 
 
 def check_has_stages(manifest: Manifest) -> None:
-    """Raises ConfigError unless the organiser can start a new stage of this run."""
+    """Raises ConfigError if the run does not support stages."""
     if not manifest.has_stages:
         raise ConfigError(
             "only async runs of 'decentra init' have stages. When this run has ended, "
@@ -129,15 +144,15 @@ def check_has_stages(manifest: Manifest) -> None:
 
 @lru_cache(maxsize=MAX_STAGES)
 def decode_stage(encoded: bytes) -> StageSpec:
-    """Parses the result of `StageSpec.encode`. Raises ConfigError for anything else."""
+    """Parses the output of `StageSpec.encode`. Raises ConfigError if the data is malformed."""
     try:
         decoded = zlib.decompressobj().decompress(encoded, MAX_DECODED_BYTES)
         return StageSpec.model_validate_json(decoded)
     except (zlib.error, ValidationError) as error:
-        raise ConfigError(f"expected the plan of a stage: {str(error)!r:.300}") from None
+        raise ConfigError(f"expected a stage specification: {str(error)!r:.300}") from None
 
 
 def datasets_of(manifest: Manifest, encoded_stages: Iterable[bytes]) -> list[DatasetSpec]:
-    """Returns the public datasets of a run, oldest first. The last one is the present one."""
+    """Returns the public datasets of all stages, ordered from the oldest to the current one."""
     datasets = [manifest.dataset, *(decode_stage(encoded).dataset for encoded in encoded_stages)]
     return [dataset for dataset in datasets if dataset is not None]
