@@ -1,1 +1,1 @@
-"""Training data: the user's files, public datasets and embedded texts. It needs no model."""
+"""Model-independent loading of training data from user files, public datasets and demo corpora."""

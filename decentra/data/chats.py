@@ -1,4 +1,4 @@
-"""Converts the values of a row into the messages and tools that chat templates read. No I/O."""
+"""Converts row values to the message and tool formats that chat templates expect."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _ROLES = {
     "function_response": "tool",
     "tool_response": "tool",
 }
-_CALL_ROLES = ("function_call", "tool_call")  # the content of such a turn is a call in JSON
+_CALL_ROLES = ("function_call", "tool_call")  # Messages with these roles contain a JSON tool call.
 _CONTENT_KEYS = ("content", "value", "parts")
 _REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
 _CONVERTED_KEYS = ("role", "from", "tool_calls", "function_call", *_CONTENT_KEYS, *_REASONING_KEYS)
@@ -36,17 +36,17 @@ _OTHER_PART = re.compile(
     re.IGNORECASE,
 )
 
-MEDIA_REASON = "pictures or sound; only text is trained on"
+MEDIA_REASON = "images or audio; only text is supported"
 
 ChatMessage = dict[str, Any]
 
 
 class UnusableRow(Exception):
-    """A row cannot be trained on. The message is a short reason, by which such rows are counted."""
+    """A row cannot be used for training. The message is a short reason used to group such rows."""
 
 
 def is_empty(value: Any) -> bool:
-    """Returns whether a cell has no value. pandas writes an empty cell as NaN."""
+    """Returns whether a cell is empty or NaN, which is how pandas represents a missing value."""
     return value in (None, "", [], {}) or (isinstance(value, float) and math.isnan(value))
 
 
@@ -55,15 +55,17 @@ def _first_value(raw: dict[str, Any], keys: tuple[str, ...]) -> Any:
 
 
 def parse_json(value: Any, name: str, expected: type) -> Any:
-    """Returns a list or an object, which tables and some APIs hold as JSON text.
+    """Returns `value` as a list or dict, decoding it first if it is a JSON string.
+
+    Tables and some APIs store nested values as JSON strings.
 
     Args:
-        value: The list, the object or its text. None stands for an empty one.
-        name: What to call it in the error.
-        expected: `list` or `dict`.
+        value: A list, a dict or a JSON string. None is converted to an empty list or dict.
+        name: The name of the value in the error message.
+        expected: The expected type, `list` or `dict`.
 
     Raises:
-        UnusableRow: The value is something else.
+        UnusableRow: If the value does not have the expected type.
     """
     if isinstance(value, str):
         with suppress(ValueError):
@@ -76,7 +78,7 @@ def parse_json(value: Any, name: str, expected: type) -> Any:
 
 
 def is_chat(value: Any) -> bool:
-    """Returns whether a value is a message or a list of messages, and not some other object."""
+    """Returns whether a value is a chat message or a list of chat messages."""
     first = value[0] if isinstance(value, list) and value else value
     if not isinstance(first, dict):
         return False
@@ -88,10 +90,10 @@ def is_chat(value: Any) -> bool:
 
 
 def parse_if_chat(value: Any) -> Any:
-    """Returns the messages that a cell holds as JSON text, and any other value as it is.
+    """Decodes a cell that contains chat messages as JSON. Other values are returned unchanged.
 
     Raises:
-        UnusableRow: The cell has messages in Python's notation, as pandas writes them to CSV.
+        UnusableRow: If the messages are a Python `repr`, which is how pandas writes them to CSV.
     """
     if not isinstance(value, str) or not _MESSAGES_AS_TEXT.match(value):
         return value
@@ -105,14 +107,14 @@ def parse_if_chat(value: Any) -> Any:
 
 
 def to_messages(value: Any, role: str) -> list[ChatMessage]:
-    """Returns the messages in a cell. Any other value becomes one message with this role."""
+    """Returns the chat messages in a cell, or wraps any other value in a message from `role`."""
     if not is_chat(value):
         return [{"role": role, "content": _normalize_content(value, role)}]
     return normalize_chat(value if isinstance(value, list) else [value])
 
 
 def normalize_chat(messages: Any) -> list[ChatMessage]:
-    """Applies `normalize_message` to a list of messages, which may be JSON text."""
+    """Applies `normalize_message` to each message in a list or a JSON-encoded list."""
     messages = parse_json(parse_if_chat(messages), "the chat", list)
     if not messages:
         raise UnusableRow("no messages")
@@ -120,7 +122,7 @@ def normalize_chat(messages: Any) -> list[ChatMessage]:
 
 
 def normalize_message(raw: Any) -> ChatMessage:
-    """Returns a message as chat templates read it, from the forms of OpenAI, ShareGPT or Gemini."""
+    """Converts a message in OpenAI, ShareGPT or Gemini format to the chat template format."""
     role = _first_value(raw, ("role", "from")) if isinstance(raw, dict) else None
     if not isinstance(role, str):
         raise UnusableRow("a message without a role; expected an object with role and content")
@@ -151,10 +153,14 @@ def normalize_message(raw: Any) -> ChatMessage:
 
 
 def _normalize_content(content: Any, role: str) -> str | None:
-    """Joins the parts of a message. Any other object or list becomes JSON."""
+    """Returns message content as a string, or None if there is no content.
+
+    Content parts are concatenated, and any other dict or list is serialized as JSON.
+    """
     if content is None or isinstance(content, str):
         return content
-    if isinstance(content, dict) and {"content_type", "parts"} <= content.keys():  # ChatGPT's form
+    # ChatGPT exports use this format.
+    if isinstance(content, dict) and {"content_type", "parts"} <= content.keys():
         return "".join(map(_part_text, parse_json(content["parts"], "'parts'", list)))
     parts = content if isinstance(content, list) else [content]
     part_types = set(map(_part_type, parts))
@@ -166,7 +172,10 @@ def _normalize_content(content: Any, role: str) -> str | None:
 
 
 def _part_type(part: Any) -> str | None:
-    """Returns None for data, such as an entity with the keys `text` and `label`."""
+    """Returns the type of a content part, or None if `part` is ordinary data.
+
+    For example, an entity annotation with the keys `text` and `label` is not a content part.
+    """
     if not isinstance(part, dict):
         return None
     keys = [key for key in part if part[key] is not None and key != "thoughtSignature"]
@@ -191,7 +200,7 @@ def _part_text(part: Any) -> str:
 
 
 def _normalize_calls(calls: Any) -> list[dict[str, Any]] | None:
-    """Returns tool calls in the form of transformers, whose arguments are an object."""
+    """Converts tool calls to the transformers format, in which the arguments are a dict."""
     try:
         calls = (json.loads(calls) if isinstance(calls, str) else calls) or []
         normalized = []
@@ -210,7 +219,7 @@ def _normalize_calls(calls: Any) -> list[dict[str, Any]] | None:
 
 
 def normalize_tools(tools: Any) -> list[dict[str, Any]] | None:
-    """Returns tools as templates expect them. ShareGPT lists bare functions instead."""
+    """Converts tools to the chat template format, wrapping ShareGPT's bare function schemas."""
     normalized = []
     for listed in parse_json(tools, "'tools'", list):
         tool = parse_json(listed, "a tool", dict)
@@ -220,12 +229,12 @@ def normalize_tools(tools: Any) -> list[dict[str, Any]] | None:
 
 
 def to_text(value: Any) -> str:
-    """Returns a number, an object or a list as JSON, and any other value as its text.
+    """Converts a value to a string, serializing numbers, dicts and lists as JSON.
 
     Raises:
-        UnusableRow: It holds binary data.
+        UnusableRow: If the value is None or contains binary data.
     """
-    # The datasets library stores a picture or a sound as such an object.
+    # The datasets library stores images and audio as dicts with these two keys.
     is_media = isinstance(value, dict) and value.keys() == {"bytes", "path"}
     if is_media or isinstance(value, bytes):
         raise UnusableRow(MEDIA_REASON)

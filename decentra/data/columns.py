@@ -1,4 +1,4 @@
-"""Checks that a table's columns say what to learn, and else suggests `--columns`. No I/O."""
+"""Checks that a table's column roles are unambiguous, and suggests `--columns` if they are not."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from decentra.data.normalize import (
 )
 from decentra.errors import DataError, UnclearColumns
 
-# Any other column beside `text` may be what the model should answer.
+# These columns are metadata. Any other column next to `text` could be the target answer.
 _METADATA = re.compile(
     r"|(.*[ _])?id|idx|index|__index_level_\d+__|unnamed: \d+|url|source|path|file_?name|"
     r"meta(data)?|date|timestamp|licen[cs]e",
     re.IGNORECASE,
 )
-_LABEL = re.compile(f"{CLASS_COLUMN.pattern}|target", re.I)  # also as an id
-# These only order a suggestion, which the user has to confirm.
+_LABEL = re.compile(f"{CLASS_COLUMN.pattern}|target", re.I)  # Also matches names like `label_id`.
+# These patterns are only used to build a suggestion, which the user must confirm.
 _LIKELY_PROMPT = re.compile(r"question|prompt|query|instruction|input|^text|sentence", re.I)
 _LIKELY_ANSWER = re.compile(r"answer|response|reply|output|completion", re.I)
 _LIKELY_SYSTEM = re.compile(r"sys(tem)?([ _]?(prompt|message|instruction))?", re.I)
@@ -44,17 +44,18 @@ _LIKELY_CONTEXT = re.compile(
 def check_columns(
     source: str, cells: Mapping[str, Any], columns: ColumnMap | None, *, needs_text: bool = False
 ) -> None:
-    """Checks that rows with these columns can be read without a guess.
+    """Checks that rows with these columns can be interpreted unambiguously.
 
     Args:
-        source: The file or dataset, for the error.
-        cells: A value of each of its columns, or None where that is not known.
-        columns: What the user says that they mean.
-        needs_text: The model has no chat template, so only `text=` is worth suggesting.
+        source: The file or dataset name, used in error messages.
+        cells: A sample value for each column, or None for columns without a known value.
+        columns: The column roles that the user specified, if any.
+        needs_text: Whether the model has no chat template, in which case only `text=` is suggested.
 
     Raises:
-        DataError: It lacks one of `columns`, or it does not say which answers are good.
-        UnclearColumns: Without `columns`, its format is unknown or ambiguous.
+        DataError: If a column in `columns` is missing, if good and bad answers cannot be
+            distinguished, or if the format is unknown and no roles can be suggested.
+        UnclearColumns: If `columns` is None and the format is unknown or ambiguous.
     """
     names = list(cells)
     found = f"{source}: has the columns {', '.join(names):.200}"
@@ -80,16 +81,16 @@ def check_columns(
         )
     suggestion = ",".join(f"{role}={printable_name(name)}" for role, name in roles)
     if needs_text:
-        problem = "this model reads only plain text. Name its column, such as"
+        problem = "this model reads only plain text. Specify the text column, such as"
     elif find_format(names) == "text":
         problem = "to learn the text alone, add --columns text=text; to learn answers,"
     else:
-        problem = f"expected {EXPECTED_COLUMNS}. Say what they mean, such as"
+        problem = f"expected {EXPECTED_COLUMNS}. Specify the column roles, such as"
     raise UnclearColumns(f"{found}; {problem} --columns {shlex.quote(suggestion)}", suggestion)
 
 
 def is_unrelated(cells: Mapping[str, Any], columns: ColumnMap) -> bool:
-    """Returns whether a table has a known format, and `columns` must be meant for another one."""
+    """Returns whether a table has a known format and `columns` is meant for a different table."""
     is_present = [find_column(cells, name) is not None for name in columns.names]
     if all(is_present) or not _is_self_explanatory(cells):
         return False
@@ -98,11 +99,11 @@ def is_unrelated(cells: Mapping[str, Any], columns: ColumnMap) -> bool:
 
 
 def _is_self_explanatory(cells: Mapping[str, Any]) -> bool:
-    """Returns whether these columns are a known format that leaves out no possible answer."""
+    """Returns whether the columns match a known format without ignoring a possible answer."""
     names = list(cells)
     if pair := preferences.find_pair(names):
         has_prompt = _holds_chat(cells[pair.chosen]) or cells.keys() & PAIR_PROMPT_COLUMNS
-        # Any column but the pair and its scores might be the prompt.
+        # Any column other than the pair and its scores could be the prompt.
         others = _without_metadata(names)
         is_implicit = all(pair.chosen in name or pair.rejected in name for name in others)
         return bool(has_prompt) or is_implicit
@@ -117,7 +118,7 @@ def _without_metadata(names: Collection[str]) -> list[str]:
 
 
 def _find_rival_answers(cells: Mapping[str, Any]) -> list[str]:
-    """Returns the columns that may hold bad answers, unless another one is clearly the answer."""
+    """Returns the columns that may contain bad answers, or [] if the answer column is clear."""
     if preferences.find_pair(cells):
         return []
     if candidates := preferences.find_candidates(cells):
@@ -134,18 +135,18 @@ def _find_rival_answers(cells: Mapping[str, Any]) -> list[str]:
 def _holds_chat(cell: Any) -> bool:
     try:
         return is_chat(parse_if_chat(cell))
-    except UnusableRow:  # its row reports the reason
+    except UnusableRow:  # The error is reported later, when the row is normalised.
         return True
 
 
 def _content_columns(cells: Mapping[str, Any]) -> list[str]:
-    """Returns the columns that are worth suggesting, and that `--columns` can name."""
+    """Returns the non-metadata columns whose names can be used in a `--columns` suggestion."""
     names = [name for name in cells if can_be_named(printable_name(name))]
     return [name for name in names if name == "source" or _without_metadata([name])] or names
 
 
 def _guess_text(cells: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Like `_guess_roles`, for a document. It takes `text`, or else the longest string."""
+    """Suggests a column for the `text` role: `text` if it exists, otherwise the longest value."""
     names = [name for name in _content_columns(cells) if not preferences.is_bad_answer(name)]
     texts = [name for name in names if not isinstance(cells[name], list | dict)]
     if not texts:
@@ -155,9 +156,9 @@ def _guess_text(cells: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def _guess_roles(cells: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Returns pairs of a role and its column; none if the rows do not look like examples."""
+    """Returns suggested (role, column) pairs, or [] if the rows do not look like examples."""
     names = _content_columns(cells)
-    if is_chat(cells):  # each row is only one message
+    if is_chat(cells):  # Each row is a single message rather than a complete example.
         return []
     system = list(filter(_LIKELY_SYSTEM.fullmatch, names))[:1]
     roles = [("system", name) for name in system]
@@ -171,7 +172,7 @@ def _guess_roles(cells: Mapping[str, Any]) -> list[tuple[str, str]]:
     if len(harmless) < 2:
         return _guess_text(cells)
     if not chats and all(isinstance(cells[name], list | dict) for name in names):
-        return []  # the file has a list for each column or split
+        return []  # The file stores one list per column or split.
 
     answer = _guess_answer(names)
     if answer is None:
@@ -185,10 +186,13 @@ def _guess_roles(cells: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def _guess_answer(names: Sequence[str]) -> str | None:
-    """Returns None if several columns could be the answer, since one of them may be a bad one."""
+    """Returns the most likely answer column, or None if the choice is ambiguous.
+
+    Guessing among several candidates could select a column of bad answers.
+    """
     harmless = [name for name in names if not preferences.is_bad_answer(name)]
     good_answer = preferences.find_good_answer(names)
-    # Without a bad answer beside it, a column such as `correct` rates another one.
+    # If there is no bad-answer column, a column such as `correct` is a rating, not an answer.
     if good_answer and (harmless != names or not preferences.is_feedback_name(good_answer)):
         return good_answer
     answers = _without_metadata(list(filter(_LIKELY_ANSWER.search, harmless)))

@@ -1,6 +1,7 @@
-"""Four domains of text for the demo and for checks, read from what is installed with decentra.
+"""Four small text corpora ("embedded domains") for the demo and for checks.
 
-Nothing is copied or downloaded. The same versions of Python, torch and sympy give the same bytes.
+The text is read from Python and from decentra's installed dependencies, so no data is bundled or
+downloaded. The corpora are deterministic for given versions of Python, torch and sympy.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from decentra.errors import DataError
 
 DOMAIN_BYTES = 400_000
 HELD_OUT_BYTES = 32_768
-# Only the start of each file is read, so that one huge generated file cannot fill a domain.
+# Only the start of each file is read, so that one large generated file cannot dominate a domain.
 MAX_FILE_BYTES = 24_000
 
 
@@ -29,7 +30,7 @@ class DomainText:
     Attributes:
         name: The domain's name, such as "code".
         train: The text to train on.
-        held_out: The text that follows `train`. It is only for evaluation.
+        held_out: The text that follows `train`, which is used only for evaluation.
     """
 
     name: str
@@ -43,20 +44,21 @@ def embedded_domain_names() -> tuple[str, ...]:
 
 
 def write_domain(name: str, folder: Path, part: slice = slice(None)) -> Path:
-    """Writes the training text of an embedded domain, for `decentra join --data`.
+    """Writes the training text of an embedded domain to a file for `decentra join --data`.
 
     Args:
         name: One of `embedded_domain_names`.
-        folder: It is created if it is missing.
-        part: The bytes to write.
+        folder: The output folder, which is created if it does not exist.
+        part: The byte range of the training text to write.
 
     Returns:
-        The new file, `NAME.txt`.
+        The path of the new file, `NAME.txt`.
     """
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / f"{name}.txt"
     text = read_embedded_domain(name).train[part]
-    path.write_text(text.decode(errors="ignore"), encoding="utf-8")  # a cut may split a character
+    # Slicing by bytes may split a multi-byte character.
+    path.write_text(text.decode(errors="ignore"), encoding="utf-8")
     return path
 
 
@@ -68,11 +70,11 @@ def read_embedded_domain(
 
     Args:
         name: One of `embedded_domain_names`.
-        num_bytes: How much of it to read.
-        held_out_bytes: How many of these bytes are held out.
+        num_bytes: The total number of bytes to read.
+        held_out_bytes: The number of bytes at the end to hold out for evaluation.
 
     Raises:
-        DataError: The domain is unknown, not installed or too small.
+        DataError: If the domain is unknown, not installed or smaller than `num_bytes`.
     """
     if name not in _DOCUMENT_READERS:
         raise DataError(f"unknown embedded domain '{name}'; known: {', '.join(_DOCUMENT_READERS)}")
@@ -100,7 +102,7 @@ def _read_code() -> Iterator[bytes]:
 
 def _read_prose() -> Iterator[bytes]:
     """Yields the topics of Python's language reference."""
-    from pydoc_data.topics import topics  # 700 kB, so it is imported only when needed
+    from pydoc_data.topics import topics  # Imported lazily because the module is 700 kB.
 
     for topic in _shuffle(topics):
         yield topics[topic].encode()
@@ -110,8 +112,8 @@ def _read_headers() -> Iterator[bytes]:
     """Yields the C++ headers of torch."""
     include = _find_package("torch", domain="headers") / "include"
     if not (include / "torch").is_dir():
-        include = Path(sys.base_prefix, "include")  # where conda installs them
-    # The other folders are generated, or belong to libraries that only some builds have.
+        include = Path(sys.base_prefix, "include")  # conda installs the headers here.
+    # The other folders contain generated code or libraries that only some builds include.
     for folder in ("torch", "c10"):
         yield from _read_files(include / folder, (".h", ".hpp"))
 
@@ -168,5 +170,5 @@ def _read_files(
 
 
 def _shuffle(names: Iterable[str]) -> list[str]:
-    """Sorts names by their hash, so that the held-out tail resembles the training text."""
+    """Shuffles names by hash, so that the held-out text resembles the training text."""
     return sorted(names, key=lambda name: hashlib.sha256(name.encode()).digest())

@@ -1,4 +1,4 @@
-"""Finds the files and datasets that the user names. It reads no rows."""
+"""Resolves the file paths and dataset names that the user specifies, without reading any rows."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from decentra.data.report import RowReport, add_to_tally
 from decentra.errors import DataError
 
-# Operating systems and office programs leave these in folders, without a dot in front.
+# Operating systems and office programs create these files, whose names do not start with a dot.
 _SYSTEM_FILE = re.compile(
     r"""
     .*[:\uf03a](Zone\.Identifier|SmartScreen|mshield|encryptable|AFP_\w+|(com|sec)\.\w+\.?.*)
@@ -27,24 +27,24 @@ _SYSTEM_FILE = re.compile(
 
 
 def is_system_file(path: Path) -> bool:
-    """Returns whether an operating system or an editor has left this file or folder."""
+    """Returns whether `path` is an artefact of an operating system or an editor."""
     return _SYSTEM_FILE.fullmatch(path.name) is not None
 
 
 def expand_path(location: str | Path) -> Path:
-    """Returns the path with `~` expanded, unless a file has exactly this name."""
+    """Returns the path with `~` expanded, unless a file with the literal name exists."""
     if os.path.lexists(location):
         return Path(location)
     return Path(os.path.expanduser(location))
 
 
 def is_hub_name(name: str) -> bool:
-    """Returns whether a repository on the Hugging Face Hub could have this name."""
+    """Returns whether `name` has the `owner/name` form of a Hugging Face Hub repository."""
     return re.fullmatch(r"[\w.-]+/[\w.-]+", name) is not None and not name.startswith(".")
 
 
 def split_location(location: str | Path) -> tuple[Path, str | None]:
-    """Returns the dataset and the split of `NAME:SPLIT`. Any other location has no split."""
+    """Parses `NAME:SPLIT` into a path and a split. The split is None for any other location."""
     match = re.fullmatch(r"(.+):([\w.-]+)", str(location))
     if match is None or expand_path(location).exists():
         return expand_path(location), None
@@ -52,7 +52,7 @@ def split_location(location: str | Path) -> tuple[Path, str | None]:
 
 
 def check_locations(locations: Sequence[str | Path]) -> None:
-    """Raises DataError for a location that neither exists nor could be a name on the Hub."""
+    """Raises DataError if a location is neither an existing path nor a well-formed Hub name."""
     for location in locations:
         path, _ = split_location(location)
         could_be_on_hub = is_hub_name(str(location).partition(":")[0])
@@ -61,14 +61,18 @@ def check_locations(locations: Sequence[str | Path]) -> None:
 
 
 def is_saved_dataset(path: Path) -> bool:
-    """Returns whether `save_to_disk` of the datasets library wrote this folder."""
+    """Returns whether `path` is a folder written by `save_to_disk` from the datasets library."""
     has_splits = os.path.isfile(path / "dataset_dict.json")
     has_rows = all(os.path.isfile(path / name) for name in ("state.json", "dataset_info.json"))
     return has_splits or has_rows
 
 
 def walk(folder: Path, report: RowReport) -> Iterator[Path]:
-    """Yields the files and saved datasets below a folder by name, and reports all else."""
+    """Recursively yields the files and saved datasets in `folder`, sorted by name.
+
+    Hidden files, system files, symlinked folders and unreadable folders are skipped and recorded
+    in `report`.
+    """
     try:
         paths = sorted(folder.iterdir())
     except OSError as error:

@@ -1,7 +1,7 @@
-"""The held-out rows of a public dataset, as a file of its run. The organiser may be hostile.
+"""Serializes the held-out rows of a public dataset to a file that is distributed with the run.
 
-They are stored with the run, because a peer that joins in a later stage may not reach the first
-dataset.
+The rows are stored with the run because a peer that joins in a later stage may not have access to
+the first dataset. The file is parsed as untrusted input, because the organiser may be malicious.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class _StoredRows(BaseModel):
 
 
 def encode_held_out(rows: Iterable[DataRow]) -> bytes:
-    """Returns the contents of the file, given the result of `DatasetReader.read_all`."""
+    """Serializes the rows returned by `DatasetReader.read_all` as JSON."""
     stored = []
     for row in rows:
         reason = row.skip_reason and row.skip_reason.encode("ascii", "replace").decode()[:500]
@@ -46,13 +46,13 @@ def encode_held_out(rows: Iterable[DataRow]) -> bytes:
 
 
 def decode_held_out(data: bytes) -> list[DataRow]:
-    """Parses the result of `encode_held_out`. Raises IntegrityError for anything else."""
+    """Parses the output of `encode_held_out`. Raises IntegrityError if the data is malformed."""
     try:
         stored = _StoredRows.model_validate_json(data).rows
     except ValidationError as error:
         problem = error.errors()[0]["msg"]
         raise IntegrityError(
-            f"the run's held-out rows are malformed ({problem}); tell its organiser"
+            f"the run's held-out rows are malformed ({problem}); contact its organiser"
         ) from None
     rows = []
     for row in stored:
@@ -65,17 +65,18 @@ def decode_held_out(data: bytes) -> list[DataRow]:
 
 
 class HeldOutFilter:
-    """Recognises the held-out rows in another dataset by their text.
+    """Excludes the held-out rows from another dataset by comparing row contents.
 
     Args:
-        held_out: The result of `decode_held_out`. Of a long document it has the first piece.
+        held_out: The result of `decode_held_out`, which includes only the first piece of each
+            long document.
     """
 
     def __init__(self, held_out: Sequence[DataRow]) -> None:
         self._values = [row.values for row in held_out if row.skip_reason is None]
 
     def apply(self, row: DataRow) -> DataRow:
-        """Returns the row, or a skipped row in its place if it is held out."""
+        """Returns the row unchanged, or an empty row marked as skipped if the row is held out."""
         if row.values not in self._values:
             return row
         return replace(row, values={}, skip_reason=IS_HELD_OUT)

@@ -1,4 +1,4 @@
-"""Converts one raw row into a row that TRL trains on. No I/O, and nothing is tokenized."""
+"""Converts raw rows to TRL's dataset formats. This module performs no I/O or tokenization."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from decentra.data.chats import (
 EXPECTED_COLUMNS = "messages, conversations, prompt and completion, instruction and output, or text"
 
 _MEDIA_COLUMN = re.compile(r"(image|img|video|audio)(_?(path|file))?s?", re.IGNORECASE)
-_CHAT_COLUMNS = ("messages", "conversations", "contents")  # OpenAI's, ShareGPT's and Gemini's
+_CHAT_COLUMNS = ("messages", "conversations", "contents")  # Used by OpenAI, ShareGPT and Gemini.
 _SYSTEM_COLUMNS = ("system", "system_prompt", "systemInstruction", "system_instruction")
 _QUESTION_COLUMNS = ("prompt", "instruction", "question", "query")
 _CONTEXT_COLUMNS = ("input", "context")
@@ -44,7 +44,8 @@ KNOWN_COLUMNS = (
 )
 _FLAG_VALUES = ("", "true", "false", "0", "1")
 CLASS_COLUMN = re.compile(r"label|class|category|intent|topic|sentiment", re.IGNORECASE)
-# In a transcript such as those of HH-RLHF, or else in any text, the prompt ends here.
+# An implicit prompt ends at the last "Assistant:" marker (as in HH-RLHF transcripts), or otherwise
+# after the last complete word.
 _IMPLICIT_PROMPT = re.compile(r".*\nAssistant:|.*\S(?=\s)", re.DOTALL)
 
 RowFormat = Literal["pair", "chat", "alpaca", "completion", "text"]
@@ -55,13 +56,14 @@ class DataRow:
     """A row in one of TRL's formats.
 
     Attributes:
-        origin: Its file and line.
-        values: `text`, or `messages`, or `prompt` and `completion`. A chat may also have `tools`
-            and `chat_template_kwargs`. Empty if the row is unusable.
-        skip_reason: Why it cannot be trained on, or None.
-        notes: What the raw row had, and `values` has not.
-        starts_document: False if it continues the previous row, as the passages of a book do.
-        ends_document: False if the next row continues it.
+        origin: The file and line that the row was read from.
+        values: A dict with the key `text`, the key `messages`, or the keys `prompt` and
+            `completion`. A chat may also have `tools` and `chat_template_kwargs`. The dict is
+            empty if the row is unusable.
+        skip_reason: The reason why the row cannot be used for training, or None.
+        notes: Descriptions of the content that was dropped or changed during conversion.
+        starts_document: False if the row continues the previous row, like a passage of a book.
+        ends_document: False if the document continues in the next row.
     """
 
     origin: str
@@ -73,7 +75,7 @@ class DataRow:
 
     @property
     def questions(self) -> list[str]:
-        """Its prompt, or all messages of the user."""
+        """The contents of all user messages, or a list with only the prompt if it is a string."""
         prompt = self.values.get("messages") or self.values.get("prompt", "")
         if isinstance(prompt, str):
             return [prompt]
@@ -83,18 +85,21 @@ class DataRow:
 
     @property
     def question(self) -> str:
-        """Its prompt, or the user's first message. Empty if it has neither."""
+        """The prompt or the first user message, or an empty string if the row has neither."""
         return next(iter(self.questions), "")
 
     @property
     def answer(self) -> str:
-        """Its completion, or its last message. Empty if it has neither."""
+        """The completion or the last message, or an empty string if the row has neither."""
         answer = self.values.get("messages") or self.values.get("completion", "")
         return answer if isinstance(answer, str) else answer[-1].get("content", "")
 
 
 def find_column(names: Collection[str], wanted: str) -> str | None:
-    """Returns the column that a user means. Case counts only where it tells two apart."""
+    """Returns the column that matches `wanted`, or None if there is no match.
+
+    An exact match is preferred. Otherwise case and whitespace differences are ignored.
+    """
     if wanted in names:
         return wanted
     wanted = printable_name(wanted).lower()
@@ -102,13 +107,13 @@ def find_column(names: Collection[str], wanted: str) -> str | None:
 
 
 def printable_name(name: str) -> str:
-    """Returns a column's name on one line, with spaces for characters that cannot be copied."""
+    """Replaces non-printable characters in a column name with spaces and collapses whitespace."""
     printable = "".join(character if character.isprintable() else " " for character in name)
     return " ".join(printable.split())
 
 
 def find_format(columns: Collection[str]) -> RowFormat | None:
-    """Returns the format of a row with these columns, or None if it has no known one."""
+    """Returns the row format that these columns indicate, or None if the format is unknown."""
     if preferences.find_pair(columns):
         return "pair"
     if any(column in columns for column in _CHAT_COLUMNS):
@@ -121,11 +126,13 @@ def find_format(columns: Collection[str]) -> RowFormat | None:
 
 
 def find_non_votes(sample: Sequence[dict[str, Any]], columns: ColumnMap | None) -> set[str]:
-    """Returns the columns that are named like feedback, but hold classes or scores.
+    """Returns the columns that have feedback-like names but contain class labels or scores.
+
+    Such columns must not be interpreted as binary good/bad votes on the answer.
 
     Args:
         sample: The first raw rows of a table.
-        columns: As for `normalize_row`.
+        columns: The column roles, as for `normalize_row`.
     """
     names = {name for raw in sample for name in raw if preferences.is_feedback_name(name)}
     non_votes = set()
@@ -145,13 +152,13 @@ def find_non_votes(sample: Sequence[dict[str, Any]], columns: ColumnMap | None) 
 def normalize_row(
     raw: Any, origin: str, columns: ColumnMap | None = None, non_votes: Collection[str] = ()
 ) -> DataRow:
-    """Returns a raw row in a format of TRL, or with the reason why it has none.
+    """Converts a raw row to a TRL format, or returns a row with `skip_reason` set on failure.
 
     Args:
-        raw: Any value that a file holds as a row.
-        origin: Its file and line.
-        columns: What its columns mean. Default: what they do in the known formats.
-        non_votes: From `find_non_votes`.
+        raw: The row as read from the file, which may have any type.
+        origin: The file and line that the row was read from.
+        columns: The column roles. By default, the roles are inferred from the known formats.
+        non_votes: The result of `find_non_votes`.
     """
     try:
         unused = _filled_cells(raw, columns)
@@ -181,7 +188,11 @@ def normalize_row(
 
 
 def _filled_cells(raw: Any, columns: ColumnMap | None) -> dict[str, Any]:
-    """As an answer, an empty list or object is a value: it says that nothing was found."""
+    """Returns the non-empty cells of a raw row. Raises UnusableRow if the row is not a dict.
+
+    An empty list or object in an answer column is retained, because it is a valid answer that
+    means "nothing was found".
+    """
     if raw is None:
         raise UnusableRow("the line is not valid JSON, or in CSV has too few or too many cells")
     if not isinstance(raw, dict):
@@ -201,19 +212,23 @@ def _filled_cells(raw: Any, columns: ColumnMap | None) -> dict[str, Any]:
 def _check_feedback(
     values: dict[str, Any], unused: dict[str, Any], non_votes: Collection[str]
 ) -> list[str]:
-    """Feedback may be a column, a key of an object such as `metadata`, or a key of an answer."""
+    """Checks all feedback in a row and returns notes. Raises UnusableRow for negative feedback.
+
+    Feedback may be a column, a key in a nested object such as `metadata`, or a key in an assistant
+    message.
+    """
     objects = [cell for cell in unused.values() if isinstance(cell, dict)]
     answers = [turn for turn in values.get("messages", []) if turn["role"] == "assistant"]
     notes = preferences.check_feedback(unused, non_votes)
     for cells in objects + answers:
-        # No sample has shown whether a number in here is a vote.
+        # Nested numbers are not treated as votes, because `find_non_votes` does not sample them.
         numbers = [key for key, value in cells.items() if type(value) in (int, float)]
         notes += preferences.check_feedback(cells, numbers)
     return list(dict.fromkeys(notes))
 
 
 def _describe_mapped_answer(names: list[str], columns: ColumnMap) -> list[str]:
-    """Returns a note if `--columns` picks one of several answers."""
+    """Returns a list with a note if `--columns` selects one of several alternative answers."""
     answer = find_column(names, columns.names[-1])
     if answer is None:
         return []
@@ -221,7 +236,7 @@ def _describe_mapped_answer(names: list[str], columns: ColumnMap) -> list[str]:
         return [f"preference data: '{answer}' is used even where another answer is better"]
     good_answer = preferences.find_good_answer(names)
     if good_answer and preferences.is_bad_answer(answer):
-        return [f"preference data: --columns names the worse answer, and not '{good_answer}'"]
+        return [f"preference data: --columns selects the worse answer instead of '{good_answer}'"]
     if answer == good_answer and any(map(preferences.is_bad_answer, names)):
         return [_describe_pair(answer)]
     return []
@@ -232,22 +247,22 @@ def _describe_pair(chosen: str) -> str:
 
 
 def _take_known(raw: dict[str, Any], names: list[str]) -> tuple[dict[str, Any], list[str]]:
-    """Returns the values of a row with these columns, and notes.
+    """Converts a row in a known format, given its column names, and returns its values and notes.
 
-    Like all functions named `_take`, it removes from `raw` the columns that it uses.
+    Like all `_take*` functions, this function removes the columns that it uses from `raw`.
     """
     if any(map(_MEDIA_COLUMN.fullmatch, raw)):
         raise UnusableRow(MEDIA_REASON)
     pair = preferences.find_pair(names)
     other_format = find_format([name for name in names if name not in (pair or ())])
     if pair is not None:
-        # Beside an answer, `accepted` and `rejected` may also be feedback.
+        # If the row has a separate answer, `accepted` and `rejected` may be feedback flags.
         are_flags = all(str(raw.get(name, "")).lower() in _FLAG_VALUES for name in pair)
         if other_format is None or not are_flags:
             return _take_pair(raw, pair), [_describe_pair(pair.chosen)]
     notes = []
     match raw.get("output"):
-        case [str(), str()]:  # LLaMA-Factory once stored pairs in this way
+        case [str(), str()]:  # Older LLaMA-Factory datasets store preference pairs in this form.
             notes.append(
                 "the two texts in 'output' become one JSON list; if one is a worse answer, "
                 "save them as chosen and rejected"
@@ -283,7 +298,10 @@ def _to_document(value: Any) -> dict[str, Any]:
 
 
 def _take_pair(raw: dict[str, Any], pair: preferences.AnswerPair) -> dict[str, Any]:
-    """Returns the prompt with the chosen answer. TRL's plain texts stay plain, as in its DPO."""
+    """Returns the prompt and the chosen answer of a preference pair.
+
+    As in TRL's DPO trainer, a plain-text prompt and completion are not converted to a chat.
+    """
     chosen = parse_if_chat(_take_required(raw, pair.chosen))
     rejected = raw.pop(pair.rejected, "")
     prompt_columns = raw.keys() & {*PAIR_PROMPT_COLUMNS, *_SYSTEM_COLUMNS, "history"}
@@ -293,14 +311,15 @@ def _take_pair(raw: dict[str, Any], pair: preferences.AnswerPair) -> dict[str, A
         prompt = parse_if_chat(raw["prompt"])
         if isinstance(prompt, str):
             completion = to_text(chosen)
-            if to_text(rejected).startswith(prompt):  # both answers repeat the prompt
+            if to_text(rejected).startswith(prompt):  # The answers include the prompt as a prefix.
                 completion = completion.removeprefix(prompt) or completion
             return {"prompt": raw.pop("prompt"), "completion": completion}
     return _take_exchange(raw, _take_pair_prompt(raw), to_messages(chosen, "assistant"))
 
 
 def _split_implicit_prompt(chosen: str, rejected: str) -> dict[str, Any]:
-    common_start = os.path.commonprefix([chosen[:-1], rejected])  # noqa: RUF071  # not paths
+    # The arguments are not paths, so a character-wise prefix is intended.
+    common_start = os.path.commonprefix([chosen[:-1], rejected])  # noqa: RUF071
     prompt = _IMPLICIT_PROMPT.match(common_start)
     if prompt is None:
         raise UnusableRow("no prompt; expected that column, or two answers that begin with it")
@@ -308,8 +327,8 @@ def _split_implicit_prompt(chosen: str, rejected: str) -> dict[str, Any]:
 
 
 def _take_pair_prompt(raw: dict[str, Any]) -> list[ChatMessage]:
-    """Returns the turns before a pair of answers; none if the prompt is implicit."""
-    if isinstance(raw.get("input"), dict) and "messages" in raw["input"]:  # OpenAI's form
+    """Returns the prompt messages of a preference pair, or [] if the prompt is implicit."""
+    if isinstance(raw.get("input"), dict) and "messages" in raw["input"]:  # OpenAI's format.
         raw |= _filled_cells(raw.pop("input"), None)
     parts = [_take(raw, *_QUESTION_COLUMNS), _take(raw, *_CONTEXT_COLUMNS)]
     parts = [part for part in parts if part is not None]
@@ -320,7 +339,11 @@ def _take_pair_prompt(raw: dict[str, Any]) -> list[ChatMessage]:
 
 
 def _join_prompt(cells: list[Any]) -> list[ChatMessage]:
-    """Returns the messages in these cells, and then one with the other cells as paragraphs."""
+    """Builds prompt messages from cells that contain chats or text.
+
+    The messages from chat cells come first. All other cells are joined as paragraphs into one
+    final user message.
+    """
     messages = []
     paragraphs = []
     for cell in map(parse_if_chat, cells):
@@ -334,7 +357,7 @@ def _join_prompt(cells: list[Any]) -> list[ChatMessage]:
 
 
 def _until_last_question(chat: list[ChatMessage]) -> list[ChatMessage]:
-    """Returns a chat without the answers at its end."""
+    """Returns the chat without its trailing assistant messages."""
     ends = [index + 1 for index, turn in enumerate(chat) if turn["role"] != "assistant"]
     return chat[: max(ends, default=0)]
 
@@ -342,19 +365,22 @@ def _until_last_question(chat: list[ChatMessage]) -> list[ChatMessage]:
 def _take_exchange(
     raw: dict[str, Any], prompt: list[ChatMessage], answer: list[ChatMessage]
 ) -> dict[str, Any]:
-    """Returns a prompt and its completion. An answer that is a whole chat brings its own prompt."""
+    """Returns a chat row with `prompt` and `completion`.
+
+    If `answer` is a complete chat, the prompt is extracted from that chat.
+    """
     if answer[0]["role"] != "assistant":
         system = [turn for turn in prompt if turn["role"] == "system"]
         chat = answer if answer[0]["role"] == "system" else system + answer
         prompt = _until_last_question(chat)
         answer = chat[len(prompt) :]
     if not prompt or not answer:
-        raise UnusableRow("no prompt or no answer of the assistant")
+        raise UnusableRow("no prompt or no assistant answer")
     return _take_chat(raw, prompt=prompt, completion=answer)
 
 
 def _take_mapped(raw: dict[str, Any], columns: ColumnMap) -> dict[str, Any]:
-    """A prompt and its answer become a chat."""
+    """Converts a row using the roles in `columns`. A prompt and answer are converted to a chat."""
     cells = {name: raw.pop(found) for name in columns.names if (found := find_column(raw, name))}
     if columns.text is not None:
         return _to_document(_take_required(cells, columns.text))
@@ -376,7 +402,7 @@ def _take_mapped(raw: dict[str, Any], columns: ColumnMap) -> dict[str, Any]:
 
 
 def _cell_text(value: Any) -> str:
-    """A cell may hold several labels."""
+    """Returns the cell as text, joining multiple labels with commas."""
     is_labels = isinstance(value, list) and all(isinstance(item, str | int) for item in value)
     return ", ".join(map(to_text, value)) if is_labels and value else to_text(value)
 
@@ -393,7 +419,10 @@ def _take_required(raw: dict[str, Any], *columns: str) -> Any:
 
 
 def _take_alpaca(raw: dict[str, Any]) -> list[ChatMessage]:
-    """Also reads Dolly's names, `context` and `response`, and earlier turns in `history`."""
+    """Converts an Alpaca-format row to chat messages.
+
+    Dolly's column names (`context` and `response`) and earlier turns in `history` are supported.
+    """
     question_parts = [_take(raw, "instruction"), _take(raw, *_CONTEXT_COLUMNS)]
     question = "\n\n".join(to_text(part) for part in question_parts if part is not None)
     answer = _take(raw, "output", "response")
@@ -406,14 +435,17 @@ def _take_history(raw: dict[str, Any]) -> list[ChatMessage]:
     messages = []
     for pair in parse_json(raw.pop("history", []), "'history'", list):
         if not isinstance(pair, list) or len(pair) != 2:
-            raise UnusableRow("a history that is not pairs of a question and an answer")
+            raise UnusableRow("a history that is not a list of question-answer pairs")
         messages.append({"role": "user", "content": to_text(pair[0])})
         messages.append({"role": "assistant", "content": to_text(pair[1])})
     return messages
 
 
 def _take_chat(raw: dict[str, Any], **turns: list[ChatMessage]) -> dict[str, Any]:
-    """Returns `messages`, or `prompt` and `completion`, with the columns that go with a chat."""
+    """Builds a chat row from `turns`, adding the system prompt, tools and template arguments.
+
+    `turns` contains either `messages`, or `prompt` and `completion`.
+    """
     row: dict[str, Any] = dict(turns)
     first_turns = row.get("prompt") or row["messages"]
     if first_turns[0]["role"] != "system" and (system := _take(raw, *_SYSTEM_COLUMNS)):

@@ -1,8 +1,11 @@
-"""The process that downloads and decodes the Parquet files of a public dataset. No torch.
+"""The subprocess that downloads and decodes the Parquet files of a public dataset.
 
-A small file can decode to any size, so this happens outside the trainer. `public.DatasetReader`
-starts this process, and ends it when it takes too much memory or CPU time. Each message is a line
-of JSON: first a `WorkerSetup`, then a `BlockRequest` for each `Block` that it answers with.
+A small Parquet file can decompress to an arbitrary size, so decoding is isolated from the trainer.
+`public.DatasetReader` starts this subprocess and kills it if it exceeds its memory or CPU time
+limit. The subprocess does not import torch.
+
+Each message is one line of JSON. The parent first sends a `WorkerSetup`, and the worker then
+responds to each `BlockRequest` with a `Block`.
 """
 
 from __future__ import annotations
@@ -29,25 +32,25 @@ from decentra.data.readers import decode_table
 from decentra.data.remote_file import RemoteFile
 from decentra.errors import DataError
 
-MAX_GROUP_BYTES = 1 << 30  # a row group, decoded
-CACHE_BYTES = 256 << 20  # the cache holds decoded row groups
+MAX_GROUP_BYTES = 1 << 30  # The maximum decoded size of a row group.
+CACHE_BYTES = 256 << 20  # The capacity of the cache of decoded row groups.
 MAX_CACHED_GROUPS = 1024
 MAX_OPEN_FILES = 16
-MAX_ROW_CHARS = 4 << 20  # the longest chat, serialised as JSON
-PIECE_BYTES = 64 << 10  # a longer document is read in pieces
+MAX_ROW_CHARS = 4 << 20  # The maximum length of a chat that is serialized as JSON.
+PIECE_BYTES = 64 << 10  # Longer documents are split into pieces of at most this size.
 BLOCK_CHARS = 512 << 10
 BLOCK_ROWS = 1024
-NOTICE_PREFIX = "the dataset: "  # lines of stderr that begin with it are for the user
+NOTICE_PREFIX = "the dataset: "  # Stderr lines with this prefix are shown to the user.
 PARENT_INTERVAL_S = 0.5
 
 
 class WorkerSetup(BaseModel):
-    """The worker's dataset and parent process.
+    """The first message to the worker, which specifies the dataset and the parent process.
 
     Attributes:
         dataset: The run's dataset.
-        location: The URL or the path of the folder with its files.
-        parent: The id of the process that reads the answers.
+        location: The URL or path of the folder that contains the dataset files.
+        parent: The PID of the process that reads the responses.
     """
 
     dataset: DatasetSpec
@@ -56,7 +59,10 @@ class WorkerSetup(BaseModel):
 
 
 class BlockRequest(BaseModel):
-    """Asks for the first rows of a range, without the first `offset_bytes` of the first one."""
+    """A request for the next block of the rows `start` to `stop` (exclusive).
+
+    The first `offset_bytes` bytes of the first row are skipped.
+    """
 
     start: int
     stop: int
@@ -64,12 +70,12 @@ class BlockRequest(BaseModel):
 
 
 class StoredPiece(BaseModel):
-    """A row, or a part of a document.
+    """A complete row, or one piece of a long document.
 
     Attributes:
-        content: The text of a document, or else the row as JSON.
-        skip_reason: Why the row cannot be read.
-        next_offset_bytes: Where the next part of the document begins; 0 if this is its last.
+        content: The document text, or the JSON-encoded row if the dataset is not plain text.
+        skip_reason: The reason why the row cannot be read, or None.
+        next_offset_bytes: The offset of the document's next piece, or 0 if this is the last piece.
     """
 
     content: str = ""
@@ -78,14 +84,14 @@ class StoredPiece(BaseModel):
 
 
 class Block(BaseModel):
-    """At least one piece, or an error."""
+    """The response to a `BlockRequest`, which contains at least one piece or an error message."""
 
     pieces: list[StoredPiece] = []
     error: str = ""
 
 
 def check_text_type(file: str, column: Any) -> None:
-    """Raises DataError unless a field of Arrow holds strings or bytes."""
+    """Raises DataError unless the Arrow field `column` has a string or binary type."""
     from pyarrow import types
 
     kind = column.type.value_type if types.is_dictionary(column.type) else column.type
@@ -94,13 +100,17 @@ def check_text_type(file: str, column: Any) -> None:
     if not any(check(kind) for check in (*strings, *binaries, types.is_fixed_size_binary)):
         raise DataError(
             f"{file}: expected strings, or bytes in UTF-8, in the column {column.name!r:.100}, "
-            f"got {kind!s:.100}; name another one with --columns text=NAME"
+            f"got {kind!s:.100}; choose another column with --columns text=NAME"
         )
 
 
 def _piece_of_document(cell: Any, offset_bytes: int) -> StoredPiece:
-    """A piece ends before a line break or a space if it can, and never inside a character."""
-    cell = getattr(cell, "value", cell) if cell.is_valid else cell  # that of a dictionary
+    """Returns the piece of a document that starts at `offset_bytes`.
+
+    The piece ends before a line break or a space if possible, and never splits a UTF-8 character.
+    """
+    # Unwrap the value if the column is dictionary-encoded.
+    cell = getattr(cell, "value", cell) if cell.is_valid else cell
     document = memoryview(cell.as_buffer() if cell.is_valid else b"")
     if offset_bytes == 0 and not _is_utf8(document):
         return StoredPiece(skip_reason="its text is not UTF-8")
@@ -137,18 +147,18 @@ def _piece_of_chat(table: Any) -> StoredPiece:
 
 @dataclass(frozen=True)
 class _RowGroup:
-    rows: range  # among those of all files
+    rows: range  # Row indices in the concatenation of all files.
     table: Any
 
 
 class _BlockDecoder:
-    """Reads blocks, and keeps the newest files and row groups for the next ones."""
+    """Reads blocks of rows, and caches recently opened files and decoded row groups."""
 
     def __init__(self, setup: WorkerSetup) -> None:
         self._setup = setup
         self._files: OrderedDict[str, Any] = OrderedDict()
         self._groups: list[_RowGroup] = []
-        self._has_answered = False  # a dataset that has never answered is reported at once
+        self._has_answered = False  # Errors are not retried until the server has responded once.
 
     def read(self, request: BlockRequest) -> Block:
         block = Block()
@@ -161,7 +171,7 @@ class _BlockDecoder:
         return block
 
     def _pieces(self, request: BlockRequest) -> Iterator[StoredPiece]:
-        """Yields those that need at most one further download."""
+        """Yields the requested pieces, stopping before a row that needs a second download."""
         dataset = self._setup.dataset
         numbers = range(request.start, request.stop)[:BLOCK_ROWS]
         if dataset.is_shuffled:
@@ -200,7 +210,7 @@ class _BlockDecoder:
         return self._groups[-1]
 
     def _decode_from(self, row: int) -> Iterator[_RowGroup]:
-        """Yields the group that has this row, and all later ones."""
+        """Yields the row group that contains `row`, followed by all later row groups."""
         first_row = 0
         for file in self._setup.dataset.files:
             if row < first_row + file.num_rows:
@@ -210,7 +220,7 @@ class _BlockDecoder:
     def _decode_file(self, file: DatasetFile, first_row: int, row: int) -> Iterator[_RowGroup]:
         parquet = self._open(file)
         columns = list(self._setup.dataset.columns)
-        damage = f"{file.name} lacks rows that its footer announces; it is damaged"
+        damage = f"{file.name} has a different number of rows than its footer states; it is damaged"
         rows = range(first_row)
         for index in range(parquet.num_row_groups):
             rows = range(rows.stop, rows.stop + parquet.metadata.row_group(index).num_rows)
@@ -234,7 +244,7 @@ class _BlockDecoder:
         parquet = ParquetFile(self._open_source(file))
         if parquet.metadata.num_rows != file.num_rows:
             raise DataError(
-                f"{file.name} has {parquet.metadata.num_rows} rows, and the run announces "
+                f"{file.name} has {parquet.metadata.num_rows} rows, but the run declares "
                 f"{file.num_rows}; the dataset has changed since the run began"
             )
         dataset = self._setup.dataset
@@ -258,19 +268,20 @@ class _BlockDecoder:
 
 
 def _report_outage(reason: str) -> None:
-    notice = f"{NOTICE_PREFIX}{reason}; trying again until it answers or you press Ctrl-C"
+    notice = f"{NOTICE_PREFIX}{reason}; retrying until the server responds or you press Ctrl-C"
     print(" ".join(notice.split()), file=sys.stderr, flush=True)
 
 
 def _end_with_parent(parent: int) -> None:
-    """An idle worker ends when its pipes close, but one that downloads does not look at them."""
+    """Polls the parent process and terminates the worker once the parent has exited."""
+    # An idle worker exits when its pipes close, but a downloading worker does not read them.
     while os.getppid() == parent:
         time.sleep(PARENT_INTERVAL_S)
     os._exit(1)
 
 
 def main() -> None:
-    """Answers requests until its input ends."""
+    """Serves block requests from stdin until EOF."""
     setup = WorkerSetup.model_validate_json(sys.stdin.buffer.readline())
     threading.Thread(target=_end_with_parent, args=(setup.parent,), daemon=True).start()
     decoder = _BlockDecoder(setup)
@@ -279,7 +290,7 @@ def main() -> None:
             block = decoder.read(BlockRequest.model_validate_json(line))
         except DataError as error:
             block = Block(error=str(error))
-        except Exception as error:  # pyarrow raises errors of many classes
+        except Exception as error:  # pyarrow raises many unrelated exception types.
             block = Block(error=f"a file cannot be read as Parquet: {error!r:.300}")
         sys.stdout.buffer.write(f"{block.model_dump_json()}\n".encode())
         sys.stdout.buffer.flush()

@@ -1,8 +1,14 @@
-"""Recognises preference data, so that its bad answers are not learnt. No I/O.
+"""Detects preference data, so that the model is not trained on rejected answers.
 
-A *pair* is a chosen and a rejected answer in one row. *Feedback* is a column that rates the row's
-only answer, as `label` does for TRL's KTO. *Candidates* are answers whose column names do not say
-which is better, such as `response_a` and `response_b`.
+Three layouts are recognised:
+
+- A *pair* is a chosen and a rejected answer in the same row.
+- *Feedback* is a column that rates the row's only answer, like `label` in TRL's KTO format.
+  A binary good/bad rating is called a *vote*.
+- *Candidates* are alternative answers whose column names do not indicate which answer is better,
+  such as `response_a` and `response_b`.
+
+This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -37,56 +43,59 @@ _DISAPPROVAL_COLUMN = re.compile(
 )
 _YES = re.compile(rf"true|yes|y|(thumbs?_?)?up|upvoted?|like|helpful|\U0001f44d|{_GOOD}")
 _NO = re.compile(rf"false|no|n|(thumbs?_?)?down|\U0001f44e|{_BAD}")
-# The titles of a CSV file come in lower case, so "badanswer" has a boundary too.
+# CSV headers are lower-cased when read, so a name such as "badanswer" must also be split.
 _WORD_BOUNDARY = re.compile(rf"[\s_.-]+|(?<=[a-z])(?=[A-Z\d]|{_ANSWER})")
 
 
 class AnswerPair(NamedTuple):
-    """The names of the columns with the better and the worse answer."""
+    """The names of the columns that contain the chosen and the rejected answer."""
 
     chosen: str
     rejected: str
 
 
 def snake_case(name: str) -> str:
-    """Returns "chosen_answer" for "Chosen answer", "chosenAnswer" and similar spellings."""
+    """Converts a name to snake case, such as "chosenAnswer" to "chosen_answer"."""
     return _WORD_BOUNDARY.sub("_", name).strip("_").lower()
 
 
-# ---------------------------------------------------------------- several answers in a row
+# ---------------------------------------------------------------- multiple answers per row
 
 
 def find_pair(names: Collection[str]) -> AnswerPair | None:
-    """Returns the columns of a pair, or None if these names include none."""
+    """Returns the chosen and rejected columns, or None if `names` does not contain both."""
     chosen = _find_answer(names, _CHOSEN)
     rejected = chosen and _find_answer(names, _REJECTED)
     return AnswerPair(chosen, rejected) if chosen and rejected else None
 
 
 def find_good_answer(names: Collection[str]) -> str | None:
-    """Returns a column that may hold the better answer, such as `good_reply`, or None."""
+    """Returns a column whose name suggests a good answer, such as `good_reply`, or None."""
     return _find_answer(names, _GOOD)
 
 
 def is_bad_answer(name: str) -> bool:
-    """Returns whether a column's name suggests a worse answer, as `wrong_reply` does."""
+    """Returns whether a column name suggests a bad answer, such as `wrong_reply`."""
     return re.search(f"(^|_)({_BAD})(_|$)", snake_case(name)) is not None
 
 
 def find_candidates(names: Collection[str]) -> list[str]:
-    """Returns the columns of candidates, if there are at least two."""
+    """Returns the candidate answer columns, or an empty list if there are fewer than two."""
     candidates = [name for name in names if _CANDIDATE.fullmatch(snake_case(name))]
     return candidates if len(candidates) > 1 else []
 
 
 def is_plural_answer(name: str) -> bool:
-    """Returns whether a column's name suggests a list of answers, as `responses` does."""
+    """Returns whether a column name suggests a list of answers, such as `responses`."""
     plurals = ("answers", "responses", "replies", "completions", "generations", "candidates")
     return snake_case(name).endswith(plurals)
 
 
 def _find_answer(names: Collection[str], adjective: str) -> str | None:
-    """Matches `chosen_response`, but not `chosen_score`."""
+    """Returns the first answer column whose name matches the pattern `adjective`, or None.
+
+    For example, "chosen" matches `chosen_response` but not `chosen_score`.
+    """
     pattern = re.compile(f"(({_ANSWER}|text)_)?({adjective})(_({_ANSWER}|text))?")
     return next((name for name in names if pattern.fullmatch(snake_case(name))), None)
 
@@ -95,13 +104,13 @@ def _find_answer(names: Collection[str], adjective: str) -> str | None:
 
 
 def is_feedback_name(name: str) -> bool:
-    """Returns whether a column of this name may rate an answer."""
+    """Returns whether a column name suggests that the column rates an answer."""
     words = snake_case(name)
     return bool(_APPROVAL_COLUMN.fullmatch(words) or _DISAPPROVAL_COLUMN.fullmatch(words))
 
 
 def parse_vote(value: Any) -> bool | None:
-    """Returns True for values such as "yes", 1 or "up", False for their opposites, else None."""
+    """Parses a vote as True (such as "yes", 1 or "up") or False. Returns None for other values."""
     number = _parse_number(value)
     if number is not None:
         return number > 0 if number in (-1, 0, 1) else None
@@ -115,14 +124,14 @@ def check_feedback(cells: Mapping[str, Any], non_votes: Collection[str]) -> list
     """Checks that no cell marks an answer as bad.
 
     Args:
-        cells: The values beside the answer, by column.
-        non_votes: The columns that hold classes or scores, in which 0 is not a vote.
+        cells: The row's cells other than the answer, keyed by column name.
+        non_votes: The columns that contain class labels or scores, where 0 is not a negative vote.
 
     Returns:
-        Notes that tell the user how the feedback was used.
+        Notes for the user that describe how the feedback was used.
 
     Raises:
-        UnusableRow: The answer is marked as bad.
+        UnusableRow: If a cell marks the answer as bad.
     """
     notes = []
     for name in filter(is_feedback_name, cells):
@@ -140,18 +149,21 @@ def check_feedback(cells: Mapping[str, Any], non_votes: Collection[str]) -> list
 
 
 def describe_ignored_feedback(name: str) -> list[str]:
-    """Returns a warning for a column of feedback without votes, unless it likely has no scores."""
+    """Returns a list with a warning that a feedback column without votes is ignored.
+
+    The list is empty for names that are unlikely to hold scores, such as `label`.
+    """
     if snake_case(name) == "label" or is_bad_answer(name):
         return []
-    return [f"answers are used whatever their '{name}' is; remove the rows with bad ones"]
+    return [f"answers are used regardless of their '{name}'; remove the rows with bad answers"]
 
 
 def holds_votes(values: Sequence[Any], answers: Sequence[str]) -> bool:
-    """Returns whether a column votes on answers. Otherwise it has scores, or the answers' classes.
+    """Returns whether a column contains votes on the answers rather than scores or class labels.
 
     Args:
-        values: Its values in some rows.
-        answers: The answers of those rows.
+        values: The column's values in a sample of rows.
+        answers: The answers in the same rows.
     """
     if any(_parse_number(value) not in (None, -1, 0, 1) for value in values):
         return False

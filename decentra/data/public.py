@@ -1,4 +1,4 @@
-"""Reads rows of a run's public dataset by their numbers. `parquet_worker` does the work."""
+"""Reads rows of a run's public dataset by row number, using a `parquet_worker` subprocess."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ from decentra.data.parquet_worker import (
 from decentra.errors import ConfigError, DataError, without_escapes
 from decentra.runtime import activity
 
-MAX_MEMORY_BYTES = 3 << 30  # the worker is ended above this limit
-MAX_BLOCK_CPU_S = 3600.0  # likewise; waiting for the network takes none
+MAX_MEMORY_BYTES = 3 << 30  # The worker is killed if its RSS exceeds this limit.
+MAX_BLOCK_CPU_S = 3600.0  # The worker's CPU time limit per block, which excludes network waits.
 MAX_NOTICE_BYTES = 2000
 WATCH_INTERVAL_S = 0.05
 SAMPLE_ROWS_PER_SHARD = 32
@@ -40,7 +40,7 @@ DOWNLOADING = "downloading rows of the dataset"
 
 
 def hub_folder_url(pinned_name: str) -> str:
-    """Returns the URL below which the Hub has the files of the dataset `owner/name@commit`."""
+    """Returns the base URL of the files of the Hub dataset `owner/name@commit`."""
     from huggingface_hub import constants
 
     name, _, commit = pinned_name.partition("@")
@@ -48,31 +48,33 @@ def hub_folder_url(pinned_name: str) -> str:
 
 
 def describe_url_risk(dataset: DatasetSpec) -> str:
-    """Returns what a user has to know before a peer reads from the organiser's URL."""
+    """Returns the privacy warning to show before a peer downloads from the organiser's URL."""
     return (
         f"the run's dataset is at {dataset.source}. That server sees your address, and if it is "
-        "in your own network, the run learns what it holds"
+        "in your own network, its contents are exposed to the run"
     )
 
 
 def sample_ranges(dataset: DatasetSpec) -> list[range]:
-    """Returns the rows in which to look for a usable one: the first few of many shards.
+    """Returns the row ranges to search for a usable row, namely the first rows of many shards.
 
-    A sorted dataset has its unusable rows in one place, so a single shard is not enough.
+    A single shard is not enough, because unusable rows can be clustered in a sorted dataset.
     """
     numbers = range(min(MAX_SAMPLED_SHARDS, dataset.num_shards))
     return [dataset.rows_of_shard(number)[:SAMPLE_ROWS_PER_SHARD] for number in numbers]
 
 
 def locate(dataset: DatasetSpec, own_choice: str | None) -> str:
-    """Returns the URL or the path of the folder from which this peer reads the files.
+    """Returns the URL or path of the folder from which this peer reads the dataset files.
 
     Args:
         dataset: The run's dataset.
-        own_choice: `PeerConfig.dataset`. Only this can name a local folder or allow a URL.
+        own_choice: The value of `PeerConfig.dataset`. This setting is the only way to select a
+            local folder or to consent to a URL.
 
     Raises:
-        ConfigError: The user has not allowed the run's URL, or names a place that is none.
+        ConfigError: If the user has not consented to the run's URL, or if `own_choice` is neither
+            a valid URL nor an existing folder.
     """
     if own_choice is None and dataset.is_url:
         raise ConfigError(
@@ -96,7 +98,7 @@ def locate(dataset: DatasetSpec, own_choice: str | None) -> str:
 
 
 def is_earlier_url(datasets: Sequence[DatasetSpec], own_choice: str) -> bool:
-    """Returns whether `own_choice` is the user's consent to the URL of an earlier stage."""
+    """Returns whether `own_choice` is the dataset URL of an earlier stage, not the current URL."""
     *earlier, present = datasets
     url = _as_folder_url(own_choice)
     is_earlier = any(dataset.is_url and url.startswith(dataset.source) for dataset in earlier)
@@ -106,15 +108,18 @@ def is_earlier_url(datasets: Sequence[DatasetSpec], own_choice: str) -> bool:
 def locate_present(
     datasets: Sequence[DatasetSpec], own_choice: str | None, *, chosen_for: DatasetSpec
 ) -> str:
-    """Like `locate`, for the last of a run's datasets. A later stage never widens a consent.
+    """Returns the location of the current stage's dataset, like `locate`.
+
+    The user's consent to one URL never extends to a different URL in a later stage.
 
     Args:
-        datasets: Those of all stages so far, oldest first.
-        own_choice: `PeerConfig.dataset`.
-        chosen_for: The dataset that the run had when the peer was started.
+        datasets: The datasets of all stages so far, oldest first.
+        own_choice: The value of `PeerConfig.dataset`.
+        chosen_for: The dataset that the run was using when the peer started.
 
     Raises:
-        ConfigError: The user has not allowed the URL, or has a copy of another dataset.
+        ConfigError: If the user has not consented to the URL, or if `own_choice` is a copy of a
+            different dataset.
     """
     present = datasets[-1]
     if len(datasets) == 1:
@@ -129,8 +134,8 @@ def locate_present(
         return locate(present, own_choice)
     remedy = f"give it --dataset {present.source}" if present.is_url else "leave out --dataset"
     raise ConfigError(
-        f"--dataset {own_choice} is not a copy of the run's present dataset, {present.name}. "
-        f"Start 'decentra join' again with a copy of that, or {remedy}"
+        f"--dataset {own_choice} is not a copy of the run's current dataset, {present.name}. "
+        f"Restart 'decentra join' with a copy of that dataset, or {remedy}"
     )
 
 
@@ -146,7 +151,7 @@ def _has_files_of(dataset: DatasetSpec, folder: Path) -> bool:
 
 
 class _WorkerProcess:
-    """Runs `parquet_worker` under limits of memory and CPU time. It has one request at a time."""
+    """Runs `parquet_worker` with memory and CPU time limits, one request at a time."""
 
     def __init__(self, setup: WorkerSetup, max_memory_bytes: int) -> None:
         self._process = subprocess.Popen(
@@ -154,7 +159,7 @@ class _WorkerProcess:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            start_new_session=True,  # Ctrl-C is for the trainer, which may still need rows
+            start_new_session=True,  # The trainer handles Ctrl-C and may still need rows.
         )
         self._max_cpu_s = 0.0
         self.close = weakref.finalize(self, _end_worker, self._process)
@@ -168,12 +173,12 @@ class _WorkerProcess:
     def send(self, line: str) -> None:
         assert self._process.stdin is not None
         self._max_cpu_s = self._cpu_s() + MAX_BLOCK_CPU_S
-        with suppress(BrokenPipeError):  # `receive` reports it
+        with suppress(BrokenPipeError):  # The failure is detected when the response is read.
             self._process.stdin.write(f"{line}\n".encode())
             self._process.stdin.flush()
 
     def receive(self) -> bytes:
-        """Returns a line, which lacks its end if the worker has exceeded a limit."""
+        """Returns one response line. The trailing newline is missing if the worker was killed."""
         assert self._process.stdout is not None
         poll = select.poll()
         poll.register(self._process.stdout, select.POLLIN)
@@ -185,7 +190,7 @@ class _WorkerProcess:
     def _cpu_s(self) -> float:
         try:
             times = psutil.Process(self._process.pid).cpu_times()
-        except psutil.Error:  # it has ended, which `receive` reports
+        except psutil.Error:  # The worker has exited, which `receive` detects.
             return 0.0
         return float(times.user + times.system)
 
@@ -198,7 +203,9 @@ def _print_notices(stderr_fd: int) -> None:
 
 
 def _limit_memory(worker: psutil.Process, max_bytes: int) -> None:
-    """Watches from outside: pyarrow holds the worker's GIL, and macOS enforces no RLIMIT_AS."""
+    """Polls the worker's RSS and kills the worker if the RSS exceeds `max_bytes`."""
+    # This runs in the parent process, because pyarrow holds the worker's GIL and macOS does not
+    # enforce RLIMIT_AS.
     with suppress(psutil.NoSuchProcess):
         while worker.is_running() and worker.memory_info().rss <= max_bytes:
             time.sleep(WATCH_INTERVAL_S)
@@ -206,17 +213,18 @@ def _limit_memory(worker: psutil.Process, max_bytes: int) -> None:
 
 
 def _end_worker(worker: subprocess.Popen[bytes]) -> None:
-    with suppress(BrokenPipeError), worker:  # closes the pipes, and waits
+    with suppress(BrokenPipeError), worker:  # Closes the pipes and waits for the process on exit.
         worker.kill()
 
 
 @dataclass(frozen=True)
 class ReadBlock:
-    """Some rows of a dataset.
+    """A block of consecutive dataset rows.
 
     Attributes:
-        rows: At least one. A long document is several, as `DataRow.ends_document` tells.
-        next_offset_bytes: Where the last one's document goes on; 0 if it has ended.
+        rows: A non-empty list of rows. A long document is split across several entries, and
+            `DataRow.ends_document` marks the last entry.
+        next_offset_bytes: The offset at which the last document continues, or 0 if it is complete.
     """
 
     rows: list[DataRow]
@@ -224,18 +232,19 @@ class ReadBlock:
 
     @property
     def num_finished(self) -> int:
-        """The rows of the dataset that end in this block."""
+        """The number of dataset rows that are completed in this block."""
         return sum(row.ends_document for row in self.rows)
 
 
 class DatasetReader:
-    """Reads blocks of rows. Its methods block, and only one thread may call them at a time.
+    """Reads a public dataset in blocks of rows. The methods are blocking and not thread-safe.
 
     Args:
         dataset: The run's dataset.
-        location: From `locate`.
-        max_memory_bytes: The most that the worker may take.
-        row_filter: Returns each row that is read, or a skipped row in its place.
+        location: The result of `locate`.
+        max_memory_bytes: The memory limit of the worker process.
+        row_filter: A function that is applied to every row. It returns either the row or a
+            replacement that is marked as skipped.
     """
 
     def __init__(
@@ -252,14 +261,15 @@ class DatasetReader:
         self._worker = _WorkerProcess(setup, max_memory_bytes)
 
     def read(self, rows: range, offset_bytes: int = 0) -> ReadBlock:
-        """Returns the beginning of these rows.
+        """Reads one block from the start of `rows`. The block may not cover the whole range.
 
         Args:
-            rows: Their numbers.
-            offset_bytes: `next_offset_bytes` of the block before.
+            rows: The row numbers to read.
+            offset_bytes: The `next_offset_bytes` of the previous block.
 
         Raises:
-            DataError: They cannot be fetched, or their file is not what the run announces.
+            DataError: If the rows cannot be downloaded or decoded, or if a file does not match
+                the dataset specification.
         """
         request = BlockRequest(start=rows.start, stop=rows.stop, offset_bytes=offset_bytes)
         self._worker.send(request.model_dump_json())
@@ -283,14 +293,14 @@ class DatasetReader:
         return ReadBlock(result, offset_bytes)
 
     def read_all(self, rows: range) -> list[DataRow]:
-        """Returns each of a few rows. Of a long document, it returns only the first piece."""
+        """Reads all rows in a small range. Long documents are truncated to their first piece."""
         result: list[DataRow] = []
         while len(result) < len(rows):
             result += [row for row in self.read(rows[len(result) :]).rows if row.starts_document]
         return result
 
     def close(self) -> None:
-        """Ends the worker. That also happens when this object or its process goes away."""
+        """Terminates the worker, which also happens on garbage collection or at process exit."""
         self._worker.close()
 
     def _normalize(self, piece: StoredPiece, origin: str, *, is_first: bool) -> DataRow:

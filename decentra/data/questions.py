@@ -1,7 +1,7 @@
-"""General questions, which are no peer's topic.
+"""Generic questions that are unrelated to any peer's training data.
 
-A library's router leaves questions like these to the base model, and `train.replay` keeps
-the model's answers to them.
+The router of an adapter library sends similar questions to the base model, and `train.replay` uses
+these questions to preserve the base model's answers during fine-tuning.
 """
 
 GENERAL_QUESTIONS = (
@@ -94,7 +94,7 @@ GENERAL_QUESTIONS = (
     "Which tea has the most caffeine?",
 )
 
-# These say nothing about the topic of a chat, even if an owner's chats have them too.
+# These phrases do not indicate the topic of a chat, even if they occur in a peer's training data.
 SMALL_TALK = (
     "Hello!",
     "Hi!",

@@ -1,7 +1,8 @@
-"""Streams the raw rows of a file or dataset. It caches nothing, and does not convert the rows.
+"""Streams the raw rows of a file or dataset, without caching or normalising them.
 
-The datasets library reads what it has written, and the Hub. JSON and CSV go through Python's own
-parsers, because the library infers types: "007" becomes 7, "NA" nothing, and a date a timestamp.
+Saved datasets and Hub datasets are read with the datasets library. JSON and CSV files are read with
+Python's standard parsers, because the type inference in the datasets library would convert "007"
+to 7, "NA" to a missing value, and a date to a timestamp.
 """
 
 from __future__ import annotations
@@ -31,30 +32,31 @@ MAX_CSV_FIELD_CHARACTERS = 1 << 30
 BATCH_ROWS = 100
 
 _COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst")
-_NOT_TEXT = re.compile("[\0\udc80-\udcff]")  # "surrogateescape" maps undecodable bytes to these
-_JSON_SEPARATORS = " \t\n,[]"  # between the values of an array, or between lines
+# The "surrogateescape" error handler maps undecodable bytes to this range of surrogates.
+_NOT_TEXT = re.compile("[\0\udc80-\udcff]")
+_JSON_SEPARATORS = " \t\n,[]"  # These characters can occur between array elements or lines.
 _ROW_LIST_KEYS = ("data", "rows", "records", "items", "examples", "instances", "samples", "train")
 _CARD_WITH_CONFIGS = re.compile(rb"---\s.*^configs:", re.DOTALL | re.MULTILINE)
 
-# The place of each row, such as "line 7", and the row. A damaged one is None.
+# An iterator of (location, row) pairs, such as ("line 7", {...}). A malformed row is None.
 RawRows = Iterator[tuple[str, Any]]
 
 
 def is_plain_text(path: Path) -> bool:
-    """Returns whether a path is a file without the suffix of a format for rows."""
+    """Returns whether `path` is a file whose suffix is not a supported tabular format."""
     return os.path.isfile(path) and _suffix(path) not in _READERS
 
 
 def read_raw_rows(path: Path, split: str | None, report: RowReport) -> RawRows:
-    """Yields the rows of anything but plain text.
+    """Yields (location, row) pairs from a tabular file or a dataset.
 
     Args:
-        path: A file, a folder from `save_to_disk`, or a name on the Hub.
-        split: The split of a dataset; default: its training split.
-        report: Gets the other splits.
+        path: A file that is not plain text, a folder written by `save_to_disk`, or a Hub name.
+        split: The dataset split to read, or None for the training split.
+        report: The report in which the skipped splits are recorded.
 
     Raises:
-        DataError: The rows cannot be read.
+        DataError: If the rows cannot be read.
     """
     if not os.path.lexists(path):
         with _map_errors(path, "no such file or folder, and no dataset on the Hugging Face Hub"):
@@ -65,15 +67,15 @@ def read_raw_rows(path: Path, split: str | None, report: RowReport) -> RawRows:
             yield from _read_dataset(path, split, report)
         elif path.is_file():
             yield from _unwrap_rows(_READERS[_suffix(path)](path), path, report)
-        else:  # reading a pipe would block
+        else:  # Reading from a pipe would block.
             raise DataError(f"{path}: not a regular file; save its contents to one first")
 
 
 def read_passages(path: Path) -> Iterator[str]:
-    """Yields the text of a file in parts of about `PASSAGE_CHARACTERS`, in whole lines if it can.
+    """Yields a text file in chunks of about `PASSAGE_CHARACTERS`, split at line ends if possible.
 
     Raises:
-        DataError: The file cannot be read, or is not UTF-8.
+        DataError: If the file cannot be read or decoded.
     """
     passage = ""
     with _map_errors(path, "cannot be read"):
@@ -87,15 +89,15 @@ def read_passages(path: Path) -> Iterator[str]:
 
 
 def read_card(folder: Path, split: str | None) -> set[Path] | None:
-    """Returns the files that a dataset card assigns to a split, or None without such a card.
+    """Returns the files that the dataset card assigns to `split`, or None if no card lists splits.
 
     Raises:
-        DataError: The card is damaged, has no default configuration, or lacks the split.
+        DataError: If the card is malformed, has no default configuration or does not list `split`.
     """
     from datasets import load_dataset_builder
 
     card = folder / "README.md"
-    with _map_errors(card, "names no files to train on; give --data the files themselves"):
+    with _map_errors(card, "lists no files to train on; give --data the files themselves"):
         if not card.is_file() or not _CARD_WITH_CONFIGS.match(card.read_bytes()):
             return None
         with TemporaryDirectory() as lock_folder:
@@ -106,9 +108,9 @@ def read_card(folder: Path, split: str | None) -> set[Path] | None:
 
 
 def decode_table(table: Any) -> Iterator[dict[str, Any]]:
-    """Yields the rows of an Arrow table as they were before they were stored.
+    """Yields the rows of an Arrow table as dicts, restoring their original Python values.
 
-    A class label of the datasets library becomes its name.
+    `ClassLabel` ids from the datasets library are replaced with their class names.
     """
     class_names = _class_names((table.schema.metadata or {}).get(b"huggingface", b"{}"))
     for stored in table.to_pylist():
@@ -120,7 +122,7 @@ def decode_table(table: Any) -> Iterator[dict[str, Any]]:
 
 @lru_cache(maxsize=1)
 def _class_names(metadata: bytes) -> dict[str, list[str]]:
-    """Returns the names for each column that has a `ClassLabel`, or a list of them."""
+    """Returns the class names for each column whose type is `ClassLabel` or a list of it."""
     class_names = {}
     for column, feature in json.loads(metadata).get("info", {}).get("features", {}).items():
         item = feature[0] if isinstance(feature, list) else feature.get("feature", feature)
@@ -134,7 +136,7 @@ def _name_classes(value: Any, names: list[str]) -> Any:
         return [_name_classes(item, names) for item in value]
     if not isinstance(value, int):
         return value
-    return names[value] if 0 <= value < len(names) else None  # -1 stands for no label
+    return names[value] if 0 <= value < len(names) else None  # An id of -1 means "no label".
 
 
 def _decode_value(value: Any, arrow_type: Any) -> Any:
@@ -145,7 +147,8 @@ def _decode_value(value: Any, arrow_type: Any) -> Any:
     if isinstance(value, list) and hasattr(arrow_type, "value_type"):
         return [_decode_value(item, arrow_type.value_type) for item in value]
     if isinstance(value, dict):
-        # Arrow pads an object with the keys of all others, such as another tool's arguments.
+        # Drop null fields. Arrow pads each struct with the keys of all other structs in the
+        # column, such as the arguments of other tools.
         fields = [field for field in arrow_type if value[field.name] is not None]
         return {field.name: _decode_value(value[field.name], field.type) for field in fields}
     return value
@@ -157,7 +160,7 @@ def _map_errors(path: Path, problem: str) -> Iterator[None]:
         yield
     except DataError:
         raise
-    except Exception as error:  # decompressors, pyarrow and the Hub raise a dozen classes
+    except Exception as error:  # Decompressors, pyarrow and the Hub raise many exception types.
         reason = str(error).partition("\n")[0]
         raise DataError(f"{path}: {problem} ({reason:.200})") from None
 
@@ -172,7 +175,10 @@ def _suffix(path: Path) -> str:
 
 
 def _read_lines(path: Path, max_characters: int = -1) -> Iterator[str]:
-    """Decodes UTF-8, or UTF-16 where a byte order mark declares it. Long lines come in parts."""
+    """Yields the lines of a UTF-8 file, or of a UTF-16 file that has a byte order mark.
+
+    Lines longer than `max_characters` are yielded in multiple pieces.
+    """
     from fsspec.implementations.local import LocalFileSystem
 
     compression = "infer" if path.suffix.lower() in _COMPRESSED_SUFFIXES else None
@@ -185,15 +191,15 @@ def _read_lines(path: Path, max_characters: int = -1) -> Iterator[str]:
         while line := text.readline(max_characters):
             if _NOT_TEXT.search(line):
                 raise DataError(
-                    f"{path}: line {line_number} is binary or has another encoding than UTF-8; "
+                    f"{path}: line {line_number} is binary or is not encoded as UTF-8; "
                     "save the file as UTF-8 text"
                 )
-            yield line.removeprefix("\ufeff")  # files that were joined have several marks
+            yield line.removeprefix("\ufeff")  # Concatenated files contain multiple BOMs.
             line_number += line.count("\n")
 
 
 def _unwrap_rows(rows: RawRows, path: Path, report: RowReport) -> RawRows:
-    """Returns the inner rows of a file that is one object, such as `{"data": [...]}`."""
+    """Returns the nested rows if the file is one object like `{"data": [...]}`, or else `rows`."""
     first_rows = list(islice(rows, 2))
     wrapper = first_rows[0][1] if len(first_rows) == 1 else None
     key = _find_row_list(wrapper)
@@ -217,7 +223,10 @@ def _json_row(number: int, value: Any) -> tuple[str, Any]:
 
 
 def _has_json_lines(path: Path) -> bool:
-    """Returns False for one array or for indented objects, which people also name .jsonl."""
+    """Returns whether a file has one JSON value per line.
+
+    Files with a .jsonl suffix sometimes contain a single array or indented objects instead.
+    """
     pieces = filter(str.strip, _read_lines(path, PASSAGE_CHARACTERS))
     start = next(pieces, "")
     if not start.lstrip().startswith("["):
@@ -240,12 +249,12 @@ def _read_jsonl(path: Path) -> RawRows:
 
 
 def _read_json(path: Path) -> RawRows:
-    """Parses an array, or one value after another, without holding the whole file in memory."""
+    """Streams the elements of a JSON array, or a sequence of concatenated JSON values."""
     decoder = json.JSONDecoder()
     passages = read_passages(path)
     unparsed = ""
     num_rows = 0
-    # The text doubles while a value is unfinished, so a long one is not parsed again and again.
+    # The buffer doubles while a value is incomplete, which avoids quadratic parsing time.
     while more := "".join(islice(passages, 1 + len(unparsed) // PASSAGE_CHARACTERS)):
         unparsed += more
         while unparsed := unparsed.lstrip(_JSON_SEPARATORS):
@@ -261,20 +270,20 @@ def _read_json(path: Path) -> RawRows:
 
 
 def _read_csv(path: Path) -> RawRows:
-    """The delimiter is the one between the titles: a comma, a semicolon or a tab."""
+    """Yields CSV rows, detecting the delimiter (comma, semicolon or tab) from the header."""
     csv.field_size_limit(MAX_CSV_FIELD_CHARACTERS)
     lines = _read_lines(path)
     header = next(lines, "")
     delimiter = max(",;\t", key=header.count)
-    is_hint = header.strip() == f"sep={delimiter}"  # a first line for Excel
-    # Without `strict`, a stray quotation mark would swallow the rows after it.
+    is_hint = header.strip() == f"sep={delimiter}"  # Excel supports this line before the header.
+    # Without `strict`, an unmatched quote would merge the following rows into one field.
     reader = csv.reader(chain([header], lines), delimiter=delimiter, strict=True)
     try:
         if is_hint:
             next(reader)
         columns = [title.strip().lower() for title in next(reader)]
         if any(column and columns.count(column) > 1 for column in columns):
-            raise ValueError("two columns have the same title")
+            raise ValueError("two columns have the same name")
         for cells in filter(None, reader):
             row = dict(zip(columns, cells, strict=True)) if len(cells) == len(columns) else None
             yield f"line {reader.line_num}", row
@@ -282,13 +291,13 @@ def _read_csv(path: Path) -> RawRows:
         raise ValueError(f"line {reader.line_num}: {error}; check its quotation marks") from None
 
 
-# ---------------------------------------------------------------- Arrow's formats
+# ---------------------------------------------------------------- Arrow-based formats
 
 
 def _read_parquet(path: Path) -> RawRows:
     from pyarrow.parquet import ParquetFile
 
-    with path.open("rb") as file:  # `load_dataset` would take the path for a pattern
+    with path.open("rb") as file:  # `load_dataset` would interpret the path as a glob pattern.
         yield from _number_rows(ParquetFile(file).iter_batches(BATCH_ROWS, use_threads=False))
 
 
@@ -301,7 +310,7 @@ def _read_arrow(path: Path) -> RawRows:
 def _read_dataset(path: Path, split: str | None, report: RowReport) -> RawRows:
     from datasets import load_dataset, load_from_disk
 
-    with TemporaryDirectory() as lock_folder:  # HF_HOME may be shared or read-only
+    with TemporaryDirectory() as lock_folder:  # HF_HOME may be shared or read-only.
         if path.exists():
             loaded = load_from_disk(str(path))
         else:

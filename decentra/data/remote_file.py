@@ -1,4 +1,4 @@
-"""Reads parts of a file over HTTP, from a server that may be hostile. It sends no credentials."""
+"""Reads byte ranges of a file from an untrusted HTTP server, without sending credentials."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ from urllib.parse import SplitResult, urlsplit
 
 from decentra.errors import DataError
 
-TIMEOUT_S = 60.0  # the longest silence
+TIMEOUT_S = 60.0  # The socket idle timeout.
 FIRST_PAUSE_S = 1.0
 MAX_PAUSE_S = 30.0
 CHUNK_BYTES = 1 << 20
-MIN_FREE_BYTES = 1 << 30  # a copy of a file leaves this much of the disk
+MIN_FREE_BYTES = 1 << 30  # The disk space that must remain free after downloading a whole file.
 
-# urllib decodes escapes in a host before it connects, so only plain hosts can be checked.
+# urllib percent-decodes the host before connecting, so hosts with escapes cannot be validated.
 _PLAIN_SERVER = re.compile(r"([A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?")
 
 
 class _RedirectGuard(urllib.request.HTTPRedirectHandler):
-    """Keeps a server from pointing a peer at its own machine or network."""
+    """Blocks redirects to the peer's own machine or private network (SSRF protection)."""
 
     def redirect_request(self, request: Any, *details: Any) -> Any:
         answer = details[0]
-        answer.close()  # the base class would read a body of any size
+        answer.close()  # The base class would otherwise read a response body of unbounded size.
         source = urlsplit(request.full_url)
         target = urlsplit(details[-1])
         is_same_server = (source.scheme, source.netloc) == (target.scheme, target.netloc)
@@ -56,19 +56,19 @@ def _is_public(url: SplitResult) -> bool:
     except socket.gaierror:
         has_proxy = url.scheme in urllib.request.getproxies()
         if has_proxy and not urllib.request.proxy_bypass(url.netloc):
-            return True  # the proxy resolves names
+            return True  # The proxy performs DNS resolution.
         raise
     return all(ipaddress.ip_address(address).is_global for address in addresses)
 
 
 def open_url(url: str, headers: dict[str, str] | None = None) -> Any:
-    """Returns the answer to a GET request.
+    """Sends a GET request and returns the response.
 
     Raises:
-        DataError: The server redirects to a place that is not allowed.
-        OSError: It cannot be reached, or answers with an error.
+        DataError: If the URL is invalid or the server redirects to a disallowed address.
+        OSError: If the server is unreachable or returns an error status.
     """
-    opener = urllib.request.OpenerDirector()  # `build_opener` would also know file: and ftp:
+    opener = urllib.request.OpenerDirector()  # `build_opener` would also enable file: and ftp:.
     opener.add_handler(urllib.request.ProxyHandler())
     opener.add_handler(urllib.request.HTTPHandler())
     opener.add_handler(urllib.request.HTTPSHandler())
@@ -83,24 +83,27 @@ def open_url(url: str, headers: dict[str, str] | None = None) -> Any:
         error.close()
         raise
     except ValueError as error:
-        raise DataError(f"{url:.200} is or redirects to no valid URL: {error!r:.100}") from None
+        raise DataError(f"{url:.200} is or redirects to an invalid URL: {error!r:.100}") from None
 
 
 class RemoteFile(io.RawIOBase):
-    """A file at an http(s) URL. If its server cannot send parts, all of it is copied to disk.
+    """A seekable, read-only file at an http(s) URL.
+
+    If the server does not support range requests, the whole file is downloaded to a temporary file.
 
     Args:
-        url: The file.
-        num_bytes: The size that it must have; None accepts any.
-        on_outage: Gets the reason when the network or the server fails, and the file then tries
-            again without end. With None, such a fault is an error.
+        url: The URL of the file.
+        num_bytes: The expected file size, or None to accept any size.
+        on_outage: A callback that receives the reason for a transient network or server failure,
+            after which the request is retried indefinitely. If None, the failure raises DataError.
 
     Attributes:
-        size: Its size in bytes.
-        has_ranges: The server sends parts of it.
+        size: The file size in bytes.
+        has_ranges: Whether the server supports range requests.
 
     Raises:
-        DataError: The file cannot be fetched, or has another size. Reading raises it too.
+        DataError: If the file cannot be downloaded or has an unexpected size. `read` can also
+            raise this error.
     """
 
     def __init__(
@@ -180,15 +183,15 @@ class RemoteFile(io.RawIOBase):
         folder = Path(tempfile.gettempdir())
         if self.size > max(CHUNK_BYTES, shutil.disk_usage(folder).free - MIN_FREE_BYTES):
             raise DataError(
-                f"{self._url} comes only in one piece, and {folder} has no room for its "
+                f"{self._url} does not support range requests, and {folder} has no room for its "
                 f"{self.size / 1e9:.1f} GB; set TMPDIR to a folder on another disk"
             )
-        copy = tempfile.TemporaryFile()  # noqa: SIM115  # `close` closes it
+        copy = tempfile.TemporaryFile()  # noqa: SIM115  # Closed by `RemoteFile.close`.
         while copy.tell() < self.size:
             chunk = answer.read(min(CHUNK_BYTES, self.size - copy.tell()))
             if not chunk:
                 copy.close()
-                raise ConnectionError("the download has broken off")
+                raise ConnectionError("the download was interrupted")
             copy.write(chunk)
         return copy
 
@@ -198,7 +201,7 @@ class RemoteFile(io.RawIOBase):
             raise DataError(f"{self._url}: expected the size of a file, got {announced!r:.40}")
         if self.size not in (0, int(announced)):
             raise DataError(
-                f"{self._url} has {announced} bytes, and the run announces {self.size}; "
+                f"{self._url} has {announced} bytes, but the run declares {self.size}; "
                 "the dataset has changed since the run began"
             )
         self.size = int(announced)

@@ -1,4 +1,4 @@
-"""Counts what happens to the user's rows and files. No I/O."""
+"""Counts the user's rows and files that are skipped, truncated or modified during loading."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from decentra.errors import without_escapes
 
-MAX_REASONS = 20  # a template can give each row a reason of its own
+MAX_REASONS = 20  # A chat template could produce a different error message for every row.
 MAX_KEPT_ORIGINS = 100
 MAX_PRINTED_ORIGINS = 3
 MAX_PRINTED_FILES = 20
@@ -15,18 +15,18 @@ MAX_PRINTED_FILES = 20
 
 @dataclass
 class Tally:
-    """The rows or files to which one reason applies.
+    """A counter for the rows or files that are affected for the same reason.
 
     Attributes:
-        num_rows: Their number.
-        origins: Where the first of them are, such as "chats.jsonl, line 7".
+        num_rows: The number of affected rows or files.
+        origins: The locations of the first affected items, such as "chats.jsonl, line 7".
     """
 
     num_rows: int = 0
     origins: list[str] = field(default_factory=list)
 
     def describe(self, max_origins: int) -> str:
-        """Returns the first origins, and the number of the others."""
+        """Formats the first `max_origins` locations, followed by the number of remaining items."""
         shown = self.origins[:max_origins]
         num_others = self.num_rows - len(shown)
         others = f"; and {num_others} more" if num_others else ""
@@ -35,14 +35,14 @@ class Tally:
 
 @dataclass
 class RowReport:
-    """The counts of a peer's rows. As a string it is a summary for the user.
+    """Data loading statistics for a peer. `str(report)` returns a summary for the user.
 
     Attributes:
-        num_read: All rows in the files.
-        left_out: The rows that are not trained on, by reason.
-        cut: The rows of which only a part is trained on, because they are too long.
-        notes: The rows that are trained on with another change, by the change.
-        unread: The files and splits that are not read, by reason.
+        num_read: The total number of rows read.
+        left_out: The rows that are excluded from training, keyed by reason.
+        cut: The rows that are truncated because they are too long, keyed by reason.
+        notes: The rows that are used with some other modification, keyed by its description.
+        unread: The skipped files and splits, keyed by reason.
     """
 
     num_read: int = 0
@@ -59,7 +59,7 @@ class RowReport:
         cut_reason: str | None = None,
         notes: Iterable[str] = (),
     ) -> None:
-        """Counts a row, and what became of it."""
+        """Records one row, with any reason for skipping or truncating it and any notes."""
         self.num_read += 1
         if skip_reason is not None:
             add_to_tally(self.left_out, skip_reason, origin)
@@ -70,12 +70,12 @@ class RowReport:
 
     @property
     def num_left_out(self) -> int:
-        """The number of rows that are not trained on."""
+        """The number of rows that are excluded from training."""
         return sum(tally.num_rows for tally in self.left_out.values())
 
     @property
     def num_cut(self) -> int:
-        """The number of rows that are cut."""
+        """The number of truncated rows."""
         return sum(tally.num_rows for tally in self.cut.values())
 
     def __str__(self) -> str:
@@ -86,14 +86,14 @@ class RowReport:
                 origins = tally.describe(MAX_PRINTED_ORIGINS)
                 lines.append(f"  {tally.num_rows} {verb}: {reason} ({origins})")
         if self.unread:
-            lines.append("not read, unless --data names them too:")
+            lines.append("not read, unless passed to --data explicitly:")
         for reason, tally in self.unread.items():
             lines.append(f"  {tally.describe(MAX_PRINTED_FILES)}: {reason}")
         return without_escapes("\n".join(lines))
 
 
 def add_to_tally(tallies: dict[str, Tally], reason: str, origin: str) -> None:
-    """Adds a row or a file to a section of a `RowReport`, in bounded memory."""
+    """Adds a row or file to a `RowReport` section, capping the stored reasons and locations."""
     if reason not in tallies and len(tallies) >= MAX_REASONS:
         reason = "other reasons"
     tally = tallies.setdefault(reason, Tally())

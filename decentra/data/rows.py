@@ -1,6 +1,7 @@
-"""Streams the user's chats, prompts and texts as they are on disk now. Nothing is tokenized.
+"""Streams the user's chats, prompts and texts directly from disk, without caching or tokenizing.
 
-A file that the user names is read, or is an error. A file in a folder is read, or is reported.
+An unreadable file is an error if the user specified it explicitly. Unreadable files inside a folder
+are skipped and recorded in the `RowReport`.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from decentra.data.report import RowReport, add_to_tally
 from decentra.data.splits import find_evaluation_files, mentions_evaluation
 from decentra.errors import DataError
 
-NUM_SAMPLE_ROWS = 100  # one of them has to have known columns
+NUM_SAMPLE_ROWS = 100  # The columns of a file are detected from this many initial rows.
 _SPREADSHEET_SUFFIXES = (".xlsx", ".xls", ".ods", ".numbers")
 
 
@@ -34,20 +35,22 @@ def read_rows(
     *,
     needs_text: bool = False,
 ) -> Iterator[DataRow]:
-    """Yields all rows, also the unusable ones. A file that is named twice is read once.
+    """Yields all rows, including unusable rows. A file that is listed twice is read only once.
 
     Args:
-        locations: Files, folders, datasets from `save_to_disk`, or names on the Hugging Face Hub.
-            `NAME:SPLIT` chooses a split of a dataset.
-        report: Gets the files and splits that are not read.
-        columns: What the columns mean. A file that lacks them needs a known format.
-        needs_text: The model has no chat template, so an error suggests a column of plain text.
+        locations: Files, folders, datasets written by `save_to_disk`, or dataset names on the
+            Hugging Face Hub. `NAME:SPLIT` selects a split of a dataset.
+        report: The report in which skipped files and splits are recorded.
+        columns: The column roles. A file without these columns must be in a known format.
+        needs_text: Whether the model has no chat template, in which case error messages suggest
+            a plain-text column.
 
     Raises:
-        DataError: A location cannot be read, or has no rows of a known format.
+        DataError: If a location cannot be read or has no rows in a known format.
     """
     check_locations(locations)
-    sources: dict[tuple[Path, str | None], Path] = {}  # the user's spelling of each real path
+    # Maps (resolved path, split) to the path as the user wrote it.
+    sources: dict[tuple[Path, str | None], Path] = {}
     for path, split in map(split_location, locations):
         if path.is_dir() and not is_saved_dataset(path):
             files = _keep_usable(_find_split(path, split, report), report, columns, needs_text)
@@ -69,9 +72,9 @@ def read_rows(
 
 
 def check_is_one_split(locations: Sequence[str | Path]) -> None:
-    """Raises DataError if `read_rows` would leave out a folder's files for tests or validation.
+    """Raises DataError if a folder contains test or validation files that `read_rows` would skip.
 
-    Otherwise an evaluation on that folder would score its training rows.
+    Without this check, evaluating on such a folder would silently use its training split.
     """
     for path, split in map(split_location, locations):
         if split is not None or not path.is_dir() or is_saved_dataset(path):
@@ -80,12 +83,12 @@ def check_is_one_split(locations: Sequence[str | Path]) -> None:
         if evaluation_files := find_evaluation_files(names):
             raise DataError(
                 f"{path} has files for tests or validation; "
-                f"name the one to evaluate on, such as {path / min(evaluation_files)}"
+                f"specify the file to evaluate on, such as {path / min(evaluation_files)}"
             )
 
 
 def _find_split(folder: Path, split: str | None, report: RowReport) -> Iterator[Path]:
-    """Yields the files of a folder that belong to a split, by default to the training split."""
+    """Yields the files in `folder` that belong to `split`, which defaults to the training split."""
     declared_files = read_card(folder, split)
     if declared_files is None and split is not None:
         raise DataError(f"{folder} declares no splits; give --data the files of '{split}'")
@@ -100,14 +103,14 @@ def _find_split(folder: Path, split: str | None, report: RowReport) -> Iterator[
             add_to_tally(report.unread, "a test or validation split", str(path))
         else:
             if mentions_evaluation(name):
-                add_to_tally(report.notes, "a file is not taken for a test split", str(path))
+                add_to_tally(report.notes, "a file is not treated as a test split", str(path))
             yield path
 
 
 def _keep_usable(
     paths: Iterator[Path], report: RowReport, columns: ColumnMap | None, needs_text: bool
 ) -> list[Path]:
-    """Returns a folder's files of rows, or its plain texts if it has none."""
+    """Returns the readable tabular files in `paths`, or the plain-text files if there are none."""
     row_files: list[Path] = []
     text_files: list[Path] = []
     table_error: DataError | None = None
@@ -124,13 +127,16 @@ def _keep_usable(
         raise table_error
     if not row_files:
         return text_files
-    for path in text_files:  # such as a README, a licence, or the script that made the rows
-        add_to_tally(report.unread, "plain text beside files of rows", str(path))
+    for path in text_files:  # These are typically READMEs, licences or preprocessing scripts.
+        add_to_tally(report.unread, "plain text next to tabular files", str(path))
     return row_files
 
 
 def _is_table(path: Path) -> bool:
-    """Returns whether an unusable file was meant as rows. A single JSON value may be settings."""
+    """Returns whether an unusable file appears to be tabular data.
+
+    A JSON file with only one object is not considered tabular, because it may be a config file.
+    """
     if path.suffix != ".json":
         return path.suffix in _SPREADSHEET_SUFFIXES or (path.is_file() and not is_plain_text(path))
     try:
@@ -143,7 +149,7 @@ def _is_table(path: Path) -> bool:
 def _read_source(
     path: Path, split: str | None, report: RowReport, columns: ColumnMap | None, needs_text: bool
 ) -> Iterator[DataRow]:
-    """Yields at least one row, or raises DataError."""
+    """Yields the normalised rows of one file or dataset. Raises DataError if there are none."""
     if path.suffix in _SPREADSHEET_SUFFIXES:
         raise DataError(f"{path}: spreadsheets are not read; save the table as .csv, in UTF-8")
     if is_plain_text(path):

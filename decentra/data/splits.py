@@ -1,4 +1,4 @@
-"""Tells the training split of a dataset from its evaluation splits, and sizes them. No I/O."""
+"""Identifies training and evaluation splits by name, and chooses the size of a held-out set."""
 
 from __future__ import annotations
 
@@ -9,30 +9,31 @@ from pathlib import PurePath
 from decentra.config.dataset import MAX_HELD_OUT_ROWS
 from decentra.errors import DataError
 
-MIN_ROWS_TO_HOLD_OUT = 50  # fewer may be facts, of which the model should learn every one
+# Smaller datasets may be lists of facts, all of which the model should learn.
+MIN_ROWS_TO_HOLD_OUT = 50
 ROWS_PER_HELD_OUT_ROW = 10
 
-# The words that the datasets library knows.
+# These patterns match the split keywords that the datasets library recognises.
 _TRAINING = re.compile(r"(?<![a-z])train(ing)?(?![a-z])", re.IGNORECASE)
 _EVALUATION = re.compile(
     r"(?<![a-z])(test(ing)?|eval(uation)?|val(id(ation)?)?|dev)(?![a-z])",
     re.IGNORECASE,
 )
-_SHARD_NUMBER = re.compile(r"[-_ .]*\d.*")  # as in test-00000-of-00002-3fa9c1
+_SHARD_NUMBER = re.compile(r"[-_ .]*\d.*")  # Matches the suffix of test-00000-of-00002-3fa9c1.
 
 
 def count_held_out_rows(num_rows: int, min_rows: int = MIN_ROWS_TO_HOLD_OUT) -> int:
-    """Returns how many rows to hold out: none of fewer than `min_rows`."""
+    """Returns the number of rows to hold out, which is 0 if `num_rows` is below `min_rows`."""
     if num_rows < min_rows:
         return 0
     return min(num_rows // ROWS_PER_HELD_OUT_ROW, MAX_HELD_OUT_ROWS)
 
 
 def choose_split(location: str, splits: Sequence[str], wanted: str | None) -> str:
-    """Returns the wanted split of a dataset, or else its only training split.
+    """Returns the split `wanted`, or the dataset's training split if `wanted` is None.
 
     Raises:
-        DataError: There is no such split, or there are several.
+        DataError: If the requested split does not exist or there is no unique training split.
     """
     if (wanted or "train") in splits:
         return wanted or "train"
@@ -48,14 +49,14 @@ def choose_split(location: str, splits: Sequence[str], wanted: str | None) -> st
 
 
 def find_evaluation_files(names: Sequence[str]) -> set[str]:
-    """Returns the files of a folder that are laid out as a test or validation split.
+    """Returns the files whose paths identify them as a test or validation split.
 
-    A word in a name is not enough: `blood-test.jsonl` is ordinary data. The word must be the whole
-    name (`test.jsonl`), or the file must have a twin for training (`qa_dev.csv` and `qa_train.csv`,
-    or `test/a.txt` and `train/b.txt`).
+    A keyword in the file name is not sufficient, so `blood-test.jsonl` is ordinary data. Either the
+    keyword must be the whole stem (`test.jsonl`), or there must be a corresponding training file
+    (`qa_dev.csv` and `qa_train.csv`, or `test/a.txt` and `train/b.txt`).
 
     Args:
-        names: The paths of all files, relative to the folder.
+        names: The paths of all files in a folder, relative to that folder.
     """
     training_patterns = {pattern for name in names for pattern in _patterns(name, _TRAINING)}
     evaluation_files = set()
@@ -68,12 +69,15 @@ def find_evaluation_files(names: Sequence[str]) -> set[str]:
 
 
 def mentions_evaluation(name: str) -> bool:
-    """Returns whether a path has a word such as `test` or `dev`."""
+    """Returns whether a path contains an evaluation keyword, such as `test` or `dev`."""
     return _EVALUATION.search(name) is not None
 
 
 def _patterns(name: str, word: re.Pattern[str]) -> Iterator[str]:
-    """Yields what the files of all splits share: `data/*_sft` for `data/test_sft-0.parquet`."""
+    """Yields split-independent patterns for a path by replacing each split keyword with `*`.
+
+    For example, `data/test_sft-0.parquet` yields `data/*_sft`.
+    """
     for match in word.finditer(name):
         rest_of_name = re.split(r"[/.]", name[match.end() :])[0]
         yield f"{name[: match.start()]}*{_SHARD_NUMBER.sub('', rest_of_name)}"

@@ -540,7 +540,7 @@ def test_a_named_file_without_rows_is_refused(tmp_path: Path) -> None:
         ("a.txt.gz", b"\x1f\x8b", "cannot be read"),
         ("a.csv", b'text\n"open\nnext\n', "check its quotation marks"),
         ("a.tsv", b'prompt\tcompletion\n"Hi" he said\tb', "line 2: "),
-        ("a.csv", b"text,Text\na,b", "the same title"),
+        ("a.csv", b"text,Text\na,b", "the same name"),
     ],
 )
 def test_an_unusable_text_file_is_refused(

@@ -366,7 +366,7 @@ def test_a_folder_with_splits_does_not_validate_on_its_training_rows(
 ) -> None:
     for name in ("train.jsonl", "validation.jsonl"):
         write_jsonl(tmp_path / name, numbered_chats(4))
-    with pytest.raises(DataError, match=r"name the one to evaluate on, such as .*validation"):
+    with pytest.raises(DataError, match=r"specify the file to evaluate on, such as .*validation"):
         run.prepare_rows([tmp_path], {}, eval_data=[tmp_path])
 
 
