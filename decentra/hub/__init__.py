@@ -1,1 +1,1 @@
-"""Downloads a model's files, and checks them wherever they come from. Begin with `sanitiser`."""
+"""Downloads model files and validates them regardless of their source. See `sanitiser` first."""

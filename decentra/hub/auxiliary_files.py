@@ -1,7 +1,8 @@
-"""The files that accompany a model's weights, such as its tokenizer, chat template and licence.
+"""Handles a model's auxiliary files, such as its tokenizer, chat template and licence.
 
-They go wherever the model goes, and `sanitiser` decides which of them may. A run stores each file
-in parts of at most `PART_BYTES`. Each part is a blob, and the manifest lists their digests.
+The auxiliary files that `sanitiser` allows are always distributed with the model. A run splits
+each file into parts of at most `PART_BYTES`. Each part is stored as a content-addressed blob,
+and the manifest lists the digests of the parts.
 """
 
 from __future__ import annotations
@@ -24,13 +25,14 @@ PART_BYTES = 64 << 20
 def split_into_blobs(
     files: Mapping[str, bytes],
 ) -> tuple[dict[str, tuple[Digest, ...]], dict[Digest, bytes]]:
-    """Splits files into the blobs of a run.
+    """Splits files into parts that a run stores as blobs.
 
     Args:
-        files: The contents of each file, by name.
+        files: The file contents, keyed by file name.
 
     Returns:
-        The digests of each file's parts, for `Manifest.files`; and the parts by their digests.
+        A tuple of two dictionaries. The first maps each file name to the digests of its parts,
+        as in `Manifest.files`. The second maps each digest to the contents of the part.
     """
     digests_by_file = {}
     blobs: dict[Digest, bytes] = {}
@@ -46,7 +48,7 @@ def split_into_blobs(
 def missing_licence_files(
     files: Mapping[str, object], others: Iterable[Mapping[str, bytes]]
 ) -> dict[str, bytes]:
-    """Returns the licence files of other models that `files` lacks, under names that are free."""
+    """Returns the licence texts in `others` that are not in `files`, keyed by unused file names."""
     texts = [other[name] for other in others for name in filter(sanitiser.is_licence_file, other)]
     new_texts = [text for text in dict.fromkeys(texts) if text not in files.values()]
     names = (f"LICENSE-{''.join(letters)}" for letters in product(ascii_uppercase, repeat=3))
@@ -54,7 +56,7 @@ def missing_licence_files(
 
 
 def read_stop_tokens(files: Mapping[str, bytes]) -> list[int]:
-    """Returns the tokens at which the model of these sanitised files stops writing."""
+    """Returns the EOS token ids from a model's sanitised generation config or model config."""
     config = json.loads(files.get(CONFIG_FILE, b"{}"))
     generation = json.loads(files.get(GENERATION_CONFIG, b"{}"))
     for settings in (generation, config, config.get("text_config")):
@@ -67,54 +69,54 @@ def read_stop_tokens(files: Mapping[str, bytes]) -> list[int]:
 
 
 def with_stop_tokens(files: Mapping[str, bytes], tokens: Iterable[int]) -> dict[str, bytes]:
-    """Returns the file that makes this model stop at these tokens, by its name."""
+    """Returns the generation config with `tokens` as its EOS token ids, keyed by its file name."""
     settings = json.loads(files.get(GENERATION_CONFIG, b"{}"))
     settings["eos_token_id"] = list(dict.fromkeys(tokens))
     return {GENERATION_CONFIG: json.dumps(settings, indent=2).encode()}
 
 
 def files_to_fetch(manifest: Manifest) -> list[str]:
-    """Returns the names of a run's files that the sanitiser allows. No peer asks for others."""
+    """Returns the names of the run's allowlisted files, the only files that peers download."""
     return [name for name in manifest.files if sanitiser.is_run_file(name)]
 
 
 def small_files_to_fetch(manifest: Manifest) -> list[str]:
-    """Returns `files_to_fetch` without weights.
+    """Returns the result of `files_to_fetch`, excluding weight files.
 
     Raises:
-        IntegrityError: They are larger than those of any real model.
+        IntegrityError: If the total size of these files exceeds `MAX_SMALL_FILES_BYTES`.
     """
     names = [name for name in files_to_fetch(manifest) if name in manifest.small_files]
     num_bytes = sum(manifest.file_sizes.get(name, 0) for name in names)
     if num_bytes > MAX_SMALL_FILES_BYTES:
         raise IntegrityError(
-            f"run '{manifest.name}' has {num_bytes} bytes of files beside its weights; "
-            f"expected {MAX_SMALL_FILES_BYTES} at most. Tell its organiser"
+            f"run '{manifest.name}' has {num_bytes} bytes of files besides its weights; "
+            f"expected {MAX_SMALL_FILES_BYTES} at most. Contact its organiser"
         )
     return names
 
 
 def check_part(manifest: Manifest, name: str, index: int, part: bytes) -> None:
-    """Checks a downloaded part against the size that the manifest announces for its file.
+    """Checks a downloaded part against the file size declared in the manifest.
 
     Args:
         manifest: The run's manifest.
-        name: The file's name.
-        index: The position of the part in the file, from 0.
-        part: Its contents.
+        name: The file name.
+        index: The zero-based position of the part in the file.
+        part: The contents of the part.
 
     Raises:
-        IntegrityError: The part has another size, or the file has another number of parts.
+        IntegrityError: If the part size or the number of parts does not match the declared size.
     """
     num_bytes = manifest.file_sizes.get(name, 0)
     expected_bytes = min(PART_BYTES, num_bytes - index * PART_BYTES)
     if len(manifest.files[name]) != _count_parts(num_bytes) or len(part) != expected_bytes:
         raise IntegrityError(
             f"{name} of run '{manifest.name}' does not have the {num_bytes} bytes that the run "
-            "announces. Tell its organiser"
+            "declares. Contact its organiser"
         )
 
 
 def _count_parts(num_bytes: int) -> int:
-    """An empty file has one empty part."""
+    """Returns the number of parts for a file of this size. An empty file has one empty part."""
     return max(1, (num_bytes + PART_BYTES - 1) // PART_BYTES)

@@ -1,11 +1,13 @@
-"""Decides which entries of a config.json pass the sanitiser. Nothing is built or fetched.
+"""The sanitiser's allowlist for config.json. This module builds no model and downloads nothing.
 
-A key passes if the installed transformers reads it for this family of models: it is a field of the
-configuration class, or the family's source code names it. So older keys such as `rope_theta` stay,
-and dropping the others changes nothing that this installation computes.
+A key is allowed if the installed transformers version reads it for the model family, which means
+that the key is a field of the config class or appears in the family's source code. Legacy keys
+such as `rope_theta` are therefore retained, and dropping the other keys does not change the
+model's output under the installed version.
 
-A value passes if it is made of numbers, booleans and plain words. Such a value cannot name a file,
-a repository or a module. The kernels for attention and experts are always the caller's choice.
+A value is allowed if it consists of numbers, booleans and plain words (strings without characters
+such as dots and slashes), so it cannot refer to a file, a repository or a Python module. Keys that
+select attention or expert kernels are always dropped, because the caller chooses the kernels.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ _VERSION = re.compile(r"\d[\w.+]{0,40}", re.ASCII)
 _MODULE_PATTERN = re.compile(r"[^/@]*")
 _NAMED_IN_FAMILY = re.compile(r"""["'](\w+)["']|(?:config|self)\.(\w+)""")
 _READ_FROM_CONFIG = re.compile(r"""config, ["'](\w+)["']|config\.(\w+)""")
-# Code of transformers that computes for all families.
+# These transformers source files are shared by all model families.
 _SHARED_SOURCES = (
     "cache_utils.py",
     "masking_utils.py",
@@ -39,7 +41,7 @@ _SHARED_SOURCES = (
     "integrations/moe.py",
     "loss/loss_utils.py",
 )
-# Keys that the base classes read, beside their fields.
+# The base classes read these keys in addition to their declared fields.
 _COMMON_KEYS = (
     "model_type",
     "torch_dtype",
@@ -69,14 +71,14 @@ _COMMON_KEYS = (
 
 
 def filter_config(values: Mapping[str, Any], dropped: list[str]) -> Json:
-    """Returns the entries of a config.json that pass.
+    """Returns the allowed entries of a config.json.
 
     Args:
         values: The parsed file.
-        dropped: Gets the path of each entry that does not pass.
+        dropped: An output list to which the path of each dropped entry is appended.
 
     Raises:
-        IntegrityError: The model is quantised with a method that is not allowed.
+        IntegrityError: If the model uses an unsupported quantization method.
     """
     return _filter_section(values, _config_class(values.get("model_type")), dropped, "")
 
@@ -87,13 +89,14 @@ def filter_plain_entries(
     dropped: list[str],
     path: str = "",
 ) -> Json:
-    """Returns the entries, at any depth, that are made of numbers, booleans and plain words.
+    """Recursively filters a JSON object, retaining only numbers, booleans and plain words.
 
     Args:
         values: A JSON object.
-        known: The keys that may have words; any key may have numbers. None: all may have words.
-        dropped: Gets the path of each entry that does not pass.
-        path: The path of `values` in its file, with a dot at its end.
+        known: The keys that may have string values, or None to allow strings for all keys.
+            Numeric values are allowed for unknown keys as well.
+        dropped: An output list to which the path of each dropped entry is appended.
+        path: The dotted path of `values` within its file, including a trailing dot.
     """
     allowed = {}
     for key, value in values.items():
@@ -101,7 +104,7 @@ def filter_plain_entries(
         is_private = key.startswith("_")
         may_have_words = (known is None or is_known) and not is_private
         if key == "__float__" and value in ("Infinity", "-Infinity", "NaN"):
-            allowed[key] = value  # how transformers writes what JSON lacks
+            allowed[key] = value  # transformers encodes non-finite floats in this form.
         elif _chooses_code(key) or (is_private and not is_known):
             dropped.append(path + key)
         elif isinstance(value, dict):
@@ -116,7 +119,7 @@ def filter_plain_entries(
 
 
 def all_text_matches(value: Any, pattern: re.Pattern[str] | None) -> bool:
-    """Returns whether all strings in a JSON value match a pattern. None allows no strings."""
+    """Returns whether all strings in a JSON value match `pattern`. None disallows all strings."""
     if isinstance(value, dict):
         return all(all_text_matches(item, pattern) for item in value.values())
     if isinstance(value, list):
@@ -144,7 +147,10 @@ def _filter_section(
     dropped: list[str],
     path: str,
 ) -> Json:
-    """Without a class, as for a user's own architecture, any key with a plain value passes."""
+    """Returns the allowed entries of a config or sub-config of type `config_class`.
+
+    If `config_class` is None, as for a custom architecture, any key with a plain value is allowed.
+    """
     known = None if config_class is None else _known_keys(config_class)
     sections = {} if config_class is None else config_class.sub_configs
     allowed = {}
@@ -161,7 +167,7 @@ def _filter_section(
         elif _is_description(key, value):
             allowed[key] = value
         elif key in ("dtype", "torch_dtype") and value is not None and str(value) not in DTYPES:
-            dropped.append(path + key)  # transformers would take any attribute of torch
+            dropped.append(path + key)  # transformers would accept any attribute name of `torch`.
         else:
             allowed |= filter_plain_entries({key: value}, known, dropped, path)
     return allowed
@@ -181,7 +187,7 @@ def _filter_layers(
 
 
 def _is_description(key: str, value: Any) -> bool:
-    """Returns whether an entry is text that transformers only stores, which may be any text."""
+    """Returns whether an entry is metadata that transformers only stores, such as label names."""
     if key == "transformers_version":
         return all_text_matches(value, _VERSION) and isinstance(value, str)
     if key in ("id2label", "label2id") and isinstance(value, dict):
@@ -197,7 +203,7 @@ def _config_class(model_type: Any) -> Any:
 
 
 def _section_class(config_class: Any, key: str, values: Mapping[str, Any]) -> Any:
-    """Returns the class of a configuration inside another one, such as `text_config`."""
+    """Returns the config class of a nested sub-config, such as `text_config`."""
     from transformers import PreTrainedConfig
 
     if issubclass(config_class.sub_configs[key], PreTrainedConfig):
@@ -208,22 +214,22 @@ def _section_class(config_class: Any, key: str, values: Mapping[str, Any]) -> An
 
 @cache
 def _known_keys(config_class: Any) -> frozenset[str]:
-    """Returns the keys that the installed transformers reads in a configuration of this class."""
+    """Returns the keys that the installed transformers version reads for `config_class`."""
     import transformers
 
     library = Path(transformers.__file__).parent
     shared_sources = [library / name for name in _SHARED_SOURCES]
     named = _find_names(shared_sources, _READ_FROM_CONFIG)
-    base_classes = config_class.__mro__[:-1]  # without `object`, which has no file
+    base_classes = config_class.__mro__[:-1]  # Skip `object`, which has no source file.
     for family in {Path(inspect.getfile(base)).parent for base in base_classes}:
         if family.parent == library / "models":
             sources = [*family.glob("configuration_*.py"), *family.glob("modeling_*.py")]
             named |= _find_names(sources, _NAMED_IN_FAMILY)
-    # An entry becomes an attribute of the configuration, and would hide a method of that name.
+    # Entries become attributes of the config object, so they must not shadow its methods.
     keys = {name for name in named if not _is_part_of_class(config_class, name)}
     keys |= {field.name for field in dataclasses.fields(config_class)}
     keys |= {*config_class.attribute_map, *config_class.attribute_map.values(), *_COMMON_KEYS}
-    # Older files have the keys of the sections at the top.
+    # Older files store the sub-config keys at the top level.
     for section_class in config_class.sub_configs.values():
         if dataclasses.is_dataclass(section_class):
             keys |= {field.name for field in dataclasses.fields(section_class)}
@@ -249,22 +255,27 @@ def _find_names(sources: Iterable[Path], pattern: re.Pattern[str]) -> set[str]:
 
 
 def _filter_quantization(values: Mapping[str, Any], dropped: list[str], path: str) -> Json:
-    """Dropping the whole entry would change what the weights mean, so another method is refused."""
+    """Returns the allowed entries of a `quantization_config`.
+
+    Raises:
+        IntegrityError: If the quantization method is unsupported. The section cannot simply be
+            dropped, because the weights would then be misinterpreted.
+    """
     from transformers.quantizers.auto import AUTO_QUANTIZATION_CONFIG_MAPPING
 
-    method = values.get("quant_method", "bitsandbytes")  # its older files name none
+    method = values.get("quant_method", "bitsandbytes")  # Older bitsandbytes files omit this key.
     if method not in QUANTIZATION_METHODS:
         raise IntegrityError(
             f"the model is quantised with {method!r:.40}, and decentra loads only "
-            f"{', '.join(QUANTIZATION_METHODS)}; take the model in 16 or 32 bits"
+            f"{', '.join(QUANTIZATION_METHODS)}; use a 16-bit or 32-bit checkpoint"
         )
     known = {"quant_method"}
-    # transformers lists bitsandbytes once for each width, with the same class.
+    # transformers registers the same bitsandbytes class once per bit width.
     listed_name = "bitsandbytes_4bit" if method == "bitsandbytes" else method
     for base in AUTO_QUANTIZATION_CONFIG_MAPPING[listed_name].__mro__:
         constructor = inspect.getattr_static(base, "__init__")
         known |= set(inspect.signature(constructor).parameters)
-    known -= {"self", "args", "kwargs", "tokenizer", "dataset"}  # the last two are for calibration
+    known -= {"self", "args", "kwargs", "tokenizer", "dataset"}  # The last two are for calibration.
     allowed = {}
     for key, value in values.items():
         if key in known and not _chooses_code(key) and all_text_matches(value, _MODULE_PATTERN):

@@ -1,10 +1,10 @@
-"""Downloads a model's files from the Hugging Face Hub into its cache.
+"""Downloads model files from the Hugging Face Hub into the local Hub cache.
 
-Only files with names that the sanitiser allows are fetched, each after its size was checked. Their
-contents pass the sanitiser when they are loaded.
+Only files whose names the sanitiser allows are downloaded, and their sizes are checked first.
+The file contents are sanitised later, when they are loaded.
 
-A Hub that has never given a model's configuration is reported at once. After that, an outage only
-delays the download.
+If the first request, which fetches the model config, fails, the error is reported immediately.
+Later requests are retried, so an outage only delays the download.
 """
 
 from __future__ import annotations
@@ -33,21 +33,24 @@ from decentra.storage.files import check_free_disk
 
 MAX_AUXILIARY_FILES = 64
 LISTING_TIMEOUT_S = 60.0
-NO_MODEL = "no such folder, and the Hugging Face Hub gives no model"
-NO_WEIGHTS = "the Hugging Face Hub gives no weights in safetensors; other formats can hold code"
+NO_MODEL = "no such folder, and no model on the Hugging Face Hub"
+NO_WEIGHTS = "the Hugging Face Hub has no weights in safetensors; other formats can contain code"
 _EARLIER_DOWNLOAD = (sanitiser.TOKENIZER_CONFIG, sanitiser.ADAPTER_WEIGHTS)
 
 
 def resolve_model(model: str, *, with_weights: bool) -> tuple[Path, str | None]:
-    """Returns a model's folder with its small files, and `owner/name@commit` if it is on the Hub.
+    """Resolves a model to a local folder, downloading its config and auxiliary files if needed.
 
     Args:
-        model: A folder, or a name on the Hub with an optional `@revision`.
-        with_weights: Also download the weights.
+        model: A local folder, or a Hub repository name with an optional `@revision`.
+        with_weights: Whether to download the weights as well.
+
+    Returns:
+        The folder and the pinned name `owner/name@commit`. The name is None for a local model.
 
     Raises:
-        ConfigError: There is no such model, or the disk has no room for it.
-        IntegrityError: A file is larger than files of its kind are.
+        ConfigError: If the model does not exist or there is not enough disk space.
+        IntegrityError: If a file exceeds its size limit.
     """
     local = _local_folder(model)
     if local is not None:
@@ -56,7 +59,7 @@ def resolve_model(model: str, *, with_weights: bool) -> tuple[Path, str | None]:
         name, _, revision = model.partition("@")
         folder = _download(name, revision or None, [CONFIG_FILE])
         full_name, file_names = _list_files(name, folder)
-        if full_name != name:  # older models also have a name without an owner
+        if full_name != name:  # Older models also have an alias without an owner.
             folder = _download(full_name, folder.name, [CONFIG_FILE])
         auxiliary_files = sorted(filter(sanitiser.is_auxiliary_file, file_names))[
             :MAX_AUXILIARY_FILES
@@ -70,14 +73,14 @@ def resolve_model(model: str, *, with_weights: bool) -> tuple[Path, str | None]:
 
 
 def download_config(source: Path | str) -> Path:
-    """Returns the folder with a model's config.json, and downloads only that file.
+    """Returns the folder that contains a model's config.json, downloading only that file.
 
     Args:
-        source: A folder, or a name on the Hub with an optional `@revision`.
+        source: A local folder, or a Hub repository name with an optional `@revision`.
 
     Raises:
-        ConfigError: There is no such model.
-        IntegrityError: The file is too large.
+        ConfigError: If the model does not exist.
+        IntegrityError: If the file is too large.
     """
     local = _local_folder(source)
     if local is not None:
@@ -88,15 +91,15 @@ def download_config(source: Path | str) -> Path:
 
 
 def download_weights(source: Path | str, max_bytes: int | None = None) -> Path:
-    """Returns the folder with a model's weights, and downloads those that the cache lacks.
+    """Returns the folder that contains a model's weights, downloading any uncached shards.
 
     Args:
-        source: A folder, or `owner/name@commit` on the Hub.
-        max_bytes: The most that may be downloaded; default: what the disk has room for.
+        source: A local folder, or `owner/name@commit` on the Hub.
+        max_bytes: The maximum download size. By default, only free disk space limits the size.
 
     Raises:
-        ConfigError: The Hub does not give them, or the disk has no room for them.
-        IntegrityError: They are larger than `max_bytes`, or not in safetensors.
+        ConfigError: If the weights cannot be downloaded or there is not enough disk space.
+        IntegrityError: If the weights exceed `max_bytes` or are not in safetensors format.
     """
     local = _local_folder(source)
     if local is not None:
@@ -114,14 +117,14 @@ def download_weights(source: Path | str, max_bytes: int | None = None) -> Path:
 
 
 def _download_adapter(source: str) -> Path:
-    """Returns the folder with an adapter and its model card, and downloads them if necessary.
+    """Returns the folder that contains an adapter and its model card, downloading them if needed.
 
     Args:
-        source: A folder, or a name on the Hub with an optional `@revision`.
+        source: A local folder, or a Hub repository name with an optional `@revision`.
 
     Raises:
-        ConfigError: There is no such adapter, or the disk has no room for it.
-        IntegrityError: Its configuration does not pass the sanitiser.
+        ConfigError: If the adapter does not exist or there is not enough disk space.
+        IntegrityError: If the sanitiser rejects the adapter config.
     """
     local = _local_folder(source)
     if local is not None:
@@ -129,23 +132,22 @@ def _download_adapter(source: str) -> Path:
     name, _, revision = source.partition("@")
     with map_hub_errors(source, "no such folder, and no adapter on the Hugging Face Hub"):
         folder = _download(name, revision or None, [sanitiser.ADAPTER_CONFIG])
-        sanitiser.read(
-            folder, sanitiser.ADAPTER_CONFIG
-        )  # refuses an adapter before its weights are fetched
+        # Validate the config first, so that the weights of a rejected adapter are not downloaded.
+        sanitiser.read(folder, sanitiser.ADAPTER_CONFIG)
         notes = [README_FILE, sanitiser.PROMPT_FORMAT_FILE, ROW_ARGUMENTS_FILE, EMBEDDINGS_FILE]
         _download_if_listed(name, folder, notes)
         return _download(name, folder.name, [sanitiser.ADAPTER_WEIGHTS])
 
 
 def download_model_or_adapter(source: str) -> Path:
-    """Returns the folder of a repository, with its weights, its tokenizer and its card.
+    """Downloads a model or adapter with its tokenizer and model card, and returns the folder.
 
     Args:
-        source: A name on the Hub with an optional `@revision`.
+        source: A Hub repository name with an optional `@revision`.
 
     Raises:
-        ConfigError: There is no such model or adapter, or the disk has no room for it.
-        IntegrityError: A file is larger than files of its kind are.
+        ConfigError: If the model or adapter does not exist, or there is not enough disk space.
+        IntegrityError: If a file exceeds its size limit.
     """
     folder = find_adapter(source)
     if folder is None:
@@ -155,14 +157,16 @@ def download_model_or_adapter(source: str) -> Path:
 
 
 def find_adapter(source: str) -> Path | None:
-    """Returns the folder of an adapter with its tokenizer, or None if `source` is no adapter.
+    """Returns the folder of an adapter and its tokenizer, or None if `source` is not an adapter.
+
+    An adapter on the Hub is downloaded first.
 
     Args:
-        source: A folder, or a name on the Hub with an optional `@revision`.
+        source: A local folder, or a Hub repository name with an optional `@revision`.
 
     Raises:
-        ConfigError: The Hub has this adapter, and does not give its weights in safetensors.
-        IntegrityError: Its configuration does not pass the sanitiser.
+        ConfigError: If the adapter is on the Hub but its safetensors weights cannot be downloaded.
+        IntegrityError: If the sanitiser rejects the adapter config.
     """
     local = _local_folder(source)
     if local is not None:
@@ -172,7 +176,7 @@ def find_adapter(source: str) -> Path | None:
         with map_hub_errors(source, NO_MODEL):
             _download(name, revision or None, [sanitiser.ADAPTER_CONFIG])
     except ConfigError:
-        return None  # if the Hub has failed, asking it for a model reports that
+        return None  # If the Hub is down, the subsequent request for a model reports the error.
     folder = _download_adapter(source)
     with map_hub_errors(source, NO_MODEL):
         _, listed = _list_files(name, folder)
@@ -182,17 +186,21 @@ def find_adapter(source: str) -> Path | None:
 
 
 def download_extras(folder: Path, hub: str, file_names: Collection[str]) -> None:
-    """Adds those of some small files that exist to a folder that `resolve_model` returned.
+    """Downloads optional files into a folder from `resolve_model`, skipping files that are absent.
 
     Raises:
-        ConfigError: The Hub lists one and does not give it.
+        ConfigError: If the repository lists one of the files but the download fails.
     """
-    with map_hub_errors(hub, f"the Hugging Face Hub gives no {' or '.join(file_names)}"):
+    with map_hub_errors(hub, f"the Hugging Face Hub did not provide {' or '.join(file_names)}"):
         _download_if_listed(hub.partition("@")[0], folder, file_names)
 
 
 def _local_folder(source: Path | str) -> Path | None:
-    """A run names its model as `owner/name@commit`, and that is never taken for a path."""
+    """Returns `source` as a local folder, or None if it should be looked up on the Hub.
+
+    A string of the form `owner/name@commit`, which is how a run specifies its model, is never
+    treated as a local path.
+    """
     if isinstance(source, Path):
         return source
     folder = Path(source).expanduser()
@@ -204,9 +212,11 @@ def _local_folder(source: Path | str) -> Path | None:
 def _list_files(
     name: str, folder: Path, sufficient: Collection[str] = _EARLIER_DOWNLOAD
 ) -> tuple[str, list[str]]:
-    """Returns a repository's name with its owner, and the files of the commit in `folder`.
+    """Returns a repository's full name (with the owner) and its files at the commit of `folder`.
 
-    Without the Hub it lists no files if `folder` has one of the `sufficient` ones, and else waits.
+    If the request fails and `folder` already contains one of the `sufficient` files, the returned
+    file list is empty. Otherwise the request is retried until the Hub is available. The list is
+    also empty in offline mode.
     """
     from huggingface_hub import HfApi, constants
 
@@ -216,7 +226,7 @@ def _list_files(
     is_optional = any((folder / file_name).is_file() for file_name in sufficient)
     try:
         info = request() if is_optional else outlast_outages(request)
-    except Exception:  # the Hub's client raises errors of a dozen classes
+    except Exception:  # The Hub client raises many unrelated exception types.
         if not is_optional:
             raise
         return name, []
@@ -243,7 +253,7 @@ def _download(
     file_names: Collection[str],
     max_bytes: int | None = None,
 ) -> Path:
-    """Downloads some files if all of them fit. Returns the commit's folder in the cache."""
+    """Checks the file sizes, downloads the files and returns the snapshot folder in the cache."""
     attempt = partial(_try_download, name, revision, file_names, max_bytes)
     is_first_request = set(file_names) in ({CONFIG_FILE}, {sanitiser.ADAPTER_CONFIG})
     return attempt() if is_first_request else outlast_outages(attempt)
@@ -288,12 +298,12 @@ def _check_sizes(name: str, sizes: Mapping[str, int], max_bytes: int | None) -> 
     small_bytes = sum(small_sizes.values())
     if small_bytes > sanitiser.MAX_SMALL_FILES_BYTES:
         raise IntegrityError(
-            f"{name} has {small_bytes} bytes of files beside its weights; "
+            f"{name} has {small_bytes} bytes of files besides its weights; "
             f"expected {sanitiser.MAX_SMALL_FILES_BYTES} at most"
         )
     total_bytes = sum(sizes.values())
     if max_bytes is not None and total_bytes > max_bytes:
         raise IntegrityError(
-            f"the weights of {name} have {total_bytes} bytes, and a model of the announced size "
+            f"the weights of {name} have {total_bytes} bytes, but a model of the declared size "
             f"has {max_bytes} at most; ask whoever gave you this model"
         )

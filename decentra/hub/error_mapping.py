@@ -1,4 +1,4 @@
-"""Turns the errors of the Hub's client into messages with the Hub's reason and a remedy."""
+"""Converts Hugging Face Hub client errors into messages that give the cause and a remedy."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ LOG_IN = "log in with 'hf auth login' or set HF_TOKEN"
 
 @contextmanager
 def map_hub_errors(source: object, if_missing: str) -> Iterator[None]:
-    """Turns an error of the Hub's client into a ConfigError.
+    """Converts Hub client errors that are raised inside the context into ConfigError.
 
     Args:
-        source: The name on the Hub, with an optional `@revision`.
-        if_missing: What to say if the name may be wrong, or a file is not there.
+        source: The Hub repository name, with an optional `@revision`.
+        if_missing: The message to use if the repository or a file was not found.
     """
     try:
         yield
     except DecentraError:
         raise
-    except Exception as error:  # the Hub's client raises errors of a dozen classes
+    except Exception as error:  # The Hub client raises many unrelated exception types.
         raise ConfigError(f"{source}: {explain_hub_error(error, source, if_missing)}") from None
 
 
 def explain_hub_error(error: BaseException, source: object, if_missing: str) -> str:
-    """Returns what went wrong, why, and what to do. `map_hub_errors` describes the arguments."""
+    """Returns a message with the cause of `error` and a remedy. See `map_hub_errors`."""
     from huggingface_hub import constants, errors
 
     if is_disk_full(error):
@@ -38,14 +38,14 @@ def explain_hub_error(error: BaseException, source: object, if_missing: str) -> 
             f"the disk of {constants.HF_HUB_CACHE} is full, so the download has stopped. "
             "Free some space, or set HF_HOME to a folder on another disk, and try again"
         )
-    # The client wraps the Hub's answer in errors such as "not found in the cache".
+    # The client wraps the HTTP error in other errors, such as "not found in the cache".
     causes = list(causes_of(error))
     for cause in causes:
         if isinstance(cause, errors.HfHubHTTPError):
             return _explain_answer(cause, str(source).partition("@")[0], if_missing)
     if constants.is_offline_mode():
         return (
-            f"{if_missing}: HF_HUB_OFFLINE is set, and the cache lacks a file. "
+            f"{if_missing}: HF_HUB_OFFLINE is set, and a file is missing from the cache. "
             "Check the name, or unset that variable"
         )
     for cause in causes:
@@ -59,7 +59,7 @@ def explain_hub_error(error: BaseException, source: object, if_missing: str) -> 
 
 
 def describe_outage(error: BaseException) -> str | None:
-    """Returns the reason of an error that may pass by itself, and None for any other."""
+    """Returns a short description of `error` if it is transient, or None otherwise."""
     from huggingface_hub import constants, errors
 
     if constants.is_offline_mode() or isinstance(error, DecentraError):
@@ -76,7 +76,7 @@ def describe_outage(error: BaseException) -> str | None:
 
 
 def _explain_answer(error: Any, name: str, if_missing: str) -> str:
-    """Explains a `HfHubHTTPError`."""
+    """Returns a user-facing message for an `HfHubHTTPError`."""
     from huggingface_hub import constants, errors
 
     status = error.response.status_code
@@ -84,7 +84,7 @@ def _explain_answer(error: Any, name: str, if_missing: str) -> str:
     if isinstance(error, errors.GatedRepoError):
         return (
             f"access is gated. Accept the terms at {constants.ENDPOINT}/{name}, and {LOG_IN}; "
-            f"every peer has to. {reason}"
+            f"every peer needs access. {reason}"
         )
     if isinstance(error, errors.RepositoryNotFoundError):
         return f"{if_missing}. Check the name; if it is private, {LOG_IN}. {reason}"
@@ -98,12 +98,13 @@ def _explain_answer(error: Any, name: str, if_missing: str) -> str:
             f"for a higher limit, {LOG_IN}. {reason}"
         )
     if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-        return f"the Hugging Face Hub has a fault ({status}); try again later. {reason}"
+        return f"the Hugging Face Hub had a server error ({status}); try again later. {reason}"
     return f"{if_missing}. {reason}"
 
 
 def _is_network_error(error: BaseException) -> bool:
-    """Goes by the name of the class, since the client's HTTP library differs between versions."""
+    """Returns whether `error` is a transport, connection or timeout error."""
+    # Compare class names, because different client versions use different HTTP libraries.
     class_names = {base.__name__ for base in type(error).__mro__}
     return not class_names.isdisjoint({"TransportError", "ConnectionError", "TimeoutError"})
 

@@ -1,7 +1,8 @@
-"""Reads and writes the safetensors files and the JSON files of a model's folder.
+"""Reads and writes the safetensors and JSON files in a model folder.
 
-Tensors pass one at a time, so a model may be larger than memory. Nothing is unpickled. A folder has
-either `model.safetensors`, or shards with `model.safetensors.index.json`.
+Tensors are streamed one at a time, so a model may be larger than the available memory. Pickle
+files are never loaded. A folder contains either `model.safetensors` or multiple shards with a
+`model.safetensors.index.json`.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ WEIGHTS_FILE = "model.safetensors"
 ROW_ARGUMENTS_FILE = "row_arguments.json"
 EMBEDDINGS_FILE = "question_embeddings.safetensors"
 README_FILE = "README.md"
-BASE_FOLDER = "base"  # inside an exported adapter, for a base model that only the host has
+# An exported adapter stores its base model in this subfolder if only the host has that model.
+BASE_FOLDER = "base"
 SHARD_BYTES = 2 << 30
 MAX_JSON_BYTES = 64 << 20
 
@@ -36,25 +38,25 @@ _WEIGHTS_NAME = re.compile(r"\w[\w.-]{0,200}\.safetensors", re.ASCII)
 
 
 def is_weights_name(name: object) -> bool:
-    """Returns whether a name is that of a safetensors file, without a folder."""
+    """Returns whether `name` is a safetensors file name without a directory component."""
     return isinstance(name, str) and _WEIGHTS_NAME.fullmatch(name) is not None
 
 
 def hash_file(path: Path) -> str:
-    """Returns the SHA-256 of a file in hexadecimal digits."""
+    """Returns the hex-encoded SHA-256 hash of a file."""
     with open(path, "rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def parse_json(data: bytes, origin: str) -> dict[str, Any]:
-    """Returns the JSON object in one of a model's files.
+    """Parses the contents of a model file as a JSON object.
 
     Args:
-        data: The contents of the file.
-        origin: Names the file in errors.
+        data: The file contents.
+        origin: The name of the file in error messages.
 
     Raises:
-        IntegrityError: The data is not a JSON object.
+        IntegrityError: If the data is not a JSON object.
     """
     try:
         value = json.loads(data)
@@ -68,11 +70,11 @@ def parse_json(data: bytes, origin: str) -> dict[str, Any]:
 
 
 def read_json(path: Path) -> dict[str, Any]:
-    """Returns the JSON object in a file of a model's folder.
+    """Reads a file in a model folder as a JSON object.
 
     Raises:
-        ConfigError: The file does not exist.
-        IntegrityError: The file is too large, or is not a JSON object.
+        ConfigError: If the file does not exist.
+        IntegrityError: If the file is too large or is not a JSON object.
     """
     try:
         num_bytes = path.stat().st_size
@@ -81,25 +83,27 @@ def read_json(path: Path) -> dict[str, Any]:
         data = path.read_bytes()
     except FileNotFoundError:
         raise ConfigError(
-            f"{path.parent} has no {path.name}; give the folder of a whole model"
+            f"{path.parent} has no {path.name}; give the folder of a complete model"
         ) from None
     return parse_json(data, str(path))
 
 
 class TensorFiles:
-    """The tensors of a folder. Calling it with a name reads one. Use it in a `with` block.
+    """A context manager that reads tensors lazily from the safetensors files in a folder.
+
+    Call the instance with a tensor name to load that tensor.
 
     Args:
-        folder: The model's folder.
-        only_file: Read this file, such as an adapter's, instead of the model's weights.
+        folder: The model folder.
+        only_file: A single file to read instead of the model weights, such as an adapter file.
 
     Attributes:
-        folder: The model's folder.
-        files: The names of its safetensors files.
+        folder: The model folder.
+        files: The names of the opened safetensors files.
 
     Raises:
-        ConfigError: The folder has no weights, or a shard is missing.
-        IntegrityError: The index or a shard is damaged.
+        ConfigError: If the folder contains no weights or a shard is missing.
+        IntegrityError: If the index or a shard is corrupted.
     """
 
     def __init__(self, folder: Path, only_file: str | None = None) -> None:
@@ -114,11 +118,11 @@ class TensorFiles:
             missing = weight_map.keys() - self._shard_by_tensor.keys()
             if missing:
                 raise IntegrityError(
-                    f"{folder}: {len(missing)} tensors of the index are in no file, "
+                    f"{folder}: {len(missing)} tensors of the index are missing from the files, "
                     f"such as {min(missing)}; fetch it again"
                 )
             if not self._shard_by_tensor:
-                raise ConfigError(f"{folder}: its safetensors files hold no tensor")
+                raise ConfigError(f"{folder}: its safetensors files contain no tensors")
             self._open_shards = stack.pop_all()
 
     def __enter__(self) -> Self:
@@ -134,7 +138,7 @@ class TensorFiles:
         return iter(self._shard_by_tensor)
 
     def __call__(self, name: str, rows: slice | None = None) -> Tensor:
-        """Reads a tensor, or only some of its rows."""
+        """Reads a tensor, or only the given slice of its first dimension."""
         shard = self._shard_by_tensor[name]
         tensor: Tensor = shard.get_tensor(name) if rows is None else shard.get_slice(name)[rows]
         return tensor
@@ -144,7 +148,7 @@ class TensorFiles:
         return tuple(self._shard_by_tensor[name].get_slice(name).get_shape())
 
     def main_dtype(self) -> torch.dtype:
-        """Returns the dtype of the largest tensor. config.json often names another one."""
+        """Returns the dtype of the largest tensor, which often differs from config.json's dtype."""
         largest = max(self, key=lambda name: math.prod(self.shape(name)))
         return self(largest, slice(0, 1)).dtype
 
@@ -154,7 +158,7 @@ class TensorFiles:
 
 
 def _read_weight_map(folder: Path) -> dict[str, str]:
-    """Returns the file of each tensor. The result is empty for a folder without an index."""
+    """Returns the mapping from tensor names to shard files, or {} if the folder has no index."""
     if not (folder / INDEX_FILE).is_file():
         return {}
     weight_map = read_json(folder / INDEX_FILE).get("weight_map")
@@ -172,7 +176,7 @@ def _open_shard(path: Path) -> Any:
         return safetensors.safe_open(path, framework="pt")
     except (safetensors.SafetensorError, OSError) as error:
         raise IntegrityError(
-            f"{path} is not a whole safetensors file ({error}); fetch it again"
+            f"{path} is not a complete safetensors file ({error}); fetch it again"
         ) from None
 
 
@@ -183,31 +187,31 @@ def _missing_shard_error(path: Path) -> ConfigError:
     expected = f"expected {WEIGHTS_FILE} or {INDEX_FILE} with all its parts"
     if path.name == WEIGHTS_FILE:
         return ConfigError(f"{folder} has no finished model; {expected}")
-    return ConfigError(f"{folder} has half a download: {path.name} is missing; {expected}")
+    return ConfigError(f"{folder} is an incomplete download: {path.name} is missing; {expected}")
 
 
 def save_tensors(path: Path, tensors: dict[str, Tensor]) -> None:
-    """Writes a safetensors file that transformers and PEFT load, with an ordinary file's mode."""
+    """Writes a safetensors file for transformers and PEFT, with the default file permissions."""
     path.touch()
     mode = path.stat().st_mode
     safetensors.torch.save_file(tensors, path, metadata={"format": "pt"})
-    path.chmod(mode)  # safetensors lets only the owner read it
+    path.chmod(mode)  # safetensors makes the file readable only by its owner.
 
 
 def write_weights(folder: Path, tensors: Iterable[tuple[str, Tensor]]) -> None:
-    """Writes a model's tensors in shards of about `SHARD_BYTES`, with one shard in memory.
+    """Writes tensors in shards of about `SHARD_BYTES`, holding one shard in memory at a time.
 
     Args:
-        folder: An existing folder.
-        tensors: The name and the values of each tensor.
+        folder: The output folder, which must exist.
+        tensors: An iterable of (name, tensor) pairs.
     """
-    # The names of the shards hold their count, so they are renamed at the end.
+    # Shard file names include the total number of shards, so the files are renamed at the end.
     sizes_by_draft: dict[Path, dict[str, int]] = {}
     for index, shard in enumerate(_split_into_shards(tensors)):
         draft = folder / f".part-{index:05}"
         save_tensors(draft, shard)
         sizes_by_draft[draft] = {name: tensor.nbytes for name, tensor in shard.items()}
-        shard.clear()  # frees its memory before the next shard is filled
+        shard.clear()  # Free the memory before the next shard is filled.
 
     num_shards = len(sizes_by_draft)
     sizes_by_file = {}
@@ -227,7 +231,7 @@ def _split_into_shards(tensors: Iterable[tuple[str, Tensor]]) -> Iterator[dict[s
             yield shard
             shard = {}
             shard_bytes = 0
-        # A copy, because safetensors refuses tensors that share memory.
+        # Clone the tensor, because safetensors rejects tensors that share memory.
         shard[name] = tensor.clone(memory_format=torch.contiguous_format)
         shard_bytes += tensor.nbytes
     yield shard

@@ -1,8 +1,8 @@
-"""Decides which entries of a generation_config.json pass the sanitiser. No I/O.
+"""The sanitiser's allowlist for generation_config.json. This module performs no I/O.
 
-Settings pass that are plain data and change what is generated. Those that are not listed choose a
-cache, a compiler, the type of the output, or a decoding method with code on the Hub. The settings
-of a watermark do not pass either, since they hold its secret key.
+A setting is allowed if it is plain data and affects the generated output. Settings that select a
+cache, a compiler, the output type or a decoding method with remote code are dropped. Watermark
+settings are also dropped, because they contain the secret watermark key.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _DECODING_NUMBERS = (
     "typical_p",
     "use_cache",
 )
-# Families such as Whisper and SeamlessM4T read these in a `generate` of their own.
+# Model families such as Whisper and SeamlessM4T read these keys in a custom `generate` method.
 _FAMILY_NUMBERS = (
     "alignment_heads",
     "char_to_id",
@@ -71,7 +71,7 @@ _FAMILY_NUMBERS = (
     "text_decoder_lang_to_code_id",
     "vocoder_lang_code_to_id",
 )
-_WORDS = re.compile(r"[\w <|>-]{0,64}", re.ASCII)  # such as "french" or "<|fr|>"
+_WORDS = re.compile(r"[\w <|>-]{0,64}", re.ASCII)  # Matches values such as "french" or "<|fr|>".
 _ANY_TEXT = re.compile(r".*", re.DOTALL)
 _TEXT_PATTERNS = {
     "early_stopping": _WORDS,
@@ -81,12 +81,12 @@ _TEXT_PATTERNS = {
     "stop_strings": _ANY_TEXT,
     "task": _WORDS,
 }
-# These multiply the memory that one call takes.
+# These settings multiply the memory usage of a `generate` call.
 _SEQUENCE_COUNTS = ("num_beams", "num_return_sequences")
 
 
 def is_generation_setting(key: str, value: Any) -> bool:
-    """Returns whether an entry of a generation_config.json passes."""
+    """Returns whether an entry of generation_config.json is allowed."""
     if key == "transformers_version":
         return isinstance(value, str)
     if key in _SEQUENCE_COUNTS:

@@ -1,7 +1,7 @@
-"""Runs a job on untrusted input in a child process, under limits of processor time and memory.
+"""Runs a function on untrusted input in a child process with CPU time and memory limits.
 
-The child is forked, so it has the modules and values of its parent at no cost. Nothing that it
-changes reaches the parent, except for its result.
+The child is forked, so it inherits the parent's modules and objects without serialization. Only
+the function's return value is sent back to the parent; other changes to memory are discarded.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from decentra.errors import IntegrityError
 from decentra.runtime.devices import is_out_of_memory
 
 POLL_S = 0.05
-# A child that uses no processor time for this long waits for a lock that the fork has copied.
+# A child that uses no CPU time for this long is assumed to be deadlocked on an inherited lock.
 MAX_IDLE_S = 60.0
-MAX_RESULT_BYTES = 4096  # one atomic write to a pipe
+MAX_RESULT_BYTES = 4096  # The result must fit in one atomic pipe write.
 
 
 def run_with_limits(
@@ -37,25 +37,27 @@ def run_with_limits(
     cpu_s: int,
     memory_bytes: int,
 ) -> Any:
-    """Runs a job in a child process, to learn whether this process can afford it.
+    """Runs `job` in a child process to check that it stays within the given resource limits.
 
     Args:
-        description: Names the job in the error, such as "the chat template".
-        job: Returns a small value that JSON can hold. Import what it needs beforehand.
-        cpu_s: The processor time that it may take.
-        memory_bytes: The memory that it may take, beyond that of this process.
+        description: The name of the job in error messages, such as "the chat template".
+        job: A function that returns a small JSON-serializable value. Import the modules that it
+            uses before calling `run_with_limits`.
+        cpu_s: The CPU time limit in seconds.
+        memory_bytes: The memory limit, in addition to the current memory usage of this process.
 
     Returns:
-        The job's result. None if it raised an ordinary exception within the limits: the caller
-        meets the same one when it does the work itself, and can explain it better.
+        The job's return value, or None if the job raised an ordinary exception within the limits.
+        The caller will get the same exception when it repeats the work in its own process, where
+        it can report the error with more context.
 
     Raises:
-        IntegrityError: The job exceeded a limit.
+        IntegrityError: If the job exceeds a limit or crashes the child process.
     """
     reader, writer = os.pipe()
     max_rss_bytes = psutil.Process().memory_info().rss + memory_bytes
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # the child uses no other thread
+        warnings.simplefilter("ignore", DeprecationWarning)  # The child is single-threaded.
         pid = os.fork()
     if pid == 0:
         _run_child(job, writer, cpu_s, memory_bytes)
@@ -77,8 +79,8 @@ def run_with_limits(
 
 
 def _wait_for_result(reader: int, pid: int, max_rss_bytes: int) -> bytes:
-    """Returns no bytes if the child exits without a result, or exceeds a limit."""
-    idle_s = 0.0  # counted in polls, so that a machine may sleep meanwhile
+    """Returns the child's serialized result, or b"" if it exits without one or exceeds a limit."""
+    idle_s = 0.0  # Counted in polls, so that time spent in system suspend is excluded.
     last_times = None
     poll = select.poll()
     poll.register(reader, select.POLLIN)
@@ -88,7 +90,7 @@ def _wait_for_result(reader: int, pid: int, max_rss_bytes: int) -> bytes:
         idle_s += POLL_S
         with suppress(psutil.Error):
             child = psutil.Process(pid)
-            if child.memory_info().rss > max_rss_bytes:  # macOS does not enforce RLIMIT_AS
+            if child.memory_info().rss > max_rss_bytes:  # macOS does not enforce RLIMIT_AS.
                 break
             times = child.cpu_times()
             is_held_up = child.status() in (psutil.STATUS_DISK_SLEEP, psutil.STATUS_STOPPED)
@@ -100,12 +102,12 @@ def _wait_for_result(reader: int, pid: int, max_rss_bytes: int) -> bytes:
 
 def _run_child(job: Callable[[], Any], writer: int, cpu_s: int, memory_bytes: int) -> NoReturn:
     try:
-        signal.set_wakeup_fd(-1)  # it leads to the parent's event loop
-        gc.freeze()  # a collection would copy all pages of the parent
+        signal.set_wakeup_fd(-1)  # The inherited descriptor would wake the parent's event loop.
+        gc.freeze()  # Garbage collection would trigger copy-on-write for all inherited pages.
         devnull = os.open(os.devnull, os.O_WRONLY)
         os.dup2(devnull, 1)
         os.dup2(devnull, 2)
-        # The parent's thread pools do not exist here.
+        # The parent's thread pools do not survive the fork.
         os.environ["TOKENIZERS_PARALLELISM"] = "false"
         torch.set_num_threads(1)
         _lower_limit(resource.RLIMIT_CORE, 0)

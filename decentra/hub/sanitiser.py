@@ -1,10 +1,12 @@
-"""Checks a model's files against allowlists, whether they come from a run, the Hub or a folder.
+"""Validates model files from a run, the Hugging Face Hub or a local folder against allowlists.
 
-The lists cover file names, and the keys and values in each JSON file. What they lack is dropped
-with a warning. A file is refused if dropping would change what the model computes.
+The allowlists cover file names and the keys and values in each JSON file. Anything that is not
+allowlisted is dropped with a warning. If dropping an entry would change the model's output, the
+whole file is rejected instead.
 
-Files pass `sanitise` before decentra writes them. transformers and PEFT never see a folder itself,
-only its `view`, so they cannot find a file or a key that did not pass.
+decentra calls `sanitise` on each file before writing it. transformers and PEFT are never given
+the original folder, only a temporary copy created by `view`, so they cannot load a file or key
+that failed validation.
 """
 
 from __future__ import annotations
@@ -41,28 +43,26 @@ from decentra.runtime.units import format_some
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 GENERATION_CONFIG = "generation_config.json"
-BASE_CONFIG = f"{BASE_FOLDER}/{CONFIG_FILE}"  # an adapter's base model is exported beside it
+BASE_CONFIG = f"{BASE_FOLDER}/{CONFIG_FILE}"  # A base model is exported alongside its adapter.
 BASE_GENERATION_CONFIG = f"{BASE_FOLDER}/{GENERATION_CONFIG}"
 TOKENIZER_FILE = "tokenizer.json"
 TOKENIZER_CONFIG = "tokenizer_config.json"
 TEMPLATE_FILE = "chat_template.jinja"
 PROMPT_FORMAT_FILE = "prompt_format.json"
-HELD_OUT_FILE = "held_out_rows.json"  # see `data.held_out`
+HELD_OUT_FILE = "held_out_rows.json"  # See `data.held_out`.
 TEMPLATES_FOLDER = "additional_chat_templates"
-EXPORTED_TENSORS_FILE = (
-    "names.json"  # a `result.ExportedTensor` for each tensor of the exported model
-)
-CHECKPOINT_FORMAT_FILE = (
-    "checkpoint_format.json"  # the base's tensor names, dtype and name on the Hub
-)
+# This file stores a `result.ExportedTensor` for each tensor of the exported model.
+EXPORTED_TENSORS_FILE = "names.json"
+# This file stores the base model's tensor names, dtype and Hub repository name.
+CHECKPOINT_FORMAT_FILE = "checkpoint_format.json"
 
-MAX_FILE_BYTES = 64 << 20  # applies to every file but weights
-MAX_SETTINGS_BYTES = 16 << 20  # applies to JSON files other than vocabularies
-MAX_SMALL_FILES_BYTES = 256 << 20  # all together; they are in memory at one time
+MAX_FILE_BYTES = 64 << 20  # Applies to every file except weights.
+MAX_SETTINGS_BYTES = 16 << 20  # Applies to JSON files other than vocabularies.
+MAX_SMALL_FILES_BYTES = 256 << 20  # Limits the total size, since all files are held in memory.
 MAX_RANK = 1024
-MAX_NAMED_IN_WARNING = 12  # dropped keys or files in a warning
+MAX_NAMED_IN_WARNING = 12  # The maximum number of dropped keys or files listed in a warning.
 
-# Tokenizers read these as data. The names are those of `vocab_files_names` in transformers.
+# Tokenizers read these files as plain data. The names are from transformers' `vocab_files_names`.
 _VOCABULARY_FILES = frozenset(
     {
         "bpe.codes",
@@ -94,7 +94,7 @@ _LICENCE = re.compile(r"(LICEN[CS]E|NOTICE|USE_POLICY)([_-][A-Z]{1,20})?(\.txt|\
 _WORD = re.compile(r"[\w-]{0,64}", re.ASCII)
 _HUB_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
 _ANY_TEXT = re.compile(r".*", re.DOTALL)
-# Libraries write these into every file, so dropping them is not worth a warning.
+# Libraries write these keys to every file, so they are dropped without a warning.
 _DROPPED_SILENTLY = {
     "_commit_hash",
     "_from_model_config",
@@ -104,7 +104,7 @@ _DROPPED_SILENTLY = {
     "auto_mapping",
     "is_llama_config",
     "is_local",
-    "js_config",  # the end of "transformers.js_config"
+    "js_config",  # Matches the last component of "transformers.js_config".
     "local_files_only",
     "megatron_core",
     "name_or_path",
@@ -117,39 +117,39 @@ _DROPPED_SILENTLY = {
 
 
 def is_template_file(name: str) -> bool:
-    """Returns whether a file of this name holds a chat template."""
+    """Returns whether `name` is the name of a chat template file."""
     return _TEMPLATE.fullmatch(name) is not None
 
 
 def is_tokenizer_file(name: str) -> bool:
-    """Returns whether a tokenizer or its chat templates are read from a file of this name."""
+    """Returns whether `name` is the name of a tokenizer or chat template file."""
     is_listed = name in (TOKENIZER_FILE, *_TOKENIZER_SETTINGS) or name in _VOCABULARY_FILES
     return is_listed or is_template_file(name)
 
 
 def is_licence_file(name: str) -> bool:
-    """Returns whether a file of this name has terms of use."""
+    """Returns whether `name` is the name of a licence, notice or usage policy file."""
     return _LICENCE.fullmatch(name) is not None
 
 
 def is_auxiliary_file(name: str) -> bool:
-    """Returns whether a file of this name may accompany a model's weights."""
+    """Returns whether `name` is an allowed config, tokenizer or licence file of a model."""
     is_settings = name in _FILTERS and name not in (INDEX_FILE, ADAPTER_CONFIG, *_ONLY_IN_RUNS)
     return is_settings or is_tokenizer_file(name) or is_licence_file(name)
 
 
 def is_run_file(name: str) -> bool:
-    """Returns whether a peer fetches a file of this name from a run."""
+    """Returns whether a peer is allowed to download a file with this name from a run."""
     is_listed = name in (INDEX_FILE, *_ONLY_IN_RUNS) or is_sentence_file(name)
     return is_listed or is_auxiliary_file(name) or is_weights_name(name)
 
 
 def warn_of_dropped(message: str, names: Iterable[str]) -> None:
-    """Warns of files or keys that did not pass, if there are any.
+    """Emits a warning that lists the dropped files or keys, if there are any.
 
     Args:
-        message: The start of the warning, which the names follow.
-        names: File names, or the dotted paths of keys.
+        message: The warning text that precedes the list of names.
+        names: The dropped file names or dotted key paths.
     """
     names = [name for name in names if name.rpartition(".")[2] not in _DROPPED_SILENTLY]
     if not names:
@@ -162,15 +162,17 @@ def warn_of_dropped(message: str, names: Iterable[str]) -> None:
 
 
 def sanitise(name: str, data: bytes) -> bytes:
-    """Returns a small file as it may be written or loaded. Settings are parsed and written anew.
+    """Validates a non-weight file and returns contents that are safe to write or load.
+
+    Configuration files are parsed, filtered and serialized again.
 
     Args:
-        name: The file's name in the model's folder or in the run.
-        data: Its contents.
+        name: The file name, relative to the model folder or as listed in the manifest.
+        data: The file contents.
 
     Raises:
-        IntegrityError: The file is too large or malformed, or cannot pass without changing what
-            the model computes.
+        IntegrityError: If the file is too large or malformed, or if filtering it would change
+            the model's output.
     """
     _check_size(name, len(data))
     origin = f"the model's {name}"
@@ -192,7 +194,9 @@ def sanitise(name: str, data: bytes) -> bytes:
 
 
 def _encode(name: str, values: object) -> bytes:
-    """Checks the size on the way: indenting makes deeply nested lists hundreds of times as long."""
+    """Serializes `values` as indented JSON. Raises IntegrityError above the file's size limit."""
+    # The size is checked incrementally, because indentation can make deeply nested lists
+    # hundreds of times larger.
     data = bytearray()
     limit = _max_bytes(name)
     for piece in json.JSONEncoder(indent=2).iterencode(values):
@@ -203,11 +207,11 @@ def _encode(name: str, values: object) -> bytes:
 
 
 def read(folder: Path, name: str) -> bytes:
-    """Returns a file of a folder after `sanitise`.
+    """Reads a file from `folder` and returns its sanitised contents.
 
     Raises:
-        IntegrityError: The file does not pass.
-        OSError: The file cannot be read.
+        IntegrityError: If the file fails validation.
+        OSError: If the file cannot be read.
     """
     _check_size(name, (folder / name).stat().st_size)
     return sanitise(name, (folder / name).read_bytes())
@@ -217,14 +221,14 @@ def read_auxiliary_files(
     folder: Path,
     is_wanted: Callable[[str], bool] = is_auxiliary_file,
 ) -> dict[str, bytes]:
-    """Returns the files that accompany the weights in a folder, by name, after `sanitise`.
+    """Returns the sanitised contents of the auxiliary files in a folder, keyed by file name.
 
     Args:
-        folder: A model's folder.
-        is_wanted: Selects some of these files by name.
+        folder: The model folder.
+        is_wanted: A predicate on file names that selects which auxiliary files to read.
 
     Raises:
-        IntegrityError: One of them does not pass.
+        IntegrityError: If a selected file fails validation.
     """
     paths = sorted([*folder.glob("*"), *folder.glob(f"{TEMPLATES_FOLDER}/*")])
     names = [path.relative_to(folder).as_posix() for path in paths if path.is_file()]
@@ -234,9 +238,10 @@ def read_auxiliary_files(
 
 
 def check_links(folder: Path) -> None:
-    """Raises IntegrityError if copying a folder's files would copy others of this machine.
+    """Raises IntegrityError if a file that decentra would copy is a symlink out of `folder`.
 
-    The Hub's cache has links into its own folder of blobs, which pass.
+    Following such a link would leak other local files. Links from a snapshot in the Hub cache to
+    the cache's blob folder are allowed.
     """
     root = folder.resolve()
     is_snapshot = root.match("models--*/snapshots/*")
@@ -253,7 +258,7 @@ def check_links(folder: Path) -> None:
 
 
 def write(folder: Path, files: Mapping[str, bytes]) -> None:
-    """Writes files that have passed `sanitise` into a folder, which it creates if necessary."""
+    """Writes already sanitised files to `folder`, creating directories as needed."""
     for name, data in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(data)
@@ -261,7 +266,7 @@ def write(folder: Path, files: Mapping[str, bytes]) -> None:
 
 @contextmanager
 def view(files: Mapping[str, bytes], weights: Iterable[Path] = ()) -> Iterator[Path]:
-    """Yields a temporary folder with files that have passed, and links to safetensors files."""
+    """Yields a temporary folder that contains sanitised `files` and symlinks to `weights`."""
     with tempfile.TemporaryDirectory(prefix="decentra-") as temporary:
         write(Path(temporary), files)
         for path in weights:
@@ -285,7 +290,8 @@ def _check_size(name: str, num_bytes: int) -> None:
 
 
 def _remark_on_version(values: Json) -> str:
-    """Returns a remark if a newer transformers wrote a file, since that may use the lost keys."""
+    """Returns a note for the warning if a newer transformers version wrote the file, or ""."""
+    # The newer version may use keys that the installed version does not recognise.
     import transformers
 
     def major_minor(version: Any) -> list[int]:
@@ -295,8 +301,8 @@ def _remark_on_version(values: Json) -> str:
     if file_version <= major_minor(transformers.__version__):
         return ""
     return (
-        f" is from transformers {'.'.join(map(str, file_version))}; update yours, "
-        f"{transformers.__version__}, or the model may compute differently here"
+        f" is from transformers {'.'.join(map(str, file_version))}; upgrade from "
+        f"{transformers.__version__}, or the model's output may differ"
     )
 
 
@@ -349,13 +355,14 @@ _TOKENIZER_FLAGS = (
 
 
 def _check_tokenizer(values: Json) -> None:
-    """transformers would take a string in place of the vocabulary for the path of a file."""
+    """Raises IntegrityError unless the vocabulary and merges are stored inline or are absent."""
+    # transformers would interpret a string in place of the vocabulary as a file path.
     model = values.get("model")
     has_tables = isinstance(model, dict) and all(
         isinstance(model.get(key), dict | list | None) for key in ("vocab", "merges")
     )
     if not has_tables:
-        raise IntegrityError(f"the model's {TOKENIZER_FILE} holds no vocabulary; fetch it again")
+        raise IntegrityError(f"the model's {TOKENIZER_FILE} has no vocabulary; fetch it again")
 
 
 def _is_token(value: Any) -> bool:
@@ -371,7 +378,8 @@ def _is_template(value: Any) -> bool:
 
 
 def _is_named_template(value: Any) -> bool:
-    """`save_pretrained` makes a file name from the template's name."""
+    """Returns whether `value` is a named chat template whose name is safe in a file name."""
+    # `save_pretrained` derives a file name from the template name.
     if not isinstance(value, dict) or not isinstance(value.get("template"), str):
         return False
     return is_template_file(f"{TEMPLATES_FOLDER}/{value.get('name')}.jinja")
@@ -426,7 +434,8 @@ def _filter_prompt_format(values: Json, dropped: list[str]) -> Json:
 
 
 def _filter_processor_config(values: Json, dropped: list[str]) -> Json:
-    """decentra loads no processor, but the users of a multimodal model do."""
+    """Filters a processor config, keeping special tokens and entries with plain values."""
+    # decentra never loads a processor, but users of an exported multimodal model need one.
     tokens = {}
     others = {}
     for key, value in values.items():
@@ -439,7 +448,7 @@ def _filter_processor_config(values: Json, dropped: list[str]) -> Json:
 
 # ---------------------------------------------------------------- adapters
 
-# Other types read files or repositories that their configuration names.
+# Other adapter types are excluded because they load files or repositories listed in their config.
 ADAPTER_TYPES = (
     "LORA",
     "ADALORA",
@@ -452,7 +461,8 @@ ADAPTER_TYPES = (
     "PREFIX_TUNING",
     "PROMPT_TUNING",
 )
-# The keys that may hold strings or objects, with the pattern for their strings. None allows none.
+# Maps each key that may contain strings or objects to the pattern that its strings must match.
+# A pattern of None disallows strings.
 _ADAPTER_TEXT_PATTERNS = {
     "alpha_pattern": None,
     "base_model_name_or_path": _ANY_TEXT,
@@ -471,7 +481,8 @@ _ADAPTER_TEXT_PATTERNS = {
     "task_type": _WORD,
     "trainable_token_indices": None,
 }
-_ADAPTER_METADATA = ("auto_mapping", "eva_config", "runtime_config")  # not needed to compute
+# These keys do not affect the adapter's output.
+_ADAPTER_METADATA = ("auto_mapping", "eva_config", "runtime_config")
 
 
 def _filter_adapter_config(values: Json, dropped: list[str]) -> Json:
@@ -492,22 +503,22 @@ def _filter_adapter_config(values: Json, dropped: list[str]) -> Json:
             return False
         if key not in _ADAPTER_TEXT_PATTERNS and isinstance(value, dict) and value:
             raise IntegrityError(
-                f"the adapter has a {key}, which decentra does not load; take a plain adapter"
+                f"the adapter has a {key}, which decentra does not support; use a plain adapter"
             )
         return all_text_matches(value, _ADAPTER_TEXT_PATTERNS.get(key))
 
-    # PEFT writes dozens of nulls, and dropping one is not worth a warning.
+    # PEFT writes dozens of null values, so unknown nulls are dropped without a warning.
     unknown_nulls = {key for key in values if values[key] is None and not passes(key, None)}
     settings = {key: value for key, value in values.items() if key not in unknown_nulls}
     return _select(settings, passes, dropped)
 
 
 def _filter_run_adapter_config(values: Json, dropped: list[str]) -> Json:
-    """A run may name a base model on the Hub, but no path on the peer's machine."""
+    """Filters a run's adapter config, allowing a Hub base model but never a local path."""
     if not _is_hub_name(values.get("base_model_name_or_path")):
         values = values | {"base_model_name_or_path": None}
     elif not _is_hub_name(values.get("revision")):
-        # Without a revision, a local folder of that name would be loaded.
+        # Without a revision, a local folder with the same name would be loaded.
         values = values | {"revision": "main"}
     return _filter_adapter_config(values, dropped)
 
@@ -522,7 +533,8 @@ _TENSOR_DTYPE = re.compile(r"(b?float|u?int|complex)\d+|bool")
 
 
 def _filter_index(values: Json, _dropped: list[str]) -> Json:
-    """transformers unpickles a shard whose name does not end in .safetensors."""
+    """Filters a weight index. Raises IntegrityError unless every shard is a safetensors file."""
+    # transformers would unpickle a shard whose name does not end in .safetensors.
     shards = values.get("weight_map")
     if not isinstance(shards, dict) or not all(map(is_weights_name, shards.values())):
         raise IntegrityError(
@@ -567,7 +579,7 @@ _ONLY_IN_RUNS = (
     BASE_CONFIG,
     BASE_GENERATION_CONFIG,
 )
-# Each filter returns the entries that pass, and appends the paths of the others to its list.
+# Each filter returns the allowed entries and appends the dropped key paths to its list argument.
 _FILTERS: dict[str, Callable[[Json, list[str]], Json]] = {
     CONFIG_FILE: filter_config,
     GENERATION_CONFIG: _filter_generation_config,
@@ -575,7 +587,7 @@ _FILTERS: dict[str, Callable[[Json, list[str]], Json]] = {
     BASE_GENERATION_CONFIG: _filter_generation_config,
     PROMPT_FORMAT_FILE: _filter_prompt_format,
     TOKENIZER_CONFIG: _filter_tokenizer_config,
-    "special_tokens_map.json": _filter_tokenizer_config,  # transformers takes any key there too
+    "special_tokens_map.json": _filter_tokenizer_config,  # transformers accepts any key here.
     "chat_template.json": _filter_tokenizer_config,
     "added_tokens.json": _filter_added_tokens,
     "preprocessor_config.json": _filter_processor_config,

@@ -1,8 +1,8 @@
-"""Decides which files of sentence-transformers pass the sanitiser. No I/O.
+"""The sanitiser's allowlist for sentence-transformers files. This module performs no I/O.
 
-That library imports the classes that these files name, and passes their entries to constructors.
-So classes, keys and paths are all listed here. Each entry changes what the model computes, and a
-file with any other is therefore refused as a whole.
+sentence-transformers imports the classes specified in these files and passes the entries to their
+constructors, so classes, keys and paths must all be allowlisted. Because every entry affects the
+model's output, a file with an unknown entry is rejected rather than filtered.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ TRANSFORMER_SETTINGS_FILE = "sentence_bert_config.json"
 
 MODEL_CLASSES = ("SentenceTransformer", "CrossEncoder", "SparseEncoder")
 TRANSFORMER_CLASS = "sentence_transformers.base.modules.transformer.Transformer"
-# The modules that may follow the transformer.
+# These modules may follow the transformer module.
 HEAD_CLASSES = (
     "sentence_transformers.base.modules.dense.Dense",
     "sentence_transformers.base.modules.normalize.Normalize",
@@ -60,7 +60,7 @@ def _is_word(value: Any) -> bool:
 
 
 def _is_plain(value: Any) -> bool:
-    """Returns whether a value is a number, a short name, or a list of these."""
+    """Returns whether a value is a number, a short identifier, or a list of such values."""
     items = value if isinstance(value, list) else [value]
     return all(_is_number(item) or _is_word(item) for item in items)
 
@@ -74,12 +74,12 @@ def _one_of(*choices: str) -> _Check:
 
 
 def _table_of(check: _Check) -> _Check:
-    """Returns the check for an object with any keys."""
+    """Returns a validator for a dict that has arbitrary keys and values that satisfy `check`."""
     return lambda value: isinstance(value, dict) and all(map(check, value.values()))
 
 
 def _record_of(checks: Mapping[str, _Check]) -> _Check:
-    """Returns the check for an object with some of these keys."""
+    """Returns a validator for a dict whose keys are in `checks` and whose values satisfy them."""
     return lambda value: isinstance(value, dict) and _first_refused(value, checks) is None
 
 
@@ -155,26 +155,26 @@ _SETTINGS_BY_FILE = {
 
 
 def is_sentence_file(name: str) -> bool:
-    """Returns whether sentence-transformers, and no other library, reads a file of this name."""
+    """Returns whether `name` is the name of a file that is specific to sentence-transformers."""
     is_listed = name == MODULES_FILE or name in _SETTINGS_BY_FILE
     return is_listed or _HEAD_SETTINGS_FILE.fullmatch(name) is not None
 
 
 def module_folder(index: int, class_path: str) -> str:
-    """Returns the folder of a model's module, such as "1_Pooling". The first has the top one."""
+    """Returns a module's subfolder, such as "1_Pooling", or "" (the root) for the first module."""
     class_name = class_path.rpartition(".")[2]
     return "" if index == 0 else f"{index}_{class_name}"
 
 
 def parse_sentence_file(name: str, data: bytes) -> Any:
-    """Returns the JSON value in a file of sentence-transformers.
+    """Parses and validates a sentence-transformers file, and returns its JSON value.
 
     Args:
-        name: A name for which `is_sentence_file` holds.
-        data: The file's contents.
+        name: A file name for which `is_sentence_file` returns True.
+        data: The file contents.
 
     Raises:
-        IntegrityError: The file is malformed, or has an entry that is not listed.
+        IntegrityError: If the file is malformed or contains an entry that is not allowlisted.
     """
     if name == MODULES_FILE:
         return _parse_modules(data)
@@ -208,5 +208,5 @@ def _check_entries(name: str, values: Mapping[str, Any], checks: Mapping[str, _C
     if key is not None:
         raise IntegrityError(
             f"the model's {name} has {key!r:.40}: {values[key]!r:.120}, "
-            "which decentra does not know to be safe"
+            "which is not on decentra's list of safe settings"
         )

@@ -1,8 +1,8 @@
-"""Makes downloads from the Hugging Face Hub outlast an outage.
+"""Resumable downloads from the Hugging Face Hub that are retried during outages.
 
-The Hub's client gives up after some seconds, and deletes the unfinished file. So this module
-downloads weights itself, to their place in the cache's documented layout, `blobs/ETAG`. The client
-finds them there.
+The `huggingface_hub` client times out after a few seconds and deletes the partial file. This
+module therefore downloads weights directly to `blobs/ETAG` in the documented cache layout, where
+the client then finds them.
 """
 
 from __future__ import annotations
@@ -27,26 +27,26 @@ from decentra.protocol import timing
 from decentra.runtime import activity
 from decentra.runtime.system import backoff
 
-_PLAIN_ETAG = re.compile(r"[\w-]{1,128}", re.ASCII)  # it names a file
+_PLAIN_ETAG = re.compile(r"[\w-]{1,128}", re.ASCII)  # The ETag is used as a file name.
 
 T = TypeVar("T")
 
 
 def outlast_outages(request: Callable[[], T]) -> T:
-    """Repeats a request to the Hub for as long as the network or the Hub is down."""
+    """Calls `request`, retrying indefinitely with backoff while the network or the Hub is down."""
     pauses_s = backoff(timing.RETRY_S, timing.CALL_S)
     last_reason = None
     while True:
         try:
             return request()
-        except Exception as error:  # the Hub's client raises errors of a dozen classes
+        except Exception as error:  # The Hub client raises many unrelated exception types.
             reason = describe_outage(error)
             if reason is None:
                 raise
         if reason != last_reason:
             activity.print_line(
-                f"the Hugging Face Hub does not deliver ({without_escapes(reason)}). The download "
-                "goes on when it does; Ctrl-C ends the wait, and keeps what has come"
+                f"the Hugging Face Hub is unavailable ({without_escapes(reason)}). The download "
+                "will resume automatically; Ctrl-C stops waiting and keeps the partial download"
             )
         last_reason = reason
         with activity.step("waiting for the Hugging Face Hub"):
@@ -55,12 +55,13 @@ def outlast_outages(request: Callable[[], T]) -> T:
 
 @dataclass(frozen=True)
 class HubFile:
-    """A file that the cache lacks.
+    """A file on the Hub that is not in the local cache.
 
     Attributes:
-        url: Where the Hub has it.
-        num_bytes: Its announced size.
-        blob: Its place in the cache. None if it is left to the Hub's client, as small files are.
+        url: The download URL.
+        num_bytes: The file size reported by the Hub.
+        blob: The destination path in the cache, or None if the Hub client downloads the file,
+            as it does for small files.
     """
 
     url: str
@@ -68,7 +69,7 @@ class HubFile:
     blob: Path | None
 
     def count_missing_bytes(self) -> int:
-        """Returns how much of it has yet to be downloaded."""
+        """Returns the number of bytes that remain to be downloaded."""
         for path in (self.blob, _partial_path(self.blob)) if self.blob else ():
             with suppress(FileNotFoundError):
                 return max(0, self.num_bytes - path.stat().st_size)
@@ -76,7 +77,7 @@ class HubFile:
 
 
 def find_missing_file(name: str, revision: str | None, file_name: str) -> HubFile | None:
-    """Asks the Hub about a file of a repository. Returns None if there is nothing to download."""
+    """Fetches a file's metadata from the Hub. Returns None if it is cached or in offline mode."""
     from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
 
     is_cached = try_to_load_from_cache(name, file_name, revision=revision) is not None
@@ -94,14 +95,16 @@ def find_missing_file(name: str, revision: str | None, file_name: str) -> HubFil
 
 
 def download_blob(file: HubFile, on_progress: Callable[[int], None]) -> None:
-    """Downloads a file that has a `blob`, from where an earlier attempt or process has stopped.
+    """Downloads a file to `file.blob`, resuming any partial download.
+
+    Does nothing if `file.blob` is None.
 
     Args:
-        file: From `find_missing_file`.
-        on_progress: Gets the number of its bytes that are on disk.
+        file: The result of `find_missing_file`.
+        on_progress: A callback that receives the number of bytes of the file written so far.
 
     Raises:
-        IntegrityError: The Hub sends other bytes than it was asked for.
+        IntegrityError: If the Hub sends the wrong byte range or more bytes than expected.
     """
     if file.blob is None:
         return
@@ -114,10 +117,10 @@ def download_blob(file: HubFile, on_progress: Callable[[int], None]) -> None:
             is_left_over = path.exists()
             path.touch()
             outlast_outages(partial(_download_rest, file, path, on_progress))
-            # A power cut can damage a file. The Hub's ETag of weights is their SHA-256.
+            # A power failure can corrupt a partial file. The ETag of a weight file is its SHA-256.
             can_check = is_left_over and is_digest(file.blob.name)
             if can_check and hash_file(path) != file.blob.name:
-                activity.print_line("a resumed download has the wrong checksum, so it starts anew")
+                activity.print_line("a resumed download has the wrong checksum; restarting it")
                 path.unlink()
             else:
                 path.replace(file.blob)
@@ -141,10 +144,11 @@ def _download_rest(file: HubFile, path: Path, on_progress: Callable[[int], None]
         "GET",
         file.url,
         headers=headers,
-        follow_redirects=True,  # the token is not sent to another server
-        timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT,  # of silence
+        follow_redirects=True,  # The client does not forward the token to other servers.
+        timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT,  # This is an idle timeout, not a total limit.
     )
-    # It does not append: where locks have no effect, two processes then write the same bytes.
+    # Write at explicit offsets instead of appending. On file systems without working locks,
+    # concurrent processes then write identical bytes to the same positions.
     with request as response, path.open("r+b") as output:
         hf_raise_for_status(response)
         if response.status_code == HTTPStatus.PARTIAL_CONTENT:
@@ -158,4 +162,4 @@ def _download_rest(file: HubFile, path: Path, on_progress: Callable[[int], None]
             output.write(chunk)
             on_progress(output.tell())
         if output.tell() < file.num_bytes:
-            raise ConnectionError("the download has broken off")
+            raise ConnectionError("the download was interrupted")

@@ -122,7 +122,7 @@ def test_a_run_from_scratch_cannot_choose_a_kernel() -> None:
 
 def test_a_newer_transformers_at_the_organiser_is_pointed_out() -> None:
     newer = {"model_type": "llama", "transformers_version": "99.1.0", "new_scaling": 2.0}
-    with pytest.warns(UserWarning, match="from transformers 99.1; update yours.*'new_scaling'"):
+    with pytest.warns(UserWarning, match="from transformers 99.1; upgrade from.*'new_scaling'"):
         admit("config.json", newer)
     with pytest.raises(ConfigError, match="out of date"):
         config_from_bytes(b'{"model_type": "llama99"}')

@@ -99,7 +99,7 @@ def test_a_larger_model_than_announced_is_not_downloaded(oversized: str, hub: Fa
 
 def test_the_base_of_an_adapter_is_no_larger_than_its_configuration(hub: FakeHub) -> None:
     hub.claimed_bytes["model.safetensors"] = 10**12
-    with pytest.raises(IntegrityError, match="announced size"):
+    with pytest.raises(IntegrityError, match="declared size"):
         load_model(f"{NAME}@{COMMIT}")
 
 
@@ -118,7 +118,7 @@ def test_many_small_files_are_not_downloaded(hub: FakeHub) -> None:
     for letter in "ABCDE":
         (hub.folder / f"LICENSE-{letter}").write_text("a licence")
         hub.claimed_bytes[f"LICENSE-{letter}"] = sanitiser.MAX_FILE_BYTES
-    with pytest.raises(IntegrityError, match="beside its weights"):
+    with pytest.raises(IntegrityError, match="besides its weights"):
         run.tokenizer()
 
 

@@ -106,7 +106,7 @@ def test_a_tokenizer_reads_no_local_file(file: str, key: str, tmp_path: Path) ->
 
 def test_a_vocabulary_cannot_be_a_path(run: Run) -> None:
     update_json(run.folder / "tokenizer.json", model={"type": "WordPiece", "vocab": "/etc/passwd"})
-    with pytest.raises(IntegrityError, match="holds no vocabulary"):
+    with pytest.raises(IntegrityError, match="has no vocabulary"):
         run.tokenizer()
 
 
@@ -155,7 +155,7 @@ def test_the_base_of_a_pulled_adapter_cannot_be_a_folder_of_the_user(
     run.model(bits=32).save_pretrained(tmp_path / "pulled")
     update_json(run.folder / ADAPTER, base_model_name_or_path="models/private")
     write_small_files(tmp_path / "pulled", {ADAPTER: sanitiser.read(run.folder, ADAPTER)}, None)
-    with pytest.raises(ConfigError, match="Hub gives no model"):
+    with pytest.raises(ConfigError, match="no model on the Hugging Face Hub"):
         load_for_inference(tmp_path / "pulled")
 
 
@@ -322,7 +322,7 @@ def test_the_list_of_tensor_names_cannot_inflate_the_export(tmp_path: Path) -> N
 def test_one_part_cannot_be_named_many_times() -> None:
     files = {"model.safetensors": (Digest("a" * 64),) * 1000}
     manifest = Manifest(name="run", files=files, file_sizes={"model.safetensors": PART_BYTES})
-    with pytest.raises(IntegrityError, match="announces"):
+    with pytest.raises(IntegrityError, match="declares"):
         check_part(manifest, "model.safetensors", 0, bytes(PART_BYTES))
 
 

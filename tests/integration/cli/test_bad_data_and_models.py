@@ -83,7 +83,9 @@ def test_truncated_weights_or_a_damaged_config_are_noticed(tmp_path: Path) -> No
     model = save_model(tmp_path / "model", tiny_model())
     weights = model / "model.safetensors"
     weights.write_bytes(weights.read_bytes()[:-1])
-    decentra("eval", model, "--data", __file__).refused(INTEGRITY, "not a whole safetensors file")
+    decentra("eval", model, "--data", __file__).refused(
+        INTEGRITY, "not a complete safetensors file"
+    )
     (model / "config.json").write_text("{")
     decentra("generate", model).refused(INTEGRITY, "damaged")
 

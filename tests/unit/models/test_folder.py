@@ -142,7 +142,7 @@ def test_a_missing_or_empty_folder_is_refused(tmp_path: Path) -> None:
 def test_truncated_weights_are_refused(folder: Path) -> None:
     data = (folder / files.WEIGHTS_FILE).read_bytes()
     (folder / files.WEIGHTS_FILE).write_bytes(data[: len(data) // 2])
-    with pytest.raises(IntegrityError, match="not a whole safetensors file"):
+    with pytest.raises(IntegrityError, match="not a complete safetensors file"):
         open_checkpoint(folder)
 
 
@@ -160,7 +160,7 @@ def test_a_missing_expert_is_refused(folder: Path) -> None:
 
 def test_a_missing_shard_is_refused(folder: Path) -> None:
     write_index(folder, {"a": "model-00001-of-00002.safetensors"})
-    with pytest.raises(ConfigError, match="half a download"):
+    with pytest.raises(ConfigError, match="an incomplete download"):
         open_checkpoint(folder)
 
 

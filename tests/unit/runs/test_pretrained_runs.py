@@ -60,9 +60,7 @@ def logits_of_folder(folder: Path) -> Tensor:
 
 def test_a_missing_model_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    with pytest.raises(
-        ConfigError, match="no such folder, and the Hugging Face Hub gives no model"
-    ):
+    with pytest.raises(ConfigError, match="no such folder, and no model on the Hugging Face Hub"):
         create_run(tmp_path / "run", "somebody/no-such-model")
     (tmp_path / "empty").mkdir()
     with pytest.raises(ConfigError, match="no weights in safetensors"):
