@@ -1,4 +1,4 @@
-"""People who share no cluster fine-tune or pretrain one model together, over internet links."""
+"""Decentralized fine-tuning and pretraining of one model across machines on the internet."""
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from decentra.swarm.callback import SwarmCallback
     from decentra.swarm.swarm import Swarm
 
-# Here, because every process of decentra imports this module before it loads a model.
+# These calls run at import time because every decentra process imports this module before it
+# loads a model.
 block_bitsandbytes_kernels()
 disable_telemetry()
 
@@ -30,7 +31,7 @@ _PLACES = {
 
 
 def __getattr__(name: str) -> Any:
-    """Torch and transformers are loaded by those who need them."""
+    """Imports a public name lazily, so that `import decentra` skips torch and transformers."""
     if name not in _PLACES:
         raise AttributeError(f"module 'decentra' has no attribute {name!r}")
     return getattr(import_module(_PLACES[name]), name)

@@ -1,6 +1,6 @@
-"""The exceptions that decentra raises on purpose, sorted by whose fault they are.
+"""The exceptions that decentra raises, grouped by cause, and helpers for reporting errors.
 
-Each exception carries the exit code of the command that it ends.
+Each exception class defines the exit code of a command that fails with that exception.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from enum import IntEnum
 
 _INVITE_OF_ANY_FORMAT = re.compile(r"decentra[0-9]{1,4}_[A-Za-z0-9_-]{40,}")
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
-_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")  # all except tab and line feed
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")  # Excludes tab and line feed.
 
 
 class ExitCode(IntEnum):
@@ -29,30 +29,33 @@ class ExitCode(IntEnum):
 
 
 class DecentraError(Exception):
-    """The base class. A message says what was expected, what came, from whom, and what to do."""
+    """Base class for all decentra errors.
+
+    A message should state what was expected, what was received and from where, and what to do.
+    """
 
     exit_code: ExitCode = ExitCode.FAILED
 
 
-# ---------------------------------------------------------------- this machine
+# ---------------------------------------------------------------- local errors
 
 
 class ConfigError(DecentraError):
-    """A file, option or key of the local user cannot be used as given."""
+    """A file, option or configuration key supplied by the local user is invalid."""
 
     exit_code = ExitCode.USAGE
 
 
 class InviteError(ConfigError):
-    """An invite is malformed, incomplete or of a newer format."""
+    """An invite is malformed, is incomplete or uses a newer format."""
 
 
 class DataError(ConfigError):
-    """Training text is missing, empty, binary or too short."""
+    """The training data is missing, empty, binary or too short."""
 
 
 class UnclearColumns(DataError):
-    """A table does not say what the model should learn. `suggestion` is a value for --columns."""
+    """The roles of a table's columns are ambiguous. `suggestion` is a proposed --columns value."""
 
     def __init__(self, message: str, suggestion: str) -> None:
         super().__init__(message)
@@ -60,7 +63,7 @@ class UnclearColumns(DataError):
 
 
 class PortTaken(ConfigError):
-    """Another process already listens on a port."""
+    """A port is already in use by another process."""
 
 
 class TrainingError(DecentraError):
@@ -68,28 +71,32 @@ class TrainingError(DecentraError):
 
 
 class OutOfMemory(TrainingError):
-    """A plan did not fit its device. `fallback` is the number of the next one, if there is any."""
+    """The device ran out of memory with the chosen memory plan.
+
+    Attributes:
+        fallback: The index of the next plan to try, or None if there are no more plans.
+    """
 
     def __init__(self, message: str, fallback: int | None) -> None:
         super().__init__(message)
         self.fallback = fallback
 
 
-# ---------------------------------------------------------------- the other side
+# ---------------------------------------------------------------- remote errors
 
 
 class Unreachable(DecentraError):
-    """A bootstrap node, the averaging service or a peer did not answer in time."""
+    """A request to a bootstrap node, the averaging service or a peer timed out."""
 
     exit_code = ExitCode.UNREACHABLE
 
 
 class HostBusy(Unreachable):
-    """The host cannot serve a request yet, and has said why. That is a sign of life."""
+    """The host is running but cannot serve the request yet. The message contains the reason."""
 
 
 class Refused(DecentraError):
-    """The other side answered, and refused the request."""
+    """The remote side received the request and rejected it."""
 
     exit_code = ExitCode.REFUSED
 
@@ -103,57 +110,58 @@ class Revoked(Refused):
 
 
 class NotAdmitted(Refused):
-    """The service does not know this peer.
+    """The averaging service has no record of this peer.
 
-    The peer never joined, or the host was restored from a copy that lacks its admission.
+    Either the peer never joined, or the host was restored from a backup that predates its
+    admission.
     """
 
 
 class DuplicateProcess(Refused):
-    """Another process with this identity is in the run.
+    """Another process with the same peer identity is connected to the run.
 
-    If that process was killed, the service forgets it within seconds.
+    If that process was killed, its connection expires within seconds.
     """
 
 
 class LogBehind(Refused):
-    """The service wants this peer's log, which may have entries that its own lacks."""
+    """The averaging service requests this peer's log, which may be ahead of the service's log."""
 
 
 class StillStarting(Refused):
-    """The service waits for its peers before it begins its term."""
+    """The averaging service is waiting for peers to connect before it starts its term."""
 
 
 class Superseded(Refused):
-    """A later term has begun, so this process of the host must not write any more."""
+    """A newer term has started, so this host process must stop writing to the log."""
 
 
 class Expired(Refused):
-    """Credentials or an order are no longer valid."""
+    """Credentials or a signed organiser command have expired."""
 
 
-# ---------------------------------------------------------------- the data
+# ---------------------------------------------------------------- integrity and version errors
 
 
 class IntegrityError(DecentraError):
-    """Bytes do not match their digest or signature, or this machine computes different bits."""
+    """Data does not match its digest or signature, or a local result is not bit-identical."""
 
     exit_code = ExitCode.INTEGRITY
 
 
 class LogForked(IntegrityError):
-    """The service has signed two different entries with the same term and number."""
+    """The averaging service signed two different log entries with the same term and number."""
 
 
 class RejectedPayload(IntegrityError):
-    """A packet, record or message from another machine failed a check.
+    """A packet, record or message from another machine failed validation.
 
     Attributes:
         reason: One of `digest`, `signature`, `signer`, `purpose`, `run`, `expired`, `expiry`,
             `relabelled`, `replayed`, `size`, `shape`, `codec`, `not-finite`, `norm`, `rate` and
             `malformed`.
-        detail: What was expected, and what came.
-        peer: The sender, if it is known.
+        detail: A description of what was expected and what was received.
+        peer: The sender, or "?" if the sender is unknown.
     """
 
     def __init__(self, reason: str, detail: str, *, peer: str = "?") -> None:
@@ -170,14 +178,14 @@ class VersionMismatch(DecentraError):
 
 
 class ManifestMismatch(DecentraError):
-    """The two sides disagree about the manifest, or about something that it names.
+    """The two sides have different manifests, or differ in an item that the manifest specifies.
 
     Args:
-        ours: The value on this side.
-        theirs: The value on the other side.
-        keys: The keys that differ, if they are known.
-        what: The thing that differs.
-        remedy: A sentence that says what to do.
+        ours: The local value.
+        theirs: The remote value.
+        keys: The keys that differ, if known.
+        what: The name of the item that differs.
+        remedy: A sentence that explains how to fix the mismatch.
     """
 
     exit_code = ExitCode.VERSION
@@ -197,29 +205,29 @@ class ManifestMismatch(DecentraError):
 
 
 def describe_error(error: BaseException | str) -> str:
-    """Returns an error's message for the user. It is never empty, unlike that of a timeout."""
+    """Returns a non-empty user-facing message, even for errors without one, such as timeouts."""
     if isinstance(error, OSError) and error.filename:
         return f"{error.strerror}: {error.filename}"
     if str(error).strip():
         return str(error)
     if isinstance(error, TimeoutError):
-        return "an answer did not come in time"
+        return "timed out while waiting for a response"
     return f"an error without a message ({type(error).__name__})"
 
 
 def without_invites(text: str) -> str:
-    """Returns the text with three stars in place of each invite, for logs and error messages."""
+    """Redacts invites in `text` by replacing each with "***", for logs and error messages."""
     return _INVITE_OF_ANY_FORMAT.sub("***", text)
 
 
 def without_escapes(text: str) -> str:
-    """Returns untrusted text without the characters that a terminal takes for commands."""
+    """Removes ANSI colour codes from untrusted text and replaces control characters with "?"."""
     plain = _COLOUR.sub("", text).replace("\r\n", "\n")
     return _CONTROL.sub("?", plain)
 
 
 def causes_of(error: BaseException | None) -> Iterator[BaseException]:
-    """Yields an error, and then the errors that led to it."""
+    """Yields `error`, followed by its chain of `__cause__` or `__context__` exceptions."""
     seen = set()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
@@ -228,19 +236,19 @@ def causes_of(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def is_disk_full(error: BaseException) -> bool:
-    """Returns whether a full disk or quota caused an error, even if a library wrapped it."""
+    """Returns whether `error` or one of its causes reports a full disk or an exceeded quota."""
     numbers = (errno.ENOSPC, errno.EDQUOT)
     for cause in causes_of(error):
         if isinstance(cause, OSError) and cause.errno in numbers:
             return True
-        # Libraries in Rust, such as safetensors, pass on the text alone.
+        # Rust libraries, such as safetensors, report the errno only in the message text.
         if any(f"(os error {number})" in str(cause) for number in numbers):
             return True
     return False
 
 
 def is_raised_by_decentra(error: BaseException) -> bool:
-    """Returns whether the innermost frame of an exception is in decentra, not in a library."""
+    """Returns whether the innermost traceback frame is in decentra rather than in a library."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if not frames:
         return False

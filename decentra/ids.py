@@ -1,4 +1,8 @@
-"""Identifiers as distinct types, so that a peer id is never passed where a digest is meant."""
+"""Identifier types and helpers for digests, peers, modules and fragments.
+
+Each identifier has a distinct type, so that the type checker catches mistakes such as passing a
+peer id in place of a digest.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +19,13 @@ from pydantic import StringConstraints
 Buffer = bytes | bytearray | memoryview
 
 MAX_NAME_CHARS = 64
-MAX_NAME_BYTES = 200  # so a name is safe as a file name
-SHORT_CHARS = 8  # the length of an abbreviated id
+MAX_NAME_BYTES = 200  # Keeps a name short enough to be used as a file name.
+SHORT_CHARS = 8  # The length of an abbreviated id.
 HASHED_BLOCK_BYTES = 1 << 20
 
-# These bounds are checked wherever a message, a manifest or a state file is parsed.
-# Digests name files and folders, so they must never be paths. An empty one stands for none.
+# These constraints are checked whenever a message, a manifest or a state file is parsed.
+# Digests are used as file and folder names, so they must never contain a path.
+# An empty string means "no digest".
 _Hex = Annotated[str, StringConstraints(max_length=64, pattern="^([0-9a-f]{64})?$")]
 
 _MODULE = r"[a-z]{1,16}(\.[0-9]{1,4}){0,2}"
@@ -28,18 +33,18 @@ _Module = Annotated[str, StringConstraints(max_length=64, pattern=f"^{_MODULE}$"
 _Fragment = Annotated[str, StringConstraints(max_length=64, pattern=f"^({_MODULE}/[0-9]+)?$")]
 _Word = Annotated[str, StringConstraints(max_length=64, pattern="^[0-9A-Za-z_-]*$")]
 
-Digest = NewType("Digest", _Hex)  # BLAKE3, in hex
-RunId = NewType("RunId", _Hex)  # the digest of the manifest
-PeerId = NewType("PeerId", _Word)  # a libp2p peer id in base58, which encodes an Ed25519 key
+Digest = NewType("Digest", _Hex)  # A hex-encoded BLAKE3 hash.
+RunId = NewType("RunId", _Hex)  # The digest of the manifest.
+PeerId = NewType("PeerId", _Word)  # A base58 libp2p peer id, which encodes an Ed25519 public key.
 ModuleId = NewType("ModuleId", _Module)  # "dense", "router", "expert.3", or "expert.8.15"
 FragmentId = NewType("FragmentId", _Fragment)  # "<module>/<index>", for example "expert.3/0"
 
 DENSE = ModuleId("dense")
 ROUTER = ModuleId("router")
-EXPERTS = ModuleId("experts")  # marks a tensor that has one row for each expert
-STATISTICS = ModuleId("statistics")  # the running means and variances of norms
-BUFFERS = ModuleId("buffers")  # all other float buffers, most of which are constant
-BUFFER_MODULES = (STATISTICS, BUFFERS)  # no optimizer trains them
+EXPERTS = ModuleId("experts")  # Marks a tensor that has one row per expert.
+STATISTICS = ModuleId("statistics")  # The running means and variances of normalisation layers.
+BUFFERS = ModuleId("buffers")  # All other floating-point buffers, most of which are constant.
+BUFFER_MODULES = (STATISTICS, BUFFERS)  # These modules are not updated by an optimizer.
 
 MAX_EXPERTS = 4096
 # A libp2p peer id is the identity multihash of the protobuf PublicKey{type: Ed25519, data}.
@@ -51,14 +56,15 @@ _EXPERT_PREFIX = "expert."
 
 @dataclass(frozen=True, slots=True)
 class Party:
-    """An admitted caller, as budgets and revocations see it.
+    """The identity of an admitted caller, used for resource budgets and revocation checks.
 
     Attributes:
-        peer: Its id. Empty for a reader that has shown only an invite.
-        invite: The id of its invite. Empty if it came without one.
-        is_observer: It only reads.
-        lender: The peer whose credentials it has borrowed, if any.
-        has_budget: It has a budget of its own, which depends on whom it calls.
+        peer: The caller's peer id, or empty if the caller has presented only an invite.
+        invite: The id of the caller's invite, or empty if the caller connected without one.
+        is_observer: Whether the caller has read-only access.
+        lender: The peer that delegated its credentials to the caller, if any.
+        has_budget: Whether the caller has a dedicated resource budget. The server that handles
+            the call sets this flag.
     """
 
     peer: PeerId
@@ -69,26 +75,31 @@ class Party:
 
     @property
     def holder(self) -> str:
-        """The name of its budget. Keys cost nothing, so not each key has its own."""
+        """The name of the resource budget that this caller is charged to.
+
+        Callers without a dedicated budget share a budget per invite, because anyone can generate
+        new keys.
+        """
         if self.has_budget:
             return self.peer
         return f"observers of {self.invite}" if self.peer else f"newcomers of {self.invite}"
 
     def is_revoked(self, revoked: Collection[str]) -> bool:
-        """Returns whether these ids of peers and invites end its admission."""
+        """Returns whether the caller's peer id, invite or lender is in `revoked`."""
         return any(name in revoked for name in (self.peer, self.invite, self.lender) if name)
 
 
 def digest_of(data: Buffer) -> Digest:
-    """Returns the BLAKE3 digest of some bytes.
+    """Returns the BLAKE3 digest of `data`.
 
-    All weights are hashed in every round, and BLAKE3 is three to five times as fast as SHA-256.
+    BLAKE3 is used because all weights are hashed in every round and it is three to five times as
+    fast as SHA-256.
     """
     return Digest(blake3(data).hexdigest())
 
 
 def digest_of_file(file: BinaryIO) -> Digest:
-    """Returns `digest_of` the rest of a file, without holding it in memory."""
+    """Returns the BLAKE3 digest of a file from its current position, reading it in blocks."""
     hasher = blake3()
     while block := file.read(HASHED_BLOCK_BYTES):
         hasher.update(block)
@@ -96,12 +107,12 @@ def digest_of_file(file: BinaryIO) -> Digest:
 
 
 def is_digest(text: str) -> bool:
-    """Returns whether a text consists of 64 lower-case hex characters."""
+    """Returns whether `text` consists of 64 lower-case hex characters."""
     return len(text) == 64 and all(char in "0123456789abcdef" for char in text)
 
 
 def is_peer_id(text: str) -> bool:
-    """Returns whether a text is the peer id of an Ed25519 key."""
+    """Returns whether `text` is a libp2p peer id for an Ed25519 key."""
     try:
         raw = base58.b58decode(text[:128])
     except ValueError:
@@ -110,7 +121,8 @@ def is_peer_id(text: str) -> bool:
 
 
 def short(name: str) -> str:
-    """Abbreviates a digest to its start, and a peer id to its end: all peer ids start alike."""
+    """Abbreviates a digest to its first characters, or a peer id to its last characters."""
+    # All peer ids have the same prefix.
     if name.startswith(_PEER_ID_TEXT_PREFIX):
         return name[-SHORT_CHARS:]
     return name[:SHORT_CHARS]
@@ -122,7 +134,7 @@ def module_of_fragment(fragment: FragmentId) -> ModuleId:
 
 
 def expert_module(first: int, last: int | None = None) -> ModuleId:
-    """Returns the module of one expert, or of the experts `first` to `last` inclusive."""
+    """Returns the module id for expert `first`, or for the experts `first` to `last` inclusive."""
     if last is None or last == first:
         return ModuleId(f"{_EXPERT_PREFIX}{first}")
     return ModuleId(f"{_EXPERT_PREFIX}{first}.{last}")
@@ -130,21 +142,21 @@ def expert_module(first: int, last: int | None = None) -> ModuleId:
 
 @lru_cache(maxsize=1 << 14)
 def experts_of(module: ModuleId) -> tuple[int, ...]:
-    """Returns the experts in a module. The dense module and the router have none."""
+    """Returns the expert indices in a module, or an empty tuple for a non-expert module."""
     if not module.startswith(_EXPERT_PREFIX):
         return ()
     first, _, last = module.removeprefix(_EXPERT_PREFIX).partition(".")
     experts = range(int(first), int(last or first) + 1)
-    return tuple(experts[:MAX_EXPERTS])  # the name may come from a dishonest host
+    return tuple(experts[:MAX_EXPERTS])  # The module id may come from a malicious host.
 
 
 def is_trained(module: ModuleId, experts: Collection[int]) -> bool:
-    """Returns whether a peer with these experts trains a module."""
+    """Returns whether a peer that is assigned `experts` trains the given module."""
     return all(expert in experts for expert in experts_of(module))
 
 
 def consecutive_runs(experts: Collection[int]) -> list[tuple[int, ...]]:
-    """Returns the distinct experts in order, split wherever a number is missing."""
+    """Sorts and deduplicates expert indices, and groups them into consecutive ranges."""
     runs: list[list[int]] = []
     for expert in sorted(set(experts)):
         if runs and runs[-1][-1] == expert - 1:
@@ -172,5 +184,5 @@ def name_experts(experts: Collection[int]) -> str:
 
 
 def peer_seed(run_seed: int, name: str) -> int:
-    """Returns the seed for the order of a peer's rows."""
+    """Returns a peer's data-shuffling seed, derived from the run seed and the peer name."""
     return zlib.crc32(f"{run_seed} {name}".encode())
