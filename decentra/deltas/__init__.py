@@ -1,1 +1,1 @@
-"""Fragments, codecs and the outer step. No network, no clock."""
+"""Model fragments, compression codecs and the outer step. Independent of networking and time."""

@@ -266,7 +266,7 @@ def test_a_layout_is_no_larger_than_announced(
     shape: tuple[int, ...], module: str, honest: RunDir
 ) -> None:
     layout_file = pack_layout([("a", shape, ModuleId(module))], {})
-    with pytest.raises(IntegrityError, match="announce"):
+    with pytest.raises(IntegrityError, match="manifest"):
         unpack_layout(layout_file, honest.manifest())
 
 
@@ -274,7 +274,7 @@ def test_empty_tensors_do_not_make_a_layout_large(honest: RunDir) -> None:
     manifest = honest.manifest()
     model = manifest.model.model_copy(update={"num_experts": 4096})
     tensors = [(str(number), (4096, 0), ModuleId("experts")) for number in range(257)]
-    with pytest.raises(IntegrityError, match="tensors, where"):
+    with pytest.raises(IntegrityError, match="tensors, but the maximum"):
         unpack_layout(pack_layout(tensors, {}), manifest.model_copy(update={"model": model}))
 
 

@@ -1,1 +1,1 @@
-"""Codecs, and the packets in which deltas and updates travel. No I/O, no clock."""
+"""Compression codecs and the packet format for deltas and updates. This package does no I/O."""

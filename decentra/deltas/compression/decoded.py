@@ -1,6 +1,6 @@
-"""A decoded packet, which can be measured and added to a sum without becoming a dense vector first.
+"""A decoded packet that supports norms, dot products and accumulation without densifying.
 
-Shapes: N elements of a fragment, n of a segment, K sparse values, T tensors.
+Shapes: N elements per fragment, n elements per segment, K sparse values, T tensors.
 """
 
 from __future__ import annotations
@@ -16,24 +16,24 @@ from decentra.deltas.compression.codec.block import QuantizedValues
 from decentra.deltas.compression.codec.topk import SparseValues
 from decentra.deltas.fragments.vectors import PIECE_ELEMENTS, Ints
 
-# The index of a first element, and the fp32 [n] values from there on.
+# A contiguous range of values: its start index and its fp32 or quantized values, [n].
 Segment = tuple[int, Tensor | QuantizedValues]
 
 
 def no_sparse_values() -> SparseValues:
-    """Returns the sparse part of a packet that has only dense sections."""
+    """Returns an empty `SparseValues`, for packets that have only dense sections."""
     return SparseValues(np.empty(0, np.int64), np.empty(0, np.float32))
 
 
 @dataclass(frozen=True, eq=False)
 class DecodedPacket:
-    """A delta or an update of one fragment. Elements that it does not mention are zero.
+    """A delta or an update of one fragment. Elements that are not stored are zero.
 
     Attributes:
-        num_elements: N.
+        num_elements: The number of elements N in the fragment.
         codec: The name of the packet's codec.
-        segments: The values from dense codecs. Segments do not overlap.
-        sparse: The values from a sparse codec, which lie outside the segments.
+        segments: The non-overlapping ranges of values that were decoded by dense codecs.
+        sparse: The values that were decoded by a sparse codec. They lie outside the segments.
     """
 
     num_elements: int
@@ -42,9 +42,10 @@ class DecodedPacket:
     sparse: SparseValues = field(default_factory=no_sparse_values)
 
     def dense(self) -> Tensor:
-        """Returns all values, fp32 [N]. The result may share its memory with this object.
+        """Returns all values as a dense fp32 [N] tensor, which may share memory with this object.
 
-        The arithmetic is elementwise fp32, so every machine gets the same bits.
+        Only elementwise fp32 operations are used, so the result is bitwise identical on every
+        machine.
         """
         is_covered = sum(values.numel() for _, values in self.segments) == self.num_elements
         if is_covered and len(self.segments) == 1:
@@ -95,7 +96,7 @@ class DecodedPacket:
     def add_to(self, total_N: Tensor, weight: float) -> None:
         """Adds `weight` times the values to `total_N`, fp32 [N].
 
-        The last bits may depend on the machine, so committed weights add `dense` instead.
+        Rounding may differ between machines, so use `dense` to update committed weights.
         """
         for start, values in self.segments:
             total_n = total_N[start : start + values.numel()]
@@ -108,7 +109,7 @@ class DecodedPacket:
             total_N.numpy()[positions_K] += values_K * np.float32(weight)
 
     def split(self, spans: Sequence[tuple[int, int]]) -> list[DecodedPacket]:
-        """Returns the part in each span of (start, length), with indices from the span's start."""
+        """Returns one packet per (start, length) span, with indices relative to the span start."""
         positions_K, values_K = self.sparse
         parts = []
         for start, length in spans:
@@ -120,7 +121,7 @@ class DecodedPacket:
         return parts
 
     def _dense_pieces(self) -> Iterator[tuple[int, Tensor]]:
-        """Yields the start and the fp32 [n] values of each piece of the segments."""
+        """Yields the dense segments as (start, fp32 [n] values), dequantizing in chunks."""
         for start, values in self.segments:
             if isinstance(values, Tensor):
                 yield start, values
@@ -144,7 +145,7 @@ class DecodedPacket:
 
 
 def _sums_of_squares(values_n: Tensor, edges: Ints) -> Tensor:
-    """Returns the sum of squares between each two of T + 1 ascending indices, float64 [T]."""
+    """Returns the sum of squares in each of the T intervals defined by `edges`, float64 [T]."""
     sums_T = np.zeros(len(edges) - 1)
     for index in np.flatnonzero(np.diff(edges)):
         between = values_n[edges[index] : edges[index + 1]]

@@ -1,21 +1,21 @@
-"""Encodes a fragment's delta or update as a packet, and parses packets from anyone.
+"""Serializes a fragment's delta or update as a packet, and parses untrusted packets.
 
-A packet is little-endian:
+A packet has the following little-endian layout:
 
     4 bytes     "DCPK"
-    u16         the version of this format
-    u16         the code of the codec
-    8 bytes     the fingerprint of the fragment's layout
-    u64, u64    the lengths of the two sections
-    section     the large tensors, in that codec
-    section     the small tensors, in a more precise codec
+    u16         format version
+    u16         codec code
+    8 bytes     fingerprint of the fragment layout
+    u64, u64    byte lengths of the two sections
+    section     large tensors, encoded with the packet's codec
+    section     small tensors, encoded with a higher-precision codec
 
-A fragment of buffers has fp32 in the form of `codec.nonzero`.
+Fragments that hold buffers store fp32 values in the `codec.nonzero` format.
 
-The layout and the codec determine which tensor is in which section, so a packet has no header for
-each tensor. Even a thousand matrices need only one run of the entropy coder.
+The layout and the codec determine each tensor's section, so packets need no per-tensor headers, and
+the entropy coder runs only once regardless of the number of matrices.
 
-Shapes: N elements of a fragment.
+Shapes: N elements per fragment.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from decentra.deltas.fragments.vectors import (
 from decentra.errors import RejectedPayload, TrainingError
 from decentra.ids import BUFFER_MODULES, Buffer
 
-# A smaller matrix costs little in a dense codec. The matrices of adapters are usually larger.
+# Smaller matrices are cheap to encode densely. Adapter matrices usually exceed this threshold.
 MIN_SPARSE_ELEMENTS = 1024
 
 _MAGIC = b"DCPK"
@@ -54,7 +54,7 @@ _HEADER = struct.Struct("<4sHH8sQQ")
 
 @dataclass(frozen=True)
 class _Section:
-    """A section's codec, and where its tensors lie in the fragment's vector."""
+    """The codec of a packet section and the spans of its tensors in the fragment's vector."""
 
     codec: Codec
     spans: Spans
@@ -65,15 +65,15 @@ class _Section:
 
 
 def encode_packet(fragment: Fragment, values_N: Tensor, codec_name: str) -> bytes:
-    """Returns the packet for a delta or an update.
+    """Encodes a delta or an update as a packet.
 
     Args:
         fragment: The fragment that the values belong to.
-        values_N: fp32 [N], on the CPU.
+        values_N: The values to encode, fp32 [N], on the CPU.
         codec_name: A key of `CODECS`.
 
     Raises:
-        TrainingError: A value is infinite or NaN.
+        TrainingError: If any value is infinite or NaN.
     """
     assert_fits(values_N, fragment)
     if not is_finite(values_N):
@@ -95,23 +95,23 @@ def encode_packet(fragment: Fragment, values_N: Tensor, codec_name: str) -> byte
 
 @lru_cache(maxsize=1024)
 def max_packet_bytes(fragment: Fragment, codec_name: str) -> int:
-    """Returns the size of the largest packet of this fragment in this codec."""
+    """Returns the maximum packet size in bytes for a fragment and codec."""
     return _HEADER.size + sum(section.max_bytes for section in _sections(fragment, codec_name))
 
 
 def decode_packet(data: Buffer, fragment: Fragment, *, peer: str = "?") -> DecodedPacket:
-    """Parses a packet. Equal bytes give equal bits on every machine.
+    """Validates and decodes a packet. The result is bitwise identical on every machine.
 
-    The length of a section is checked against the fragment before memory is allocated for it.
+    Section lengths are validated against the fragment before any memory is allocated.
 
     Args:
-        data: Bytes from anyone. The result may refer to them.
+        data: The untrusted packet bytes. The result may share memory with this buffer.
         fragment: The fragment that the packet must belong to.
-        peer: The sender, for the error.
+        peer: The sender, which is reported in errors.
 
     Raises:
-        RejectedPayload: With the reason "size", "malformed" (magic, version or contents), "shape"
-            (a packet of another fragment), "codec" or "not-finite".
+        RejectedPayload: If the packet is invalid. The reason is "size", "malformed" (bad magic,
+            version or contents), "shape" (wrong fragment), "codec" or "not-finite".
     """
     try:
         return _decode(memoryview(data).cast("B"), fragment)
@@ -121,7 +121,7 @@ def decode_packet(data: Buffer, fragment: Fragment, *, peer: str = "?") -> Decod
 
 @lru_cache(maxsize=1024)
 def _sections(fragment: Fragment, codec_name: str) -> tuple[_Section, _Section]:
-    """Returns the section of the large tensors and that of the small ones."""
+    """Returns the large-tensor section and the small-tensor section."""
     large_spans = []
     small_spans = []
     for slot in fragment.slots:
@@ -130,7 +130,7 @@ def _sections(fragment: Fragment, codec_name: str) -> tuple[_Section, _Section]:
         else:
             large_spans.append((slot.offset, slot.size))
     small_codec = CODECS["int8" if codec_name in SPARSE_CODECS else "fp32"]
-    # A sparse codec cannot describe an empty section.
+    # Sparse codecs do not support empty sections.
     large_codec = CODECS[codec_name] if large_spans else small_codec
     if codec_name == "fp32" and fragment.module in BUFFER_MODULES:
         large_codec = NonzeroBlocks()
@@ -140,7 +140,8 @@ def _sections(fragment: Fragment, codec_name: str) -> tuple[_Section, _Section]:
 def _is_small(slot: Slot, codec_name: str) -> bool:
     if codec_name == "fp32":
         return False
-    # Norms and biases are few and sensitive: compressing them saves least and costs most.
+    # Normalization weights and biases are small and sensitive to error, so compressing them
+    # saves little bandwidth and hurts quality the most.
     if len(slot.shape) < 2:
         return True
     return codec_name in SPARSE_CODECS and slot.size < MIN_SPARSE_ELEMENTS
@@ -165,7 +166,7 @@ def _decode(packet: memoryview, fragment: Fragment) -> DecodedPacket:
 
 
 def _parse_header(packet: memoryview, fragment: Fragment) -> tuple[str, list[int]]:
-    """Returns the name of the codec and the lengths of the sections."""
+    """Validates the header and returns the codec name and the section lengths."""
     if packet.nbytes < _HEADER.size:
         raise RejectedPayload(
             "size", f"a packet has at least {_HEADER.size} bytes, got {packet.nbytes}"
@@ -178,7 +179,7 @@ def _parse_header(packet: memoryview, fragment: Fragment) -> tuple[str, list[int
         )
     if packet_fingerprint != fingerprint(fragment):
         raise RejectedPayload(
-            "shape", f"expected a packet of {fragment.id}, this one is of another layout"
+            "shape", f"expected a packet of {fragment.id}, got one with a different layout"
         )
     codec = codec_by_code(code)
     if _HEADER.size + sum(lengths) != packet.nbytes:
@@ -200,7 +201,7 @@ def _check_length(section: _Section, length: int, fragment: Fragment) -> None:
 
 
 def _as_segments(values: Tensor | QuantizedValues, spans: Spans) -> list[Segment]:
-    """Distributes the values of a dense section over its spans."""
+    """Splits the values of a dense section into one segment per contiguous span."""
     segments: list[Segment] = []
     first = 0
     for start, length in merge_adjacent(spans):

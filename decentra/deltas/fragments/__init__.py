@@ -1,1 +1,1 @@
-"""Cuts a model's parameters into fragments, each of which travels as one flat vector."""
+"""Partitions a model's parameters into fragments, each of which is sent as one flat vector."""

@@ -1,6 +1,6 @@
 """Copies named parameters into a fragment's flat vector, and views that vector as tensors.
 
-Shapes: N elements of a fragment.
+Shapes: N elements per fragment.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from decentra.errors import ConfigError
 
 
 def rows_of_slot(parameter: Tensor, slot: Slot) -> Tensor:
-    """Returns the rows of a parameter that are in this slot, as a view."""
+    """Returns a view of the parameter rows that belong to the slot."""
     if slot.rows is None:
         return parameter
     return parameter.narrow(0, slot.first_row, slot.shape[0])
@@ -26,16 +26,17 @@ def flatten(params: Mapping[str, Tensor], fragment: Fragment) -> Tensor:
     """Copies a fragment's parameters into a new vector.
 
     Args:
-        params: Tensors of any dtype, device and stride, by name. Others are ignored.
-        fragment: Says which parameters go where.
+        params: The tensors by name, with any dtype, device and strides. Tensors that are not
+            in the fragment are ignored.
+        fragment: The fragment, which specifies the parameters to copy and their offsets.
 
     Returns:
-        fp32 [N], contiguous and on the CPU.
+        A contiguous fp32 [N] tensor on the CPU.
 
     Raises:
-        ConfigError: A parameter is missing or has another shape.
+        ConfigError: If a parameter is missing or has the wrong shape.
     """
-    # The vector is assembled on the device, and then copied to the host in one piece.
+    # Assemble the vector on the device so that only one device-to-host copy is needed.
     device = next((parameter.device for parameter in params.values()), None)
     flat_N = torch.empty(fragment.num_elements, dtype=torch.float32, device=device)
     for slot, values in slot_views(flat_N, fragment):
@@ -48,14 +49,14 @@ def flatten(params: Mapping[str, Tensor], fragment: Fragment) -> Tensor:
         if tuple(parameter.shape) != slot.whole_shape:
             raise ConfigError(
                 f"{fragment.id} expects {slot.name} of shape {slot.whole_shape}, "
-                f"the model's has {tuple(parameter.shape)}"
+                f"but the model has shape {tuple(parameter.shape)}"
             )
         values.copy_(rows_of_slot(parameter.detach(), slot))
     return flat_N.cpu()
 
 
 def slot_views(flat_N: Tensor, fragment: Fragment) -> list[tuple[Slot, Tensor]]:
-    """Returns each slot with its values in the slot's shape, as a view of `flat_N`, fp32 [N]."""
+    """Returns a (slot, view) pair per slot, viewing `flat_N` (fp32 [N]) in the slot's shape."""
     assert_fits(flat_N, fragment)
     views = []
     for slot in fragment.slots:

@@ -1,9 +1,9 @@
-"""Assigns each parameter to a fragment, and to a place in that fragment's flat vector. No torch.
+"""Assigns each parameter to a fragment and to an offset in that fragment's flat vector.
 
-Parameters belong to *modules*: the dense parameters, the routers, an expert or a group of experts.
-A large module is cut into several *fragments*. Each fragment is synchronised on its own, as in
-Streaming DiLoCo (arXiv 2501.18512, section 2.2), so neither the network nor the memory ever has to
-hold a delta of the whole model.
+Parameters are grouped into *modules*: the dense parameters, the routers, an expert or a group of
+experts. A large module is split into several *fragments*. Each fragment is synchronised separately,
+as in Streaming DiLoCo (arXiv 2501.18512, section 2.2), so a delta of the whole model never has to
+be sent or held in memory at once. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -24,50 +24,50 @@ from decentra.deltas.fragments.unshared import UnsharedTensors, check_printable
 from decentra.errors import ConfigError, IntegrityError
 from decentra.ids import DENSE, EXPERTS, ROUTER, FragmentId, ModuleId, expert_module, experts_of
 
-# The size of fragments. A peer needs memory for several copies of one fragment at a time.
+# The maximum target size of a fragment. A peer holds several copies of one fragment at a time.
 MAX_ELEMENTS = 4 << 20
-# A fragment's reducer receives it from every peer, so even a small model has several.
+# A reducer downloads its fragment from every peer, so even small models are split to spread load.
 MIN_FRAGMENTS = 8
-# A module below this size is never cut. This overrides `MIN_FRAGMENTS`.
+# Modules below this size are never split. This takes precedence over `MIN_FRAGMENTS`.
 MIN_ELEMENTS = 1 << 19
-# Approximate. Some messages name all fragments, so this overrides `MAX_ELEMENTS`.
+# An approximate cap, because some messages list all fragments. It overrides `MAX_ELEMENTS`.
 MAX_FRAGMENTS = 256
 
 LARGE_MODEL_ELEMENTS = 1 << 26  # see `Layout.is_large`
-LORA_SCALE = "lora.scale"  # its name among the samples of frozen values
+LORA_SCALE = "lora.scale"  # the key of the LoRA scale in `Layout.frozen`
 
-# Bounds on a layout that comes from an organiser.
+# Limits for validating an untrusted layout from an organiser.
 MAX_DIMENSIONS = 8
-MAX_TENSORS = 1 << 20  # each expert's count separately; the largest mixtures have a fifth of this
+MAX_TENSORS = 1 << 20  # counted per expert; the largest MoE models have a fifth of this
 
-APPROXIMATE_MARK = "~"  # begins a sample in `Layout.frozen` that is from a quantized layer
+APPROXIMATE_MARK = "~"  # prefixes samples in `Layout.frozen` that come from a quantized layer
 
 _EXPERT_NAME = re.compile(r"\.mlp\.experts\.(\d+)\.")
 _ROUTER_NAME = re.compile(r"\.mlp\.gate\.weight$")
-# The parts that DDP, Opacus, torch.compile, checkpointing and PEFT's first adapter add to a name.
+# Name components added by DDP, Opacus, torch.compile, checkpointing and PEFT's default adapter.
 _WRAPPER_NAMES = re.compile(
     r"^(?:_?module\.)+|_orig_mod\.|_checkpoint_wrapped_module\.|\.default(?=\.|$)"
 )
 
 Transfer = Literal["snapshot", "shift", "load", "load-packed", "swap"]
-"""A way to move values between a model and a fragment's vector.
+"""An operation that transfers values between a model and a fragment's vector.
 
 "snapshot" copies the weights into the vector. "shift" adds the vector to the weights. "load"
-replaces the weights with the vector. "load-packed" does so for frozen experts, which the vector has
-in their few bits (`models.moe.packing`). "swap" exchanges the weights and the vector.
+replaces the weights with the vector. "load-packed" loads frozen experts from a vector that holds
+them in quantized form (`models.moe.packing`). "swap" exchanges the weights and the vector.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """The place of a parameter, or of some of its rows, in a fragment's vector.
+    """The location of a parameter, or of a range of its rows, in a fragment's vector.
 
     Attributes:
         name: The parameter's name.
-        shape: The shape of what is in this slot.
-        offset: The index of its first element in the vector. Elements are in row-major order.
-        rows: The slot's first row and the parameter's number of rows. None if the slot has the
-            whole parameter.
+        shape: The shape of the values stored in this slot.
+        offset: The index of the slot's first element in the vector. Storage is row-major.
+        rows: The index of the slot's first row and the parameter's total number of rows, or None
+            if the slot holds the whole parameter.
     """
 
     name: str
@@ -87,19 +87,19 @@ class Slot:
 
     @property
     def whole_shape(self) -> tuple[int, ...]:
-        """The shape of the parameter, with all its rows."""
+        """The shape of the full parameter."""
         return self.shape if self.rows is None else (self.rows[1], *self.shape[1:])
 
 
 @dataclass(frozen=True)
 class Fragment:
-    """The unit of exchange: some parameters of one module, as one flat fp32 vector.
+    """The unit of synchronisation: a subset of one module's parameters as a flat fp32 vector.
 
     Attributes:
         id: The module and an index, such as "dense/0".
         module: The module that the parameters belong to.
-        slots: In the order of the vector. In a group of experts, one expert follows the other,
-            and all have the same number of slots.
+        slots: The slots, sorted by offset. In a group of experts, each expert's slots are
+            contiguous and all experts have the same number of slots.
         num_elements: The length of the vector.
     """
 
@@ -109,14 +109,15 @@ class Fragment:
     num_elements: int
 
     def __hash__(self) -> int:
-        # Fragments are keys of caches, and hashing hundreds of slots would be slow.
+        # Fragments are used as cache keys, and hashing hundreds of slots would be slow.
         return hash(self.id)
 
     @cached_property
     def parts(self) -> tuple[Fragment, ...]:
-        """The parts that the outer step weighs separately: each expert, or else the fragment.
+        """The sub-fragments that the outer step weights separately.
 
-        The offsets of a part count from its own start.
+        A group of experts has one part per expert, and any other fragment is a single part.
+        Slot offsets are relative to the start of the part.
         """
         num_experts = len(experts_of(self.module))
         if num_experts < 2:
@@ -130,7 +131,7 @@ class Fragment:
 
     @property
     def spans(self) -> tuple[tuple[int, int], ...]:
-        """The start and the length of each of the `parts` in the vector."""
+        """The (start, length) of each of the `parts` in the vector."""
         spans = []
         for index, part in enumerate(self.parts):
             first_slot = self.slots[index * len(part.slots)]
@@ -140,15 +141,15 @@ class Fragment:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """All fragments of a model. It is the same on every peer of a run.
+    """The partition of a model into fragments, which is identical on every peer of a run.
 
     Attributes:
-        fragments: In a fixed order.
-        frozen: The names and samples of some matrices that are not trained, by which the sidecar
-            recognises the base model. See `models.sharing.shared.frozen_samples`.
-        meaning: The settings that decide what the weights mean, each as its key and its value. See
-            `models.hf.meaning` and `models.sharing.layer_settings`.
-        unshared: In a run of own loops, the model's other tensors.
+        fragments: The fragments, in a deterministic order.
+        frozen: The names and sample values of some frozen matrices, which the sidecar uses to
+            verify the base model. See `models.sharing.shared.frozen_samples`.
+        meaning: The (key, value) pairs of the model settings that affect how the weights are
+            interpreted. See `models.hf.meaning` and `models.sharing.layer_settings`.
+        unshared: The tensors that are not synchronised, in a run with a custom training loop.
     """
 
     fragments: tuple[Fragment, ...]
@@ -164,12 +165,12 @@ class Layout:
 
     @property
     def num_elements(self) -> int:
-        """The number of values that peers share."""
+        """The total number of elements in all fragments."""
         return sum(fragment.num_elements for fragment in self.fragments)
 
     @property
     def is_large(self) -> bool:
-        """Whether the model is so large that a peer has little memory for copies of it."""
+        """Whether the model is large enough that peers should avoid extra in-memory copies."""
         return self.num_elements > LARGE_MODEL_ELEMENTS
 
     @property
@@ -182,16 +183,16 @@ class Layout:
         return shapes
 
 
-# Names.
+# Parameter names.
 
 
 def unwrapped_name(name: str) -> str:
-    """Returns a tensor's name without what wrappers of the model have added to it."""
+    """Strips the components that model wrappers such as DDP add to a tensor name."""
     return _WRAPPER_NAMES.sub("", name)
 
 
 def module_of_parameter(name: str) -> ModuleId:
-    """Returns the module of a parameter that is named as in a Qwen3-MoE checkpoint."""
+    """Returns the module ID for a parameter name in the Qwen3-MoE checkpoint format."""
     expert_match = _EXPERT_NAME.search(name)
     if expert_match:
         return expert_module(int(expert_match.group(1)))
@@ -199,12 +200,13 @@ def module_of_parameter(name: str) -> ModuleId:
 
 
 def module_of_custom_parameter(name: str, experts: str) -> ModuleId:
-    """Returns the module of a parameter of a user's own model.
+    """Returns the module ID for a parameter of a user-defined model.
 
     Args:
         name: The parameter's name.
-        experts: The name of the `nn.Module`s that hold the experts. These have either a numbered
-            child for each expert, or tensors with a row for each, for which `EXPERTS` is returned.
+        experts: The name of the `nn.Module`s that contain the experts. Each container has either
+            one numbered child per expert or stacked tensors with one row per expert. For stacked
+            tensors, the result is `EXPERTS`.
     """
     path = name.split(".")
     if experts not in path:
@@ -217,7 +219,7 @@ def module_of_custom_parameter(name: str, experts: str) -> ModuleId:
 
 # Building a layout.
 
-# Slots that are never separated: the same rows of one tensor, for each expert.
+# A group of slots that is assigned to one fragment: the same rows of one tensor in every expert.
 _Piece = list[Slot]
 
 
@@ -227,18 +229,20 @@ def build_layout(
     module_of: Callable[[str], ModuleId] = module_of_parameter,
     groups: Sequence[Sequence[int]] = (),
 ) -> Layout:
-    """Cuts a model into fragments of similar size.
+    """Partitions a model into fragments of similar size.
 
-    Neighbouring layers go to different fragments, like the strided fragments of Streaming DiLoCo
-    (section 2.2). So when a fragment misses a round, no stretch of the network lags as a whole.
+    Adjacent layers are assigned to different fragments, like the strided fragments of Streaming
+    DiLoCo (section 2.2), so a fragment that misses a round does not leave a contiguous block of
+    layers stale.
 
     Args:
-        parameters: The name and shape of each. Their order does not matter.
-        module_of: Returns a parameter's module.
-        groups: Experts with consecutive numbers that travel together. Others travel alone.
+        parameters: The (name, shape) of each parameter, in any order.
+        module_of: A function that maps a parameter name to its module ID.
+        groups: Groups of consecutively numbered experts that share fragments. Each ungrouped
+            expert gets separate fragments.
 
     Raises:
-        ConfigError: There are no parameters.
+        ConfigError: If there are no parameters.
     """
     slots_by_module = _slots_by_module(parameters, module_of, groups)
     if not slots_by_module:
@@ -279,7 +283,7 @@ def _slots_by_module(
     num_slots = Counter(experts_of(module) for module, _ in slots)
     group_modules = {}
     for group in groups:
-        # A user's own model may have several kinds of experts, which cannot share a fragment.
+        # A user-defined model may have experts of different types, which cannot share a fragment.
         are_alike = len({num_slots[(expert,)] for expert in group}) == 1
         if are_alike:
             for expert in group:
@@ -294,7 +298,7 @@ def _slots_by_module(
 def _slots_of_parameter(
     name: str, shape: tuple[int, ...], module: ModuleId
 ) -> list[tuple[ModuleId, Slot]]:
-    """Returns one slot, or one for each expert if the tensor has a row for each."""
+    """Returns one slot for a parameter, or one slot per expert for a stacked expert tensor."""
     if module != EXPERTS:
         return [(module, Slot(name, shape))]
     num_experts = shape[0]
@@ -306,7 +310,7 @@ def _slots_of_parameter(
 
 
 def _module_order(module: ModuleId) -> tuple[int, int, str]:
-    """Sorts the dense module first, and experts last and by number."""
+    """Returns a sort key that puts the dense module first and the experts last, by index."""
     experts = experts_of(module)
     if experts:
         return (2, experts[0], module)
@@ -314,7 +318,7 @@ def _module_order(module: ModuleId) -> tuple[int, int, str]:
 
 
 def _cut_module(slots: list[Slot], num_experts: int, target_size: int) -> list[list[Slot]]:
-    """Returns the slots of each fragment. Every expert of the module is in every fragment."""
+    """Splits a module into one slot list per fragment. Each list covers all of its experts."""
     num_fragments = _ceil_div(_size(slots), target_size)
     if num_fragments < 2:
         return [slots]
@@ -324,7 +328,8 @@ def _cut_module(slots: list[Slot], num_experts: int, target_size: int) -> list[l
     for index in range(slots_per_expert):
         pieces += _split_rows(slots[index::slots_per_expert], target_size // 2)
 
-    # The largest piece goes to the emptiest fragment. Equal layers are thus dealt out in turn.
+    # Greedily assign the largest piece to the smallest fragment, which distributes equally sized
+    # layers round-robin.
     pieces.sort(key=lambda piece: (-_size(piece), _piece_order(piece)))
     bins: list[list[_Piece]] = [[] for _ in range(min(num_fragments, len(pieces)))]
     for piece in pieces:
@@ -341,7 +346,7 @@ def _cut_module(slots: list[Slot], num_experts: int, target_size: int) -> list[l
 
 
 def _split_rows(piece: _Piece, max_size: int) -> list[_Piece]:
-    """Splits a piece by rows into pieces of about `max_size` elements at most."""
+    """Splits a piece by rows into pieces of at most roughly `max_size` elements."""
     num_rows = min(slot.shape[0] if slot.shape else 1 for slot in piece)
     num_pieces = min(_ceil_div(_size(piece), max_size), num_rows)
     if num_pieces < 2:
@@ -360,7 +365,7 @@ def _row_range(slot: Slot, index: int, num_ranges: int) -> Slot:
 
 
 def _fullness(pieces: Sequence[_Piece]) -> tuple[bool, int]:
-    """A fragment without pieces is emptier than one with a piece of no elements."""
+    """Returns a sort key that orders fragments by size, with fragments without pieces first."""
     return bool(pieces), sum(_size(piece) for piece in pieces)
 
 
@@ -385,7 +390,7 @@ def _place_slots(fragment_id: FragmentId, module: ModuleId, slots: Iterable[Slot
     return Fragment(fragment_id, module, tuple(placed), num_elements=offset)
 
 
-# The layout as a file of a run.
+# Layout serialization.
 
 
 def pack_layout(
@@ -394,13 +399,13 @@ def pack_layout(
     meaning: Mapping[str, str] | None = None,
     unshared: UnsharedTensors | None = None,
 ) -> bytes:
-    """Returns the blob whose digest is in the manifest. Equal models give equal bytes.
+    """Serializes a layout deterministically into the blob whose digest the manifest stores.
 
     Args:
         shared: The name, shape and module of each shared tensor, in any order.
         frozen: The samples for `Layout.frozen`.
         meaning: The settings for `Layout.meaning`.
-        unshared: See `Layout`.
+        unshared: The value for `Layout.unshared`.
     """
     contents: dict[str, object] = {"shared": sorted(shared), "frozen": frozen}
     if unshared is not None:
@@ -411,16 +416,16 @@ def pack_layout(
 
 
 def unpack_layout(data: bytes, manifest: Manifest) -> Layout:
-    """Builds the layout that a blob from `pack_layout` describes. The blob is not trusted.
+    """Validates and deserializes an untrusted blob created by `pack_layout`.
 
     Raises:
-        IntegrityError: The blob is malformed, or its model is larger than the manifest announces.
+        IntegrityError: If the blob is malformed or the model is larger than the manifest declares.
     """
     try:
         return _parse_layout(data, manifest)
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError, ConfigError) as error:
         raise IntegrityError(
-            f"the layout that run '{manifest.name}' names cannot be read: {error!s:.300}"
+            f"the layout of run '{manifest.name}' cannot be read: {error!s:.300}"
         ) from None
 
 
@@ -443,12 +448,12 @@ def _parse_layout(data: bytes, manifest: Manifest) -> Layout:
 def _check_size(shapes: Sequence[tuple[str, tuple[int, ...]]], manifest: Manifest) -> None:
     for _, shape in shapes:
         if any(size < 0 for size in shape):
-            raise ValueError("a negative size")
+            raise ValueError("a tensor has a negative size")
         if len(shape) > MAX_DIMENSIONS:
-            raise ValueError(f"a tensor with more than {MAX_DIMENSIONS} dimensions")
+            raise ValueError(f"a tensor has more than {MAX_DIMENSIONS} dimensions")
     num_announced = manifest.model.size.trainable_dense + manifest.model.size.trainable_experts
     if sum(prod(shape) for _, shape in shapes) > num_announced:
-        raise ValueError(f"it has more than the {num_announced} values that the run announces")
+        raise ValueError(f"it has more than the {num_announced} values that the manifest declares")
 
 
 def _check_experts(
@@ -456,19 +461,19 @@ def _check_experts(
     modules: Mapping[str, ModuleId],
     manifest: Manifest,
 ) -> None:
-    """Bounds the number of slots that `build_layout` would make."""
+    """Raises ValueError if an expert index is invalid or the layout would have too many slots."""
     num_tensors = 0
     for name, shape in shapes:
         module = modules[name]
         experts = []
         if module == EXPERTS:
             if not shape:
-                raise ValueError(f"{name!r:.80} has no row for each expert")
+                raise ValueError(f"{name!r:.80} does not have one row per expert")
             experts = [shape[0] - 1]
         elif module.startswith("expert."):
             experts = [int(number) for number in module.split(".")[1:]]
         if not all(0 <= expert < manifest.model.num_experts for expert in experts):
-            raise ValueError(f"{name!r:.80} is of an expert that the run does not announce")
+            raise ValueError(f"{name!r:.80} belongs to an expert that is not in the manifest")
         num_tensors += shape[0] if module == EXPERTS else 1
     if num_tensors > MAX_TENSORS:
-        raise ValueError(f"it has {num_tensors} tensors, where {MAX_TENSORS} are the most")
+        raise ValueError(f"it has {num_tensors} tensors, but the maximum is {MAX_TENSORS}")

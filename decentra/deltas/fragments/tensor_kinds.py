@@ -1,4 +1,4 @@
-"""Tells embeddings, routers and hidden matrices apart, by their names and shapes."""
+"""Classifies tensors as embeddings, routers or hidden matrices by name and shape."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ _ROUTER_NAME = re.compile(r"\b(gate|router)\.(\w+\.)?weight$")
 
 
 def is_hidden_matrix(name: str, shape: Sequence[int]) -> bool:
-    """Returns whether a tensor is a matrix inside a layer.
+    """Returns whether a tensor is the weight matrix of a hidden layer.
 
-    Embeddings, the output head and routers are not: each of their rows belongs to one token or
-    expert.
+    Embeddings, the output head and routers are excluded, because each of their rows corresponds to
+    one token or expert.
     """
     is_matrix = len(shape) == 2 and min(shape) > 1
     return is_matrix and not is_token_table(name) and not is_router(name)
 
 
 def is_token_table(name: str) -> bool:
-    """Returns whether a parameter is an embedding or an output head, by the usual names."""
+    """Returns whether a parameter name matches a common embedding or output head name."""
     return _TOKEN_TABLE_NAME.search(name) is not None
 
 
 def is_router(name: str) -> bool:
-    """Returns whether a parameter is a router's matrix, by the names that transformers uses."""
+    """Returns whether a parameter name matches an MoE router weight name used by transformers."""
     return _ROUTER_NAME.search(name) is not None

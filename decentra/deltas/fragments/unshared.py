@@ -1,10 +1,12 @@
-"""The records of the tensors that the rounds of own loops do not carry. No torch.
+"""Metadata for the tensors that are not synchronised in runs with a custom training loop.
 
-Each tensor of a model's state dict has one role:
+Each tensor in a model's state dict has one of three roles:
 
-    shared      a round averages it. It has a slot in the layout's fragments
-    frozen      training leaves it as it is, and the result has its first values
-    personal    each peer has its own, and the result lacks it
+    shared      averaged in every round and stored in one of the layout's fragments
+    frozen      not trained; the final model contains its initial values
+    personal    local to each peer and excluded from the final model
+
+This module does not import torch.
 """
 
 from __future__ import annotations
@@ -19,11 +21,11 @@ from pydantic import AfterValidator
 from decentra.ids import Digest
 from decentra.runtime.units import format_some
 
-MAX_LISTED_NAMES = 8  # in a line for people
+MAX_LISTED_NAMES = 8  # per user-facing message
 
 
 def check_printable(name: str) -> str:
-    """Returns a name from a run. Raises ValueError if it could move a terminal's cursor."""
+    """Returns an untrusted tensor name, or raises ValueError if it has unprintable characters."""
     if not name.isprintable():
         raise ValueError("a tensor's name is not printable")
     return name
@@ -34,13 +36,13 @@ TensorName = Annotated[str, AfterValidator(check_printable)]
 
 @dataclass(frozen=True)
 class StoredTensor:
-    """A frozen tensor whose values peers can get from the run.
+    """A frozen tensor whose values peers can download from the run.
 
     Attributes:
-        name: Its name in the run.
-        saved_name: Its name in the run's file of frozen tensors.
-        shape: Its shape.
-        digest: From `models.sharing.stored.digest_of_tensor`.
+        name: The tensor's name in the run.
+        saved_name: The tensor's key in the run's frozen-tensor file.
+        shape: The tensor's shape.
+        digest: The digest computed by `models.sharing.stored.digest_of_tensor`.
     """
 
     name: TensorName
@@ -51,12 +53,12 @@ class StoredTensor:
 
 @dataclass(frozen=True)
 class UnsavedBuffer:
-    """A buffer with `persistent=False`. Each process has to compute the same values for it.
+    """A buffer with `persistent=False`, for which every process must compute the same values.
 
     Attributes:
-        name: Its name in the run.
-        shape: Its shape.
-        sample: From `models.sharing.changes.portable_sample`.
+        name: The buffer's name in the run.
+        shape: The buffer's shape.
+        sample: Sample values computed by `models.sharing.changes.portable_sample`.
     """
 
     name: TensorName
@@ -66,15 +68,16 @@ class UnsavedBuffer:
 
 @dataclass(frozen=True)
 class UnsharedTensors:
-    """The frozen and the personal tensors of the model with which a run was created.
+    """The frozen and personal tensors of the model that the run was created with.
 
     Attributes:
         frozen: The names of the frozen tensors.
-        stored: Those of them that the run hands to its peers. It lacks the base of an adapter.
+        stored: The frozen tensors that the run distributes to its peers. The base model of an
+            adapter is excluded.
         personal: The names of the personal tensors.
-        personal_prefixes: The modules that are personal as a whole, such as "head.". A peer may
-            have other tensors in them.
-        unsaved: The buffers outside the state dict, which have no role.
+        personal_prefixes: The prefixes of modules that are entirely personal, such as "head.".
+            The tensors in these modules may differ between peers.
+        unsaved: The non-persistent buffers, which are not in the state dict and have no role.
     """
 
     frozen: tuple[TensorName, ...] = ()
@@ -84,18 +87,18 @@ class UnsharedTensors:
     unsaved: tuple[UnsavedBuffer, ...] = ()
 
     def personal_among(self, names: Collection[str]) -> set[str]:
-        """Returns those of a peer's tensors that the run declares personal."""
+        """Returns the subset of `names` that the run declares personal."""
         in_modules = {name for name in names if name.startswith(self.personal_prefixes)}
         return in_modules | set(self.personal).intersection(names)
 
 
 def to_patterns(names: Collection[str], all_names: Collection[str]) -> list[str]:
-    """Returns a list for `personal=` that selects these tensors.
+    """Returns a value for the `personal=` argument that selects the given tensors.
 
     Args:
-        names: Some tensors of a model. If they are many, a pattern such as "head.*" stands for
-            each module that has no others.
-        all_names: All tensors of that model.
+        names: The names of the tensors to select. If there are more than `MAX_LISTED_NAMES`,
+            each fully selected module is abbreviated to a pattern such as "head.*".
+        all_names: The names of all tensors in the model.
     """
     if len(names) <= MAX_LISTED_NAMES:
         return list(names)
@@ -109,11 +112,14 @@ def to_patterns(names: Collection[str], all_names: Collection[str]) -> list[str]
 
 
 def describe_names(names: Collection[str], all_names: Collection[str]) -> str:
-    """Returns `to_patterns` as a short line for people."""
+    """Formats the result of `to_patterns` as a short human-readable line."""
     return format_some(to_patterns(names, all_names), MAX_LISTED_NAMES)
 
 
 def _prefixes(name: str) -> list[str]:
-    """Returns "a." and "a.b." for "a.b.weight". A name from a run may have any number of dots."""
+    """Returns the module prefixes of a name, such as "a." and "a.b." for "a.b.weight".
+
+    Only the first 256 characters are scanned, because an untrusted name may be arbitrarily long.
+    """
     ends = [index + 1 for index, char in enumerate(name[:256]) if char == "."]
     return [name[:end] for end in ends]

@@ -1,8 +1,8 @@
-"""Helpers for flat fp32 vectors: spans of them, their bytes, and checks.
+"""Utilities for slicing, serializing and validating flat fp32 vectors.
 
-Nothing here knows a file or packet format, so callers check lengths first.
+These functions are independent of any file or packet format, so callers must validate lengths.
 
-Shapes: N elements of a vector.
+Shapes: N elements per vector.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from decentra.ids import Buffer, digest_of
 
 Ints = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float32]
-Spans = tuple[tuple[int, int], ...]  # the start and the length of several tensors in a vector
+Spans = tuple[tuple[int, int], ...]  # one (start, length) pair per tensor in a vector
 
 FLOAT_BYTES = 4
 FINGERPRINT_BYTES = 8
-# Elements that are processed at a time. More do not fit the CPU's cache; with fewer, the calls cost
-# more than the arithmetic.
+# The number of elements to process at a time. Larger chunks do not fit in the CPU cache, and
+# smaller chunks are dominated by per-call overhead.
 PIECE_ELEMENTS = 1 << 19
 
 
@@ -44,7 +44,7 @@ def total_length(spans: Spans) -> int:
 
 @lru_cache(maxsize=1024)
 def merge_adjacent(spans: Spans) -> Spans:
-    """Joins each span with the next one if there is no gap between them."""
+    """Merges consecutive spans that have no gap between them."""
     merged: list[tuple[int, int]] = []
     for start, length in spans:
         if merged:
@@ -57,7 +57,7 @@ def merge_adjacent(spans: Spans) -> Spans:
 
 
 def concatenate_spans(values_N: Tensor, spans: Spans) -> Tensor:
-    """Returns the values in the spans as one vector. It is a view if the spans are adjacent."""
+    """Concatenates the values in the spans. Returns a view if the spans are adjacent."""
     parts = [values_N[start : start + length] for start, length in merge_adjacent(spans)]
     if not parts:
         return values_N[:0]
@@ -69,14 +69,14 @@ def concatenate_spans(values_N: Tensor, spans: Spans) -> Tensor:
 def as_bytes(values_N: Tensor) -> memoryview:
     """Returns the little-endian bytes of an fp32 vector.
 
-    On a little-endian machine they are not copied, so they change when the tensor does.
+    On a little-endian machine, the result shares memory with a contiguous input tensor.
     """
     array = values_N.contiguous().numpy().astype("<f4", copy=False)
     return array.data.cast("B")
 
 
 def read_floats(data: Buffer, offset_bytes: int, num_elements: int) -> Tensor:
-    """Copies little-endian fp32 values into a new tensor. The caller has checked the length."""
+    """Copies little-endian fp32 values into a new tensor. The caller must validate the length."""
     array = np.frombuffer(data, "<f4", count=num_elements, offset=offset_bytes)
     return torch.from_numpy(array.astype(np.float32))
 
@@ -89,9 +89,9 @@ def assert_fits(values_N: Tensor, fragment: Fragment) -> None:
 
 
 def is_finite(values_N: Tensor) -> bool:
-    """Returns whether no element is infinite or NaN."""
+    """Returns whether all elements are finite."""
     values_N = values_N.detach()
-    if math.isfinite(values_N.sum().item()):  # the fastest pass over the values
+    if math.isfinite(values_N.sum().item()):  # fast path: a sum is the cheapest reduction
         return True
     # The sum of finite values may have overflowed.
     smallest, largest = torch.aminmax(values_N)

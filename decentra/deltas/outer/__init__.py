@@ -1,1 +1,1 @@
-"""The outer step of DiLoCo: from the deltas of a round to one update. No I/O, no clock."""
+"""The DiLoCo outer step, which aggregates the deltas of a round into one update."""

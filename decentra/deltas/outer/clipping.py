@@ -1,21 +1,24 @@
-"""Bounds the influence of each peer on an outer step. No I/O, no clock, no randomness.
+"""Clips deltas to bound each peer's influence on the outer step of an async run.
 
-Everything is measured in units of the median trainer. What a peer claims to have trained counts up
-to `outer.max_weight`. Then the delta's weight is lowered until its *influence* is at most
+A delta's *influence* is its aggregation weight times its norm, both relative to the median trainer.
+The token count that a peer reports is first capped at `outer.max_weight` times the median. The
+weight is then reduced until the influence is at most
 
-    2      if the delta agrees with the others about as well as they agree with each other,
-    1      if it is unrelated to theirs,
-    1 / 2  if it opposes them.
+    2      if the delta is about as similar to the other deltas as they are to each other,
+    1      if the delta is uncorrelated with the other deltas,
+    1 / 2  if the delta points against the other deltas.
 
-Influence is weight times length. Bounding each factor by itself is not enough: twice the weight and
-twice the length outweigh three honest peers. Beside other deltas, one that is over 1.5 times as
-long as usual is shortened first. With a tiny weight instead, it would add to the step without
-diluting the others, and the step would overshoot. A sync run is bounded by `slices` instead.
+Bounding the weight and the norm separately is not enough, because a delta with twice the weight and
+twice the norm outweighs three honest peers. If a round has several deltas, any delta whose norm
+exceeds 1.5 times the median is scaled down first. Merely giving it a tiny weight would leave the
+normalized weights of the other deltas almost unchanged, so the step would overshoot.
 
-An honest peer with unusual data still counts. A median needs three trainers; with fewer, only
-`protocol.limits` bounds the update. Trials: tests/bench/LOG.md, "2026-12-26: clipping".
+An honest peer with unusual data still contributes. The median requires three trainers; with fewer,
+only `protocol.limits` bounds the update. Sync runs use `slices` instead of this module. The code is
+deterministic and does no I/O. For experiments, see tests/bench/LOG.md, "2026-12-26: clipping".
 
-Shapes: N elements of a fragment, n of a part of it, T tensors of that part, P peers.
+Shapes: N elements per fragment, n elements per part (see `Fragment.parts`), T tensors per part,
+P peers.
 """
 
 from __future__ import annotations
@@ -39,28 +42,28 @@ from decentra.ids import PeerId
 MAX_INFLUENCE = 2.0
 MAX_LENGTH_RATIO = 1.5
 MIN_VOTERS = 3
-# One tensor's length varies more between honest peers than that of a whole delta.
+# Per-tensor norms vary more between honest peers than the total norm, so their bound is looser.
 TENSOR_SLACK = 1.5
-# Honest deltas have cosines of 0.04 to 0.1. Differences below this are noise.
+# Honest deltas have cosine similarities of 0.04 to 0.1. Smaller differences than this are noise.
 COSINE_NOISE = 0.02
-NUM_REMEMBERED = 3  # deltas of each trainer
-# A delta that keeps more of its weight than this is not reported as clipped.
+NUM_REMEMBERED = 3  # history size per trainer, in deltas
+# A delta is reported as clipped only if it retains less than this fraction of its weight.
 NOTABLE_FRACTION = 0.6
 TINY = 1e-30
 
 
 @dataclass(frozen=True)
 class WeightedDelta:
-    """One peer's delta in an outer step.
+    """One peer's delta with its aggregation weights.
 
     Attributes:
-        delta: The peer's live weights minus the run's.
-        tokens: The tokens behind the delta, for each of the fragment's parts.
-        weights: The weight of each part in a mean. Default: its tokens divided by its age.
-        fractions: How much of each part counts, if clipping shortens the delta.
-        is_clipped: Whether it weighs notably less than the peer claims.
-        packet: The delta as its peer encoded it.
-        age: The number of rounds since its peer's previous delta, see `Clipper.record_round`.
+        delta: The peer's live weights minus the committed weights.
+        tokens: The number of tokens that the delta was trained on, per fragment part.
+        weights: The aggregation weight per part. Defaults to the token count divided by `age`.
+        fractions: The scale factor that clipping applies to each part. Defaults to 1.
+        is_clipped: Whether clipping substantially reduced the delta's contribution.
+        packet: The encoded delta as received from the peer.
+        age: The number of rounds since the peer's previous delta. See `Clipper.record_round`.
     """
 
     delta: DecodedPacket
@@ -72,22 +75,23 @@ class WeightedDelta:
     age: int = 1
 
     def weight(self, part: int) -> float:
-        """Returns the weight of the part with this index."""
+        """Returns the aggregation weight of the given part."""
         return self.weights[part] if self.weights else self.tokens[part] / self.age
 
     def kept(self, part: int) -> float:
-        """Returns the factor on the part with this index."""
+        """Returns the scale factor that clipping applies to the given part."""
         return self.fractions[part] if self.fractions else 1.0
 
 
 @dataclass(frozen=True)
 class ClippedDeltas:
-    """The deltas of a round with their bounded weights.
+    """The deltas of a round after clipping.
 
     Attributes:
-        deltas: The deltas, by sender.
-        step_fraction: A factor for the outer step, below 1 if all deltas of the round are too long.
-            Weights are relative, so only a shorter step can bound those.
+        deltas: The clipped deltas, keyed by sender.
+        step_fraction: The scale factor for the outer step. It is below 1 if all deltas in the
+            round have excessive norms. Aggregation weights are normalized, so lowering them has
+            no effect in that case.
     """
 
     deltas: dict[PeerId, WeightedDelta]
@@ -96,7 +100,7 @@ class ClippedDeltas:
 
 @dataclass(frozen=True)
 class _Measured:
-    """A peer's delta in one part of a fragment."""
+    """The token count, per-tensor norms and age of a delta in one fragment part."""
 
     num_tokens: int
     norms_T: Tensor
@@ -113,13 +117,13 @@ class _Measured:
 
 @dataclass(frozen=True)
 class _PartWeights:
-    """The outcome of clipping one part of a fragment.
+    """The result of clipping one fragment part.
 
     Attributes:
-        tokens: The tokens that count for each peer.
-        weights: Each peer's weight, in tokens.
+        tokens: The number of tokens credited to each peer.
+        weights: Each peer's aggregation weight, in tokens.
         step_fraction: See `ClippedDeltas`.
-        fractions: The factors on the deltas that are shortened.
+        fractions: The scale factors of the deltas that were scaled down.
     """
 
     tokens: dict[PeerId, int]
@@ -129,7 +133,7 @@ class _PartWeights:
 
 
 def parts_of(delta: DecodedPacket, fragment: Fragment) -> list[DecodedPacket]:
-    """Returns a delta for each expert of a fragment, or the whole one."""
+    """Splits a delta into one delta per fragment part (see `Fragment.parts`)."""
     return delta.split(fragment.spans) if len(fragment.parts) > 1 else [delta]
 
 
@@ -145,7 +149,7 @@ def magnitude_of(values_N: Tensor, fragment: Fragment) -> Magnitude:
 
 
 def magnitude_of_norms(norms_T: Tensor, fragment: Fragment) -> Magnitude:
-    """Returns the same from the result of `tensor_norms`."""
+    """Returns the magnitude of an update or a delta, given its `tensor_norms`."""
     rms = float(norms_T.norm()) / math.sqrt(max(1, fragment.num_elements))
     peak = float((norms_T / _sizes(fragment).sqrt()).max())
     return Magnitude(min(rms, MAX_RMS), min(peak, MAX_RMS))
@@ -157,7 +161,7 @@ def _sizes(fragment: Fragment) -> Tensor:
 
 @dataclass(frozen=True)
 class UsualLength:
-    """The median length of the trainers' deltas in one part, and that of each tensor."""
+    """The reference norms for clipping one fragment part, derived from the median delta."""
 
     norm: float
     norms_T: Tensor
@@ -167,49 +171,50 @@ class UsualLength:
         norms_PT = torch.stack(list(votes))
         median_norm = float(norms_PT.norm(dim=1).median())
         norm = max(median_norm, min_rms * math.sqrt(part.num_elements))
-        # A sparse codec leaves some tensors out, so each may have at least its share of the length.
+        # A sparse codec can zero out whole tensors, so floor each tensor's reference norm at the
+        # value it would have if the total norm were spread evenly over all elements.
         even_norms_T = norm * (_sizes(part) / part.num_elements).sqrt()
         norms_T = torch.maximum(norms_PT.median(dim=0).values, even_norms_T)
         return UsualLength(norm, TENSOR_SLACK * norms_T)
 
     def ratio(self, norms_T: Tensor) -> float:
-        """Returns how many times longer a delta is, as a whole or in its longest tensor."""
+        """Returns a delta's largest ratio to the reference norms, overall or for any tensor."""
         longest_tensor = float((norms_T / self.norms_T).max())
         return max(float(norms_T.norm()) / self.norm, longest_tensor, TINY)
 
 
 @dataclass
 class Clipper:
-    """Weighs the deltas of one fragment, round after round.
+    """Computes the clipped aggregation weights for one fragment across rounds.
 
-    It remembers each trainer's last deltas, so the median is that of all trainers even in a round
-    that only some of them are in.
+    The clipper stores statistics of each trainer's recent deltas, so the median covers all
+    trainers even if only some of them take part in a round.
 
     Attributes:
-        fragment: The fragment.
+        fragment: The fragment whose deltas are clipped.
         max_weight: The manifest's `outer.max_weight`.
     """
 
     fragment: Fragment
     max_weight: float = MAX_INFLUENCE
-    # The parts of each trainer's last deltas, newest last.
+    # Per-part statistics of each trainer's recent deltas, newest last.
     _history: dict[PeerId, deque[list[_Measured]]] = field(default_factory=dict)
     _num_rounds: int = 0
-    _newest_round: dict[PeerId, int] = field(default_factory=dict)  # with a delta of each trainer
+    _newest_round: dict[PeerId, int] = field(default_factory=dict)  # each trainer's latest round
 
     def keep_only(self, trainers: Collection[PeerId]) -> None:
-        """Forgets all other peers, so that they no longer vote on the median."""
+        """Drops the history of all peers not in `trainers`, excluding them from the median."""
         for peer in self._history.keys() - set(trainers):
             del self._history[peer]
         for peer in self._newest_round.keys() - set(trainers):
             del self._newest_round[peer]
 
     def record_round(self, senders: Collection[PeerId]) -> dict[PeerId, int]:
-        """Counts a round, and returns the age of each sender's delta in rounds, at least 1.
+        """Advances the round counter and returns each sender's delta age in rounds (at least 1).
 
-        A delta that spans several rounds is stale: faster trainers have already made much of its
-        progress. Dividing its weight by its age is FedAsync's polynomial discount with an exponent
-        of 1 (arXiv 1903.03934, section 5.2). A trainer's first delta has the age 1.
+        A delta that spans several rounds is stale, because faster trainers have already made much
+        of the same progress. Dividing its weight by its age is FedAsync's polynomial discount with
+        exponent 1 (arXiv 1903.03934, section 5.2). A trainer's first delta has age 1.
         """
         previous = self._num_rounds
         self._num_rounds += 1
@@ -220,11 +225,11 @@ class Clipper:
     def clip(
         self, deltas: Mapping[PeerId, WeightedDelta], allowed: Collection[PeerId] = ()
     ) -> ClippedDeltas:
-        """Returns a round's deltas with bounded weights and tokens.
+        """Returns a round's deltas with clipped weights and token counts.
 
         Args:
-            deltas: By sender.
-            allowed: Peers whose weight is all their tokens. Each still has one vote on the median.
+            deltas: The deltas, keyed by sender.
+            allowed: The peers that are exempt from clipping. They are still included in the median.
         """
         measured, directions_N = self._measure(deltas)
         for peer, measured_parts in measured.items():
@@ -259,15 +264,15 @@ class Clipper:
         caps: Mapping[PeerId, float],
         allowed: Collection[PeerId],
     ) -> _PartWeights:
-        """Weighs one part of the deltas."""
+        """Computes the clipped aggregation weights for one fragment part."""
         histories = self._votes(index)
         if len(histories) >= MIN_VOTERS:
             votes = [history[-1] for history in histories]
             part = self.fragment.parts[index]
             return _clip_tokens(part, deltas, votes, caps, self.max_weight, allowed)
 
-        # Without a median, tokens are the weights. But a peer that has trained alone for a long
-        # time must not take over.
+        # There are too few trainers for a median norm, so weight by token count. Cap the count so
+        # that a peer that has trained alone for a long time cannot dominate the update.
         counts = [vote.num_tokens for vote in chain.from_iterable(histories)]
         max_tokens = self.max_weight * median_high(counts or [0])
         tokens = {peer: delta.num_tokens for peer, delta in deltas.items()}
@@ -278,7 +283,7 @@ class Clipper:
         return _PartWeights(tokens, weights)
 
     def _votes(self, index: int) -> list[list[_Measured]]:
-        """Returns each trainer's last deltas that moved a part, if it has any; newest last."""
+        """Returns each trainer's recent non-zero deltas for a part, omitting trainers with none."""
         histories = []
         for history in self._history.values():
             histories.append([parts[index] for parts in history if parts[index].has_trained])
@@ -287,7 +292,7 @@ class Clipper:
     def _measure(
         self, deltas: Mapping[PeerId, WeightedDelta]
     ) -> tuple[dict[PeerId, list[_Measured]], Tensor]:
-        """Returns each delta's parts, and the sum of their directions, fp32 [N]."""
+        """Returns per-part statistics of each delta and the sum of the unit deltas, fp32 [N]."""
         measured: dict[PeerId, list[_Measured]] = {}
         directions_N = torch.zeros(self.fragment.num_elements)
         for peer, delta in deltas.items():
@@ -308,7 +313,7 @@ class Clipper:
         measured: Mapping[PeerId, list[_Measured]],
         directions_N: Tensor,
     ) -> list[dict[PeerId, float]]:
-        """Returns for each part the sum of each delta's cosines with the other deltas."""
+        """Returns, per part, each delta's summed cosine similarity with the other deltas."""
         sums: list[dict[PeerId, float]] = [{} for _ in self.fragment.parts]
         if len(self._history) < MIN_VOTERS:
             return sums
@@ -329,7 +334,7 @@ class Clipper:
 def _influence_caps(
     peers: Collection[PeerId], cosine_sums: Mapping[PeerId, float]
 ) -> dict[PeerId, float]:
-    """Returns the largest influence that each delta may have, by its agreement with the others."""
+    """Returns each delta's maximum influence, based on its similarity to the other deltas."""
     caps = dict.fromkeys(peers, MAX_INFLUENCE)
     for peer, (advantage, among_others) in compare_directions(cosine_sums).items():
         agreement = advantage / max(abs(among_others), COSINE_NOISE)
@@ -338,10 +343,15 @@ def _influence_caps(
 
 
 def compare_directions(cosine_sums: Mapping[PeerId, float]) -> dict[PeerId, tuple[float, float]]:
-    """Returns how well each delta agrees with the others, and their mean cosine with each other.
+    """Compares the direction of each delta with the directions of the other deltas.
 
     Args:
-        cosine_sums: The sum of each delta's cosines with the other deltas.
+        cosine_sums: Each delta's summed cosine similarity with the other deltas.
+
+    Returns:
+        A pair per peer. The second value is the mean cosine similarity among the other deltas.
+        The first is the peer's mean cosine similarity with the other deltas, minus the second
+        value if that value is negative.
     """
     num_others = len(cosine_sums) - 1
     total = sum(cosine_sums.values())
@@ -349,7 +359,8 @@ def compare_directions(cosine_sums: Mapping[PeerId, float]) -> dict[PeerId, tupl
     for peer, own_sum in cosine_sums.items() if num_others else ():
         with_others = own_sum / num_others
         among_others = (total - 2 * own_sum) / max(1, num_others * (num_others - 1))
-        # Near an optimum, peers with different data all oppose each other; none stands out then.
+        # Near an optimum, deltas from different data are all negatively correlated. Subtract this
+        # baseline so that they are not treated as outliers.
         results[peer] = (with_others - min(among_others, 0.0), among_others)
     return results
 
@@ -380,18 +391,18 @@ def _clip_tokens(
             weights[peer] = full_weights[peer]
             continue
         length = usual.ratio(deltas[peer].norms_T)
-        is_alone = len(trained) == 1  # then the step is shortened instead
+        is_alone = len(trained) == 1  # a single delta is bounded by `step_fraction` instead
         if length > MAX_LENGTH_RATIO and not is_alone:
             fractions[peer] = MAX_LENGTH_RATIO / length
             length = MAX_LENGTH_RATIO
-        # The second term is the larger one only if the organiser has raised `max_weight`.
+        # The second argument is larger only if the organiser has raised `max_weight`.
         max_influence = caps[peer] * max(usual_tokens, counted[peer] / MAX_INFLUENCE)
         weights[peer] = min(counted[peer], max_influence / length) / deltas[peer].age
         total_influence += weights[peer] * length
 
-    # A mean divides by the sum of its weights, which would undo the clipping of a lone delta.
+    # Normalizing the weights would undo the clipping of a single delta, so floor their sum.
     min_weight: float = min(usual_tokens, sum(full_weights.values()))
-    # A claim of very few tokens must not make room for a very long delta.
+    # Reporting very few tokens must not let a peer apply a delta with a very large norm.
     min_weight = max(min_weight, total_influence / (MAX_INFLUENCE * len(deltas)))
     step_fraction = min(1.0, sum(weights.values()) / min_weight) if min_weight else 1.0
     return _PartWeights(counted, weights, step_fraction, fractions)

@@ -1,10 +1,11 @@
-"""Encodes an outer step within its limit, and chooses the codecs of deltas and updates. No I/O.
+"""Encodes an outer step as an update and selects the codecs for deltas and updates.
 
-A lone delta that the outer optimizer leaves as it is becomes the update, byte for byte. Any other
-update is encoded, and its residual goes into the next one of that kind. With `codec.error_decay`
-there is no residual: trainers keep what an update leaves out, see `delta_tracker`.
+If a round has a single delta and the outer optimizer leaves it unchanged, the delta's packet is
+reused as the update. Any other step is encoded, and its compression error (the residual) is added
+to the next step that is encoded. If `codec.error_decay` is set, the reducer stores no residual and
+the trainers handle error feedback instead; see `delta_tracker`. This module does no I/O.
 
-Shapes: N elements of a fragment.
+Shapes: N elements per fragment.
 """
 
 from __future__ import annotations
@@ -30,24 +31,25 @@ from decentra.deltas.outer.clipping import (
 )
 from decentra.ids import BUFFER_MODULES, PeerId
 
-# For buffers: a variance that rounding makes negative would ruin the model.
+# Used for buffers, because quantization error could make a running variance negative.
 EXACT_CODEC = "fp32"
-# Replaces a coarse codec where little may be lost, as in the last packets of a run.
+# Replaces a coarse codec when the error must be small, for example in the final packets of a run.
 DENSE_CODEC = "int4"
-# For residuals, and for lone deltas that had to be shortened. It loses less than 1 % of a block.
+# Used for residuals and for single deltas that were scaled down. The error per block is below 1%.
 FINE_CODEC = "int8"
 
 
 @dataclass(frozen=True)
 class EncodedUpdate:
-    """The outcome of an outer step.
+    """An encoded outer step with its metadata.
 
     Attributes:
-        packet: What all peers add to their weights.
-        tokens: The tokens of all its deltas, for each of the fragment's parts.
+        packet: The encoded update, which every peer adds to its weights.
+        tokens: The total token count of the aggregated deltas, per fragment part.
         magnitude: The magnitude of the decoded packet.
-        step_fraction: The fraction of each delta that it applies; below 1 if it was shortened.
-        residual: For error feedback: what the codec has lost, as a packet.
+        step_fraction: The fraction of each delta that the update applies. It is below 1 if the
+            step was scaled down.
+        residual: The compression error, encoded as a packet, for error feedback.
     """
 
     packet: bytes
@@ -68,20 +70,20 @@ def encode_update(
     limit: Magnitude | None = None,
     is_last: bool = False,
 ) -> EncodedUpdate:
-    """Encodes an outer step.
+    """Encodes an outer step, scaling it down if it exceeds the limit.
 
     Args:
         fragment: The fragment that the deltas belong to.
-        manifest: The run, with its codecs.
-        update_N: The step, fp32. It is overwritten.
-        deltas: The deltas that it was made of.
-        residual: The residual of the previous update, which is added to this one.
-        step_fraction: The factor by which `Clipper` shortens the step.
-        limit: The step is shortened further until the decoded update is within this.
-        is_last: No update follows that could bring a residual.
+        manifest: The run's manifest, which specifies the codecs.
+        update_N: The outer step, fp32. This tensor is overwritten.
+        deltas: The deltas from which the step was computed.
+        residual: The previous update's residual, which is added to the step.
+        step_fraction: The scale factor that `Clipper` computed for the step.
+        limit: The maximum magnitude of the decoded update.
+        is_last: Whether this is the final update, so that no later update can carry a residual.
 
     Raises:
-        TrainingError: The step is not finite.
+        TrainingError: If the step contains infinite or NaN values.
     """
     lone, *others = deltas.values()
     is_lone = not others and bool(lone.packet) and torch.equal(update_N, lone.delta.dense())
@@ -98,12 +100,12 @@ def encode_update(
         carried.add_to(update_N, 1.0)
     delta_codecs = [deltas[peer].delta.codec for peer in sorted(deltas)]
     codec = _codec_of_update(fragment, manifest, delta_codecs)
-    # With `error_decay`, a trainer keeps what the update leaves out of its shortened delta.
+    # With `error_decay`, the trainer tracks the compression error, so no finer codec is needed.
     must_keep_all = is_last or (is_lone and not manifest.codec.error_decay)
     if must_keep_all and codec != EXACT_CODEC:
         codec = FINE_CODEC
 
-    # A codec changes the length, so it is the decoded update that is measured.
+    # Compression changes the norm, so the limit is checked on the decoded update.
     kept_fraction = 1.0
     while True:
         packet = encode_packet(fragment, update_N, codec)
@@ -119,7 +121,7 @@ def encode_update(
 
     if codec not in (EXACT_CODEC, FINE_CODEC) and not manifest.codec.error_decay:
         left_out_N = update_N.sub_(decoded.dense())
-        if carried is not None:  # trainers send the rest of their deltas again, but not of this
+        if carried is not None:  # trainers resend their unapplied deltas, but not the residual
             carried.add_to(left_out_N, 1 - kept_fraction)
         residual = encode_packet(fragment, left_out_N, FINE_CODEC)
     elif not is_lone:
@@ -130,12 +132,13 @@ def encode_update(
 
 
 def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = False) -> str:
-    """Returns the name of the codec in which a trainer sends a delta.
+    """Returns the name of the codec that a trainer uses to encode a delta.
 
     Args:
         fragment: The fragment that the delta belongs to.
-        manifest: The run.
-        is_last: No delta follows that could bring what a coarse codec loses.
+        manifest: The run's manifest.
+        is_last: Whether this is the trainer's final delta, so that no later delta can carry the
+            residual of a coarse codec.
     """
     if fragment.module in BUFFER_MODULES:
         return EXACT_CODEC
@@ -144,14 +147,14 @@ def codec_of_deltas(fragment: Fragment, manifest: Manifest, *, is_last: bool = F
         return FINE_CODEC
     if is_last and needs_final_flush(codec, manifest):
         return DENSE_CODEC
-    # int2 has no zero. In a block that spans two rows, it would move embeddings of unseen tokens.
+    # int2 cannot represent zero, so a block spanning two rows would perturb unseen embeddings.
     if codec == "int2" and _has_blocks_across_tokens(fragment):
         return DENSE_CODEC
     return codec
 
 
 def needs_final_flush(codec: str, manifest: Manifest) -> bool:
-    """Returns whether a delta leaves out a large part that later deltas have to deliver."""
+    """Returns whether the codec leaves a large residual that must be flushed when training ends."""
     return codec in COARSE_CODECS and not manifest.codec.error_decay
 
 
@@ -162,16 +165,16 @@ def _has_blocks_across_tokens(fragment: Fragment) -> bool:
 
 
 def _codec_of_update(fragment: Fragment, manifest: Manifest, delta_codecs: Sequence[str]) -> str:
-    """Returns the manifest's codec for updates, or else the smallest codec among the deltas."""
+    """Returns the manifest's update codec, defaulting to the most compact codec of the deltas."""
     if fragment.module in BUFFER_MODULES:
         return EXACT_CODEC
     usual = manifest.codec_of(fragment.module)
     smallest = min(delta_codecs, key=_relative_size)
-    # One trainer must not make the updates of all peers coarser than the run's deltas.
+    # A single trainer must not be able to force a coarser codec than the run's delta codec.
     smallest = max(smallest, usual, key=_relative_size)
     codec: str = manifest.codec.updates or smallest
 
-    # In a run with a coarse codec, a finer delta is its trainer's last one.
+    # In a run with a coarse codec, a trainer uses a finer codec only for its final delta.
     num_fine = sum(name not in COARSE_CODECS for name in delta_codecs)
     is_run_ending = needs_final_flush(usual, manifest) and 2 * num_fine >= len(delta_codecs)
     if codec in COARSE_CODECS and is_run_ending:

@@ -1,9 +1,10 @@
-"""Outer optimizers: each turns the deltas of a round into one step. No clock, no randomness.
+"""Outer optimizers, which compute one step from the deltas of a round.
 
-The manifest names one. Other packages add theirs as entry points of `ENTRY_POINT_GROUP`, as
-peers/outer_median does. Only the reducer runs it; all other peers add the update that it made.
+The manifest selects the optimizer. Third-party packages can register optimizers as entry points in
+`ENTRY_POINT_GROUP`; see peers/outer_median for an example. Optimizers are deterministic and run
+only on the reducer. All other peers apply the resulting update.
 
-Shapes: n elements of a part of a fragment, S state vectors.
+Shapes: n elements per fragment part (see `Fragment.parts`), S state vectors.
 """
 
 from __future__ import annotations
@@ -32,13 +33,14 @@ MAX_WEAK_GAIN = 10.0
 
 @dataclass(frozen=True)
 class PeerDelta:
-    """One peer's live weights minus the run's, after clipping.
+    """One peer's delta (live weights minus committed weights) with its clipping results.
 
     Attributes:
         sent: The delta as the peer sent it.
-        weight: Its share of the round's tokens, or in a sync run of the steps. All sum to 1.
-            In an async run, clipping lowers this, and in pretraining so does the delta's age.
-        kept: The factor that is left of the delta. Clipping lowers this.
+        weight: The peer's fraction of the round's tokens, or of its steps in a sync run. The
+            weights of a round sum to 1. In an async run, clipping reduces the weight, and
+            pretraining also discounts stale deltas.
+        kept: The scale factor that clipping applies to the delta.
     """
 
     sent: DecodedPacket
@@ -51,12 +53,13 @@ class PeerDelta:
 
 
 class OuterOptimizer(FrozenConfig):
-    """The base class. Fields of a subclass are the run's `outer.options`.
+    """Base class for outer optimizers. Subclass fields are set from the run's `outer.options`.
 
     Attributes:
-        lr: The run's `outer.lr`.
-        num_state_vectors: S, such as 1 for a momentum.
-        is_sync_only: It ignores `PeerDelta.weight`, so only a sync run bounds its deltas.
+        lr: The outer learning rate, `outer.lr`.
+        num_state_vectors: The number of state vectors S, for example 1 for a momentum buffer.
+        is_sync_only: Whether the optimizer requires a sync run. Set this if it ignores
+            `PeerDelta.weight`, because clipping in async runs relies on that weight.
     """
 
     num_state_vectors: ClassVar[int] = 0
@@ -66,12 +69,14 @@ class OuterOptimizer(FrozenConfig):
 
     @abstractmethod
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
-        """Returns what is added to the weights, fp32 [n].
+        """Returns the step to add to the model weights, fp32 [n].
 
         Args:
-            part: A fragment, or one expert of it. `flatten.slot_views` gives its tensors.
-            deltas: At least one.
-            state_Sn: The part's state, fp32 and zero at first. Change it in place.
+            part: A fragment, or one expert in a fragment. Use `flatten.slot_views` to view a
+                flat vector as the part's tensors.
+            deltas: The round's deltas. There is at least one.
+            state_Sn: The optimizer state for this part, fp32 and initialized to zero.
+                Implementations update it in place.
         """
 
     def for_last_round(self) -> OuterOptimizer:
@@ -80,11 +85,12 @@ class OuterOptimizer(FrozenConfig):
 
 
 class Mean(OuterOptimizer):
-    """The weighted mean; with `lr` 1 it is FedAvg (arXiv 1602.05629, algorithm 1).
+    """The weighted mean of the deltas. With `lr=1` this is FedAvg (arXiv 1602.05629, algorithm 1).
 
         step = min(lr, 1 / max w_p) * sum over p of w_p * delta_p
 
-    A higher rate approaches the sum, and no delta is applied more than once.
+    A higher learning rate moves the step towards the sum of the deltas. The learning rate is capped
+    so that no delta has a coefficient above 1.
     """
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
@@ -93,14 +99,16 @@ class Mean(OuterOptimizer):
 
 
 class WhitenedMean(OuterOptimizer):
-    """The weighted mean in the dominant directions of each matrix, and up to the sum in weak ones.
+    """The weighted mean of the deltas, amplified along each matrix's weak singular directions.
 
-    A few directions make up most of a delta. The loss is steep there, so local steps have nearly
-    converged, and a longer step overshoots. In the others they are far from that. Muon evens out
-    the singular values of a step for the same reason (arXiv 2502.16982, section 2.1).
+    A few dominant directions account for most of a delta's norm. The loss has high curvature along
+    them, so local training has nearly converged there and a larger step would overshoot. The weak
+    directions, which have small singular values, are far from convergence. Muon equalizes the
+    singular values of a step for the same reason (arXiv 2502.16982, section 2.1).
 
-    The largest gain is the rate of `Mean`, min(lr, 1 / max w_p). So a lone delta stays as it is,
-    and with an `lr` up to 1 both are the same. `whitening` has the formula.
+    The maximum gain is min(lr, 1 / max w_p), the effective learning rate of `Mean`. A single delta
+    is therefore not amplified, and for `lr <= 1` this optimizer is equivalent to `Mean`. See
+    `whitening` for the formula.
     """
 
     lr: float = MAX_WEAK_GAIN
@@ -116,14 +124,15 @@ class WhitenedMean(OuterOptimizer):
 
 
 class AdaptiveSum(OuterOptimizer):
-    """The sum, shortened where deltas say the same, much as in Adasum (arXiv 2006.02924).
+    """The sum of the deltas, scaled down if they are correlated, like Adasum (arXiv 2006.02924).
 
         total = sum over p of delta_p
         step  = min(1, lr * sum over p of |delta_p|^2 / |total|^2) * total
 
-    A slice with more rows gives a longer delta, so a weighted mean counts its rows twice.
-    The sum is about what one machine makes of all rows, but it overshoots if the deltas are
-    correlated. Here unrelated deltas count in full, and equal ones `lr` times together.
+    A peer that trains on more rows already produces a larger delta, so a weighted mean accounts for
+    its data size twice. The sum approximates training on all rows on one machine, but overshoots if
+    the deltas are correlated. With this rule, orthogonal deltas are summed in full, while identical
+    deltas yield `lr` times one delta.
     """
 
     is_sync_only = True
@@ -142,7 +151,7 @@ class AdaptiveSum(OuterOptimizer):
 class WhitenedSum(AdaptiveSum):
     """The adaptive sum with its weak directions amplified, as in `WhitenedMean`.
 
-    Their gain is at most the number of deltas, so a lone delta is not whitened.
+    The gain is capped at the number of deltas, so a single delta is not whitened.
     """
 
     def step(self, part: Fragment, deltas: Sequence[PeerDelta], state_Sn: Tensor) -> Tensor:
@@ -151,12 +160,12 @@ class WhitenedSum(AdaptiveSum):
 
 
 class Nesterov(OuterOptimizer):
-    """DiLoCo's SGD with Nesterov momentum, and its defaults (arXiv 2311.08105, algorithm 1).
+    """SGD with Nesterov momentum, using DiLoCo's defaults (arXiv 2311.08105, algorithm 1).
 
         velocity = momentum * velocity + mean
         step     = lr * (mean + momentum * velocity)
 
-    The weighted mean of the deltas is the outer gradient with the opposite sign.
+    The weighted mean of the deltas is the negative outer gradient.
     """
 
     num_state_vectors = 1
@@ -180,7 +189,7 @@ BUILT_IN: dict[str, type[OuterOptimizer]] = {
 
 
 def weighted_mean(part: Fragment, deltas: Sequence[PeerDelta]) -> Tensor:
-    """Returns the mean of the clipped deltas, fp32 [n]. One delta at a time is decoded."""
+    """Returns the weighted mean of the clipped deltas, fp32 [n], decoding one delta at a time."""
     mean_n = torch.zeros(part.num_elements)
     for delta in deltas:
         delta.sent.add_to(mean_n, delta.weight * delta.kept)
@@ -195,10 +204,11 @@ def _whiten(part: Fragment, step_n: Tensor, max_gain: float) -> Tensor:
 
 
 def outer_optimizer_of(manifest: Manifest) -> OuterOptimizer:
-    """Returns the outer optimizer that a run names.
+    """Creates the outer optimizer that the manifest specifies.
 
     Raises:
-        ConfigError: It is not installed, lacks one of the options, or does not fit the budget.
+        ConfigError: If the optimizer is not installed, rejects one of the options, or does not
+            support the run's mode.
     """
     outer = manifest.outer
     kind = BUILT_IN.get(outer.optimizer) or _load_installed(outer.optimizer)
@@ -208,27 +218,30 @@ def outer_optimizer_of(manifest: Manifest) -> OuterOptimizer:
 
 
 def check_fits_mode(kind: type[OuterOptimizer], name: str, manifest: Manifest) -> None:
-    """Raises ConfigError if the run's clipping would not bound the steps of this optimizer."""
+    """Raises ConfigError if a sync-only optimizer is used in an async run."""
     if kind.is_sync_only and not manifest.is_sync:
         raise ConfigError(
             f"outer.optimizer={name} is only for sync runs; choose --mode sync, "
-            "or take mean or nesterov"
+            "or use mean or nesterov"
         )
 
 
 def _load_installed(name: str) -> type[OuterOptimizer]:
-    """Loads an entry point. The name may be a hostile organiser's, so it is no import path."""
+    """Loads an optimizer class from the installed entry points.
+
+    The name comes from an untrusted manifest, so it is never interpreted as an import path.
+    """
     installed = entry_points(group=ENTRY_POINT_GROUP)
     if name not in installed.names:
         raise ConfigError(
             f"outer.optimizer: expected one of {', '.join([*BUILT_IN, *sorted(installed.names)])}, "
-            f"got {name}. If another package has it, install that on the host's machine"
+            f"got {name}. If another package provides it, install that package on the host"
         )
     entry_point = installed[name]
     try:
         kind = entry_point.load()
     except (ImportError, AttributeError) as error:
-        raise ConfigError(f"outer.optimizer={name}: {error}; install its package again") from None
+        raise ConfigError(f"outer.optimizer={name}: {error}; reinstall its package") from None
     if not isinstance(kind, type) or not issubclass(kind, OuterOptimizer):
         raise ConfigError(f"expected a subclass of OuterOptimizer, got {entry_point.value}")
     return kind

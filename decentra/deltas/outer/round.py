@@ -1,8 +1,10 @@
-"""One round of one fragment: clip the deltas, take the outer step, encode the update.
+"""Runs one round for one fragment: clips the deltas, takes the outer step, encodes the update.
 
-No I/O, no clock, no randomness. A reducer and `decentra simulate` both call `reduce_round`.
+The code is deterministic and does no I/O. Both the reducer and `decentra simulate` call
+`reduce_round`. A "part" of a fragment is one expert, or the whole fragment if it does not hold a
+group of experts.
 
-Shapes: N elements of a fragment, n of a part of it, S state vectors of the outer optimizer.
+Shapes: N elements per fragment, n elements per part, S state vectors of the outer optimizer.
 """
 
 from __future__ import annotations
@@ -32,12 +34,12 @@ from decentra.ids import BUFFER_MODULES, PeerId
 
 @dataclass(frozen=True)
 class SliceRound:
-    """The log's facts about a round of slices.
+    """Metadata of one round of a sync run, as recorded in the log.
 
     Attributes:
-        steps: See `SliceDelta.num_steps`.
-        progress: The fraction of the run's budget that is done.
-        is_last: The run ends with this round.
+        steps: The number of local steps per peer. See `SliceDelta.num_steps`.
+        progress: The completed fraction of the run's training budget.
+        is_last: Whether this is the final round of the run.
     """
 
     steps: Mapping[PeerId, float]
@@ -47,19 +49,19 @@ class SliceRound:
 
 @dataclass(frozen=True)
 class Round:
-    """Everything that an update depends on, apart from its deltas. That includes no weights.
+    """All inputs of an outer step except the deltas. The model weights are not needed.
 
     Attributes:
-        manifest: The run.
-        fragment: The fragment.
+        manifest: The run's manifest.
+        fragment: The fragment to update.
         optimizer: The outer optimizer.
-        bounds: In a sync run, the facts by which deltas are compared with each other. Otherwise the
-            history of the trainers' deltas, to which `reduce_round` adds.
-        limit: The longest update that the log allows.
-        allowed: The peers whose deltas the organiser lets count without clipping.
-        active_fraction: If trainers take turns, the fraction of them whose turn it is.
-        residual: The packet of what the codec left out of the previous update.
-        state_SN: The optimizer's state, fp32; None at first.
+        bounds: The clipping context. In a sync run, this is the round's metadata. In an async
+            run, it is a `Clipper`, whose delta history `reduce_round` extends.
+        limit: The maximum update magnitude that the log accepts.
+        allowed: The peers that the organiser has exempted from clipping.
+        active_fraction: The fraction of trainers scheduled for this round, if they take turns.
+        residual: The compression error of the previous update, encoded as a packet.
+        state_SN: The optimizer state, fp32, or None before the first step.
     """
 
     manifest: Manifest
@@ -74,18 +76,18 @@ class Round:
 
     @property
     def is_last(self) -> bool:
-        """Whether it is the last round of a sync run."""
+        """Whether this is the final round of a sync run."""
         return isinstance(self.bounds, SliceRound) and self.bounds.is_last
 
 
 @dataclass(frozen=True)
 class RoundResult:
-    """The outcome of `reduce_round`.
+    """The result of `reduce_round`.
 
     Attributes:
-        update: The update, and the next round's residual.
-        deltas: The deltas, with what clipping left of each.
-        state_SN: The optimizer's state for the next round.
+        update: The encoded update, including the residual for the next round.
+        deltas: The deltas with their weights and scale factors after clipping.
+        state_SN: The optimizer state for the next round.
     """
 
     update: EncodedUpdate
@@ -94,14 +96,14 @@ class RoundResult:
 
 
 def reduce_round(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> RoundResult:
-    """Makes a round's update.
+    """Computes a round's update from its deltas.
 
     Args:
-        current: The round.
-        deltas: At least one, in the order in which they are added.
+        current: The round's settings and state.
+        deltas: At least one delta, keyed by sender. They are summed in iteration order.
 
     Raises:
-        TrainingError: The step is not finite.
+        TrainingError: If the outer step contains infinite or NaN values.
     """
     clipped = _clip(current, deltas)
     old_state_SN = current.state_SN
@@ -119,7 +121,8 @@ def reduce_round(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> Roun
         limit=current.limit,
         is_last=current.is_last,
     )
-    # Trainers send the rest of a shortened step again, and the state must not count it twice.
+    # If the step was scaled down, trainers resend the unapplied portion. Scale the state change
+    # by the same factor so that this portion is not accumulated twice.
     state_SN.lerp_(old_state_SN, 1 - update.step_fraction)
 
     counted = clipped.deltas
@@ -131,9 +134,9 @@ def reduce_round(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> Roun
 def _clip(current: Round, deltas: Mapping[PeerId, WeightedDelta]) -> ClippedDeltas:
     if isinstance(current.bounds, SliceRound):
         return ClippedDeltas(_clip_slices(current, current.bounds, deltas))
-    if current.manifest.is_pretraining:  # in fine-tuning, a slow peer's data is as important
+    if current.manifest.is_pretraining:  # fine-tuning does not down-weight slow peers
         ages = current.bounds.record_round(deltas)
-        # A trainer that sends out of turn must not seem fresher than those that wait for theirs.
+        # Floor the age so that a trainer cannot gain weight by sending out of turn.
         min_age = round(1 / current.active_fraction)
         deltas = {peer: replace(deltas[peer], age=max(ages[peer], min_age)) for peer in deltas}
     if current.manifest.outer.clipping:
@@ -170,9 +173,9 @@ def _clip_slices(
 
 
 def _take_step(current: Round, deltas: Mapping[PeerId, WeightedDelta], state_SN: Tensor) -> Tensor:
-    """Returns the step, fp32 [N]. Each expert of the fragment has weights of its own."""
+    """Returns the outer step, fp32 [N]. Deltas are weighted separately for each expert."""
     fragment = current.fragment
-    # Buffers are not learnt, and a longer step could make a variance negative.
+    # Buffers are only averaged, because extrapolation could make a running variance negative.
     optimizer = Mean() if fragment.module in BUFFER_MODULES else current.optimizer
     if current.is_last:
         optimizer = optimizer.for_last_round()

@@ -1,16 +1,20 @@
-"""Bounds the deltas of one round of slices. It remembers nothing of earlier rounds. No I/O.
+"""Clips the deltas of one round of a sync run. The code is stateless and does no I/O.
 
-A delta is shortened until three bounds hold. What they cut off is lost, and the log records it.
+A slice is the sequence of local steps that a peer runs in one round. Each delta is scaled down
+until it satisfies three bounds. The clipped portion is discarded, which is recorded in the log.
 
-1. The limit: it is no longer than Adam's steps in the slice can be, at the run's learning rate.
-2. It is at most twice as long as the median delta, and longer only as far as it has more steps.
-3. If it opposes peers that together have at least its steps, it is no longer than the median, and
-   undoes at most a quarter of their common progress.
+1. Absolute limit: the norm cannot exceed what Adam can produce in the slice at the run's learning
+   rate.
+2. Median bound: the norm is at most twice the median norm. This bound grows if the peer ran more
+   steps than the median peer.
+3. Direction bound: if the delta points against peers that together ran at least as many steps, its
+   norm is at most the median norm, and it may cancel at most a quarter of their shared progress.
 
-Deltas with steps vote on the median, and it takes three to bound one of them. With fewer, only the
-limit holds for them. A delta without steps has no vote, so any number of voters bounds it.
+The median is computed over the deltas with at least one step. If there are fewer than three of
+these, only the absolute limit applies to them. A zero-step delta does not affect the median, so all
+bounds apply to it as long as at least one delta has steps.
 
-Shapes: n elements of a part of a fragment, T tensors of that part.
+Shapes: n elements per fragment part (see `Fragment.parts`), T tensors per part.
 """
 
 from __future__ import annotations
@@ -38,13 +42,13 @@ from decentra.deltas.outer.clipping import (
 )
 from decentra.ids import PeerId
 
-# A delta's length grows with this power of its steps: between a random walk and a straight line.
+# The delta norm grows as steps**0.75, between a random walk (0.5) and a straight line (1).
 STEPS_EXPONENT = 0.75
-# How far Adam moves a weight in a step, in learning rates.
+# The typical and maximum change of a weight per Adam step, as multiples of the learning rate.
 USUAL_STEP = 0.5
 MAX_STEP = 4.0
 MAX_UNDONE = 1 / 4
-CHANCE_DEVIATIONS = 3  # the cosine of unrelated vectors has a deviation of 1 / sqrt(n)
+CHANCE_DEVIATIONS = 3  # the cosine of random vectors has a standard deviation of 1 / sqrt(n)
 
 
 @dataclass(frozen=True)
@@ -52,10 +56,10 @@ class SliceDelta:
     """One peer's delta in one part of a fragment.
 
     Attributes:
-        delta: Its values.
-        num_steps: The steps of the slice, as far as they count. With 0, the delta only brings
-            what a codec left out before.
-        is_unbounded: Only the limit holds for it.
+        delta: The decoded values.
+        num_steps: The number of local steps credited to the peer. If 0, the delta contains only
+            the compression residual of earlier rounds.
+        is_unbounded: Whether the delta is exempt from all bounds except the absolute limit.
     """
 
     delta: DecodedPacket
@@ -66,13 +70,13 @@ class SliceDelta:
 def kept_fractions(
     part: Fragment, deltas: Mapping[PeerId, SliceDelta], peak_lr: float | None, progress: float
 ) -> dict[PeerId, float]:
-    """Returns the factor on each delta, from 0 to 1. One delta at a time is decoded.
+    """Returns the scale factor in [0, 1] for each delta, decoding one delta at a time.
 
     Args:
-        part: The fragment, or one expert of it.
+        part: A fragment, or one expert in a fragment.
         deltas: All deltas of the round.
-        peak_lr: The run's learning rate. Without one there is no limit.
-        progress: The fraction of the budget that is done.
+        peak_lr: The run's peak learning rate, or None to disable the absolute limit.
+        progress: The completed fraction of the training budget.
     """
     kept = {}
     norms = {}
@@ -88,10 +92,10 @@ def kept_fractions(
     if not voters or not bounded:
         return kept
 
-    # An even number of votes loses its shortest, which gives the higher median.
+    # If the count is even, drop the smallest norm to select the upper median.
     votes = sorted((norms[peer] for peer in voters), key=Tensor.norm)[1 - len(voters) % 2 :]
     usual_steps = median_high(deltas[peer].num_steps for peer in voters)
-    # Peers that have memorised their rows send tiny deltas, so the median length has a floor.
+    # Peers that have memorised their data send tiny deltas, so the median norm needs a floor.
     min_rms = USUAL_STEP * (peak_lr or 0.0) * (1 - progress) * usual_steps**STEPS_EXPONENT
     usual = UsualLength.of(part, votes, min_rms)
     for peer in bounded:
@@ -118,10 +122,11 @@ def kept_fractions(
 
 
 def _common_progress(total_n: Tensor, lengths: Sequence[float]) -> float:
-    """Estimates the squared length of a sum of deltas without their noise, which is most of it.
+    """Estimates the squared norm of a sum of deltas, excluding the noise that dominates it.
 
-    Noise is unrelated among peers, so the products of different deltas do not have it. Two deltas
-    are too few to tell noise from different topics, and count whole.
+    Noise is uncorrelated between peers, so the estimate uses only inner products of different
+    deltas. With fewer than three deltas, noise cannot be distinguished from differences in the
+    data, and the full squared norm is returned.
     """
     num_deltas = len(lengths)
     square = float(total_n @ total_n)
@@ -133,7 +138,7 @@ def _common_progress(total_n: Tensor, lengths: Sequence[float]) -> float:
 
 
 def _limit(peak_lr: float | None, num_steps: float) -> Magnitude | None:
-    """Returns the largest delta that Adam can produce in this many steps; None without a rate."""
+    """Returns the largest delta Adam can produce in `num_steps`, or None if `peak_lr` is None."""
     if peak_lr is None:
         return None
     num_steps = max(1, num_steps)
@@ -148,7 +153,10 @@ def _find_opponents(
     norms: Mapping[PeerId, Tensor],
     bounded: Collection[PeerId],
 ) -> list[PeerId]:
-    """Returns those of `bounded` that oppose the others most clearly: fewer than half of all."""
+    """Returns the peers in `bounded` whose deltas point most strongly against the other deltas.
+
+    The result always contains fewer than half of all peers.
+    """
     lengths = {peer: float(norms[peer].norm()) for peer in deltas}
     directions_n = torch.zeros(part.num_elements)
     for peer, each in deltas.items():

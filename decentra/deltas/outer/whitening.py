@@ -1,8 +1,9 @@
-"""Lengthens a step in its weak directions: those with small singular values. No I/O, no randomness.
+"""Amplifies the weak directions of a step, meaning the directions with small singular values.
 
-Trials: tests/bench/LOG.md, "2027-01-01: a rule for own loops".
+The code is deterministic and does no I/O. For experiments, see tests/bench/LOG.md,
+"2027-01-01: a rule for own loops".
 
-Shapes: R rows and C columns of a block, K the smaller of the two, L the larger.
+Shapes: R rows and C columns per block, K = min(R, C), L = max(R, C).
 """
 
 from __future__ import annotations
@@ -12,26 +13,28 @@ import math
 import torch
 from torch import Tensor
 
-# With blocks of rows, an element of a large matrix costs no more than one of a small matrix.
+# Matrices are processed in blocks of rows, which bounds the compute cost per element.
 MAX_BLOCK_ROWS = 128
-# A direction that makes up a whole block gains less than the inverse of this.
+# A direction that dominates a block is amplified by a fraction of less than 1 / DAMPING.
 DAMPING = 10.0
-# If the step already ends at the optimum, a longer one still halves the distance to it.
+# If the original step reaches the optimum, the amplified step still halves the distance to it.
 MAX_ADDED_FRACTION = 0.5
 
 
 def amplify_weak_directions(values: Tensor, max_gain: float) -> None:
-    """Adds to each singular value s of each block of a matrix, in place:
+    """Increases the small singular values of a matrix in place, one block of rows at a time.
+
+    Each singular value s of a block is increased by
 
         added = s * (max_gain - 1) / (1 + DAMPING * max_gain * s^2 / sqrt(sum of all s^4))
 
-    Elements that are zero stay zero. What is added to a block is then shortened to at most
-    `MAX_ADDED_FRACTION` of the block's length.
+    Zero elements stay zero. The norm of the added term is then clipped to `MAX_ADDED_FRACTION`
+    times the block's norm.
 
     Args:
-        values: A contiguous fp32 tensor. Its first dimension gives the rows, and all others the
-            columns. A vector stays as it is.
-        max_gain: The factor on the weakest directions, at least 1.
+        values: A contiguous fp32 tensor. All dimensions after the first are flattened into
+            columns. Tensors with fewer than two dimensions are left unchanged.
+        max_gain: The amplification factor for the weakest directions, at least 1.
     """
     if values.ndim < 2 or not values.numel():
         return
@@ -42,11 +45,11 @@ def amplify_weak_directions(values: Tensor, max_gain: float) -> None:
 
 
 def _amplify_block(block_KL: Tensor, max_gain: float) -> None:
-    """Amplifies one block in place. The Gram matrix has the eigenvalues s^2, which saves an SVD."""
+    """Amplifies one block in place, using its Gram matrix (eigenvalues s^2) to avoid an SVD."""
     largest = float(block_KL.abs().max())
     if not 0 < largest < math.inf:
         return
-    scaled_KL = block_KL / largest  # its squares neither overflow nor vanish
+    scaled_KL = block_KL / largest  # prevents overflow and underflow in the Gram matrix
     gram_KK = scaled_KL @ scaled_KL.T
     damped_KK = torch.eye(len(gram_KK)) + DAMPING * max_gain * gram_KK / gram_KK.norm()
     added_KL = (max_gain - 1) * torch.linalg.inv(damped_KK) @ scaled_KL

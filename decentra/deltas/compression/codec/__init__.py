@@ -1,11 +1,11 @@
 """The codecs that compress deltas and updates.
 
-A codec encodes one section of a packet. It is stateless: the caller carries what a codec loses into
-its next packet (error feedback).
+A codec encodes one section of a packet. Codecs are stateless: the caller is responsible for adding
+the compression error to its next packet (error feedback).
 
-.github/CONTRIBUTING.md lists the steps that add a codec.
+See .github/CONTRIBUTING.md for how to add a codec.
 
-Shapes: N elements of a fragment, n of a section.
+Shapes: N elements per fragment, n elements per section.
 """
 
 from __future__ import annotations
@@ -30,35 +30,37 @@ from decentra.ids import Buffer
 
 
 class Codec(Protocol):
-    """Encodes and decodes the values that lie in some spans of a fragment."""
+    """Encodes and decodes the values in a set of spans of a fragment's vector."""
 
     @property
     def name(self) -> str:
-        """Its name in the manifest."""
+        """The codec's name in the manifest."""
 
     @property
     def code(self) -> int:
-        """Its number in packets, below 65536. A code is never reused."""
+        """The codec's 16-bit identifier in packet headers. Codes are never reused."""
 
     @property
     def is_sparse(self) -> bool:
-        """It keeps only some values, and a section may be shorter than `max_size`."""
+        """Whether only some values are stored, so a section may be smaller than `max_size`."""
 
     @property
     def is_coarse(self) -> bool:
-        """It loses so much that a delta is complete only with the packets that follow it."""
+        """Whether the compression error is large enough to require error feedback."""
 
     def max_size(self, spans: Spans) -> int:
-        """Returns the bytes of a section."""
+        """Returns the maximum size of an encoded section in bytes."""
 
     def encode(self, values_N: Tensor, spans: Spans) -> Buffer:
-        """Returns the section for finite fp32 values."""
+        """Encodes the finite fp32 values in `spans` as a section."""
 
     def decode(self, data: Buffer, spans: Spans) -> Tensor | QuantizedValues | SparseValues:
-        """Returns finite values, with the same bits on every machine; if dense, all spans in a row.
+        """Decodes a section into finite values that are bitwise identical on every machine.
+
+        Dense codecs return the values of all spans concatenated.
 
         Raises:
-            RejectedPayload: `data` is malformed. The caller has checked only its length.
+            RejectedPayload: If `data` is malformed. The caller validates only its length.
         """
 
 
@@ -71,15 +73,15 @@ class Fp32:
     is_coarse = False
 
     def max_size(self, spans: Spans) -> int:
-        """Returns the bytes of a section."""
+        """Returns the size of an encoded section in bytes."""
         return FLOAT_BYTES * total_length(spans)
 
     def encode(self, values_N: Tensor, spans: Spans) -> Buffer:
-        """Returns the section. It may share its memory with `values_N`."""
+        """Returns the encoded section, which may share memory with `values_N`."""
         return as_bytes(concatenate_spans(values_N, spans))
 
     def decode(self, data: Buffer, spans: Spans) -> Tensor:
-        """Returns the values, fp32 [n]."""
+        """Returns the decoded values, fp32 [n]."""
         values_n = read_floats(data, 0, total_length(spans))
         if not is_finite(values_n):
             raise RejectedPayload("not-finite", "the packet holds infinite or NaN values")
@@ -106,10 +108,10 @@ COARSE_CODECS = frozenset(codec.name for codec in _ALL_CODECS if codec.is_coarse
 
 
 def codec_by_code(code: int) -> Codec:
-    """Returns the codec that a packet names.
+    """Returns the codec for the code in a packet header.
 
     Raises:
-        RejectedPayload: No codec has this code.
+        RejectedPayload: If the code is unknown.
     """
     if code not in _CODECS_BY_CODE:
         known_codes = ", ".join(map(str, _CODECS_BY_CODE))

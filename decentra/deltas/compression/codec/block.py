@@ -1,20 +1,20 @@
-"""The codecs int8, int4 and int2: block-wise absmax quantization (arXiv 2110.02861, section 2.1).
+"""The int8, int4 and int2 codecs: block-wise absmax quantization (arXiv 2110.02861, section 2.1).
 
-Each block of 128 values shares one scale, and a value is its level times that scale. Streaming
-DiLoCo (arXiv 2501.18512, section 2.4) found that deltas need no more than 4 bits.
+Each block of 128 values shares one scale, and a value is decoded as its quantization level times
+that scale. Streaming DiLoCo (arXiv 2501.18512, section 2.4) found 4 bits sufficient for deltas.
 
-A section has ceil(n / 128) little-endian fp32 scales, and then the n levels:
+A section contains ceil(n / 128) little-endian fp32 scales, followed by the n levels:
 
-    int8    one signed byte each
-    int4    two in a byte, each stored as its level plus 8
-    int2    four in a byte; 0 to 3 stand for the levels -1.5, -0.5, 0.5 and 1.5
+    int8    one signed byte per level
+    int4    two levels per byte, each stored with an offset of 8
+    int2    four levels per byte; 0 to 3 represent the levels -1.5, -0.5, 0.5 and 1.5
 
-The first level is in the lowest bits of a byte. Unused bits of the last byte are 0.
+Levels are packed starting from the least significant bits. Unused bits of the last byte are 0.
 
-The code mixes numpy and torch on the same memory. A call of numpy costs a fraction of one of torch,
-but torch is faster where a scale is broadcast over its block.
+The code mixes numpy and torch operations on shared memory, because numpy has much lower per-call
+overhead while torch is faster at broadcasting a scale over a block.
 
-Shapes: N elements of a fragment, n of a section or of a piece of it, M blocks, B = 128.
+Shapes: N elements per fragment, n elements per section or per chunk of one, M blocks, B = 128.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ from decentra.ids import Buffer
 
 BLOCK_ELEMENTS = 128
 
-# The inverse of this scale is finite, and it is not subnormal, which would be imprecise.
+# The minimum scale has a finite reciprocal and is not subnormal, which would lose precision.
 _MIN_SCALE = 2.0**-125
-# By bits: what is added to a level to make it an unsigned number.
+# The offset that makes a level unsigned, per bit width.
 _ZERO_POINT = {4: 8.0, 2: 1.5}
-# By bits: no level, however hostile, has a larger absolute value.
+# The largest absolute level that any packet can encode, even a malicious one, per bit width.
 _MAX_LEVEL = {8: 128.0, 4: 8.0, 2: 1.5}
-# By bits: the shifts that move the levels of one byte to a byte each, or back.
+# The shifts that pack one-byte levels into a single byte or unpack them, per bit width.
 _SHIFTS = {4: (4,), 2: (6, 12)}
 
 
@@ -54,12 +54,12 @@ class BlockCodec:
     """Quantizes each block symmetrically, with scale = absmax / `levels`.
 
     Attributes:
-        name: Its name in the manifest.
-        code: Its number in packets.
-        bits: 8, 4 or 2 for each value.
-        levels: The level of a block's largest value. With 2 bits it is 3, although the highest
-            level is 1.5: that halves the largest value, but minimises the squared error of
-            normally distributed values.
+        name: The codec's name in the manifest.
+        code: The codec's identifier in packet headers.
+        bits: The number of bits per value: 8, 4 or 2.
+        levels: The level to which a block's absmax is mapped before clamping. For 2 bits it is 3,
+            although the highest level is 1.5. This clips the largest value to half its size but
+            minimises the squared error for normally distributed values.
         is_coarse: See `Codec`.
     """
 
@@ -73,23 +73,23 @@ class BlockCodec:
 
     @property
     def max_scale(self) -> float:
-        """An fp32 scale whose product with every level is still finite."""
+        """The maximum scale, chosen so that dequantizing any level cannot overflow fp32."""
         max_mantissa = 2**24 - 1  # the largest fp32 number is this times 2**104
         return float(max_mantissa // (self.levels + 1) * 2**104)
 
     def max_size(self, spans: Spans) -> int:
-        """Returns the bytes of a section."""
+        """Returns the size of an encoded section in bytes."""
         num_elements = total_length(spans)
         return FLOAT_BYTES * _num_blocks(num_elements) + (num_elements * self.bits + 7) // 8
 
     def encode(self, values_N: Tensor, spans: Spans) -> Buffer:
-        """Returns the section for the values in these spans."""
+        """Encodes the values in `spans` as a section."""
         values_n = concatenate_spans(values_N, spans).numpy()
         num_blocks = _num_blocks(len(values_n))
         section = np.empty(self.max_size(spans), np.uint8)
         scales_M1 = section[: FLOAT_BYTES * num_blocks].view("<f4")[:, None]
         packed = section[FLOAT_BYTES * num_blocks :]
-        # All pieces share one buffer, because new memory costs more than the arithmetic.
+        # Reuse one buffer for all chunks, because allocation is slower than the arithmetic.
         buffer_MB = np.empty(
             (min(PIECE_ELEMENTS // BLOCK_ELEMENTS, num_blocks), BLOCK_ELEMENTS), np.float32
         )
@@ -107,7 +107,7 @@ class BlockCodec:
         return section.data
 
     def decode(self, data: Buffer, spans: Spans) -> QuantizedValues:
-        """Checks the scales, and returns the values without dequantizing them yet."""
+        """Validates the scales and returns the values, still in quantized form."""
         num_elements = total_length(spans)
         scales_M = np.frombuffer(data, "<f4", _num_blocks(num_elements)).astype(np.float32)
         if not scales_M.max(initial=0.0) <= self.max_scale:  # this also rejects NaN
@@ -122,7 +122,7 @@ class BlockCodec:
     def _normalise(self, values_MB: Floats, scales_M1: Floats, levels_MB: Floats) -> None:
         """Writes the scales into `scales_M1`, and the unrounded levels into `levels_MB`."""
         magnitudes_MB = np.abs(values_MB, out=levels_MB)
-        # Non-negative floats have the same order as their bits, and integers compare faster.
+        # Non-negative floats sort like their bit patterns, and integer comparison is faster.
         absmax_bits_M1 = from_numpy(magnitudes_MB.view(np.int32)).amax(1, keepdim=True)
         absmax_M1 = absmax_bits_M1.numpy().view(np.float32)
         unbounded_M1 = absmax_M1 * (1 / self.levels)
@@ -137,12 +137,15 @@ class BlockCodec:
     def _round_and_pack(
         self, levels_n: Floats, num_values: int, out: npt.NDArray[np.uint8]
     ) -> None:
-        """Overwrites `levels_n`, of which all after the first `num_values` are padding."""
+        """Rounds `levels_n` and packs it into `out`.
+
+        `levels_n` is overwritten. Its elements after the first `num_values` are padding.
+        """
         if self.bits == 8:
             np.rint(levels_n, out=levels_n)
             out.view(np.int8)[:] = levels_n[: len(out)]
             return
-        # The conversion truncates, so adding a half rounds.
+        # The integer cast truncates, so add 0.5 to round to the nearest level.
         np.add(levels_n, _ZERO_POINT[self.bits] + 0.5, out=levels_n)
         unsigned_n = levels_n.astype(np.uint8)
         unsigned_n[num_values:] = 0
@@ -154,14 +157,14 @@ class BlockCodec:
 
 @dataclass(frozen=True, eq=False)
 class QuantizedValues:
-    """A range of a section's values. They stay packed until `write_to`, which saves memory.
+    """A view of a range of quantized values, which are dequantized lazily to save memory.
 
     Attributes:
         scales_M: The scales of the whole section.
-        packed: The levels of the whole section.
-        bits: The bits of each level.
-        num_elements: The length of the range.
-        first: The element of the section at which the range begins.
+        packed: The packed levels of the whole section.
+        bits: The number of bits per level.
+        num_elements: The number of elements in the range.
+        first: The start index of the range within the section.
     """
 
     scales_M: Floats
@@ -175,7 +178,7 @@ class QuantizedValues:
         return self.num_elements
 
     def narrow(self, _dim: int, start: int, length: int) -> QuantizedValues:
-        """Returns a part of the range, like `Tensor.narrow`."""
+        """Returns a view of a subrange, like `Tensor.narrow`."""
         return replace(self, first=self.first + start, num_elements=length)
 
     def max_abs(self) -> float:
@@ -183,7 +186,7 @@ class QuantizedValues:
         return float(self.scales_M.max()) * _MAX_LEVEL[self.bits]
 
     def write_to(self, out_n: Tensor) -> None:
-        """Sets `out_n`, fp32 [n], to the values. The bits are the same on every machine."""
+        """Dequantizes into `out_n`, fp32 [n]. The result is bitwise identical on every machine."""
         for start in range(0, self.num_elements, PIECE_ELEMENTS):
             piece_n = out_n.numpy()[start : start + PIECE_ELEMENTS]
             scales_M1 = self._unpack(start, piece_n)
@@ -191,7 +194,7 @@ class QuantizedValues:
 
     def add_to(self, total_n: Tensor, weight: float) -> None:
         """Adds `weight` times the values to `total_n`, fp32 [n]."""
-        # All pieces share this buffer.
+        # Reuse one buffer for all chunks.
         buffer_n = np.empty(min(PIECE_ELEMENTS, self.num_elements), np.float32)
         for start in range(0, self.num_elements, PIECE_ELEMENTS):
             piece_n = total_n.numpy()[start : start + PIECE_ELEMENTS]
@@ -202,9 +205,9 @@ class QuantizedValues:
             piece_MB.addcmul_(levels_MB, scales_M1, value=weight)
 
     def _unpack(self, start: int, levels_n: Floats) -> Tensor:
-        """Fills `levels_n` with the levels from `start` on, and returns their scales, [M, 1].
+        """Unpacks the levels beginning at `start` into `levels_n` and returns their scales, [M, 1].
 
-        If the levels are not whole blocks, each of them gets a scale of its own: M = n.
+        If the range is not aligned to block boundaries, one scale per element is returned (M = n).
         """
         length = len(levels_n)
         first_block, num_skipped = divmod(self.first + start, BLOCK_ELEMENTS)
@@ -212,7 +215,7 @@ class QuantizedValues:
         wanted = slice(num_skipped, num_skipped + length)
 
         floored_n = self._floored_levels(first_block, end_block)[wanted]
-        from_numpy(levels_n).copy_(from_numpy(floored_n))  # numpy converts half as fast
+        from_numpy(levels_n).copy_(from_numpy(floored_n))  # torch casts twice as fast as numpy
         if self.bits == 2:
             levels_n += 0.5
         scales_M = self.scales_M[first_block:end_block]
@@ -234,7 +237,7 @@ class QuantizedValues:
 
 
 def _word_dtype(bits: int) -> str:
-    """Returns the unsigned type that has one byte for each level of a packed byte."""
+    """Returns the unsigned dtype that holds the levels of one packed byte at one byte per level."""
     return f"<u{8 // bits}"
 
 
@@ -243,7 +246,7 @@ def _num_blocks(num_elements: int) -> int:
 
 
 def _as_blocks(values_n: Floats) -> Floats:
-    """Returns [M, B]: a view, or a copy with zeros at the end if the last block is not full."""
+    """Reshapes the values to [M, B]. Returns a view, or a zero-padded copy if padding is needed."""
     num_missing = -len(values_n) % BLOCK_ELEMENTS
     if num_missing:
         values_n = np.concatenate((values_n, np.zeros(num_missing, np.float32)))

@@ -1,10 +1,11 @@
-"""The form of fp32 for a model's buffers: it leaves out each block whose values are all zero.
+"""A lossless fp32 codec for model buffers that omits all-zero blocks.
 
-It is not known in advance which buffers training changes. Here a constant one costs one bit
-for each 128 values. A section has a bit for each block, the first in the highest bit of a byte, and
-then the little-endian fp32 values of the blocks whose bit is set. The last block may be shorter.
+It is not known in advance which buffers change during training. With this codec, a constant buffer
+costs one bit per 128 values. A section starts with a bitmask that has one bit per block, most
+significant bit first, followed by the little-endian fp32 values of the blocks whose bit is set.
+The last block may be shorter than 128 values.
 
-Shapes: N elements of a fragment, n of a section, M blocks, K values of the blocks that are sent.
+Shapes: N elements per fragment, n elements per section, M blocks, K values in non-zero blocks.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ from decentra.ids import Buffer
 
 
 class NonzeroBlocks:
-    """A lossless codec. Packets name it as fp32, since their fragment tells the two apart."""
+    """A lossless codec that omits all-zero blocks.
+
+    It has the same name and code as `Fp32`. The fragment determines which of the two is used.
+    """
 
     name = "fp32"
     code = 1
@@ -36,11 +40,11 @@ class NonzeroBlocks:
     is_coarse = False
 
     def max_size(self, spans: Spans) -> int:
-        """Returns the bytes of a section without zeros."""
+        """Returns the section size in bytes when no block is omitted."""
         return _mask_bytes(total_length(spans)) + FLOAT_BYTES * total_length(spans)
 
     def encode(self, values_N: Tensor, spans: Spans) -> Buffer:
-        """Returns the section for the values in these spans."""
+        """Encodes the values in `spans` as a section."""
         values_n = concatenate_spans(values_N, spans).numpy()
         starts_M = np.arange(0, len(values_n), BLOCK_ELEMENTS)
         is_sent_M = np.logical_or.reduceat(values_n != 0, starts_M)
@@ -48,7 +52,7 @@ class NonzeroBlocks:
         return np.packbits(is_sent_M).tobytes() + values_K.astype("<f4").tobytes()
 
     def decode(self, data: Buffer, spans: Spans) -> Tensor:
-        """Returns the values, fp32 [n]."""
+        """Returns the decoded values, fp32 [n]."""
         num_values = total_length(spans)
         mask_bytes = _mask_bytes(num_values)
         if len(data) < mask_bytes:

@@ -1,13 +1,13 @@
-"""Encodes the support of a sparse section: which positions of each chunk are kept.
+"""Encodes the support of a sparse section, meaning the selected positions in each chunk.
 
-The gap before each position is one byte, and the bytes are Huffman-coded: deflate without its
-search for repetitions. A gap of 255 or more begins with one escape byte for each 255.
+The gap before each position is stored as one byte, and the bytes are Huffman-coded (deflate without
+string matching). A gap of 255 or more is prefixed with one escape byte per multiple of 255.
 
-On deltas of a model with 10.8 M parameters, this takes 1 to 2 % less than log2 binomial(4096, k)
-bits, the cost of a uniformly random support, because some rows of a matrix move more than others.
-A better model of the rows saved another 4 % of a packet, but took three hundred lines.
+On deltas of a 10.8M-parameter model, this encoding is 1 to 2% smaller than log2 binomial(4096, k)
+bits, the entropy of a uniformly random support, because some matrix rows change more than others.
+Modelling the rows explicitly reduced the packet size by another 4% but required 300 lines of code.
 
-Shapes: M chunks, K kept positions of all chunks.
+Shapes: M chunks, K selected positions across all chunks.
 """
 
 from __future__ import annotations
@@ -20,15 +20,16 @@ from decentra.deltas.fragments.vectors import Ints
 from decentra.errors import RejectedPayload
 
 CHUNK_ELEMENTS = 4096
-_ESCAPE = 255  # adds 255 to the gap, and says that another byte follows
+_ESCAPE = 255  # adds 255 to the gap and indicates that another byte follows
 _RAW_DEFLATE = -zlib.MAX_WBITS  # no header and no checksum
 
 
 def encode_support(positions_K: Ints, kept_M: Ints) -> bytes:
-    """Encodes the kept positions.
+    """Encodes the selected positions.
 
     Args:
-        positions_K: Chunk after chunk, each chunk's in ascending order and in [0, 4096).
+        positions_K: The concatenated positions of all chunks. Within a chunk, positions are
+            ascending and in [0, 4096).
         kept_M: The number of positions in each chunk, at least 1.
     """
     gaps_K = np.diff(positions_K, prepend=-1) - 1
@@ -45,13 +46,13 @@ def encode_support(positions_K: Ints, kept_M: Ints) -> bytes:
 
 
 def decode_support(data: bytes | memoryview, kept_M: Ints) -> Ints:
-    """Returns the positions that `encode_support` was given, [K]. The bytes are not trusted.
+    """Decodes untrusted `encode_support` output and returns the positions, [K].
 
     Raises:
-        RejectedPayload: The bytes are not a support with these numbers of positions.
+        RejectedPayload: If the data is malformed or does not match the counts in `kept_M`.
     """
     gaps_K = _decode_gaps(data, kept_M)
-    running_K = np.cumsum(gaps_K + 1) - 1  # the positions if each chunk continued the one before
+    running_K = np.cumsum(gaps_K + 1) - 1  # cumulative positions, not yet reset per chunk
     ends_M = np.cumsum(kept_M)
     origins_M = np.concatenate(([0], running_K[ends_M[:-1] - 1] + 1))
     positions_K: Ints = running_K - np.repeat(origins_M, kept_M)
@@ -61,9 +62,9 @@ def decode_support(data: bytes | memoryview, kept_M: Ints) -> Ints:
 
 
 def max_support_bytes(kept_M: Ints) -> int:
-    """Returns an upper bound on the length of `encode_support`, for any positions."""
+    """Returns an upper bound on the output size of `encode_support` in bytes."""
     num_bytes = _max_gap_bytes(kept_M)
-    deflate_overhead = num_bytes // 1000 + 16  # at most five bytes for each of its blocks
+    deflate_overhead = num_bytes // 1000 + 16  # at most five bytes per deflate block
     return num_bytes + deflate_overhead
 
 

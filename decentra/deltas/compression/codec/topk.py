@@ -1,18 +1,19 @@
-"""The sparse codecs: the k largest of every 4096 values, each as a sign times the chunk's scale.
+"""Sparse codecs that keep the k largest-magnitude values in each chunk of 4096.
 
-This is the chunk-wise top-k of SparseLoCo (arXiv 2508.15706), with one bit for a value instead of
-two. The scale is the mean magnitude of the kept values. Error feedback is the caller's job.
+This is the chunk-wise top-k of SparseLoCo (arXiv 2508.15706), with one bit per value instead of
+two. Each value is decoded as its sign times the chunk's scale, which is the mean magnitude of the
+kept values. The caller is responsible for error feedback.
 
-A section has, in this order:
+A section has the following layout:
 
-    2 bytes for each chunk      the upper half of its fp32 scale, little-endian
-    1 bit for each kept value   1 if it is negative
-    the kept positions          see `support`
+    2 bytes per chunk       the upper 16 bits of the fp32 scale, little-endian
+    1 bit per kept value    1 if the value is negative
+    the kept positions      see `support`
 
-No chunk crosses the edge of a tensor. A tensor's last, shorter chunk keeps its share of k, and at
-least one value.
+Chunks never cross tensor boundaries. If a tensor's last chunk is shorter, k is reduced in
+proportion, to a minimum of 1.
 
-Shapes: N elements of a fragment, M chunks, C elements of a chunk, K kept values of all chunks.
+Shapes: N elements per fragment, M chunks, C elements per chunk, K kept values across all chunks.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ from decentra.errors import RejectedPayload
 from decentra.ids import Buffer
 
 _SCALE_BYTES = 2
-_ROWS_AT_ONCE = 256  # sorting all rows at once would need more memory than the values have
+_ROWS_AT_ONCE = 256  # partitioning all rows at once would use more memory than the input
 
 
 class SparseValues(NamedTuple):
-    """The values of a fragment that are not zero.
+    """The non-zero values of a fragment in coordinate format.
 
     Attributes:
         positions_K: Indices into the fragment's vector, in strictly ascending order.
@@ -52,7 +53,7 @@ class SparseValues(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class _Chunks:
-    """The chunks of a section: first all full ones, then the shorter ends of the tensors."""
+    """The chunks of a section. Full chunks come first, followed by each tensor's partial chunk."""
 
     starts_M: Ints
     lengths_M: Ints
@@ -77,11 +78,11 @@ class _Chunks:
 
 @dataclass(frozen=True)
 class TopK:
-    """Keeps k of 4096 values, at about k / 4096 * (log2(4096 e / k) + 1) bits per element.
+    """Keeps k of every 4096 values, using about k / 4096 * (log2(4096 e / k) + 1) bits per element.
 
     Attributes:
-        kept_per_chunk: k.
-        code: Its number in packets.
+        kept_per_chunk: The number of values k to keep per chunk.
+        code: The codec's identifier in packet headers.
     """
 
     kept_per_chunk: int
@@ -92,16 +93,16 @@ class TopK:
 
     @property
     def name(self) -> str:
-        """Its name in the manifest."""
+        """The codec's name in the manifest."""
         return f"topk{self.kept_per_chunk}"
 
     def max_size(self, spans: Spans) -> int:
-        """Returns an upper bound on the bytes of a section."""
+        """Returns an upper bound on the size of an encoded section in bytes."""
         chunks = _chunks_of(spans, self.kept_per_chunk)
         return chunks.scale_bytes + chunks.sign_bytes + max_support_bytes(chunks.kept_M)
 
     def encode(self, values_N: Tensor, spans: Spans) -> bytes:
-        """Returns the section for the values in these spans."""
+        """Encodes the values in `spans` as a section."""
         chunks = _chunks_of(spans, self.kept_per_chunk)
         values = values_N.numpy()
         positions_K = self._select(values, spans, chunks)
@@ -142,7 +143,7 @@ class TopK:
         positions_K += chunks.for_each_kept(chunks.starts_M)
         if not has_short_chunk:
             return SparseValues(positions_K, values_K)
-        order_K = np.argsort(positions_K, kind="stable")  # it merges the two ascending runs
+        order_K = np.argsort(positions_K, kind="stable")  # merges the two sorted runs
         return SparseValues(positions_K[order_K], values_K[order_K])
 
     def _select(self, values_N: Floats, spans: Spans, chunks: _Chunks) -> Ints:
@@ -168,7 +169,8 @@ def top_k_columns(values_MC: Floats, k: int) -> Ints:
     columns = []
     for start in range(0, len(values_MC), _ROWS_AT_ONCE):
         magnitudes_MC = np.abs(values_MC[start : start + _ROWS_AT_ONCE])
-        # A sum of sparse deltas is mostly zero, and numpy is slow if the smallest values are equal.
+        # Partition the negated values, because a sum of sparse deltas is mostly zero and
+        # `argpartition` is slow when the smallest values are tied.
         negated_MC = np.negative(magnitudes_MC, out=magnitudes_MC)
         largest_Mk = np.argpartition(negated_MC, k - 1, axis=1)[:, :k]
         columns.append(np.sort(largest_Mk, axis=1).reshape(-1))
