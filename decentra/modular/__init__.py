@@ -1,1 +1,1 @@
-"""Makes models from others, on one machine: merges, libraries of adapters, upcycling, slices."""
+"""Single-machine model operations: merging, adapter libraries, upcycling and layer slicing."""

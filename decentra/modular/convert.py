@@ -32,19 +32,20 @@ def upcycle_model(
     noise: float | None = None,
     seed: int = 0,
 ) -> Report:
-    """Writes a model with more experts, see `modular.upcycle`.
+    """Upcycles a model into an MoE model with more experts and saves it. See `modular.upcycle`.
 
     Args:
-        source: A dense model or a mixture, or an adapter on one.
-        target: The new folder.
-        num_experts: The experts in a layer of the result.
-        top_k: The experts of a token.
-        others: More models of the same shape, each of which gives its own experts.
-        noise: Added to copies, in units of each tensor's standard deviation.
-        seed: For the noise, and for a new router.
+        source: A dense model, an MoE model, or an adapter for either.
+        target: The output folder.
+        num_experts: The number of experts per layer in the result.
+        top_k: The number of active experts per token.
+        others: Additional models of the same architecture, each of which contributes experts.
+        noise: The scale of the noise added to copied experts, relative to each tensor's standard
+            deviation.
+        seed: The random seed for the noise and for router initialization.
 
     Raises:
-        ConfigError: The models cannot be upcycled in this way, or the target exists.
+        ConfigError: If the models cannot be upcycled with these settings, or if `target` exists.
     """
     check_target(target)
     with ExitStack() as stack:
@@ -72,15 +73,15 @@ def upcycle_model(
 
 
 def slice_model(source: str | Path, target: Path, num_layers: int) -> Report:
-    """Writes the smaller model that exits after its first layers.
+    """Saves a copy of a model that is truncated to its first `num_layers` layers.
 
     Args:
         source: A model or an adapter.
-        target: The new folder.
+        target: The output folder.
         num_layers: The number of layers to keep.
 
     Raises:
-        ConfigError: The model has fewer layers or cannot be cut, or the target exists.
+        ConfigError: If the model has too few layers or cannot be truncated, or if `target` exists.
     """
     check_target(target)
     with ExitStack() as stack:
@@ -88,13 +89,13 @@ def slice_model(source: str | Path, target: Path, num_layers: int) -> Report:
         (checkpoint,) = open_checkpoints(stack, origin.sources)
         num_before = checkpoint.config.get_text_config().num_hidden_layers
         if num_layers > num_before:
-            raise ConfigError(f"slice: --layers {num_layers}, and {source} has {num_before}")
+            raise ConfigError(f"slice: --layers {num_layers}, but {source} has {num_before}")
         config = slice_config(checkpoint.config, num_layers)
         shapes = tensor_shapes(build_meta_model(config))
         if not shapes.items() <= checkpoint.shapes.items():
             raise ConfigError(
                 f"slice: the first layers of a model of type {config.model_type!r} "
-                "are not a model of that type"
+                "do not form a valid model of that type"
             )
         origin.save_model(target, config, tensor_reader(origin.sources[0], checkpoint), checkpoint)
     return {"ok": True, "dir": str(target), "kind": describe_experts(config), "layers": num_layers}

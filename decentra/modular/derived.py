@@ -1,11 +1,14 @@
-"""Writes a model that is made from others, and decides what it inherits from them.
+"""Saves a model derived from other models, along with the metadata inherited from them.
 
-    tokenizer, chat template, formats    those of the lead: the source of the largest weight,
-    and configuration                    among those with a chat template
-    stop tokens                          those of all sources
-    licences                             the card lists all, and their files are copied
+The *lead* is the source with the largest weight, preferring sources that have a chat template.
+Metadata is inherited as follows:
 
-Where the sources disagree, a warning says what was taken.
+    tokenizer, chat template,    copied from the lead
+    formats and configuration
+    stop tokens                  the union over all sources
+    licences                     all listed in the model card, and their files are copied
+
+If the sources conflict, a warning reports which value was used.
 """
 
 from __future__ import annotations
@@ -42,13 +45,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Derivation:
-    """The origin of a new model.
+    """The provenance of a derived model.
 
     Attributes:
-        command: The one of `decentra model` that makes it.
-        sources: What it is made from.
-        base: Their base model.
-        weights: How much each source counts. Default: all the same.
+        command: The `decentra model` subcommand that creates the model.
+        sources: The source models or adapters.
+        base: The common base model of the sources, if any.
+        weights: The weight of each source. Defaults to equal weights.
     """
 
     command: str
@@ -58,12 +61,12 @@ class Derivation:
 
     @property
     def parents(self) -> list[Source]:
-        """The sources, and then the base model."""
+        """The sources, followed by the base model if there is one."""
         return list(filter(None, [*self.sources, self.base]))
 
     @cached_property
     def lead(self) -> Source:
-        """The parent whose settings the result has. The base model has the weight 0."""
+        """The parent whose settings the result inherits. The base model ranks with weight 0."""
         weights = [*(self.weights or [1.0] * len(self.sources)), 0.0]
 
         def precedence(number: int) -> tuple[bool, bool, float]:
@@ -77,16 +80,17 @@ class Derivation:
     def save_model(
         self, target: Path, config: PreTrainedConfig, read: ReadTensor, like: CheckpointReader
     ) -> None:
-        """Writes a whole model, one layer at a time.
+        """Saves a full model, one layer at a time.
 
         Args:
-            target: The new folder.
+            target: The output folder.
             config: The model's configuration.
-            read: Returns its tensors.
-            like: Gives the dtypes and, within a family, the convention for tensor names.
+            read: A function that returns a tensor of the model by name.
+            like: The reference checkpoint for dtypes. If it has the same model type, its tensor
+                naming convention is also used.
 
         Raises:
-            IntegrityError: A tensor is not finite. Nothing is written then.
+            IntegrityError: If a tensor is not finite. In that case nothing is written.
         """
         main_dtype = like.weights.main_dtype()
 
@@ -100,7 +104,7 @@ class Derivation:
         save_checkpoint(target, config, read_checked, files, named_like=named_like)
 
     def save_adapter(self, target: Path, factors: LoraFactors) -> None:
-        """Writes an adapter on the base model, and raises as `save_model` does."""
+        """Saves an adapter for the base model. Raises IntegrityError if a tensor is not finite."""
         assert self.base is not None
         config, tensors = to_peft(factors, self.base.config)
         for name, tensor in tensors.items():
@@ -113,7 +117,7 @@ class Derivation:
             write_small_files(draft, files, self.base.name)
 
     def base_name(self) -> str | None:
-        """Returns the base model, or else the one that the cards of all sources name."""
+        """Returns the base model's name, falling back to the sources' model cards if they agree."""
         if self.base is not None:
             return self.base.name
         names = {card.read_base_model(source.folder) for source in self.sources}
@@ -130,7 +134,7 @@ class Derivation:
         all_stops = {token for each in self.parents for token in read_stop_tokens(each.files)}
         if added := sorted(all_stops.difference(own_stops)):
             warnings.warn(
-                f"the result also stops at {len(added)} tokens at which {self.lead.name} does not: "
+                f"the result has {len(added)} stop tokens that {self.lead.name} does not have: "
                 f"{added!s:.100}",
                 stacklevel=1,
             )
@@ -148,8 +152,8 @@ class Derivation:
             ]
             if others:
                 warnings.warn(
-                    f"the result has the {subject} of {self.lead.name}, "
-                    f"which differs from that of {', '.join(others)}",
+                    f"the result uses the {subject} of {self.lead.name}, "
+                    f"which differs from the one in {', '.join(others)}",
                     stacklevel=1,
                 )
 
@@ -162,7 +166,7 @@ class Derivation:
             lines.append(f"- {label}: {card.describe_licences(parent.folder)}")
         if len(licences - {card.UNKNOWN_LICENCE}) > 1:
             listed = ", ".join(sorted(licences))
-            warnings.warn(f"all licences of the sources bind the result: {listed}", stacklevel=1)
+            warnings.warn(f"all source licences apply to the result: {listed}", stacklevel=1)
         sections = [
             card.front_matter(library, sorted(licences), self.base_name()),
             f"# {card.escape(name)}",

@@ -1,4 +1,8 @@
-"""Adds adapters to a library, and removes them. `inference.routing.library` has its layout."""
+"""Adds adapters to an adapter library and removes them.
+
+A library is a folder of adapters that share a base model, with the question embeddings used to
+route between them. See `inference.routing.library` for the folder layout.
+"""
 
 from __future__ import annotations
 
@@ -54,23 +58,28 @@ def add_adapters(
     encoder_name: str | None = None,
     columns: ColumnMap | None = None,
 ) -> Report:
-    """Copies adapters into a library, which it creates if necessary. It adds all or none.
+    """Copies adapters into a library, creating the library if necessary.
+
+    All adapters are validated first, so an invalid adapter leaves the library unchanged.
 
     Args:
-        folder: The library.
-        specs: Each is `ADAPTER` or `NAME=ADAPTER`. The default name is that of its folder.
-        data: The questions of each adapter. Without them, the adapters need their embeddings.
-        base: The base model. Default: the library's, or the one on the Hub that the adapters name.
-        encoder_name: The sentence encoder of a new library.
-        columns: What the columns of `data` mean.
+        folder: The library folder.
+        specs: The adapters, each as `ADAPTER` or `NAME=ADAPTER`. The name defaults to the
+            adapter's folder name.
+        data: The location of each adapter's example questions. If empty, every adapter must
+            already contain question embeddings.
+        base: The base model. Defaults to the library's base model or, for a new library, to the
+            Hub model in the adapter configs.
+        encoder_name: The sentence encoder to use for a new library.
+        columns: The column mapping for `data`.
 
     Returns:
-        See `describe`.
+        The `describe` report for the updated library.
 
     Raises:
-        ConfigError: An adapter does not fit the library, or its name is taken.
-        DataError: Some questions cannot be read.
-        IntegrityError: An adapter is damaged.
+        ConfigError: If an adapter is incompatible with the library or its name is already in use.
+        DataError: If the questions cannot be read.
+        IntegrityError: If an adapter is corrupt.
     """
     existing = read_library(folder) if is_library(folder) else None
     if existing is None:
@@ -78,7 +87,7 @@ def add_adapters(
     if data and len(data) != len(specs):
         raise ConfigError(
             f"expected --data for each of {len(specs)} adapters, got {len(data)}; "
-            "add those with embeddings in a command of their own"
+            "add adapters that already have embeddings in a separate command"
         )
     if columns is not None and not data:
         raise ConfigError("--columns has no effect without --data; leave it out")
@@ -109,23 +118,23 @@ def add_adapters(
 
 
 def forget_adapter(folder: Path, name: str) -> Report:
-    """Deletes an adapter. The library then has the bytes of one that never had it.
+    """Deletes an adapter, leaving the library's files as if the adapter had never been added.
 
     Raises:
-        ConfigError: The folder is no library, or has no such adapter.
+        ConfigError: If the folder is not a library or does not contain the adapter.
     """
     library = read_library(folder)
     adapter = library.folder_of(name)
     with TemporaryDirectory(prefix=SCRATCH_PREFIX, dir=folder) as scratch:
         adapter.rename(Path(scratch) / name)
-    for copy in folder.glob(f"{SCRATCH_PREFIX}*/{name}"):  # a killed command leaves its drafts
+    for copy in folder.glob(f"{SCRATCH_PREFIX}*/{name}"):  # copies left by interrupted commands
         shutil.rmtree(copy.parent)
     return {"ok": True, "dir": str(folder), "forgotten": name, "adapters": library.names()}
 
 
 @activity.step("comparing the owners' questions")
 def describe(router: Router) -> Report:
-    """Returns a library's models, each adapter's licence, and `Router.confusion`."""
+    """Returns a report with the base model, encoder, adapter licences and routing confusion."""
     library = router.library
     licences = {name: read_licence(library.folder_of(name)) for name in library.names()}
     return {
@@ -151,7 +160,7 @@ def _parse_specs(specs: Sequence[str], taken: Sequence[str]) -> dict[str, str]:
             )
         if name.casefold() in map(str.casefold, [BASE_NAME, *taken, *locations]):
             raise ConfigError(
-                f"the name {name} is taken. Give another with NAME=ADAPTER, "
+                f"the name {name} is taken. Choose another name with NAME=ADAPTER, "
                 "or first remove the older adapter with 'decentra library forget'"
             )
         locations[name] = location
@@ -161,7 +170,7 @@ def _parse_specs(specs: Sequence[str], taken: Sequence[str]) -> dict[str, str]:
 def _open_adapter(stack: ExitStack, location: str) -> Source:
     source = open_source(stack, location)
     if not source.is_adapter or not (source.folder / ADAPTER_WEIGHTS).is_file():
-        raise ConfigError(f"{source.name} is not an adapter of PEFT with weights in safetensors")
+        raise ConfigError(f"{source.name} is not a PEFT adapter with safetensors weights")
     return source
 
 
@@ -172,8 +181,8 @@ def _choose_base(existing: Library | None, sources: Sequence[Source], chosen: st
     base = common_base(sources, chosen, is_chosen=chosen is not None)
     if chosen is None and Path(base).is_absolute():
         raise ConfigError(
-            f"{sources[0].name} names a folder of this machine as its base model. "
-            f"If that is right, add --base {base}"
+            f"{sources[0].name} specifies a local folder as its base model. "
+            f"If that is correct, add --base {base}"
         )
     return base
 
@@ -191,11 +200,11 @@ def _check_unchanged(option: str, chosen: str | None, pinned: str) -> None:
         and chosen != pinned.partition("@")[0]
         and open_base(chosen).name != pinned
     ):
-        raise ConfigError(f"{option} {chosen}: the library has {pinned}; make a new one for that")
+        raise ConfigError(f"{option} {chosen}: this library uses {pinned}; create a new library")
 
 
 def _copy_adapter(source: Source, target: Path, base: str) -> None:
-    """The copy names the library's base model, and keeps its own tokenizer and template."""
+    """Copies an adapter with its tokenizer and chat template, setting its base model to `base`."""
     files = sanitiser.read_auxiliary_files(source.folder, lambda name: name != CONFIG_FILE)
     for name in (README_FILE, ROW_ARGUMENTS_FILE):
         if (source.folder / name).is_file():
@@ -208,7 +217,7 @@ def _copy_adapter(source: Source, target: Path, base: str) -> None:
 
 
 def _check_adapter(source: Source, copy: Path) -> None:
-    """Loads it as `generate` and `eval` will."""
+    """Validates a copied adapter by loading it in the same way as `generate` and `eval`."""
     try:
         with TensorFiles(copy, ADAPTER_WEIGHTS) as tensors:
             if not all(tensors(name).float().isfinite().all() for name in tensors):
@@ -217,4 +226,4 @@ def _check_adapter(source: Source, copy: Path) -> None:
         load_for_inference(copy)
     except (ConfigError, IntegrityError) as error:
         raise type(error)(str(error).replace(str(copy), source.name)) from None
-    gc.collect()  # a model has cycles of references
+    gc.collect()  # free the model, which has reference cycles

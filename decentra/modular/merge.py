@@ -1,4 +1,4 @@
-"""`decentra model merge`: writes one model or adapter from several, and reports what each loses."""
+"""Implements `decentra model merge`, which merges models or adapters and evaluates the result."""
 
 from __future__ import annotations
 
@@ -50,12 +50,12 @@ MAX_SAMPLED_ROWS = 1000
 
 @dataclass(frozen=True)
 class MergeRows:
-    """The rows of a merge, which are read as in `decentra eval`.
+    """The datasets for a merge, which are loaded in the same way as in `decentra eval`.
 
     Attributes:
-        samples: For regmean, some training rows of each model.
-        held_out: Rows to score on: of each model, or one location for all.
-        columns: What the columns of a table mean.
+        samples: The location of each model's training sample, used by regmean.
+        held_out: The locations of the evaluation data, either one per model or one for all models.
+        columns: The column mapping for tabular data.
     """
 
     samples: Sequence[str | Path] = ()
@@ -63,16 +63,16 @@ class MergeRows:
     columns: ColumnMap | None = None
 
     def check(self, method: str, num_models: int) -> None:
-        """Raises ConfigError for rows that the method lacks, or would not read."""
+        """Raises ConfigError if data that the method requires is missing, or if data is unused."""
         if method != "regmean" and self.samples:
-            raise ConfigError(f"--data has no effect on {method}; held-out rows are --eval-data")
+            raise ConfigError(f"--data has no effect on {method}; use --eval-data to evaluate")
         if method == "regmean" and len(self.samples) != num_models:
             raise ConfigError(
                 f"regmean needs --data for each of the {num_models} adapters, with a sample of its "
                 f"owner's rows; got it {len(self.samples)} times"
             )
         if method == "soup" and not self.held_out:
-            raise ConfigError("a soup is chosen on held-out rows; give them with --eval-data")
+            raise ConfigError("soup needs held-out data to select models; pass it with --eval-data")
         if len(self.held_out) not in (0, 1, num_models):
             raise ConfigError(
                 f"expected --eval-data once, or for each model; got it {len(self.held_out)} times"
@@ -90,20 +90,23 @@ def merge(
     rows: MergeRows = MergeRows(),
     is_whole: bool = False,
 ) -> Report:
-    """Merges models or adapters. Of adapters, the linear methods and regmean make an adapter.
+    """Merges models or adapters, saves the result and returns a report.
+
+    If all inputs are adapters, the linear methods and regmean produce an adapter.
 
     Args:
-        models: Folders, runs, or names on the Hub.
-        target: The new folder.
-        config: The method and its settings.
-        base: Their common base model. Default: the one that the adapters name.
-        rows: For regmean, for a soup, and for the report.
-        is_whole: Write a whole model in any case.
+        models: The models to merge, as folders, runs or Hub names.
+        target: The output folder.
+        config: The merge method and its settings.
+        base: The common base model. Defaults to the base model in the adapter configs.
+        rows: The data for regmean, soup selection and the evaluation report.
+        is_whole: Whether to save a full model even if the result could be an adapter.
 
     Raises:
-        ConfigError: The models do not fit each other or the settings, or the target exists.
-        DataError: Some rows cannot be read.
-        IntegrityError: A model is damaged, or the result is not finite.
+        ConfigError: If the models are incompatible with each other or with the settings, or if
+            `target` exists.
+        DataError: If the data cannot be read.
+        IntegrityError: If a model is corrupt or the result is not finite.
     """
     check_target(target)
     config.check(len(models))
@@ -152,19 +155,19 @@ def _check_has_effect(
     reads_base = config.needs_base or bool(config.only)
     if config.needs_base and origin.base is None:
         raise ConfigError(
-            f"{config.method} merges what models learned since a common base; give it with --base"
+            f"{config.method} needs the common base model to compute task vectors; pass --base"
         )
     if origin.base is not None and not (reads_base or has_adapter or rows.held_out):
         raise ConfigError(f"--base has no effect on {config.method}; leave it out")
     joins_base = origin.base is not None and (reads_base or (has_adapter and is_whole))
     if len(origin.sources) == 1 and not joins_base:
         raise ConfigError(
-            f"merge: one model, {first.name}, is not merged with anything; the first folder is "
-            "OUT, the models follow. --whole merges an adapter into its base model"
+            f"merge: expected at least two models, got only {first.name}; the first argument is "
+            "the output folder. To merge an adapter into its base model, pass --whole"
         )
     is_regmean = config.method == "regmean"
     if is_regmean and (not _has_only_adapters(origin) or _has_experts(first)):
-        raise ConfigError("regmean merges adapters of a dense model; take another --method")
+        raise ConfigError("regmean only merges adapters of a dense model; use another --method")
 
 
 def _has_experts(source: Source) -> bool:
@@ -214,7 +217,10 @@ def _merge_by_regmean(origin: Derivation, config: MergeConfig, rows: MergeRows) 
 
 
 def _choose_soup(origin: Derivation, held_out: Sequence[EvalRows], target: Path) -> Derivation:
-    """Each candidate is written beside the target, so only one model is in memory."""
+    """Selects the sources of a greedy soup by held-out loss.
+
+    Candidates are saved to a temporary folder next to `target`, so only one model is in memory.
+    """
 
     def of(indices: Sequence[int]) -> Derivation:
         return replace(origin, sources=[origin.sources[index] for index in indices], weights=())
@@ -249,7 +255,7 @@ def _open_rows(
 
 
 def _score(source: Source, held_out: Sequence[EvalRows]) -> list[Scores]:
-    gc.collect()  # the model before has cycles of references
+    gc.collect()  # free the previous model, which has reference cycles
     model = source.load()
     try:
         return [score_rows(model, rows) for rows in held_out]
@@ -258,7 +264,7 @@ def _score(source: Source, held_out: Sequence[EvalRows]) -> list[Scores]:
 
 
 def _score_on_own_rows(sources: Sequence[Source], rows: MergeRows) -> list[Scores]:
-    """Each model reads its held-out rows with its own template."""
+    """Scores each source model on its held-out data, using that model's chat template."""
     scores = []
     for source, location in zip(sources, cycle(rows.held_out)):
         with _open_rows(source, location, rows.columns) as own_rows:

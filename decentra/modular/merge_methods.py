@@ -1,16 +1,17 @@
-"""The methods that merge the tensors of several models into one. No I/O.
+"""Methods for merging the tensors of several models into one model.
 
-Each method takes the same tensor of M models, and perhaps of their common base. So a merge never
-holds more than one tensor of each model. A task vector is a model's tensor minus that of the base.
+Each method operates on one tensor from each of M models, and optionally from their common base
+model, so a merge holds only one tensor per model in memory. A task vector is a model's tensor minus
+the base model's tensor. This module does no I/O.
 
-    linear            the weighted mean (model soups, arXiv 2203.05482)
+    linear            weighted mean (model soups, arXiv 2203.05482)
     slerp             spherical interpolation between two models (Shoemake 1985)
-    task_arithmetic   the base plus the sum of the task vectors (arXiv 2212.04089)
-    ties              trim, elect a sign, and take the mean of what agrees (arXiv 2306.01708)
+    task_arithmetic   base model plus the sum of the task vectors (arXiv 2212.04089)
+    ties              trim, elect signs, and average the values that match (arXiv 2306.01708)
     dare_linear       task arithmetic after a random drop and rescale (arXiv 2311.03099)
-    dare_ties         the same, but only what agrees with the elected sign is added
-    soup              the mean of the models that `soup` chooses
-    regmean           see `regmean`
+    dare_ties         like dare_linear, but sums only the values that match the elected sign
+    soup              mean of the models selected by the `soup` module
+    regmean           least-squares merge; see the `regmean` module
 
 Shapes: M models, N the shape of one tensor.
 """
@@ -44,29 +45,29 @@ OPTIONS_BY_METHOD = {
     "dare_linear": {"weights", "only", "scale", "density", "seed"},
     "dare_ties": {"weights", "only", "scale", "density", "seed"},
 }
-# Above this cosine two tensors are nearly parallel, and slerp would divide by almost zero.
+# Above this cosine similarity, slerp would divide by almost zero, so it interpolates linearly.
 MAX_SLERP_COSINE = 0.9995
 MIN_WEIGHT = 1e-8
 
 
 @dataclass(frozen=True)
 class MergeConfig:
-    """The method of a merge, and its settings.
+    """A merge method and its settings.
 
     Attributes:
-        method: One of `OPTIONS_BY_METHOD`.
-        weights: A weight for each model. Empty: each has the weight 1.
-        density: The fraction of each task vector that TIES and DARE keep.
-        t: The position for slerp, from 0 (the first model) to 1 (the second).
-        scale: The factor for the merged task vector, which the papers call lambda.
-        seed: For the random masks of DARE.
-        only: Glob patterns for the names of the tensors to merge. The other tensors come from the
-            base, or without one from the first model. Empty: all tensors are merged.
+        method: A key of `OPTIONS_BY_METHOD`.
+        weights: One weight per model. If empty, all weights are 1.
+        density: The fraction of each task vector's elements that TIES and DARE keep.
+        t: The slerp interpolation factor, from 0 (the first model) to 1 (the second model).
+        scale: The scale factor for the merged task vector, commonly called lambda.
+        seed: The random seed for the DARE masks.
+        only: Glob patterns that select the tensors to merge. Other tensors are copied from the
+            base model, or from the first model if there is no base. If empty, all are merged.
     """
 
     method: str = "linear"
     weights: tuple[float, ...] = ()
-    density: float = 0.2  # as in the paper on TIES
+    density: float = 0.2  # as in the TIES paper
     t: float = 0.5
     scale: float = 1.0
     seed: int = 0
@@ -79,7 +80,7 @@ class MergeConfig:
 
     @staticmethod
     def from_options(method: str, **options: Any) -> MergeConfig:
-        """Takes the options that are not None. Raises ConfigError for one without effect."""
+        """Builds a config from the non-None options. Raises ConfigError for unused options."""
         given = {name: value for name, value in options.items() if value is not None}
         config = MergeConfig(method, **given)
         if unread := given.keys() - OPTIONS_BY_METHOD[method]:
@@ -101,7 +102,7 @@ class MergeConfig:
         return self.weights or (1.0,) * num_models
 
     def selects(self, name: str) -> bool:
-        """Returns whether the tensor of this name is merged."""
+        """Returns whether the named tensor is selected for merging."""
         return any(fnmatchcase(name, pattern) for pattern in self.only or ("*",))
 
     def check(self, num_models: int) -> None:
@@ -110,17 +111,17 @@ class MergeConfig:
         if self.method == "slerp" and num_models != 2:
             raise ConfigError(f"slerp interpolates between two models, got {num_models}")
         if len(weights) != num_models:
-            raise ConfigError(f"{num_models} models need as many weights, got {len(weights)}")
+            raise ConfigError(f"expected {num_models} weights, one per model, got {len(weights)}")
         if not all(math.isfinite(factor) and factor != 0 for factor in (*self.weights, self.scale)):
             raise ConfigError("--weights and --scale: expected finite numbers other than 0")
         is_mean = num_models > 1 and sum(weights) > MIN_WEIGHT * max(map(abs, weights))
         if self.weights and not self.needs_base and not is_mean:
             raise ConfigError(
-                f"--weights: {self.method} needs several with a positive sum, by which it divides; "
-                "task_arithmetic scales and subtracts"
+                f"--weights: {self.method} computes a weighted mean, which needs two or more "
+                "weights with a positive sum; use task_arithmetic to scale or subtract a model"
             )
         if self.method == "regmean" and min(weights) < 0:
-            raise ConfigError("--weights: regmean needs positive ones; task_arithmetic subtracts")
+            raise ConfigError("--weights: regmean needs positive weights; try task_arithmetic")
         if not 0 < self.density <= 1:
             raise ConfigError(f"--density: expected above 0 and at most 1, got {self.density:g}")
         if not 0 <= self.t <= 1:
@@ -137,7 +138,7 @@ class MergeConfig:
 
 
 def merge_factors(adapters: Sequence[LoraFactors], config: MergeConfig) -> LoraFactors:
-    """Returns the adapter that is exactly the result of one of `LINEAR_METHODS`."""
+    """Merges LoRA adapters into one adapter, exactly, using one of `LINEAR_METHODS`."""
     weights = config.weights_of(len(adapters))
     factor = config.scale if config.needs_base else 1 / sum(weights)
     terms = defaultdict(list)
@@ -157,9 +158,9 @@ def make_merged_reader(
     Merged tensors are in fp32.
 
     Args:
-        models: Read the tensors of models of one architecture.
-        base: Reads those of their common base.
-        config: The method and its settings.
+        models: One tensor reader per model. All models must have the same architecture.
+        base: The tensor reader for the common base model, if any.
+        config: The merge method and its settings.
     """
 
     def read(name: str) -> Tensor:
@@ -181,10 +182,10 @@ def merge_tensors(
     """Merges one tensor of several models.
 
     Args:
-        name: The tensor's name, which seeds the masks of DARE.
-        tensors: The tensor of each model, fp32 [N].
-        base_N: The tensor of their common base. Only `TASK_VECTOR_METHODS` need it.
-        config: The method and its settings.
+        name: The tensor's name, which is used to seed the DARE masks.
+        tensors: The tensor from each model, fp32 [N].
+        base_N: The tensor from the common base model. Required only for `TASK_VECTOR_METHODS`.
+        config: The merge method and its settings.
     """
     weights = config.weights_of(len(tensors))
     if config.method == "slerp":
@@ -206,7 +207,7 @@ def merge_tensors(
 
 
 def weighted_mean(tensors: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-    """Returns the weighted mean. Equal tensors with equal weights give that tensor, bit for bit."""
+    """Returns the weighted mean, which is exact if all tensors and all weights are equal."""
     has_equal_weights = len(set(weights)) == 1
     if has_equal_weights and all(tensor.equal(tensors[0]) for tensor in tensors[1:]):
         return tensors[0].clone()
@@ -219,7 +220,7 @@ def slerp(first_N: Tensor, second_N: Tensor, t: float) -> Tensor:
     Args:
         first_N: The result at `t = 0`.
         second_N: The result at `t = 1`.
-        t: The position between them.
+        t: The interpolation factor.
     """
     norms = (first_N.norm() * second_N.norm()).clamp_min(1e-12)
     cosine = float((first_N * second_N).sum() / norms)
@@ -244,7 +245,7 @@ def _sparsify(task_vector_N: Tensor, config: MergeConfig, mask_key: str) -> Tens
 
 
 def _trim(task_vector_N: Tensor, density: float) -> Tensor:
-    """Keeps the elements of the largest magnitude (TIES, arXiv 2306.01708, step 1)."""
+    """Zeroes all but the largest-magnitude elements (TIES, arXiv 2306.01708, step 1)."""
     num_elements = task_vector_N.numel()
     largest = task_vector_N.abs().flatten().topk(int(density * num_elements))
     is_kept = torch.zeros(num_elements, dtype=torch.bool)
@@ -253,15 +254,15 @@ def _trim(task_vector_N: Tensor, density: float) -> Tensor:
 
 
 def _agrees_with_elected_sign(weighted_MN: Tensor) -> Tensor:
-    """Elects the sign with the larger total magnitude (TIES, step 2). Returns a mask, [M, N]."""
+    """Returns a mask, [M, N], of the values whose sign matches the sum's sign (TIES, step 2)."""
     elected_sign_N = torch.where(weighted_MN.sum(dim=0) >= 0, 1.0, -1.0)
     return weighted_MN.sign() == elected_sign_N
 
 
 def _disjoint_mean(weighted_MN: Tensor, weights: Sequence[float]) -> Tensor:
-    """Averages each element over the models that agree with its sign (TIES, step 3).
+    """Averages each element over the models that match its elected sign (TIES, step 3).
 
-    A negative weight has reversed its task vector, and counts by its size.
+    The denominator uses absolute weights, because `weighted_MN` already includes their signs.
     """
     agrees_MN = _agrees_with_elected_sign(weighted_MN)
     total_N = (weighted_MN * agrees_MN).sum(dim=0)
@@ -271,6 +272,6 @@ def _disjoint_mean(weighted_MN: Tensor, weights: Sequence[float]) -> Tensor:
 
 
 def _drop_and_rescale(task_vector_N: Tensor, density: float, generator: torch.Generator) -> Tensor:
-    """Keeps random elements, scaled so that the expectation stays (DARE, arXiv 2311.03099)."""
+    """Drops random elements and rescales the rest to keep the mean (DARE, arXiv 2311.03099)."""
     is_kept_N = torch.rand(task_vector_N.shape, generator=generator) < density
     return task_vector_N * is_kept_N / density

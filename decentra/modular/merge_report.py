@@ -1,4 +1,7 @@
-"""Says how much of each owner's gain a merged model keeps. No I/O."""
+"""Reports how much of each source model's improvement over the base model survives a merge.
+
+An "owner" is the party that contributed a source model and its held-out data.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +12,15 @@ from typing import Any
 from decentra.inference.evaluation.scores import Estimate, Scores
 from decentra.protocol.results import MIN_KEPT_GAIN
 
-NUM_STANDARD_ERRORS = 2  # a smaller gain in exact matches may be noise
+NUM_STANDARD_ERRORS = 2  # a smaller improvement in exact match may be noise
 
 
 @dataclass(frozen=True)
 class OwnerScores:
-    """Three models on one owner's held-out rows. The base model may be unknown."""
+    """The scores of the base, source and merged models on one owner's held-out data.
+
+    `base` is None if the base model is unknown.
+    """
 
     name: str
     base: Scores | None
@@ -22,9 +28,11 @@ class OwnerScores:
     merged: Scores
 
     def kept_gain(self) -> float | None:
-        """Returns the fraction of her gain that is kept, in loss or in exact matches: the lower.
+        """Returns the fraction of the source model's improvement that the merged model retains.
 
-        With labels, most of a gain in loss is their format, so the loss alone would flatter.
+        The result is the lower of the fractions for loss and exact match, or None if no
+        improvement was measured. Loss alone would be too optimistic on classification data, where
+        most of the loss reduction comes from learning the label format.
         """
         if self.base is None:
             return None
@@ -40,7 +48,7 @@ class OwnerScores:
 
 
 def report_losses(owners: Sequence[OwnerScores], *, can_route: bool) -> dict[str, Any]:
-    """Returns each owner's figures under "owners", and "advice" if one of them loses much."""
+    """Returns per-owner metrics under "owners", and "advice" if any retained gain is too low."""
     rows = []
     losers = []
     for owner in owners:
@@ -54,8 +62,8 @@ def report_losses(owners: Sequence[OwnerScores], *, can_route: bool) -> dict[str
     if losers:
         remedy = "Try another method, or train together in a run."
         if can_route:
-            remedy = "Routing keeps each adapter as it is: see 'decentra library add'."
-        advice = f"The merge loses much of the gain of {', '.join(losers)}. {remedy}"
+            remedy = "Routing leaves each adapter unchanged: see 'decentra library add'."
+        advice = f"The merge loses much of the improvement for {', '.join(losers)}. {remedy}"
     return {"owners": rows, "advice": advice}
 
 

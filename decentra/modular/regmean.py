@@ -1,13 +1,15 @@
 """RegMean for LoRA adapters on a dense model (arXiv 2212.09849, equation 2).
 
-Each merged layer is the least-squares fit to what each owner's layer outputs on her own inputs.
-With G, the Gram matrix of an owner's inputs, her change B A becomes B A G inverse(sum of all G). So
-only her A changes, and the result is again an adapter.
+Each adapter comes with a sample of its owner's training data. Each merged layer is the
+least-squares fit to the outputs of every adapted layer on that adapter's sample. If G is the Gram
+matrix of an adapter's layer inputs, its weight update B A becomes B A G inverse(sum of all G).
+Only the A factors change, so the result is also a LoRA adapter.
 
-All owners' tokens pass through the base model in one batch, each with its owner's adapter. A layer
-is read from disk and merged when they reach it, so the memory does not grow with the depth.
+All samples pass through the base model in one batch, each with its own adapter applied. Layers are
+loaded from disk and merged during the forward pass, so memory use does not grow with model depth.
 
-Shapes: M owners, W windows of each, T tokens of a window, N = W * T, I inputs, O outputs, R rank.
+Shapes: M adapters, W windows per adapter, T tokens per window, N = W * T, I input features,
+O output features, R rank.
 """
 
 from __future__ import annotations
@@ -34,11 +36,11 @@ from decentra.runtime import activity
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
-MAX_TOKENS = 12_288  # of all owners together; each has at least one window
+MAX_TOKENS = 12_288  # total over all adapters, but each adapter gets at least one window
 MIN_WINDOW_TOKENS = 256
 MAX_WINDOW_TOKENS = 2048
-OFF_DIAGONAL_FACTOR = 0.95  # the paper's alpha; it keeps a Gram matrix of few tokens invertible
-MIN_ENERGY = 1e-12  # an input that no sample excites gets the weighted mean of the changes
+OFF_DIAGONAL_FACTOR = 0.95  # the paper's alpha; keeps the Gram matrix invertible with few tokens
+MIN_ENERGY = 1e-12  # input features that are always zero get the weighted mean of the updates
 
 Rows = Sequence[Sequence[int]]  # token ids
 
@@ -51,17 +53,18 @@ def regmean(
     samples: Sequence[Rows],
     weights: Sequence[float],
 ) -> LoraFactors:
-    """Returns the merged adapter, whose rank is the sum of the ranks.
+    """Returns the merged adapter, whose rank is the sum of the input adapters' ranks.
 
     Args:
-        base: A dense model.
-        adapters: Each owner's adapter.
-        samples: Each owner's rows in random order. The first that fit are used.
-        weights: How much each owner's error counts, above 0.
+        base: The checkpoint of the dense base model.
+        adapters: The adapters to merge.
+        samples: Each adapter's tokenized rows, shuffled. Rows are used in order until the token
+            budget is reached.
+        weights: The positive weight of each adapter's squared error.
 
     Raises:
-        ConfigError: An adapted layer is not one of the decoder.
-        IntegrityError: The activations are not finite.
+        ConfigError: If an adapter targets a layer outside the decoder.
+        IntegrityError: If the activations are not finite.
     """
     model = _load_lazily(base)
     merger = _LayerMerger(adapters, weights)
@@ -76,12 +79,12 @@ def regmean(
         use_cache=False,
     )
     if unreached := merger.names - merger.merged.keys():
-        raise ConfigError(f"regmean cannot merge {min(unreached)}; take another method")
+        raise ConfigError(f"regmean cannot merge {min(unreached)}; use another method")
     return merger.merged
 
 
 class _LayerMerger:
-    """Collects the merged change of each layer during the forward pass."""
+    """Computes the merged low-rank update of each layer during the forward pass."""
 
     def __init__(self, adapters: Sequence[LoraFactors], weights: Sequence[float]) -> None:
         self.names = {name for adapter in adapters for name in adapter}
@@ -92,7 +95,7 @@ class _LayerMerger:
     def merge_and_adapt(
         self, name: str, _layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor
     ) -> None:
-        """A forward hook, which also adds each owner's adapter to her part of the output."""
+        """Forward hook that merges one layer and applies each adapter to its slice of the batch."""
         activity.set_progress(f"{len(self.merged)} of {len(self.names)}")
         x_MNI = inputs[0].reshape(len(self._adapters), -1, inputs[0].shape[-1])
         y_MNO = output.view(len(self._adapters), -1, output.shape[-1])
@@ -106,15 +109,17 @@ class _LayerMerger:
 def merge_layer(
     changes: Sequence[LowRankChange | None], x_MNI: Tensor, weights: Sequence[float]
 ) -> LowRankChange:
-    """Returns the merged change of one layer. It forms only the sum of the Gram matrices.
+    """Returns the merged low-rank update of one layer.
+
+    Only the sum of the Gram matrices is materialized, not the per-adapter matrices.
 
     Args:
-        changes: Each owner's; None if she left the layer as it was.
-        x_MNI: Each owner's inputs.
-        weights: How much each owner counts.
+        changes: Each adapter's update, or None for adapters that do not target this layer.
+        x_MNI: The layer inputs for each adapter.
+        weights: The weight of each adapter.
 
     Raises:
-        IntegrityError: The inputs are not finite.
+        IntegrityError: If the inputs are not finite.
     """
     num_inputs = x_MNI.shape[2]
     total_II = torch.zeros(num_inputs, num_inputs)
@@ -131,19 +136,19 @@ def merge_layer(
     factor_II, failure = torch.linalg.cholesky_ex(total_II)
     del total_II
     if failure:
-        raise IntegrityError("regmean met activations that are not finite; evaluate each adapter")
+        raise IntegrityError("regmean got activations that are not finite; evaluate each adapter")
     summed = add_changes(weighted)
     return replace(summed, a_RI=torch.cholesky_solve(summed.a_RI.T, factor_II).T)
 
 
 def _pack(samples: Sequence[Rows], num_positions: int) -> tuple[Tensor, Tensor]:
-    """Returns tokens and positions, [M, W, T]. The positions keep the rows of a window apart."""
+    """Packs rows into windows and returns token IDs and per-row position IDs, both [M, W, T]."""
     budget = max(MIN_WINDOW_TOKENS, MAX_TOKENS // len(samples))
     longest = max(len(row) for rows in samples for row in rows)
     length = min(max(MIN_WINDOW_TOKENS, longest), MAX_WINDOW_TOKENS, num_positions, budget)
     most_tokens = max(sum(map(len, rows)) for rows in samples)
     num_windows = min(budget // length, math.ceil(most_tokens / length))
-    activity.print_line(f"regmean reads {num_windows * length:,} tokens of each owner")
+    activity.print_line(f"regmean uses {num_windows * length:,} tokens per adapter")
 
     tokens_MWT = torch.empty(len(samples), num_windows, length, dtype=torch.int64)
     positions_MWT = torch.empty_like(tokens_MWT)
@@ -160,7 +165,7 @@ def _pack(samples: Sequence[Rows], num_positions: int) -> tuple[Tensor, Tensor]:
 
 
 class _LazyState(Mapping[str, Tensor]):
-    """A checkpoint as the `state_dict` that accelerate reads from."""
+    """Exposes a checkpoint as a lazily loaded `state_dict` for accelerate."""
 
     def __init__(self, checkpoint: CheckpointReader) -> None:
         self._checkpoint = checkpoint
@@ -176,7 +181,7 @@ class _LazyState(Mapping[str, Tensor]):
 
 
 def _load_lazily(checkpoint: CheckpointReader) -> PreTrainedModel:
-    """Returns a model in fp32 whose blocks have their weights only while they compute."""
+    """Returns an fp32 model that loads each block's weights only for that block's forward pass."""
     model = build_without_weights(checkpoint.config)
     model.eval()
     for name, buffer in model.named_buffers():

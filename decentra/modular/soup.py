@@ -1,4 +1,4 @@
-"""Chooses which of several fine-tuned models to average (model soups, arXiv 2203.05482). No I/O."""
+"""Selects which fine-tuned models to average into a model soup (arXiv 2203.05482)."""
 
 from __future__ import annotations
 
@@ -8,14 +8,15 @@ from collections.abc import Callable, Sequence
 def select_greedy_soup(
     num_models: int, compute_loss: Callable[[Sequence[int]], float]
 ) -> list[int]:
-    """Returns the indices of the ingredients, the best model first (recipe 1 of the paper).
+    """Returns the indices of the models in the greedy soup (recipe 1 of the paper), best first.
 
-    The models are tried from the best to the worst, and each stays if the mean with it is no worse.
-    So on the held-out rows the soup is no worse than the best model.
+    Models are tried in order of increasing held-out loss, and each is added if it does not increase
+    the loss of the average. The soup's held-out loss is therefore at most the best model's loss.
 
     Args:
-        num_models: At least one.
-        compute_loss: Returns the held-out loss of the mean of the models with these indices.
+        num_models: The number of candidate models, at least 1.
+        compute_loss: A function that takes model indices and returns the held-out loss of the
+            average of those models.
     """
     own_losses = [compute_loss([index]) for index in range(num_models)]
     best, *others = sorted(range(num_models), key=own_losses.__getitem__)

@@ -1,4 +1,4 @@
-"""Opens the models and adapters that an operation combines, and checks that they fit each other."""
+"""Opens the source models and adapters of an operation and checks that they are compatible."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ if TYPE_CHECKING:
 
     from decentra.models.hf.types import Model
 
-Report = dict[str, Any]  # the result of an operation, as its command prints it with --json
+Report = dict[str, Any]  # an operation's result, which the CLI prints with --json
 
-_DO_NOT_MERGE = "they are of different architectures and do not merge"
-# Where one of these differs, tensors of the same shape mean different things.
+_DO_NOT_MERGE = "models with different architectures cannot be merged"
+# Models that differ in any of these keys are incompatible, even if their tensor shapes match.
 _DEFINING_CONFIG_KEYS = (
     "model_type",
     "num_attention_heads",
@@ -46,7 +46,7 @@ _DEFINING_CONFIG_KEYS = (
     "hidden_act",
     "rope_parameters",
 )
-# A difference in these is not worth a warning.
+# Differences in these keys do not trigger a warning.
 _IGNORED_CONFIG_KEYS = {
     "_name_or_path",
     "architectures",
@@ -66,12 +66,12 @@ _IGNORED_CONFIG_KEYS = {
 
 @dataclass(frozen=True)
 class Source:
-    """A whole model or an adapter.
+    """A full model or an adapter used as input to an operation.
 
     Attributes:
-        name: What the user called it. For a base model, its absolute path or `name@commit`.
-        folder: Its files. The weights of a base model are downloaded when they are read.
-        base: The model below an adapter, from `open_sources`.
+        name: The name given by the user. For a base model, an absolute path or `name@commit`.
+        folder: The folder with the source's files. Base model weights are downloaded lazily.
+        base: The base model if the source is an adapter. Set by `open_sources`.
     """
 
     name: str
@@ -80,17 +80,17 @@ class Source:
 
     @property
     def is_adapter(self) -> bool:
-        """Whether it is an adapter of PEFT."""
+        """Whether the source is a PEFT adapter."""
         return (self.folder / sanitiser.ADAPTER_CONFIG).is_file()
 
     @cached_property
     def config(self) -> PreTrainedConfig:
-        """The configuration of the model, or of the one below the adapter."""
+        """The model configuration. For an adapter, this is the base model's configuration."""
         return load_model_config(self.folder) if self.base is None else self.base.config
 
     @cached_property
     def files(self) -> dict[str, bytes]:
-        """Its auxiliary files. An adapter has those of its base model where it lacks its own."""
+        """The auxiliary files by name. An adapter inherits missing files from its base model."""
         own = sanitiser.read_auxiliary_files(self.folder)
         below = {} if self.base is None else self.base.files
         if sanitiser.TOKENIZER_CONFIG in own or sanitiser.TOKENIZER_FILE in own:
@@ -99,7 +99,7 @@ class Source:
 
     @cached_property
     def tokenizer(self) -> PreTrainedTokenizerBase | None:
-        """Its tokenizer, if it has one."""
+        """The tokenizer, or None if the source has no tokenizer files."""
         if not any(map(sanitiser.is_tokenizer_file, self.files)):
             return None
         with sanitiser.view(self.files) as folder:
@@ -107,7 +107,7 @@ class Source:
 
     @cached_property
     def factors(self) -> LoraFactors:
-        """The adapter's weights. Raises ConfigError unless it is plain LoRA on its base model."""
+        """The adapter's LoRA factors. Raises ConfigError if the adapter is not plain LoRA."""
         assert self.base is not None
         saved = load_adapter_config(self.folder)
         adapter = InitialAdapter(self.name, self.folder, saved, self.base.name, self.base.folder)
@@ -115,19 +115,19 @@ class Source:
         return read_factors(adapter.read_saved(self.config), self.config, lora, self.name)
 
     def weights_folder(self) -> Path:
-        """Returns the folder with the weights of the model, or of the one below the adapter."""
+        """Returns the folder with the model weights, or the base model weights for an adapter."""
         whole = self.base or self
         return download_weights(whole.name) if is_pinned_hub_name(whole.name) else whole.folder
 
     def load(self) -> Model:
-        """Returns it for inference, and raises as `load_for_inference` does."""
+        """Loads the model for inference. Raises the same errors as `load_for_inference`."""
         if self.base is None:
             return load_for_inference(self.weights_folder())
         return load_for_inference(self.folder, self.base.name)
 
 
 def open_base(model: str) -> Source:
-    """Opens a folder or a name on the Hub, without downloading its weights yet."""
+    """Opens a base model from a folder or Hub name without downloading its weights."""
     folder, hub = resolve_model(model, with_weights=False)
     if hub is not None:
         download_extras(folder, hub, [README_FILE])
@@ -136,10 +136,10 @@ def open_base(model: str) -> Source:
 
 
 def open_source(stack: ExitStack, location: str | Path) -> Source:
-    """Opens what `open_model` takes, for as long as `stack`, and raises as that does."""
+    """Opens a source until `stack` is closed. See `open_model` for valid locations and errors."""
     folder = stack.enter_context(open_model(os.fspath(location)))
     if is_library(folder):
-        raise ConfigError(f"{location} is a library; name those in {folder / ADAPTERS_FOLDER}")
+        raise ConfigError(f"{location} is a library; pass adapters from {folder / ADAPTERS_FOLDER}")
     sanitiser.check_links(folder)
     return Source("run" if is_invite(str(location)) else str(location), folder)
 
@@ -151,18 +151,18 @@ def _is_in_hub_cache(folder: Path) -> bool:
 def open_sources(
     stack: ExitStack, locations: Sequence[str | Path], base: str | None = None
 ) -> tuple[list[Source], Source | None]:
-    """Opens models and adapters whose weights can be combined.
+    """Opens models and adapters and checks that their weights can be combined.
 
     Args:
-        stack: They stay open as long as this.
-        locations: What `open_model` takes.
-        base: Their base model. Default: the one that the adapters among them name.
+        stack: The exit stack that owns the opened sources.
+        locations: The source locations, in any form that `open_model` accepts.
+        base: The common base model. Defaults to the base model in the adapter configs.
 
     Returns:
-        The sources, and the base model if there is one.
+        The sources and the base model. The base model is None if there is none.
 
     Raises:
-        ConfigError: They differ in their base model, architecture or vocabulary.
+        ConfigError: If the sources differ in base model, architecture or vocabulary.
     """
     sources = [open_source(stack, location) for location in locations]
     adapters = [source for source in sources if source.is_adapter]
@@ -177,27 +177,28 @@ def open_sources(
 
 
 def common_base(adapters: Sequence[Source], base: str | None, *, is_chosen: bool) -> str:
-    """Returns the base model on which adapters are combined, as `open_base` names it.
+    """Returns the adapters' common base model as an absolute path or `name@commit`.
 
     Args:
-        adapters: The adapters.
-        base: The model. Default: the one that the first adapter names.
-        is_chosen: The user has named it, so an adapter that names another only gets a warning.
+        adapters: The adapters to combine.
+        base: The base model. Defaults to the base model in the first adapter's config.
+        is_chosen: Whether the user specified `base`. If so, an adapter with a different base
+            model causes a warning instead of an error.
 
     Raises:
-        ConfigError: The model is missing, or an adapter names another.
+        ConfigError: If the base model is not found or an adapter has a different base model.
     """
     try:
         pinned = open_base(base or base_of_adapter(adapters[0].folder)).name
     except ConfigError as error:
         raise ConfigError(
             f"the base model is missing: {error}. "
-            "'model merge' and 'library add' take another with --base"
+            "For 'model merge' and 'library add', specify one with --base"
         ) from None
     if (Path(pinned) / sanitiser.ADAPTER_CONFIG).is_file():
-        raise ConfigError(f"the base model {pinned} is an adapter itself; give a whole model")
+        raise ConfigError(f"the base model {pinned} is an adapter itself; specify a full model")
     if base is None and os.path.isabs(pinned) and _is_in_hub_cache(adapters[0].folder):
-        raise ConfigError(f"{adapters[0].name} on the Hub names the folder {pinned}; give --base")
+        raise ConfigError(f"{adapters[0].name} on the Hub uses local folder {pinned}; pass --base")
     hub_name, _, commit = pinned.partition("@")
     for adapter in adapters:
         config = load_adapter_config(adapter.folder)
@@ -205,7 +206,7 @@ def common_base(adapters: Sequence[Source], base: str | None, *, is_chosen: bool
         if named == hub_name and config.revision not in (None, "main", commit):
             message = f"{adapter.name} was trained on revision {config.revision} of {pinned}"
             warnings.warn(f"{message}; that matters only if the weights differ", stacklevel=1)
-        # Older models on the Hub also have a name without an owner.
+        # Older Hub models can also be referenced without the owner prefix.
         if named in (hub_name, hub_name.partition("/")[2]) or _is_same_folder(named, pinned):
             continue
         message = f"{adapter.name} was trained on {named!r:.200}, and the base model is {pinned}"
@@ -220,12 +221,13 @@ def _is_same_folder(named: str, pinned: str) -> bool:
 
 
 def open_checkpoints(stack: ExitStack, sources: Sequence[Source]) -> list[CheckpointReader]:
-    """Opens the weights of each model, or of the model below each adapter.
+    """Opens the checkpoint of each source, using the base model's checkpoint for adapters.
 
-    If only some tie their head to their embeddings, all are read as untied.
+    If only some of the models have tied embeddings, all checkpoints are read as untied.
 
     Raises:
-        ConfigError: They cannot be downloaded, are quantised, or differ in their shapes.
+        ConfigError: If a checkpoint cannot be downloaded or is quantized, or if tensor shapes
+            differ between checkpoints.
     """
     checkpoints = [stack.enter_context(open_checkpoint(each.weights_folder())) for each in sources]
     tied = [each for each in checkpoints if getattr(each.config, "tie_word_embeddings", False)]
@@ -243,12 +245,12 @@ def open_checkpoints(stack: ExitStack, sources: Sequence[Source]) -> list[Checkp
 
 
 def tensor_reader(source: Source, checkpoint: CheckpointReader) -> ReadTensor:
-    """Returns the tensors of a whole model by name. Those that an adapter changes are in fp32."""
+    """Returns a function that reads tensors by name, applying the source's adapter in fp32."""
     return with_changes(checkpoint, source.factors) if source.is_adapter else checkpoint
 
 
 def describe_experts(config: PreTrainedConfig) -> str:
-    """Returns "dense", or for example "8 experts, 2 per token"."""
+    """Returns "dense" for a dense model, or a summary such as "8 experts, 2 per token"."""
     num_experts = count_experts(build_meta_model(config))
     if not num_experts:
         return "dense"
@@ -272,7 +274,7 @@ def _check_same_architecture(first: Source, other: Source) -> None:
 
 
 def _check_same_vocabulary(first: Source, other: Source) -> None:
-    """Special tokens that only one of the vocabularies has do not count."""
+    """Raises ConfigError if the vocabularies differ, ignoring special tokens that only one has."""
     if first.tokenizer is None or other.tokenizer is None:
         return
     first_tokens = _tokens_by_id(first.tokenizer)
@@ -282,8 +284,8 @@ def _check_same_vocabulary(first: Source, other: Source) -> None:
     for token_id in sorted((first_tokens.keys() | other_tokens.keys()) - ignored):
         if first_tokens.get(token_id) != other_tokens.get(token_id):
             raise ConfigError(
-                f"{other.name}: token {token_id} differs from that in {first.name}; "
-                "they have different vocabularies and do not merge"
+                f"{other.name}: token {token_id} differs from the token in {first.name}; "
+                "models with different vocabularies cannot be merged"
             )
 
 

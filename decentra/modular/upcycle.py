@@ -1,12 +1,12 @@
-"""Upcycling: makes a mixture from dense models, or a larger mixture from smaller ones. No I/O.
+"""Upcycles dense models into a mixture-of-experts (MoE) model, or MoE models into a larger one.
 
-Experts start as copies of the source's feed-forward layers (sparse upcycling, arXiv 2212.05055).
-Of several sources each gives its own experts, and the dense parameters are their mean
-(Branch-Train-MiX, arXiv 2403.07816).
+Experts are initialized as copies of the source's feed-forward layers (sparse upcycling,
+arXiv 2212.05055). With several sources, each source contributes experts and the dense parameters
+are averaged (Branch-Train-MiX, arXiv 2403.07816).
 
-Tensors have the names of `models.checkpoints.tensor_shapes`.
+Tensor names follow `models.checkpoints.tensor_shapes`. This module does no I/O.
 
-Shapes: E experts, D hidden.
+Shapes: E experts, D hidden size.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from decentra.models.seeding import make_generator
 if TYPE_CHECKING:
     from transformers import PreTrainedConfig
 
-# A dense family, and the mixture in transformers that is the same except for its experts.
+# Maps a dense model type to the transformers MoE type that differs from it only in the experts.
 MIXTURE_TYPE_BY_DENSE_TYPE = {"qwen3": "qwen3_moe", "llama": "mixtral", "mistral": "mixtral"}
-# The mixtures that can grow, each with its key for the number of experts. Their routers take a
-# softmax and the top k, so copies of an expert share the weight that it had.
+# Maps each supported MoE type to its config key for the number of experts. These types use softmax
+# top-k routing, so the copies of an expert split the original expert's routing weight.
 NUM_EXPERTS_KEY = {
     "qwen3_moe": "num_experts",
     "qwen2_moe": "num_experts",
@@ -44,9 +44,9 @@ NUM_EXPERTS_KEY = {
     "gpt_oss": "num_local_experts",
 }
 DEFAULT_TOP_K = 2  # for a dense source
-# Equal experts with equal router rows get the same gradients, so they would never grow apart.
+# Noise breaks symmetry: identical experts with identical router rows get identical gradients.
 TWIN_NOISE = 0.01
-# The standard deviation of router rows that tell experts apart and weigh them nearly alike.
+# This router initialization scale distinguishes the experts but keeps routing nearly uniform.
 NEAR_UNIFORM_ROUTER_STD = 0.02
 
 _EXPERT = re.compile(r"(?P<block>.+)\.experts\.(?P<number>\d+)\.(?P<tensor>.+)")
@@ -55,12 +55,12 @@ _ROUTER = re.compile(r"\.(gate|router)\.(\w+\.)?(weight|bias)$")
 
 @dataclass(frozen=True)
 class UpcyclingPlan:
-    """The shape of an upcycled model.
+    """The architecture and initialization settings of an upcycled model.
 
     Attributes:
-        config: Its configuration.
-        is_exact: It computes the same function as the source, up to rounding.
-        noise: For `UpcycledReader`.
+        config: The upcycled model's configuration.
+        is_exact: Whether the upcycled model has the same outputs as the source, up to rounding.
+        noise: The noise scale to pass to `UpcycledReader`.
     """
 
     config: PreTrainedConfig
@@ -76,24 +76,25 @@ def plan_upcycling(
     num_models: int = 1,
     noise: float | None = None,
 ) -> UpcyclingPlan:
-    """Checks the settings, and returns the shape of the upcycled model.
+    """Validates the upcycling settings and returns the plan for the upcycled model.
 
     Args:
         config: The configuration of the source models.
-        num_experts: The experts in a layer of the result.
-        top_k: The experts of a token. Default: 2 for a dense source, else all copies of those that
-            the source chose.
+        num_experts: The number of experts per layer in the result.
+        top_k: The number of active experts per token. Defaults to 2 for a dense source. For an
+            MoE source, defaults to the source's top-k times the growth factor of the expert count.
         num_models: The number of source models.
-        noise: See `UpcycledReader`. Default: `TWIN_NOISE` where a mixture's experts are copied.
+        noise: See `UpcycledReader`. Defaults to `TWIN_NOISE` if the experts of an MoE source are
+            duplicated, and to 0 otherwise.
 
     Raises:
-        ConfigError: This family cannot be upcycled, or the numbers do not fit.
+        ConfigError: If the model type cannot be upcycled or a setting is invalid.
     """
     num_before = _count_experts(config)
     num_source_experts = num_models * num_before
     if num_experts <= num_before or num_experts % num_source_experts:
         raise ConfigError(
-            f"experts: expected a multiple of the {num_source_experts} there are, "
+            f"experts: expected a multiple of the {num_source_experts} source experts "
             f"and more than {num_before}, got {num_experts}"
         )
     if num_experts > MAX_EXPERTS:
@@ -120,7 +121,7 @@ def plan_upcycling(
     if larger.num_experts_per_tok == 1 and _normalizes_weights(larger):
         raise ConfigError(
             f"--top-k 1: in {larger.model_type} a single expert always has the weight 1, so the "
-            "router could not learn; give 2 or more"
+            "router could not learn; use 2 or more"
         )
     if has_twins and not noise:
         warnings.warn("with --noise 0, copies of an expert stay equal in training", stacklevel=1)
@@ -129,16 +130,17 @@ def plan_upcycling(
 
 @dataclass(frozen=True)
 class UpcycledReader:
-    """Computes a tensor of the upcycled model when it is called with its name.
+    """A callable that computes a tensor of the upcycled model from the tensor's name.
 
-    The tensor has the dtype of the source.
+    Returned tensors have the source model's dtype.
 
     Attributes:
-        models: Read the tensors of the source models.
+        models: One tensor reader per source model.
         source_config: The configuration of the source models.
         target_config: The configuration from `plan_upcycling`.
-        noise: The standard deviation of what is added to copies, in units of the tensor's own.
-        seed: For the noise, and for a new router.
+        noise: The standard deviation of the Gaussian noise added to copied tensors, relative to
+            each tensor's standard deviation.
+        seed: The random seed for the noise and for router initialization.
     """
 
     models: Sequence[ReadTensor]
@@ -165,7 +167,7 @@ class UpcycledReader:
         return self.source_config.model_type in MIXTURE_TYPE_BY_DENSE_TYPE
 
     def _copy_expert(self, block: str, number: int, tensor: str) -> Tensor:
-        """The source models take turns, and each goes through its experts in order."""
+        """Returns an expert tensor, copied round-robin from the source models and their experts."""
         turn, model_number = divmod(number, len(self.models))
         read = self.models[model_number]
         if not self._is_source_dense:
@@ -176,12 +178,12 @@ class UpcycledReader:
         down = read(f"{block}.down_proj.weight")
         if _normalizes_weights(self.target_config):
             return down
-        # The expert is weighted with its probability, which a new router makes about 1 / E.
+        # Compensate for the routing probability, which is about 1 / E with a new router.
         return down * _count_experts(self.target_config)
 
     def _draw_router(self, name: str) -> Tensor:
         hidden_size = self.source_config.hidden_size
-        # Rows as large as in a new model: with smaller ones the copies would stay alike.
+        # Use the standard initialization scale, because smaller rows would keep the copies similar.
         std: float = hidden_size**-0.5
         if not _normalizes_weights(self.target_config):
             std = NEAR_UNIFORM_ROUTER_STD
@@ -191,7 +193,7 @@ class UpcycledReader:
         return rows_ED.to(dtype)
 
     def _copy_router(self, name: str) -> Tensor:
-        """Gives each expert the row of the expert that it copies."""
+        """Builds a router tensor in which each expert gets its source expert's row, plus noise."""
         rows = torch.stack([read(name) for read in self.models], dim=1).flatten(0, 1)
         num_copies = _count_experts(self.target_config) // len(rows)
         return self._add_noise(name, torch.cat([rows] * num_copies))
@@ -205,20 +207,20 @@ class UpcycledReader:
 
 
 def _count_experts(config: PreTrainedConfig) -> int:
-    """Returns 1 for a dense model. Raises ConfigError for a family that cannot be upcycled."""
+    """Returns the number of experts, or 1 if dense. Raises ConfigError for unsupported types."""
     if config.model_type in MIXTURE_TYPE_BY_DENSE_TYPE:
         return 1
     if config.model_type not in NUM_EXPERTS_KEY:
         raise ConfigError(
-            f"a model of type {config.model_type!r} cannot be upcycled. That works for the dense "
-            f"types {', '.join(MIXTURE_TYPE_BY_DENSE_TYPE)}, "
-            f"and for the mixtures {', '.join(NUM_EXPERTS_KEY)}"
+            f"a model of type {config.model_type!r} cannot be upcycled. Upcycling supports the "
+            f"dense types {', '.join(MIXTURE_TYPE_BY_DENSE_TYPE)} "
+            f"and the MoE types {', '.join(NUM_EXPERTS_KEY)}"
         )
     return int(getattr(config, NUM_EXPERTS_KEY[config.model_type]))
 
 
 def _normalizes_weights(mixture: PreTrainedConfig) -> bool:
-    """Returns whether the weights of a token's experts add up to 1. In Mixtral they always do."""
+    """Returns whether top-k routing weights are normalized to sum to 1, as Mixtral always does."""
     return bool(getattr(mixture, "norm_topk_prob", True))
 
 
@@ -239,7 +241,7 @@ def _make_mixture_config(dense: PreTrainedConfig, num_experts: int, top_k: int) 
     if unsupported:
         raise ConfigError(
             f"this model cannot be upcycled: its config.json sets {unsupported[0]}, "
-            f"which {model_type} does not have"
+            f"which {model_type} does not support"
         )
 
     settings = {key: value for key, value in values.items() if key in known}

@@ -139,7 +139,7 @@ def test_the_examples_of_a_long_text_come_from_all_over_it(inputs: Path, tmp_pat
 def test_the_report_shows_who_takes_questions(inputs: Path, tmp_path: Path) -> None:
     add(inputs, tmp_path / "library", inputs / "anna", f"thief={inputs / 'anna'}")
     shown = decentra("library", "show", tmp_path / "library").out
-    assert "Many questions of anna go to others, most of all to thief" in shown
+    assert "Many questions for anna are misrouted, mostly to thief" in shown
 
 
 def test_a_wrong_adapter_is_refused_and_changes_nothing(
@@ -151,7 +151,7 @@ def test_a_wrong_adapter_is_refused_and_changes_nothing(
     with pytest.warns(UserWarning, match="was trained on"):
         result = add(inputs, library, other, "--data", inputs / "anna.jsonl")
     result.refused(2, f"{other} may be an adapter of another model")
-    add(inputs, library, f"whole={inputs / 'base'}").refused(2, "is not an adapter")
+    add(inputs, library, f"whole={inputs / 'base'}").refused(2, "is not a PEFT adapter")
     add(inputs, library, f"ANNA={inputs / 'ben'}").refused(2, "is taken")
     add(inputs, library, f"../x={inputs / 'ben'}").refused(2, "letters, digits")
     decentra("library", "forget", library, "dora").refused(2, "it has anna")
@@ -161,7 +161,7 @@ def test_a_wrong_adapter_is_refused_and_changes_nothing(
 def test_a_friends_folder_chooses_no_path_and_no_encoder(inputs: Path, tmp_path: Path) -> None:
     library = tmp_path / "library"
     hostile = shutil.copytree(inputs / "anna", tmp_path / "hostile")
-    decentra("library", "add", library, hostile).refused(2, "names a folder of this machine")
+    decentra("library", "add", library, hostile).refused(2, "specifies a local folder")
 
     honest = safetensors.torch.load_file(inputs / "anna" / EMBEDDINGS_FILE)
     safetensors.torch.save_file(honest | {"probe": -honest["probe"]}, hostile / EMBEDDINGS_FILE)
@@ -170,7 +170,7 @@ def test_a_friends_folder_chooses_no_path_and_no_encoder(inputs: Path, tmp_path:
         safetensors.torch.save_file(honest | {"questions": questions}, hostile / EMBEDDINGS_FILE)
         add(inputs, library, hostile).refused(5, "finite embeddings")
     (hostile / EMBEDDINGS_FILE).unlink()
-    add(inputs, library, hostile).refused(2, "has no embeddings")
+    add(inputs, library, hostile).refused(2, "has no question embeddings")
     private = write_jsonl(tmp_path / "blobs" / "private", [])
     for name in ("LICENSE", EMBEDDINGS_FILE, "adapter_model.safetensors"):
         (hostile / name).unlink(missing_ok=True)

@@ -125,7 +125,7 @@ def test_template_stop_tokens_and_licences_of_all_sources_survive(tmp_path: Path
         (folder / "README.md").write_text(f"---\nlicense: {licence}\n---\n")
         (folder / "LICENSE").write_text(licence)
     out = tmp_path / "out"
-    with pytest.warns(UserWarning, match="max_window_layers|licences|also stops"):
+    with pytest.warns(UserWarning, match="max_window_layers|licences|stop tokens"):
         run_command("model", "merge", out, raw, assistant)
     assert (out / "chat_template.jinja").read_text() == TEMPLATE
     assert read_json(out / "generation_config.json")["eos_token_id"] == [7, 5]

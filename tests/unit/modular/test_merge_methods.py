@@ -97,7 +97,7 @@ def test_only_tensors_that_match_a_pattern_are_merged() -> None:
     ("method", "options", "message"),
     [
         ("nonsense", {}, "expected one of linear"),
-        ("linear", {"weights": (1.0,)}, "as many weights"),
+        ("linear", {"weights": (1.0,)}, "one per model"),
         ("linear", {"weights": (1.0, -1.0)}, "positive sum"),
         ("linear", {"weights": (1.0, float("nan"))}, "finite"),
         ("linear", {"scale": 1.0}, "--scale has no effect"),
