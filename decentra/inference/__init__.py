@@ -1,1 +1,1 @@
-"""Uses a model: finds it, routes a question, generates, evaluates, and writes files for servers."""
+"""Model lookup, adapter routing, text generation, evaluation and export to inference servers."""

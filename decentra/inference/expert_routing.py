@@ -1,6 +1,6 @@
-"""Shows which experts of a mixture get the tokens of a text, for `decentra model route`.
+"""Traces how an MoE model routes the tokens of a text to its experts, for `decentra model route`.
 
-Shapes: B batch, T tokens, V vocabulary, L layers with experts, E experts, K experts of a token.
+Shapes: B batch size, T tokens, V vocabulary size, L MoE layers, E experts, K experts per token.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class RoutingTrace:
-    """The result of a forward pass, with the choices of the routers.
+    """The logits and routing decisions of one forward pass.
 
     Attributes:
-        logits_BTV: The model's output.
-        experts_LTK: The experts that each layer chose for each token of the flattened batch.
-        weights_LTK: Their weights, scaled so that those of a token add up to 1.
+        logits_BTV: The model's output logits.
+        experts_LTK: The experts that each layer selected for each token of the flattened batch.
+        weights_LTK: The routing weights of the selected experts, normalized to sum to 1 per token.
     """
 
     logits_BTV: Tensor
@@ -47,14 +47,14 @@ class RoutingTrace:
 
 
 def route_text(source: Path, text: str) -> dict[str, Any]:
-    """Returns the expert with the most weight for each span of a text, and the loss on that text.
+    """Returns the highest-weighted expert for each span of a text, and the loss on the text.
 
     Args:
-        source: The folder of a mixture.
-        text: Its tokens beyond the model's positions are ignored.
+        source: The folder of an MoE model.
+        text: The input text, which is truncated to the model's context length.
 
     Raises:
-        ConfigError: The model has no experts, or the text has fewer than two tokens.
+        ConfigError: If the model has no experts or the text has fewer than two tokens.
     """
     if is_library(source):
         raise ConfigError(f"{source} is a library of adapters; use 'decentra library route'")
@@ -63,13 +63,13 @@ def route_text(source: Path, text: str) -> dict[str, Any]:
     num_experts = count_experts(build_meta_model(config))
     if not num_experts:
         raise ConfigError(
-            f"{source} has no experts to route to; 'decentra model upcycle' makes a mixture"
+            f"{source} has no experts to route to; 'decentra model upcycle' creates an MoE model"
         )
     tokenizer = load_tokenizer(source)
     tokens = tokenizer.encode(text.encode(errors="replace").decode(), add_special_tokens=False)
     tokens_T = torch.tensor(tokens)[: count_positions(config)]
     if len(tokens_T) < 2:
-        raise ConfigError("the text is too short; give two tokens or more")
+        raise ConfigError("the text is too short; at least two tokens are required")
 
     model = load_base(source, EXACT).eval()
     trace = trace_routing(model, tokens_T[None])
@@ -86,10 +86,10 @@ def route_text(source: Path, text: str) -> dict[str, Any]:
 
 @torch.inference_mode()
 def trace_routing(model: PreTrainedModel, tokens_BT: Tensor) -> RoutingTrace:
-    """Runs a mixture, and reads the routers' choices from the calls of its separated experts.
+    """Runs a forward pass and records the routing decisions with hooks on the expert layers.
 
     Raises:
-        ConfigError: The model has no embedding for one of the tokens.
+        ConfigError: If a token ID is outside the model's vocabulary.
     """
     experts: list[Tensor] = []
     weights: list[Tensor] = []
@@ -116,7 +116,7 @@ def _decode_spans(
     tokens: Sequence[int],
     experts: Sequence[int],
 ) -> list[tuple[int, str]]:
-    """Joins consecutive tokens of the same expert. Returns the expert and text of each span."""
+    """Groups consecutive tokens that have the same expert into (expert, text) spans."""
     spans = []
     for expert, positions in groupby(range(len(tokens)), key=experts.__getitem__):
         spans.append((expert, decode(tokenizer, [tokens[position] for position in positions])))

@@ -1,6 +1,6 @@
-"""Generates text with any model folder that decentra writes.
+"""Generates text from a model, adapter or adapter library saved by decentra.
 
-Shapes: T tokens of the prompt, N new tokens.
+Shapes: T prompt tokens, N generated tokens.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from decentra.runs.loading import load_for_inference
 from decentra.train.rows.encoding import make_encoder
 from decentra.train.rows.prompts import encode_prompt
 
-TEXT_TEMPERATURE = 0.8  # with the likeliest tokens, a model that is only pretrained repeats itself
+TEXT_TEMPERATURE = 0.8  # base models repeat themselves under greedy decoding
 
 
 @dataclass(frozen=True)
 class Generation:
-    """A model's text, the kind of prompt that it got, and the adapter that a library chose."""
+    """The generated text, the prompt format used, and the adapter selected from a library."""
 
     text: str
     kind: PromptKind
@@ -51,26 +51,27 @@ def generate_text(
     adapter: str | None = None,
     report: Callable[[str], None] = lambda _message: None,
 ) -> Generation:
-    """Prompts a model in the format that it was trained on, and returns what it writes.
+    """Generates text from a prompt, using the prompt format that the model was trained on.
 
     Args:
-        folder: A model, an adapter, or a library.
-        prompt: The text to continue, or the question.
-        num_tokens: The most tokens to add.
-        temperature: 0 always takes the likeliest token. None is 0 for a model with a chat
-            template, as every fine-tuned one has, and else `TEXT_TEMPERATURE`.
-        top_k: Sample from this many of the likeliest tokens. None samples from all.
-        seed: For sampling.
-        kind: Overrides the format that the folder names.
-        system: The system prompt of a chat.
-        adapter: The one of a library that answers, instead of the router's choice.
-        report: Gets notes for the user.
+        folder: The folder of a model, an adapter or an adapter library.
+        prompt: The text to continue, or the question to answer.
+        num_tokens: The maximum number of tokens to generate.
+        temperature: The sampling temperature, where 0 means greedy decoding. If None, uses 0 for
+            models with a chat template, which includes all fine-tuned models, and
+            `TEXT_TEMPERATURE` otherwise.
+        top_k: The number of most likely tokens to sample from, or None to disable top-k filtering.
+        seed: The random seed for sampling.
+        kind: The prompt format, overriding the format saved in `folder`.
+        system: The system prompt for the chat format.
+        adapter: The library adapter to use instead of the adapter selected by the router.
+        report: A callback that receives informational messages for the user.
 
     Raises:
-        ConfigError: The folder holds no model that can read this prompt.
-        IntegrityError: Its files are damaged.
+        ConfigError: If the folder does not contain a model that can process the prompt.
+        IntegrityError: If the model files are corrupt.
     """
-    prompt = prompt.encode(errors="replace").decode()  # arguments may hold bytes that are no UTF-8
+    prompt = prompt.encode(errors="replace").decode()  # CLI arguments may contain invalid UTF-8
     system = system and system.encode(errors="replace").decode()
     if is_library(folder):
         library = read_library(folder)
@@ -78,12 +79,12 @@ def generate_text(
         report(f"answered by {adapter or 'the base model'}")
         folder = routed_folder(library, adapter)
     elif adapter is not None:
-        raise ConfigError(f"--adapter chooses from a library, and {folder} is none; leave it out")
+        raise ConfigError(f"--adapter requires a library, but {folder} is not one; omit the option")
     tokenizer = tokenizer_of(folder)
 
     prompt_format = choose_format(folder, tokenizer, kind)
     if prompt_format.has_system_prompt and system is None:
-        report("the model was trained with a system prompt; give yours with --system")
+        report("the model was trained with a system prompt; pass one with --system")
     if prompt_format.kind == "chat":
         tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE
     if temperature is None:
@@ -106,24 +107,24 @@ def generate_text(
 def choose_format(
     folder: Path, tokenizer: PreTrainedTokenizerBase, kind: PromptKind | None = None
 ) -> PromptFormat:
-    """Returns the format that a folder names, or else the one that its tokenizer suggests.
+    """Returns the prompt format saved with a model, or infers the format from the tokenizer.
 
     Args:
-        folder: A model or an adapter.
-        tokenizer: Its tokenizer.
-        kind: The user's choice, which goes before both.
+        folder: The folder of a model or an adapter.
+        tokenizer: The model's tokenizer.
+        kind: An explicit format, which overrides both the saved and the inferred format.
     """
     trained = read_prompt_format(folder)
     if trained is not None and kind in (None, trained.kind):
         return trained
     kind = kind or ("chat" if tokenizer.chat_template else "text")
-    return PromptFormat(kind, has_reasoning=True)  # that leaves it to the model
+    return PromptFormat(kind, has_reasoning=True)  # lets the model decide whether to reason
 
 
 def _decode_continuation(
     tokenizer: PreTrainedTokenizerBase, prompt_T: Tensor, new_N: Tensor
 ) -> str:
-    """Decodes new tokens after their prompt, since SentencePiece drops a space at the start."""
+    """Decodes new tokens together with the prompt, because SentencePiece drops leading spaces."""
     before = decode(tokenizer, prompt_T, skip_special_tokens=True)
     whole = decode(tokenizer, torch.cat([prompt_T, new_N]), skip_special_tokens=True)
     return whole[len(before) :]

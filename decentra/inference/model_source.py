@@ -1,4 +1,7 @@
-"""Finds the folder of a model that a user names, and what belongs to it. It loads no weights."""
+"""Resolves a model argument to a folder, and finds the model's base model, config and tokenizer.
+
+This module does not load weights into memory.
+"""
 
 from __future__ import annotations
 
@@ -27,19 +30,20 @@ if TYPE_CHECKING:
 
 @contextmanager
 def open_model(source: str) -> Iterator[Path]:
-    """Yields a model's folder. That of a run is pulled into a temporary one.
+    """Yields the local folder of a model. A run's model is downloaded to a temporary folder.
 
     Args:
-        source: A model's or an adapter's folder, `owner/name` on the Hub, or what `decentra pull`
-            takes: an invite, a file with one, a run's folder or a peer's state directory.
+        source: A model or adapter folder, a Hub name (`owner/name`), or any source that
+            `decentra pull` accepts: an invite, an invite file, a run folder or a peer's state
+            directory.
 
     Raises:
-        ConfigError: It is none of these.
-        Unreachable: The run does not answer.
+        ConfigError: If `source` is not a valid model source.
+        Unreachable: If the run cannot be reached.
     """
     check_model_source(source)
     path = Path(os.path.expanduser(source))
-    # Unlike the methods of Path, these functions do not raise for an invite, which is too long.
+    # Use os.path, because Path methods raise when an invite exceeds the maximum file name length.
     if is_invite(source) or os.path.isfile(path):
         yield from _pull(read_invite(source))
     elif os.path.isfile(path / MANIFEST_FILE):
@@ -58,34 +62,34 @@ def _pull(source: Invite | Path) -> Iterator[Path]:
         folder = Path(temporary) / "model"
         with activity.step("getting the model"):
             summary = run_once(lambda: export.pull(source, folder))
-        activity.print_line(f"the run's model is that of round {summary['num_rounds']}")
+        activity.print_line(f"using the run's model from round {summary['num_rounds']}")
         yield folder
 
 
 def find_base(folder: Path) -> Path | None:
-    """Returns the folder of the model that this one was tuned from, or None if that is unknown.
+    """Returns the folder of a fine-tuned model's base model, or None if the base is unknown.
 
     Raises:
-        ConfigError: That model cannot be downloaded.
+        ConfigError: If the base model cannot be downloaded.
     """
     base = _model_below(folder) or read_base_model(folder)
     return None if base is None else resolve_model(base, with_weights=True)[0]
 
 
 def routed_folder(library: Library, adapter: str | None) -> Path:
-    """Returns the folder of what a router has chosen: an adapter, or for None the base model."""
+    """Returns the folder of a library adapter, or the base model's folder if `adapter` is None."""
     if adapter is None:
         return resolve_model(library.base, with_weights=True)[0]
     return library.folder_of(adapter)
 
 
 def config_of(folder: Path) -> PreTrainedConfig:
-    """Returns the configuration of a model, or of the model below an adapter."""
+    """Returns a model's configuration, or the base model's configuration for an adapter."""
     return load_model_config(_model_below(folder) or folder)
 
 
 def tokenizer_of(folder: Path) -> PreTrainedTokenizerBase:
-    """Returns a folder's tokenizer. An adapter without one has that of its base model."""
+    """Loads the tokenizer in a folder, falling back to the base model's for an adapter."""
     has_own = any((folder / name).is_file() for name in (TOKENIZER_FILE, TOKENIZER_CONFIG))
     base = None if has_own else _model_below(folder)
     if base is not None:

@@ -1,4 +1,4 @@
-"""Prepares a whole model's folder for other people's servers. It converts no weights."""
+"""Prepares a model folder for third-party inference servers, without converting the weights."""
 
 from __future__ import annotations
 
@@ -20,20 +20,21 @@ from decentra.train.rows.prompts import render_prompt, run_if_affordable
 
 MODELFILE = "Modelfile"
 GGUF_FILE = "model.gguf"
-# The values of `model_type` that were tried, see docs/using-the-model.md.
+# The `model_type` values that have been tested. See docs/using-the-model.md.
 IMPORTED_BY_OLLAMA = ("llama", "qwen2")
 CONVERTED_BY_LLAMA_CPP = ("granitemoe", "olmoe", "qwen3", "qwen3_moe")
 
-_CONTENT = "~content~"  # stands for the text of each message
+_CONTENT = "~content~"  # placeholder for message content
 
 
 def write_modelfile(folder: Path) -> None:
-    """Writes the file with which Ollama prompts a model as it was trained, or warns why not.
+    """Writes an Ollama Modelfile that reproduces the prompt format used in training.
 
-    It also states in the tokenizer's settings whether a text begins with BOS.
+    Also sets `add_bos_token` in the tokenizer config. If the prompt format cannot be converted,
+    this function issues a warning and writes nothing.
 
     Raises:
-        IntegrityError: The tokenizer or its template exceeds the limits.
+        IntegrityError: If the tokenizer or its chat template exceeds the resource limits.
     """
     try:
         tokenizer = load_tokenizer(folder)
@@ -52,13 +53,16 @@ def write_modelfile(folder: Path) -> None:
         "PARAMETER repeat_penalty 1",
     ]
     for token in encoder.stop_tokens:
-        if token.isprintable() and '"' not in token:  # a Modelfile has no escapes
+        if token.isprintable() and '"' not in token:  # Modelfiles do not support escaping
             lines.append(f'PARAMETER stop "{token}"')
     (folder / MODELFILE).write_text("\n".join(lines) + "\n", encoding="utf-8")
 
 
 def _state_bos(folder: Path, encoder: RowEncoder) -> None:
-    """transformers 5 does not save `add_bos_token`, and without it Ollama gives Qwen3 a BOS."""
+    """Writes `add_bos_token` to the tokenizer config.
+
+    transformers 5 does not save this key, and without it Ollama prepends a BOS token for Qwen3.
+    """
     path = folder / TOKENIZER_CONFIG
     settings = read_json(path) if path.is_file() else {}
     settings["add_bos_token"] = bool(encoder.encode_beginning("", is_chat=False))
@@ -66,12 +70,12 @@ def _state_bos(folder: Path, encoder: RowEncoder) -> None:
 
 
 def ollama_template(encoder: RowEncoder, prompt_format: PromptFormat) -> str:
-    """Returns a Go template with the texts that the chat template puts around messages.
+    """Converts the model's chat template to a Go template for Ollama.
 
-    The tokenizer and its template may be hostile, so call it under `run_if_affordable`.
+    The tokenizer and its template are untrusted, so call this function via `run_if_affordable`.
 
     Raises:
-        ConfigError: The chat template rejects a plain chat, or changes its messages.
+        ConfigError: If the chat template rejects a simple chat, or drops or repeats messages.
     """
     if prompt_format.kind != "chat":
         return "{{ .Prompt }}"
@@ -82,7 +86,7 @@ def ollama_template(encoder: RowEncoder, prompt_format: PromptFormat) -> str:
     )
     try:
         before_system, after_system, _ = _texts_around(encoder, prompt_format, "system", "user")
-    except ConfigError:  # the template has no such role, so the text goes before the question
+    except ConfigError:  # there is no system role, so prepend the system prompt to the question
         before_system = start
         after_system = _literal("\n\n")
     actions = [
@@ -108,16 +112,17 @@ def ollama_template(encoder: RowEncoder, prompt_format: PromptFormat) -> str:
 
 
 def _texts_around(encoder: RowEncoder, prompt_format: PromptFormat, *roles: str) -> list[str]:
-    """Returns the texts before, between and after messages of these roles, as Go literals."""
+    """Returns the template text before, between and after the given roles, as Go literals."""
     chat = [{"role": role, "content": _CONTENT} for role in roles]
     prompt = render_prompt(encoder, prompt_format, chat)
-    # Ollama tokenizes whitespace at the end by itself. If training did not, the model writes it.
+    # Ollama would encode trailing whitespace as a separate token. If training tokenized it
+    # differently, strip the whitespace and let the model generate it.
     ending = prompt.rpartition(_CONTENT)[2]
     tokenizer = encoder.tokenizer
     trained_tokens = encoder.encode_beginning(ending, is_chat=True)
     if tokenizer.encode(ending, add_special_tokens=False) != trained_tokens:
         prompt = prompt.rstrip()
-    bos_ids = encoder.encode_beginning("", is_chat=False)  # Ollama adds them
+    bos_ids = encoder.encode_beginning("", is_chat=False)  # Ollama adds these tokens itself
     bos = "".join(tokenizer.convert_ids_to_tokens(bos_ids))
     texts = prompt.removeprefix(bos).split(_CONTENT)
     if len(texts) != len(roles) + 1:
@@ -126,12 +131,12 @@ def _texts_around(encoder: RowEncoder, prompt_format: PromptFormat, *roles: str)
 
 
 def _literal(text: str) -> str:
-    """Quoted, a hostile template's text is neither an action nor a line of the Modelfile."""
+    """Quotes text as a Go string literal, preventing template or Modelfile injection."""
     return json.dumps(text, ensure_ascii=False)
 
 
 def serving_commands(folder: Path) -> dict[str, list[str]]:
-    """Returns the ways to serve a whole model's folder, each with its shell commands."""
+    """Returns the shell commands for serving a model folder, keyed by serving option."""
     ways = {}
     if (folder / MODELFILE).is_file():
         title, commands = _ollama_commands(folder)
@@ -140,7 +145,7 @@ def serving_commands(folder: Path) -> dict[str, list[str]]:
     title = "with transformers"
     prompt_format = read_prompt_format(folder)
     if prompt_format is not None and prompt_format.kind != "chat":
-        title += " (ask at /v1/completions, since it was not trained on chats)"
+        title += " (use /v1/completions, because the model was not trained on chats)"
     ways[title] = [
         shell_command("pip", "install", "transformers[serving]"),
         shell_command("transformers", "serve", folder),
@@ -157,9 +162,9 @@ def _ollama_commands(folder: Path) -> tuple[str, list[str]]:
     family = _family(folder)
     if family in IMPORTED_BY_OLLAMA:
         return "with Ollama", commands
-    title = "with Ollama, after the converter in a clone of llama.cpp"
+    title = "with Ollama, after converting the model with a clone of llama.cpp"
     if family not in CONVERTED_BY_LLAMA_CPP:
-        title += " (not tried for this family)"
+        title += " (not tested for this model family)"
     converter = "llama.cpp/convert_hf_to_gguf.py"
     convert = shell_command("python", converter, folder, "--outfile", folder / GGUF_FILE)
     return title, [convert, *commands]

@@ -1,1 +1,1 @@
-"""`decentra eval`: scores a model and its base model on the same rows. Begin with `compare`."""
+"""Implements `decentra eval`, which compares a model with its base model. See `compare`."""

@@ -1,4 +1,4 @@
-"""Lets a model answer the questions of an evaluation, and compares its answers with the rows'."""
+"""Generates answers for evaluation rows and compares them with the reference answers."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
     from decentra.models.hf.types import Model
 
-BATCH_TOKENS = 8192  # this counts prompts, answers and padding
-# A model that does not stop is cut at this multiple of the expected answer, or at the minimum.
+BATCH_TOKENS = 8192  # includes prompts, answers and padding
+# Generation stops at this multiple of the reference length, but allows at least MIN_ANSWER_TOKENS.
 MAX_LENGTH_RATIO = 2
 MIN_ANSWER_TOKENS = 64
 
@@ -31,7 +31,7 @@ MIN_ANSWER_TOKENS = 64
 def answer_rows(
     model: Model, tokenizer: PreTrainedTokenizerBase, rows: Sequence[EvalRow]
 ) -> list[str]:
-    """Returns the model's greedy answer to each of some rows that have an answer."""
+    """Returns the model's greedy answer for each row. Every row must have a reference answer."""
     answers: dict[int, str] = {}
     for batch in _batches(model, rows, BATCH_TOKENS):
         activity.set_progress(f"{len(answers)} of {len(rows)} rows")
@@ -44,7 +44,7 @@ def answer_rows(
 
 
 def _batches(model: Model, rows: Sequence[EvalRow], max_tokens: int) -> Iterator[list[int]]:
-    """Yields indices of rows. No row's prompt takes the positions that another's answer needs."""
+    """Yields batches of row indices that fit the token budget and, padded, the context length."""
     if not rows:
         return
     max_width = count_positions(model.config) or max_tokens
@@ -63,27 +63,27 @@ def _width(rows: Sequence[EvalRow]) -> int:
 
 
 def expected_answer(tokenizer: PreTrainedTokenizerBase, row: EvalRow) -> str:
-    """Returns the first answer of a row."""
+    """Returns the first reference answer in a row as text."""
     return _decode(tokenizer, _expected_tokens(row))
 
 
 def compute_chrf(answers: Sequence[str], expected: Sequence[str]) -> float:
-    """Returns chrF of all answers together, from 0 to 100 (Popovic, WMT 2015), by sacreBLEU."""
+    """Returns the corpus-level chrF score (Popovic, WMT 2015), from 0 to 100, using sacreBLEU."""
     from sacrebleu.metrics.chrf import CHRF
 
     return float(CHRF().corpus_score(answers, [expected]).score)
 
 
 def check_answers_file(path: Path) -> None:
-    """Raises ConfigError unless `write_answers` can create this file."""
+    """Raises ConfigError if the path already exists or its parent folder does not."""
     if path.exists() or path.is_symlink():
-        raise ConfigError(f"--answers {path}: the file exists; name a new one")
+        raise ConfigError(f"--answers {path}: the file exists; choose a new file name")
     if not path.absolute().parent.is_dir():
         raise ConfigError(f"--answers {path}: there is no folder {path.parent}")
 
 
 def write_answers(path: Path, records: Iterable[Mapping[str, object]]) -> None:
-    """Writes a new file with one line of JSON for each record."""
+    """Writes the records to a new JSON Lines file."""
     with path.open("x", encoding="utf-8") as file:
         for record in records:
             print(json.dumps(record, ensure_ascii=False), file=file)

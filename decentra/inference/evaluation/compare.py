@@ -1,4 +1,4 @@
-"""Evaluates a model and its base model on the same tokens. Only one is in memory at a time."""
+"""Evaluates a model and its base model on the same tokens, loading one model at a time."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Example:
-    """A row's question, its answer, and what the two models wrote instead."""
+    """A question with its reference answer and the answers of the model and the base model."""
 
     question: str
     expected: str
@@ -55,7 +55,8 @@ class Example:
 class Comparison:
     """The result of `compare`. `base` is None if there is no base model.
 
-    The rows of a library are grouped by adapter, and `num_routed` has the number that each got.
+    For an adapter library, rows are grouped by the adapter that they were routed to, and
+    `num_routed` holds the number of rows per adapter.
     """
 
     model: Scores
@@ -65,7 +66,7 @@ class Comparison:
     num_routed: Mapping[str, int] | None = None
 
     def chrf(self) -> dict[str, float]:
-        """Returns chrF of the examples' answers, for the "model" and perhaps for the "base"."""
+        """Returns the chrF score on the examples, keyed by "model" and, if present, "base"."""
         expected = [example.expected for example in self.examples]
         answers = {"model": [example.model for example in self.examples]}
         if self.base is not None:
@@ -82,24 +83,25 @@ def compare(
     arguments: Mapping[str, Any] = {},
     num_examples: int | None = 0,
 ) -> Comparison:
-    """Scores a model, and perhaps another one, on the tokens that training would learn.
+    """Scores a model, and optionally a base model, on the tokens included in the training loss.
 
     Args:
-        model: The folder of a model, of an adapter, or of a library.
-        data: As for `decentra join`.
-        base: The folder of the model to compare with. It gets the chat template of `model`.
-        columns: What the columns of a table mean.
-        arguments: Those of `trl.SFTConfig` that are in `ROW_ARGUMENTS`; default: the run's.
-        num_examples: How many rows, from all over the data, the models answer by themselves.
-            With None they answer all.
+        model: The folder of a model, an adapter or an adapter library.
+        data: The data locations, in the same form as for `decentra join`.
+        base: The folder of the model to compare against. It is evaluated with the chat template
+            of `model`.
+        columns: The column mapping for tabular data.
+        arguments: Overrides for the `trl.SFTConfig` arguments listed in `ROW_ARGUMENTS`. The
+            defaults are the values used in training.
+        num_examples: The number of evenly spaced rows to generate answers for, or None for all.
 
     Raises:
-        ConfigError: A model cannot be loaded, or the two have different tokens.
-        DataError: The data cannot be read, or no row is usable.
-        IntegrityError: A model's files are damaged.
+        ConfigError: If a model cannot be loaded or the models have incompatible tokenizers.
+        DataError: If the data cannot be read or has no usable rows.
+        IntegrityError: If a model's files are corrupt.
     """
     if base is not None and is_library(base):
-        raise ConfigError(f"--base {base} is a library; give it as MODEL, and the other as --base")
+        raise ConfigError(f"--base {base} is a library; swap the MODEL and --base arguments")
     check_is_one_split(data)
     report = RowReport()
     parts: Mapping[Path, Iterator[DataRow]] = {model: read_rows(data, report, columns)}
@@ -140,7 +142,12 @@ def compare(
 def _route_rows(
     router: Router, data: Sequence[str | Path], report: RowReport, columns: ColumnMap | None
 ) -> tuple[dict[Path, Iterator[DataRow]], dict[str, int]]:
-    """Returns the rows of each adapter's folder, which are read anew, and their number by name."""
+    """Routes each row to an adapter.
+
+    Returns:
+        An iterator over each adapter's rows, keyed by adapter folder, and the row counts, keyed by
+        adapter name. Each iterator reads the data again.
+    """
     choices = []
     for row in read_rows(data, report, columns):
         texts = [*row.questions, row.values.get("text", "")]
@@ -162,7 +169,7 @@ def _compare_on(
     shown: Sequence[EvalRow],
 ) -> Comparison:
     def evaluate(folder: Path, label: str) -> tuple[Scores, list[str]]:
-        gc.collect()  # the model before has cycles of references
+        gc.collect()  # free the previous model, which has reference cycles
         loaded = load_for_inference(folder)
         return score_rows(loaded, rows, label), answer_rows(loaded, tokenizer, shown)
 
@@ -178,19 +185,22 @@ def _compare_on(
 
 
 def _check_same_tokens(tokenizer: PreTrainedTokenizerBase, base: Path) -> None:
-    """Fine-tuning may have added tokens."""
+    """Raises ConfigError unless the base vocabulary is a subset of the tokenizer's vocabulary.
+
+    The vocabularies do not have to be equal, because fine-tuning may have added tokens.
+    """
     if not tokenizer_of(base).get_vocab().items() <= tokenizer.get_vocab().items():
         raise ConfigError(
-            f"{base} has another tokenizer, so the losses cannot be compared; "
-            "evaluate each model by itself, with --no-base"
+            f"{base} has a different tokenizer, so the losses cannot be compared; "
+            "evaluate each model separately with --no-base"
         )
 
 
 def make_eval_encoder(model: Path, arguments: Mapping[str, Any]) -> tuple[RowEncoder, int]:
-    """Returns what encodes rows as in a model's training, and the window for plain text.
+    """Returns a row encoder that matches the model's training, and the plain-text window length.
 
     Raises:
-        ConfigError: An argument is not one of `ROW_ARGUMENTS`.
+        ConfigError: If an argument is not in `ROW_ARGUMENTS`.
     """
     if unused := arguments.keys() - set(ROW_ARGUMENTS):
         raise ConfigError(f"--sft {min(unused)}: expected one of {', '.join(ROW_ARGUMENTS)}")
@@ -200,5 +210,5 @@ def make_eval_encoder(model: Path, arguments: Mapping[str, Any]) -> tuple[RowEnc
     limited = limit_length(config, {"max_length": max_length, **arguments}, max_length)
     window_tokens = limited["max_length"] if arguments.get("max_length") else window_length(config)
     tokenizer = tokenizer_of(model)
-    tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE  # as in a run
+    tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE  # as in training
     return make_encoder(tokenizer, limited, model, len(tokenizer)), window_tokens

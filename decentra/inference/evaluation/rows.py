@@ -1,4 +1,4 @@
-"""Keeps the rows of an evaluation as tokens on disk. It reads them as `decentra join` does."""
+"""Tokenizes evaluation data in the same way as `decentra join` and caches the tokens on disk."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from decentra.train.rows.preparation import encode_rows, keep_usable
 
 @dataclass(frozen=True)
 class EvalRow:
-    """One sequence as training has it: a chat, a completion, or a window of plain text.
+    """One tokenized sequence: a chat, a completion or a window of plain text.
 
     Attributes:
-        tokens: What the model reads.
-        labels: The same, with `IGNORED_LABEL` where nothing is learnt.
-        question: The prompt or the message before its first answer. Empty for plain text.
+        tokens: The input token IDs.
+        labels: A copy of `tokens`, with `IGNORED_LABEL` at positions excluded from the loss.
+        question: The prompt, or the message before the first answer. Empty for plain text.
     """
 
     tokens: list[int]
@@ -38,18 +38,18 @@ class EvalRow:
 
     @property
     def has_answer(self) -> bool:
-        """Whether the learnt tokens follow a prompt."""
+        """Whether the sequence starts with a prompt that is excluded from the loss."""
         return self.labels[0] == IGNORED_LABEL
 
     @property
     def answer_start(self) -> int:
-        """The number of tokens before the first learnt one."""
+        """The index of the first token that is included in the loss."""
         return _count_prompt_tokens(self.labels)
 
 
 @dataclass(frozen=True)
 class EvalRows:
-    """Rows that can be read again and again, by one loop at a time."""
+    """A file-backed iterable of rows. It supports repeated but not concurrent iteration."""
 
     file: IO[str]
     num_rows: int
@@ -65,17 +65,17 @@ class EvalRows:
 def open_eval_rows(
     data: Sequence[str | Path], columns: ColumnMap | None, encoder: RowEncoder, window_tokens: int
 ) -> Iterator[EvalRows]:
-    """Encodes all rows into a temporary file. None are held out or packed.
+    """Tokenizes all rows into a temporary file, without a held-out split or packing.
 
     Args:
-        data: As for `read_rows`.
-        columns: As for `read_rows`.
-        encoder: Has the model's tokenizer.
-        window_tokens: Plain text is cut into windows of this length.
+        data: The data locations. See `read_rows`.
+        columns: The column mapping. See `read_rows`.
+        encoder: The row encoder with the model's tokenizer.
+        window_tokens: The length of the windows into which plain text is split.
 
     Raises:
-        DataError: The data cannot be read, or no row is usable.
-        IntegrityError: The template or the tokenizer exceeds the limits.
+        DataError: If the data cannot be read or has no usable rows.
+        IntegrityError: If the chat template or the tokenizer exceeds the resource limits.
     """
     check_is_one_split(data)
     report = RowReport()
@@ -94,7 +94,7 @@ def check_has_rows(num_rows: int, report: RowReport) -> None:
 def encode_eval_rows(
     data_rows: Iterator[DataRow], report: RowReport, encoder: RowEncoder, window_tokens: int
 ) -> Iterator[EvalRows]:
-    """Like `open_eval_rows`, for rows that are read already. None of them need be usable."""
+    """Tokenizes an iterator of rows like `open_eval_rows`, but allows an empty result."""
     encoded = encode_rows(data_rows, encoder, Path(gettempdir()))
     usable = keep_usable(_with_questions(encoded, encoder), report)
     sequences = pack(usable, replace(encoder, max_length=window_tokens, is_packing=False))
@@ -115,7 +115,7 @@ def store_eval_rows(sequences: Iterable[TokenSequence], report: RowReport) -> It
 
 
 def _unpack(sequence: TokenSequence) -> Iterator[EvalRow]:
-    """Packed rows must not attend to each other."""
+    """Splits a packed sequence into its rows so that they cannot attend to each other."""
     tokens, labels = sequence["input_ids"], sequence["labels"]
     lengths = sequence.get("seq_lengths") or [len(tokens)]
     for start, end in pairwise(accumulate(lengths, initial=0)):
@@ -132,7 +132,10 @@ def _with_questions(
 
 
 def _find_question(row: DataRow, sequence: TokenSequence, encoder: RowEncoder) -> str:
-    """A chat may give a sequence for each answer. That answers the last question before it."""
+    """Returns the last question in a sequence's prompt.
+
+    A multi-turn chat can be encoded as one sequence per answer, each with a different question.
+    """
     if len(row.questions) < 2:
         return row.question
     prompt_tokens = sequence["input_ids"][: _count_prompt_tokens(sequence["labels"])]

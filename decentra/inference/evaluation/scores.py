@@ -1,4 +1,4 @@
-"""A model's results on rows, and their means with standard errors. No I/O.
+"""Per-row evaluation scores and their means with standard errors.
 
 Shapes: R rows.
 """
@@ -17,7 +17,7 @@ Figures = npt.NDArray[np.float64]
 
 @dataclass(frozen=True)
 class Estimate:
-    """A mean over rows. Its standard error is None if there is only one row."""
+    """A mean over rows with its standard error, which is None if there is only one row."""
 
     value: float
     standard_error: float | None
@@ -25,12 +25,13 @@ class Estimate:
 
 @dataclass(frozen=True)
 class Scores:
-    """One model's results.
+    """The per-row evaluation scores of one model.
 
     Attributes:
-        nats_R: The cross entropy, summed over the tokens that training would learn.
-        num_tokens_R: The number of these tokens.
-        matches_R: 1 if greedy decoding gives exactly these tokens, else 0. NaN for plain text.
+        nats_R: The cross entropy in nats, summed over each row's target tokens.
+        num_tokens_R: The number of target tokens, meaning tokens included in the training loss.
+        matches_R: 1 if greedy decoding reproduces the target tokens exactly, 0 if it does not,
+            and NaN for plain text.
     """
 
     nats_R: Figures
@@ -39,7 +40,7 @@ class Scores:
 
     @staticmethod
     def concatenate(parts: Sequence[Scores]) -> Scores:
-        """Returns one model's results on the rows of all parts."""
+        """Concatenates one model's scores on several sets of rows."""
         return Scores(
             nats_R=np.concatenate([part.nats_R for part in parts]),
             num_tokens_R=np.concatenate([part.num_tokens_R for part in parts]),
@@ -53,19 +54,19 @@ class Scores:
 
     @property
     def exact_match(self) -> Estimate | None:
-        """The fraction of right answers; None if no row has an answer."""
+        """The exact-match accuracy, or None if no row has a reference answer."""
         matches = self.matches_R[~np.isnan(self.matches_R)]
         return estimate_ratio(matches, np.ones_like(matches)) if len(matches) else None
 
     def metrics(self) -> dict[str, float]:
-        """Returns the "loss" and, for rows with answers, "exact_match"."""
+        """Returns the mean "loss", plus "exact_match" if any row has a reference answer."""
         metrics = {"loss": self.loss.value}
         if self.exact_match is not None:
             metrics["exact_match"] = self.exact_match.value
         return metrics
 
     def minus(self, other: Scores) -> Scores:
-        """Returns the differences from a model on the same rows, whose errors are paired."""
+        """Returns the paired per-row differences from another model's scores on the same rows."""
         return Scores(
             nats_R=self.nats_R - other.nats_R,
             num_tokens_R=self.num_tokens_R,
@@ -74,9 +75,9 @@ class Scores:
 
 
 def estimate_ratio(numerators_R: Figures, denominators_R: Figures) -> Estimate:
-    """Returns the ratio of two sums over independent rows.
+    """Returns the ratio of two sums over independent rows, with its standard error.
 
-    The error is that of the ratio estimator (Cochran, Sampling Techniques, 1977, chapter 6).
+    The standard error uses the ratio estimator (Cochran, Sampling Techniques, 1977, chapter 6).
     """
     ratio = float(numerators_R.sum() / denominators_R.sum())
     num_rows = len(numerators_R)

@@ -1,9 +1,9 @@
-"""Runs one model over the rows of an evaluation.
+"""Computes a model's loss and exact match on evaluation rows.
 
-Greedy decoding gives an answer exactly if each of its tokens is the likeliest after those before
-it. So one forward pass gives both the loss and the exact match.
+Greedy decoding reproduces a reference answer if and only if every target token is the argmax under
+teacher forcing, so a single forward pass yields both metrics.
 
-Shapes: R rows, B batch, T tokens, A learnt tokens of a row, V vocabulary.
+Shapes: R rows, B batch size, T tokens, A target tokens per row, V vocabulary size.
 """
 
 from __future__ import annotations
@@ -28,23 +28,23 @@ from decentra.train.rows.packing import make_batches
 if TYPE_CHECKING:
     from decentra.models.hf.types import Model
 
-BATCH_TOKENS = 512  # with padding; their logits take 0.5 GB in the largest vocabularies
-SORTED_TOKENS = 1 << 16  # rows are sorted by length in groups of this size, to save padding
+BATCH_TOKENS = 512  # includes padding; the logits use 0.5 GB with the largest vocabularies
+SORTED_TOKENS = 1 << 16  # rows are sorted by length in groups of this many tokens to reduce padding
 
 _NumberedRow = tuple[int, EvalRow]
 
 
 def score_rows(model: Model, rows: EvalRows, label: str = "scoring") -> Scores:
-    """Returns the scores in the order of the rows.
+    """Scores a model on the rows and returns the scores in row order.
 
     Args:
         model: A causal language model in evaluation mode.
-        rows: The rows.
-        label: Names this step in the lines of progress.
+        rows: The tokenized evaluation rows.
+        label: The label shown in progress output.
 
     Raises:
-        ConfigError: The model has no embedding for a token.
-        TrainingError: Its loss is not finite.
+        ConfigError: If a token ID is outside the model's vocabulary.
+        TrainingError: If the loss is not finite.
     """
     figures_R3 = np.empty((rows.num_rows, 3))
     num_scored = 0
@@ -71,7 +71,10 @@ def _batches(rows: Iterable[EvalRow], max_tokens: int) -> Iterator[list[_Numbere
 
 @torch.no_grad()
 def _score_batch(model: Model, rows: Sequence[EvalRow]) -> list[tuple[float, int, float]]:
-    """A causal model needs no mask for padding on the right."""
+    """Returns the summed loss, target token count and exact match of each row.
+
+    Rows are padded on the right, so a causal model does not need an attention mask.
+    """
     tokens_BT = pad_sequence([torch.tensor(row.tokens) for row in rows], batch_first=True)
     check_tokens(model, tokens_BT)
     tokens_BT = tokens_BT.to(model.device)

@@ -1,1 +1,1 @@
-"""Chooses the adapter of a library that answers a chat. Begin with `router`."""
+"""Routes a chat to one adapter in an adapter library. See `router` for the entry point."""

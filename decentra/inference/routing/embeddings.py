@@ -1,9 +1,10 @@
-"""The file in an adapter's folder with the embeddings of its owner's questions.
+"""Creates and reads the file of example question embeddings that is stored with an adapter.
 
-It also has the embedding of one fixed sentence, which shows whether two machines had the same
-encoder. The encoder's name in it is only for messages: a friend's file never chooses a model.
+The file also contains the embedding of a fixed probe sentence, which is used to verify that it was
+created with the same sentence encoder. The file is untrusted, so the encoder name in its metadata
+is used only in error messages and never to load a model.
 
-Shapes: N questions, D width of an embedding.
+Shapes: N questions, D embedding dimension.
 """
 
 from __future__ import annotations
@@ -35,22 +36,24 @@ MAX_PROBE_DISTANCE = 0.01
 def embed_questions(
     encoder: SentenceEncoder, data: Sequence[str | Path], columns: ColumnMap | None = None
 ) -> bytes:
-    """Returns the file for each prompt, each message of a user, and each line of plain text.
+    """Embeds the questions in a dataset and returns the contents of the embeddings file.
+
+    Each prompt, user message and line of plain text is treated as a question.
 
     Args:
-        encoder: That of the library.
-        data: As for `decentra join`.
-        columns: What the columns of a table mean.
+        encoder: The library's sentence encoder.
+        data: The data locations, in the same form as for `decentra join`.
+        columns: The column mapping for tabular data.
 
     Raises:
-        DataError: The data cannot be read, or has no question.
+        DataError: If the data cannot be read or contains no questions.
     """
     report = RowReport()
     questions = _sample_distinct(_read_questions(data, columns, report))
     if report.unread or report.left_out:
         activity.print_line(str(report))
     if not questions:
-        raise DataError(f"{data[0]} has no question to route by; {report}")
+        raise DataError(f"{data[0]} has no questions to use for routing; {report}")
     if len(questions) == MAX_EXAMPLES:
         activity.print_line(f"{data[0]}: routing uses a sample of {MAX_EXAMPLES:,} questions")
     tensors = {"questions": encoder.embed(questions).half(), "probe": encoder.embed([PROBE])}
@@ -60,16 +63,16 @@ def embed_questions(
 
 
 def read_embeddings(folder: Path, encoder: SentenceEncoder) -> Tensor:
-    """Returns the embeddings in an adapter's folder, each of length 1, fp32 [N, D].
+    """Loads the question embeddings from an adapter folder, L2-normalized, fp32 [N, D].
 
     Raises:
-        ConfigError: There are none, or they are from another encoder.
-        IntegrityError: The file is damaged.
+        ConfigError: If the file is missing or was created with a different encoder.
+        IntegrityError: If the file is corrupt.
     """
     path = folder / EMBEDDINGS_FILE
     if not path.is_file():
         raise ConfigError(
-            f"{folder} has no embeddings of its questions. Give those with --data, "
+            f"{folder} has no question embeddings. Pass the questions with --data, "
             "or have its owner run 'decentra library embed'"
         )
     try:
@@ -84,7 +87,7 @@ def read_embeddings(folder: Path, encoder: SentenceEncoder) -> Tensor:
     is_comparable = probe_1D.shape == expected_1D.shape and probe_1D.dtype == expected_1D.dtype
     if not (is_comparable and torch.dist(probe_1D, expected_1D) < MAX_PROBE_DISTANCE):
         raise ConfigError(
-            f"{path}: expected embeddings of the encoder {encoder.name}, got those of "
+            f"{path}: expected embeddings from the encoder {encoder.name}, got embeddings from "
             f"{name!r:.200}. The owners and the library need the same --encoder"
         )
     has_rows = questions_ND.shape[1:] == probe_1D.shape[1:] and questions_ND.dtype == torch.half
@@ -103,7 +106,11 @@ def _read_questions(
 
 
 def _sample_distinct(questions: Iterable[str]) -> list[str]:
-    """Keeps those with the lowest hashes, so neither order nor repeats change the sample."""
+    """Returns up to `MAX_EXAMPLES` distinct questions.
+
+    The questions with the lowest hashes are selected, so the sample does not depend on input order
+    or duplicates.
+    """
     by_key: dict[int, str] = {}
     for question in questions:
         by_key[key_of(question)] = question

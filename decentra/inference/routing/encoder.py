@@ -1,9 +1,9 @@
-"""Embeds questions with a sentence encoder in the format of sentence-transformers.
+"""Embeds questions with a sentence encoder saved in the sentence-transformers format.
 
-transformers runs the model, behind the sanitiser. sentence-transformers itself would import the
-classes that a folder names.
+The model files are sanitised and then loaded with transformers. The sentence-transformers library
+is not used, because it imports arbitrary classes specified in the model folder.
 
-Shapes: N texts, B batch, T tokens, D width of an embedding.
+Shapes: N texts, B batch size, T tokens, D embedding dimension.
 """
 
 from __future__ import annotations
@@ -25,30 +25,30 @@ from decentra.models.hf.pretrained import load_model
 from decentra.models.hf.tokenizer import load_tokenizer
 from decentra.runtime import activity
 
-# Chosen among four, in English and German: tests/bench/LOG.md, "models from parts".
+# Selected from four encoders on English and German; see tests/bench/LOG.md, "models from parts".
 DEFAULT_ENCODER = "ibm-granite/granite-embedding-107m-multilingual"
 POOLING_FILE = "1_Pooling/config.json"
 PROJECTION_FILE = "2_Dense/config.json"
 MAX_TOKENS = 256
 MAX_CHARACTERS = 16 * MAX_TOKENS
-RESERVED_POSITIONS = 2  # RoBERTa counts its positions from 2
+RESERVED_POSITIONS = 2  # RoBERTa position IDs start at 2
 BATCH_SIZE = 16
 
 _POOLING_BY_FLAG = {"cls_token": "cls", "mean_tokens": "mean"}
 
 
 class SentenceEncoder:
-    """A sentence encoder on the CPU.
+    """A sentence encoder that runs on the CPU.
 
     Args:
-        source: A folder, or a name on the Hub. Default: `DEFAULT_ENCODER`.
+        source: A model folder or Hub name. Defaults to `DEFAULT_ENCODER`.
 
     Attributes:
-        name: Its absolute path, or `owner/name@commit`.
+        name: The encoder's absolute path, or `owner/name@commit` for a Hub model.
 
     Raises:
-        ConfigError: It cannot be loaded, or pools in an unknown way.
-        IntegrityError: Its files do not pass the sanitiser.
+        ConfigError: If the encoder cannot be loaded or uses an unsupported pooling mode.
+        IntegrityError: If the sanitiser rejects the encoder's files.
     """
 
     @activity.step("loading the sentence encoder")
@@ -67,7 +67,7 @@ class SentenceEncoder:
         self._max_tokens = min(MAX_TOKENS, num_positions - RESERVED_POSITIONS)
 
     def embed(self, texts: Sequence[str]) -> Tensor:
-        """Returns embeddings of length 1, fp32 [N, D]. A long text counts by its two ends."""
+        """Returns L2-normalized embeddings, fp32 [N, D]. Long texts are truncated in the middle."""
         token_lists = [self._tokenize(text) for text in texts]
         order_N = torch.tensor(list(map(len, token_lists))).argsort(stable=True)
         batches = []
@@ -77,7 +77,7 @@ class SentenceEncoder:
         return torch.cat(batches)[order_N.argsort()]
 
     def _tokenize(self, text: str) -> Tensor:
-        """An instruction stands before a long text or after it, so the middle is cut."""
+        """Tokenizes a text, truncating the middle because instructions appear at either end."""
         if len(text) > MAX_CHARACTERS:
             text = text[: MAX_CHARACTERS // 2] + text[-MAX_CHARACTERS // 2 :]
         text = text.encode(errors="replace").decode()
@@ -98,9 +98,9 @@ class SentenceEncoder:
 
 
 def _read_pooling(folder: Path, name: str) -> str:
-    """Like sentence-transformers, it takes the mean for a model that names no pooling."""
+    """Returns the pooling mode, "cls" or "mean". Defaults to "mean", like sentence-transformers."""
     if (folder / PROJECTION_FILE).is_file():
-        raise ConfigError(f"the encoder {name} has a layer after its pooling; take another")
+        raise ConfigError(f"the encoder {name} has a layer after its pooling; use another encoder")
     if not (folder / POOLING_FILE).is_file():
         return "mean"
     modes = []
@@ -112,6 +112,6 @@ def _read_pooling(folder: Path, name: str) -> str:
             modes.append(_POOLING_BY_FLAG.get(flag, flag))
     if modes not in (["cls"], ["mean"]):
         raise ConfigError(
-            f"the encoder {name}: expected cls or mean pooling, got {modes!r:.80}; take another"
+            f"the encoder {name}: expected cls or mean pooling, got {modes!r:.80}; use another one"
         )
     return str(modes[0])

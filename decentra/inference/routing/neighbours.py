@@ -1,15 +1,16 @@
-"""Finds the owner of an embedded question, by a vote of the nearest examples. No I/O.
+"""Assigns a question embedding to an adapter by a weighted k-nearest-neighbour vote.
 
-The votes are the weights with which these examples best reconstruct the question
-(locality-constrained linear coding, Wang et al., CVPR 2010). So what all of them share, such as a
-template, does not count, and an example that equals the question gets the whole vote.
+Each example question is labelled with its *owner*, which is an adapter or the base model. The vote
+weights are the coefficients that best reconstruct the query from its neighbours
+(locality-constrained linear coding, Wang et al., CVPR 2010). As a result, features common to all
+neighbours, such as a prompt template, are ignored, and an exact match receives the entire vote.
 
-The base model is one more owner, whose examples are general questions. It also gets a question
-that is too far from the winner's examples. The constants are from tests/bench/LOG.md, "models from
-parts".
+The base model's examples are general questions. The base model is also the fallback when a query is
+too far from the winning adapter's examples. For how the constants were tuned, see
+tests/bench/LOG.md, "models from parts".
 
-Shapes: N examples, G general ones, S sampled ones, K neighbours, O owners, D width. All embeddings
-have length 1.
+Shapes: N examples, G general examples, S sampled examples, K neighbours, O owners, D embedding
+dimension. All embeddings are L2-normalized.
 """
 
 from __future__ import annotations
@@ -26,27 +27,27 @@ from decentra.models.evaluate import evenly_spaced_indices
 
 NUM_NEIGHBOURS = 16
 LOCALITY = 0.1  # the penalty on a neighbour's weight, per unit of its squared distance
-MIN_PENALTY = 1e-4  # far above the squared error of an embedding in fp16
-MIN_LEAD = 0.02  # a smaller lead in the vote is a tie
-NUM_SAMPLED = 200  # thresholds and the report use at most this many examples per owner
+MIN_PENALTY = 1e-4  # well above the squared rounding error of an fp16 embedding
+MIN_LEAD = 0.02  # a smaller vote margin is treated as a tie
+NUM_SAMPLED = 200  # maximum examples per owner for thresholds and the confusion matrix
 
 Owner = str | None  # None is the base model
 
 
 @dataclass(frozen=True)
 class Match:
-    """The owner of a question. In a tie, others have that question too, as with a greeting."""
+    """The owner selected for a question, and whether the vote was tied, as for a greeting."""
 
     owner: Owner
     is_tie: bool = False
 
 
 class ExampleIndex:
-    """The examples of all owners.
+    """A nearest-neighbour index over the example questions of all owners.
 
     Args:
-        general_GD: General questions.
-        examples: Each owner's questions, [N, D].
+        general_GD: The embeddings of general questions, which belong to the base model.
+        examples: The question embeddings of each adapter, [N, D], keyed by adapter name.
     """
 
     def __init__(self, general_GD: Tensor, examples: Mapping[str, Tensor]) -> None:
@@ -58,11 +59,11 @@ class ExampleIndex:
         self._labels_N = torch.repeat_interleave(torch.tensor(list(map(len, groups))))
 
     def match(self, question_D: Tensor) -> Match:
-        """Returns the owner of a question."""
+        """Returns the best-matching owner for a question embedding."""
         return self._match(question_D, self._examples_ND @ question_D)
 
     def confusion(self) -> dict[Owner, dict[Owner, float]]:
-        """Returns where each owner's questions go, as fractions. Each is left out in its turn."""
+        """Returns the leave-one-out confusion matrix as {true owner: {predicted: fraction}}."""
         fractions = {}
         for label, owner in enumerate(self._owners):
             own_N = (self._labels_N == label).nonzero()[:, 0]
@@ -79,17 +80,18 @@ class ExampleIndex:
         weights_K = _reconstruct(question_D, self._examples_ND[indices_K])
         votes_O = labels_K.bincount(weights_K)
         winners = (votes_O > votes_O.max() - MIN_LEAD).nonzero()[:, 0].tolist()
-        winner = winners[0]  # in a tie, an adapter goes before the base model
+        winner = winners[0]  # ties favour adapters over the base model
         if similarities_K[labels_K == winner].max() < self._thresholds[winner]:
             return Match(None)
         return Match(self._owners[winner], is_tie=len(winners) > 1)
 
 
 def compute_threshold(general_GD: Tensor, examples_ND: Tensor) -> float:
-    """Returns the similarity to an owner's nearest example that a question needs.
+    """Returns the minimum nearest-neighbour similarity for routing a question to an adapter.
 
-    It lies halfway between that of her own questions and that of general ones, so it suits any
-    encoder, admits rewordings of templated rows, and depends on no other owner.
+    The threshold is the midpoint between the median nearest-neighbour similarities of the adapter's
+    own examples and of the general questions. It therefore adapts to any encoder, accepts
+    paraphrases of templated questions, and does not depend on other adapters.
     """
     sample_S = evenly_spaced_indices(len(examples_ND), NUM_SAMPLED)
     own = _similarities_to_others(examples_ND, sample_S).amax(dim=1).median()
@@ -103,7 +105,10 @@ def _similarities_to_others(examples_ND: Tensor, sample_S: Tensor) -> Tensor:
 
 
 def _reconstruct(question_D: Tensor, neighbours_KD: Tensor) -> Tensor:
-    """Returns weights that add up to 1, [K]."""
+    """Returns the weights, [K], that best reconstruct the question from its neighbours.
+
+    The weights sum to 1.
+    """
     offsets_KD = neighbours_KD - question_D
     covariance_KK = offsets_KD @ offsets_KD.T
     penalties_K = LOCALITY * covariance_KK.diag() + MIN_PENALTY

@@ -1,4 +1,4 @@
-"""`decentra.Router`: from the messages of a chat to the name of an adapter."""
+"""Defines `decentra.Router`, which selects an adapter based on the messages in a chat."""
 
 from __future__ import annotations
 
@@ -17,18 +17,20 @@ Messages = Sequence[Mapping[str, Any]]
 
 
 class Router:
-    """Chooses among the adapters of a library. It loads only the sentence encoder.
+    """Routes chats to the adapters in an adapter library. Only the sentence encoder is loaded.
 
     Args:
-        folder: What `decentra library add` wrote. After a change, make a new router.
-        encoder: The library's encoder, if it is loaded already.
+        folder: A library created by `decentra library add`. Create a new router after modifying
+            the library.
+        encoder: The library's sentence encoder, if it is already loaded.
 
     Attributes:
-        library: Its `names()` are those of the adapters, and `folder_of(name)` is a PEFT folder.
+        library: The adapter library. `library.names()` lists the adapters, and
+            `library.folder_of(name)` returns an adapter's PEFT folder.
 
     Raises:
-        ConfigError: The folder is no library, or its encoder cannot be loaded.
-        IntegrityError: One of its files is damaged.
+        ConfigError: If the folder is not a library or its encoder cannot be loaded.
+        IntegrityError: If a library file is corrupt.
     """
 
     def __init__(self, folder: str | Path, encoder: SentenceEncoder | None = None) -> None:
@@ -43,15 +45,17 @@ class Router:
     def choose(self, messages: str | Messages, adapter: str | None = None) -> str | None:
         """Returns the name of the adapter that should answer, or None for the base model.
 
-        The user's first message that belongs to one owner decides. So a greeting decides nothing,
-        and a follow-up stays with its adapter. To allow a change of topic, pass only the last one.
+        The first user message that unambiguously matches an adapter determines the result, so
+        greetings are skipped and follow-up questions use the same adapter. To allow topic changes,
+        pass only the latest message.
 
         Args:
-            messages: A question, or a chat whose messages have a `role` and a `content`.
-            adapter: The caller's own choice, which is only checked; "base" gives None.
+            messages: A question, or a list of chat messages with `role` and `content` keys.
+            adapter: An explicit adapter name, which is validated and returned without routing.
+                Pass "base" to select the base model.
 
         Raises:
-            ConfigError: The library has no such adapter, or a message has another form.
+            ConfigError: If `adapter` is not in the library or a message is malformed.
         """
         if adapter is not None:
             return self.library.parse_choice(adapter)
@@ -64,10 +68,12 @@ class Router:
         return tied_owner
 
     def confusion(self) -> dict[str, dict[str, float]]:
-        """Estimates where new questions go, by leaving out one example at a time.
+        """Estimates the routing confusion matrix by leave-one-out evaluation on the examples.
 
         Returns:
-            For each owner, and under "base" for general questions, the fraction that each gets.
+            A nested dict in which `result[a][b]` is the fraction of adapter `a`'s questions that
+            are routed to adapter `b`. The key "base" represents the base model, whose examples
+            are general questions.
         """
         return {
             owner or BASE_NAME: {name or BASE_NAME: part for name, part in fractions.items()}
