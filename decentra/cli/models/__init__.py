@@ -1,1 +1,1 @@
-"""The commands that get, evaluate, ask and combine models."""
+"""CLI commands for downloading, evaluating, prompting and combining models."""

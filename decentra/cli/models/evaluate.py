@@ -1,4 +1,4 @@
-"""`decentra eval`: prints how much better a model is than its base model."""
+"""The `decentra eval` command, which compares a model with its base model on held-out data."""
 
 from __future__ import annotations
 
@@ -37,24 +37,24 @@ def evaluate(
     model: ModelArg,
     data: Annotated[
         list[str],
-        typer.Option(help="rows that were not trained on, as for 'join'; repeatable"),
+        typer.Option(help="held-out data, in the same form as for 'join'; repeatable"),
     ],
     columns: ColumnsOpt = None,
     base: Annotated[
         str | None,
-        typer.Option(help="the model to compare with; default: the one that MODEL was tuned from"),
+        typer.Option(help="model to compare against; default: the base model of MODEL"),
     ] = None,
     no_base: Annotated[bool, typer.Option("--no-base", help="evaluate only MODEL")] = False,
-    examples: Annotated[int, typer.Option(min=0, max=1000, help="answers to show")] = 3,
+    examples: Annotated[int, typer.Option(min=0, max=1000, help="number of answers to show")] = 3,
     answers_file: AnswersOpt = None,
     chrf: ChrfOpt = False,
     sft: Annotated[
         list[str] | None,
-        typer.Option(help="how rows are read, such as max_length=4096; default: as in the run"),
+        typer.Option(help="preprocessing option, such as max_length=4096; default: as in training"),
     ] = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Compare a model with its base model: loss, exact match, and a few answers.
+    """Compare a model with its base model on loss and exact match, and show sample answers.
 
     Example: decentra eval my-model --data test.csv --columns prompt=Question,answer=Answer
     """
@@ -83,7 +83,7 @@ def evaluate(
         if base is None and not no_base:
             base_folder = find_base(folder)
             if base_folder is None:
-                print_note("this model names no base model; to compare, add --base MODEL")
+                print_note("this model does not specify a base model; to compare, add --base MODEL")
         result = compare(
             folder,
             data,
@@ -96,7 +96,7 @@ def evaluate(
         write_answers(answers_file, map(asdict, result.examples))
     chrf_scores = result.chrf() if chrf else {}
     if (chrf or answers_file) and not result.examples:
-        print_note("no row has a question and an answer, so nothing was answered")
+        print_note("no row has both a question and an answer, so no answers were generated")
     stride = max(1, len(result.examples) // max(1, examples))
     result = replace(result, examples=result.examples[::stride][:examples])
     if as_json:

@@ -1,4 +1,4 @@
-"""Renders the routing of a mixture for the terminal. It prints nothing itself."""
+"""Formats the expert routing of an MoE model as coloured terminal text."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ PALETTE = (
 
 
 def colour_by_expert(spans: Sequence[tuple[int, str]]) -> Text:
-    """Returns a text in the colours of its experts, with a legend below it.
+    """Returns the text with each span coloured by its expert, followed by a legend.
 
     Args:
-        spans: An expert, and the consecutive tokens that were routed to it, as text.
+        spans: (expert index, text) pairs, one per run of tokens routed to the same expert.
     """
     text = Text()
     for expert, span in spans:

@@ -1,4 +1,4 @@
-"""`decentra generate`: asks a model a question, or continues a text."""
+"""The `decentra generate` command, which generates an answer or a continuation for a prompt."""
 
 from __future__ import annotations
 
@@ -24,37 +24,42 @@ def generate(
     prompt: Annotated[str, typer.Argument(help="a question, or a text to continue")] = "The ",
     system: Annotated[
         str | None,
-        typer.Option(help="the system prompt that your chats had"),
+        typer.Option(help="system prompt; use the one from the training data"),
     ] = None,
     adapter: Annotated[
         str | None,
-        typer.Option(help="for a library: the adapter that answers, or 'base'; default: routed"),
+        typer.Option(help="library adapter to use, or 'base'; default: selected by the router"),
     ] = None,
     kind: Annotated[
         Literal["chat", "completion", "text"] | None,
-        typer.Option("--format", help="only chat uses the template; default: as it was trained"),
+        typer.Option(
+            "--format",
+            help="prompt format; only chat applies the chat template; default: as in training",
+        ),
     ] = None,
     num_tokens: Annotated[
         int,
-        typer.Option(min=1, max=100_000, help="the most tokens to add"),
+        typer.Option(min=1, max=100_000, help="maximum number of tokens to generate"),
     ] = 200,
     temperature: Annotated[
         float | None,
-        typer.Option(min=0.0, help="default: 0, the likeliest token; for base models 0.8"),
+        typer.Option(
+            min=0.0, help="sampling temperature; default: 0 (greedy), 0.8 for base models"
+        ),
     ] = None,
     top_k: Annotated[
         int | None,
-        typer.Option(min=1, help="sample from this many of the likeliest tokens"),
+        typer.Option(min=1, help="sample only from the k most likely tokens"),
     ] = 40,
-    seed: Annotated[int, typer.Option(help="for sampling")] = 0,
+    seed: Annotated[int, typer.Option(help="random seed for sampling")] = 0,
     as_json: JsonOpt = False,
 ) -> None:
-    """Ask a model a question or continue a text, in the format that it was trained on.
+    """Generate an answer or a text continuation, using the prompt format from training.
 
     Example: decentra generate my-model "Once upon a time"
     """
     if not prompt:
-        raise ConfigError("the prompt is empty; give at least one character")
+        raise ConfigError("the prompt is empty; provide at least one character")
     with loading_libraries():
         from decentra.inference.generation import generate_text
         from decentra.inference.model_source import open_model

@@ -1,4 +1,4 @@
-"""`decentra library`: keeps several owners' adapters side by side, and routes among them."""
+"""The `decentra library` subcommands, which manage a set of adapters and route between them."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ LibraryArg = Annotated[Path, typer.Argument(help="the library's folder", metavar
 EncoderOpt = Annotated[
     str | None,
     typer.Option(
-        help="the sentence encoder, the same for all owners: a folder, or a name on the Hub; "
-        "default: a multilingual one of 107 million parameters"
+        help="sentence encoder, as a folder or Hub name; must be the same for all adapters; "
+        "default: a multilingual encoder with 107M parameters"
     ),
 ]
 
@@ -36,18 +36,20 @@ def add(
     adapters: Annotated[
         list[str],
         typer.Argument(
-            help="a folder, a run, or a name on the Hub; NAME=ADAPTER gives it another name",
+            help="a folder, run or Hub name; use NAME=ADAPTER to set the adapter's name",
             metavar="ADAPTER...",
         ),
     ],
     data: Annotated[
         list[str] | None,
-        typer.Option(help="for adapters without embeddings: the questions of each, in order"),
+        typer.Option(
+            help="example questions for adapters without embeddings; once per adapter, in order"
+        ),
     ] = None,
     columns: ColumnsOpt = None,
     base: Annotated[
         str | None,
-        typer.Option(help="the base model; default: the one on the Hub that the adapters name"),
+        typer.Option(help="base model; default: the Hub model in the adapter configs"),
     ] = None,
     encoder: EncoderOpt = None,
     as_json: JsonOpt = False,
@@ -95,7 +97,7 @@ def route(
     ],
     as_json: JsonOpt = False,
 ) -> None:
-    """Print the name of the adapter that answers a question, or 'base'.
+    """Print the name of the adapter that a question is routed to, or 'base' for the base model.
 
     Example: decentra library route helpers "What causes gout?"
     """
@@ -117,7 +119,7 @@ def forget(
     name: Annotated[str, typer.Argument(help="the adapter's name")],
     as_json: JsonOpt = False,
 ) -> None:
-    """Delete an adapter, so that the library is as if it had never been added.
+    """Delete an adapter and all of its data from a library.
 
     Example: decentra library forget helpers anna
     """
@@ -135,14 +137,14 @@ def forget(
 @activity.announce("embedding")
 def embed(
     adapter: Annotated[Path, typer.Argument(help="your adapter's folder")],
-    data: Annotated[list[str], typer.Option(help="its rows, or only questions; repeatable")],
+    data: Annotated[list[str], typer.Option(help="training data or example questions; repeatable")],
     columns: ColumnsOpt = None,
     encoder: EncoderOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Write the embeddings of your questions into an adapter, so that you send no rows.
+    """Save question embeddings in an adapter folder, so you do not have to share the raw data.
 
-    They replace earlier ones, and can reveal the questions.
+    Existing embeddings are overwritten. Note that embeddings can reveal the original questions.
 
     Example: decentra library embed anna --data anna.jsonl
     """
@@ -153,11 +155,11 @@ def embed(
         from decentra.inference.routing.embeddings import embed_questions
         from decentra.inference.routing.encoder import SentenceEncoder
     if not (adapter / ADAPTER_CONFIG).is_file():
-        raise ConfigError(f"{adapter} is not the folder of an adapter; 'decentra train' makes one")
+        raise ConfigError(f"{adapter} is not an adapter folder; create one with 'decentra train'")
 
     contents = embed_questions(SentenceEncoder(encoder), data, parse_columns(columns))
     path = adapter / EMBEDDINGS_FILE
-    path.unlink(missing_ok=True)  # it may be a link
+    path.unlink(missing_ok=True)  # avoid writing through a link
     path.write_bytes(contents)
     print_note(EMBEDDINGS_WARNING)
     if as_json:
@@ -172,7 +174,7 @@ def _print_library(report: Mapping[str, Any], *, as_json: bool) -> None:
     if as_json:
         print_json(report)
         return
-    rows = [["adapter", "licence", "gets its questions", "the others go to"]]
+    rows = [["adapter", "licence", "routing accuracy", "misrouted to"]]
     warnings = []
     for owner, fractions in report["confusion"].items():
         others = [name for name in fractions if name != owner]
@@ -181,10 +183,10 @@ def _print_library(report: Mapping[str, Any], *, as_json: bool) -> None:
         rows.append([owner, licence, f"{fractions.get(owner, 0):.0%}", ", ".join(receivers) or "-"])
         takers = [name for name in others if name != BASE_NAME]
         if sum(fractions[name] for name in takers) > MAX_TAKEN_FRACTION:
-            warnings.append(f"Many questions of {owner} go to others, most of all to {takers[0]}.")
+            warnings.append(f"Many questions for {owner} are misrouted, mostly to {takers[0]}.")
     print(without_escapes(f"base model {report['base']}\nencoder {report['encoder']}"))
     print(format_table(rows))
-    print("Each example was routed as if it were new. Those of base are general questions.")
+    print("Accuracy is a leave-one-out estimate. The examples for base are general questions.")
     if warnings:
         print(*warnings, sep="\n")
-        print("Owners of the same topic do better in a run; or name the adapter with --adapter.")
+        print("If adapters cover the same topic, train together in a run or use --adapter.")

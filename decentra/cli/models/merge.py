@@ -1,4 +1,4 @@
-"""`decentra model merge`: makes one model or adapter of several."""
+"""The `decentra model merge` command, which merges several models or adapters into one."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def merge_models(
     models: Annotated[
         list[str],
         typer.Argument(
-            help="adapters or whole models: folders, runs, or names on the Hub", metavar="MODEL..."
+            help="adapters or full models, as folders, runs or Hub names", metavar="MODEL..."
         ),
     ],
     method: Annotated[
@@ -37,22 +37,22 @@ def merge_models(
     ] = None,
     data: Annotated[
         list[str] | None,
-        typer.Option(help="for regmean: a sample of each owner's rows, in the models' order"),
+        typer.Option(help="for regmean: a sample of each model's training data, in model order"),
     ] = None,
     eval_data: Annotated[
         list[str] | None,
-        typer.Option(help="held-out rows, for a report or a soup: once, or once for each model"),
+        typer.Option(help="held-out data for the report or a soup; pass once, or once per model"),
     ] = None,
     columns: ColumnsOpt = None,
     base: Annotated[
         str | None,
-        typer.Option(help="their base model; default: the one that the adapters name"),
+        typer.Option(help="common base model; default: read from the adapter configs"),
     ] = None,
     whole: Annotated[
         bool,
-        typer.Option("--whole", help="write a whole model, also where an adapter would do"),
+        typer.Option("--whole", help="save a full model even if the result could be an adapter"),
     ] = False,
-    weights: Annotated[str | None, typer.Option(help="one per model, such as 0.5,0.5")] = None,
+    weights: Annotated[str | None, typer.Option(help="one weight per model, e.g. 0.5,0.5")] = None,
     density: Annotated[
         float | None,
         typer.Option(help="the fraction of a task vector that TIES and DARE keep; default: 0.2"),
@@ -63,19 +63,19 @@ def merge_models(
     ] = None,
     scale: Annotated[
         float | None,
-        typer.Option(help="the factor for the merged task vector; default: 1"),
+        typer.Option(help="scale factor for the merged task vector; default: 1"),
     ] = None,
     only: Annotated[
         list[str] | None,
         typer.Option(
-            help="merge only tensors that match, such as '*.experts.3.*'; "
-            "the rest comes from the base or the first model"
+            help="merge only tensors that match this pattern, such as '*.experts.3.*'; "
+            "other tensors are copied from the base model or the first model"
         ),
     ] = None,
-    seed: Annotated[int | None, typer.Option(min=0, help="for DARE; default: 0")] = None,
+    seed: Annotated[int | None, typer.Option(min=0, help="DARE random seed; default: 0")] = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Merge adapters or whole models into one.
+    """Merge several adapters or full models into one.
 
     Example: decentra model merge both anna ben --data anna.jsonl --data ben.jsonl
     """
@@ -116,7 +116,7 @@ def _print_report(report: Mapping[str, Any]) -> None:
     if report["base"]:
         print(without_escapes(f"base model {report['base']}"))
     if not report["owners"]:
-        print("Nothing was measured. With --eval-data, a merge shows what each owner loses.")
+        print("The merge was not evaluated. Pass --eval-data to compare it with each source model.")
         return
     rows = [["held-out loss", *COMPARED_MODELS, "gain kept"]]
     has_matches = any(owner["own"].get("exact_match") for owner in report["owners"])
@@ -125,7 +125,7 @@ def _print_report(report: Mapping[str, Any]) -> None:
         rows.append([owner["name"], *cells, format_figure(owner["kept_gain"], ".0%")])
     print(format_table(rows))
     if has_matches:
-        print("Exact matches are in brackets.")
+        print("Exact-match accuracy is shown in parentheses.")
     if report["advice"]:
         print(report["advice"])
 

@@ -1,4 +1,4 @@
-"""`decentra model`: the commands for model builders. `decentra.modular` does their work."""
+"""The `decentra model` subcommands for upcycling, slicing and inspecting expert routing."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from decentra.cli.app import JsonOpt, ModelArg, loading_libraries, model_app
 from decentra.cli.output import print_json, print_table
 from decentra.runtime import activity
 
-TargetArg = Annotated[Path, typer.Argument(help="folder to write", metavar="OUT")]
-SeedOpt = Annotated[int, typer.Option(min=0, help="for the random choices")]
+TargetArg = Annotated[Path, typer.Argument(help="output folder", metavar="OUT")]
+SeedOpt = Annotated[int, typer.Option(min=0, help="random seed")]
 
 
 @model_app.command()
@@ -24,24 +24,24 @@ def upcycle(
     experts: Annotated[int, typer.Option(min=2, help="number of experts in the result")] = 8,
     top_k: Annotated[
         int | None,
-        typer.Option(min=1, help="experts per token; default: 2, or what preserves the outputs"),
+        typer.Option(min=1, help="experts per token; default: 2 if dense, else preserves outputs"),
     ] = None,
     others: Annotated[
         list[str] | None,
-        typer.Option("--with", help="also take experts from this same-shaped model; repeatable"),
+        typer.Option("--with", help="another same-shaped model to copy experts from; repeatable"),
     ] = None,
     noise: Annotated[
         float | None,
         typer.Option(
             min=0.0,
-            help="noise on copied experts, in standard deviations of the tensor; "
-            "default: 0.01 for a mixture, and 0 for a dense model",
+            help="noise added to copied experts, relative to each tensor's standard deviation; "
+            "default: 0.01 for an MoE model and 0 for a dense model",
         ),
     ] = None,
     seed: SeedOpt = 0,
     as_json: JsonOpt = False,
 ) -> None:
-    """Turn a dense model into a mixture of experts, or a mixture into a larger one.
+    """Convert a dense model to a mixture of experts (MoE), or add experts to an MoE model.
 
     Example: decentra model upcycle my-dense my-moe --experts 8
     """
@@ -64,10 +64,10 @@ def upcycle(
 @activity.announce("routing")
 def route(
     source: ModelArg,
-    text: Annotated[str, typer.Argument(help="text to send through the model")],
+    text: Annotated[str, typer.Argument(help="input text for the model")],
     as_json: JsonOpt = False,
 ) -> None:
-    """Show which expert gets each token of a text.
+    """Show which expert each token of a text is routed to.
 
     Example: decentra model route my-model "def area(r): return 3.14"
     """
@@ -91,10 +91,10 @@ def route(
 def slice_model(
     source: ModelArg,
     target: TargetArg,
-    layers: Annotated[int, typer.Option(min=1, help="how many of the first layers to keep")],
+    layers: Annotated[int, typer.Option(min=1, help="number of leading layers to keep")],
     as_json: JsonOpt = False,
 ) -> None:
-    """Write a smaller model that has only the first layers of a model.
+    """Save a copy of a model that is truncated to its first layers.
 
     Example: decentra model slice my-model small --layers 2
     """
@@ -106,7 +106,7 @@ def slice_model(
 
 
 def _print_result(result: Mapping[str, Any], table_keys: Sequence[str], *, as_json: bool) -> None:
-    """Prints the whole result as JSON, or those of `table_keys` that it has as a table."""
+    """Prints the full result as JSON, or only the entries in `table_keys` as a table."""
     if as_json:
         print_json(result)
         return
