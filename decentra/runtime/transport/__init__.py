@@ -1,1 +1,1 @@
-"""The base of all network code: host names, size limits and public ports."""
+"""Low-level networking utilities: host names, size limits, rate limits and TCP listeners."""

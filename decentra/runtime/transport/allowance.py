@@ -1,4 +1,8 @@
-"""Shares a rate fairly among holders: time in the event loop, or bytes of the log."""
+"""Fair-share rate limiting for resources such as event loop time or bytes written to the log.
+
+A holder is the client that usage is charged to. Its debt is the usage that it has accumulated,
+which drains over time as in a leaky bucket.
+"""
 
 from __future__ import annotations
 
@@ -12,17 +16,18 @@ from weakref import WeakValueDictionary
 
 T = TypeVar("T")
 
-PAYMENT_INTERVAL_S = 0.05  # debts are paid no more often, since that takes a pass over all of them
-FREE_TIME_S = 1.0  # all callers together may owe this much of the event loop without a wait
-# Each byte that a party sends or gets costs this much outside the handlers, in TLS and in copies.
+PAYMENT_INTERVAL_S = 0.05  # Minimum interval between debt updates, which iterate over all holders.
+FREE_TIME_S = 1.0  # Event loop time that all callers combined may use before being throttled.
+# Estimated CPU time per byte sent or received that is spent outside the handlers (TLS, copies).
 BYTE_S = 2e-9
 
 
 def fair_share(amount: float, demands: Collection[float]) -> float:
-    """Returns the most that one demand gets of an amount, by max-min fairness.
+    """Returns the largest allocation per demand when dividing `amount` by max-min fairness.
 
-    What a small demand leaves goes to the larger ones. One further share is held back, so a single
-    demand gets at most half, and many together get nearly all.
+    Capacity that small demands leave unused goes to the larger demands. One extra share is
+    reserved, so a single demand gets at most half of `amount`, while many demands together get
+    nearly all of it.
     """
     num_shares = len(demands) + 1
     for demand in sorted(demands):
@@ -35,14 +40,15 @@ def fair_share(amount: float, demands: Collection[float]) -> float:
 
 @dataclass
 class Allowance:
-    """Lets holders use something first, and then pay it off at a rate that they share. No clock.
+    """A leaky-bucket rate limiter whose drain rate is shared fairly among holders.
 
-    A holder has to wait while it owes more than either limit allows.
+    Usage is charged after the fact. A holder must wait while its debt exceeds either limit. The
+    caller passes in the current time.
 
     Attributes:
-        rate: Is paid in a second. Each debtor gets its `fair_share` of that.
-        free_debt: One holder may owe this much.
-        total_free_debt: Each may owe its `fair_share` of this.
+        rate: Total debt drained per second. Each holder with a debt gets its `fair_share`.
+        free_debt: Maximum debt that a holder may have without being throttled.
+        total_free_debt: Debt limit for all holders combined, divided with `fair_share`.
     """
 
     rate: float
@@ -53,25 +59,25 @@ class Allowance:
     _paid_at_s: float = -math.inf
 
     def charge(self, holder: str, amount: float, now_s: float) -> None:
-        """Adds to a holder's debt."""
+        """Adds `amount` to a holder's debt."""
         self._debts[holder] = self.debt_of(holder, now_s) + amount
 
     def clear(self, holder: str) -> None:
-        """Forgets a holder's debt."""
+        """Resets a holder's debt to zero."""
         self._debts.pop(holder, None)
 
     def must_wait(self, holder: str, now_s: float) -> bool:
-        """Returns whether a holder owes too much. For how long depends on what others use."""
+        """Returns whether a holder's debt exceeds the limit, which depends on the other debts."""
         debt = self.debt_of(holder, now_s)
         return debt > self._max_debt
 
     def debt_of(self, holder: str, now_s: float) -> float:
-        """Returns what a holder owes."""
+        """Returns a holder's current debt."""
         self._pay(now_s)
         return self._debts.get(holder, 0.0)
 
     def total_debt(self, now_s: float) -> float:
-        """Returns what all holders owe."""
+        """Returns the sum of all holders' debts."""
         self._pay(now_s)
         return sum(self._debts.values())
 
@@ -86,10 +92,10 @@ class Allowance:
 
 
 class LoopTime:
-    """Shares the event loop among callers. The share that is held back is for the own work.
+    """Divides event loop time fairly among callers, reserving one share for local work.
 
     Args:
-        cpu_s: Returns the CPU time of this thread.
+        cpu_s: Function that returns the CPU time of the current thread in seconds.
     """
 
     def __init__(self, cpu_s: Callable[[], float] = time.thread_time) -> None:
@@ -100,7 +106,7 @@ class LoopTime:
         self._timer: asyncio.TimerHandle | None = None
 
     async def run(self, coroutine: Coroutine[Any, Any, T], charge: Callable[[float], None]) -> T:
-        """Awaits a coroutine, and calls `charge` with the seconds of each stretch that it runs."""
+        """Awaits a coroutine and calls `charge` with the CPU seconds used between suspensions."""
         return await _Timed(coroutine, self._cpu_s, charge)
 
     def charge(self, holder: str, spent_s: float) -> None:
@@ -110,22 +116,25 @@ class LoopTime:
             self._timer = asyncio.get_running_loop().call_later(PAYMENT_INTERVAL_S, self._tick)
 
     def must_wait(self, holder: str) -> bool:
-        """Returns whether a holder has had more than its share."""
+        """Returns whether a holder has exceeded its share of event loop time."""
         return self._allowance.must_wait(holder, self._clock_s)
 
     async def wait(self, holder: str) -> None:
-        """Waits until a holder may go on. Its calls pass one by one, so each pays before the next.
+        """Blocks until a holder is no longer throttled.
 
-        Call it where the holder has no lock that others need.
+        Concurrent calls for the same holder are released one at a time, so that each request is
+        charged before the next starts. Do not call this while holding a lock that other callers
+        need.
         """
         async with self._queues.setdefault(holder, asyncio.Lock()):
-            while self.must_wait(holder):  # noqa: ASYNC110 - only time ends it
+            while self.must_wait(holder):  # noqa: ASYNC110 - there is no event to wait for
                 await asyncio.sleep(PAYMENT_INTERVAL_S)
 
     def _tick(self) -> None:
-        """Pays for one interval, however late it comes.
+        """Advances the clock by exactly one interval, even if the timer fires late.
 
-        If a stall paid debts, many callers could cause one after the other, each within its share.
+        If debts drained during an event loop stall, many callers could cause consecutive stalls
+        while each stayed within its share.
         """
         self._clock_s += PAYMENT_INTERVAL_S
         self._timer = None
@@ -135,7 +144,7 @@ class LoopTime:
 
 @dataclass(frozen=True)
 class _Timed(Generic[T]):
-    """Drives a coroutine as `await` does, and reports the time between any two of its waits."""
+    """An awaitable wrapper that reports a coroutine's CPU time between suspension points."""
 
     coroutine: Coroutine[Any, Any, T]
     cpu_s: Callable[[], float]
@@ -159,6 +168,6 @@ class _Timed(Generic[T]):
             except GeneratorExit:
                 self.coroutine.close()
                 raise
-            except BaseException as error:  # such as a cancellation, which is the coroutine's
+            except BaseException as error:  # Forward errors such as cancellation to the coroutine.
                 value = error
                 resume = self.coroutine.throw

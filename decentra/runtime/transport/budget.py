@@ -1,4 +1,4 @@
-"""A bounded set of things that callers hold (connections, streams, records), shared fairly."""
+"""Quotas with fair eviction for client-held resources such as connections, streams and records."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 
 Item = TypeVar("Item", bound=Hashable)
 
-IPV6_PREFIX_BITS = 64  # one subscriber gets a whole network of this size
+IPV6_PREFIX_BITS = 64  # An ISP assigns a whole prefix of this length to a single subscriber.
 
 
 @dataclass(slots=True)
@@ -23,19 +23,22 @@ class _Slot:
 
 
 class Budget(Generic[Item]):
-    """Limits items in total and per holder, and gives each a deadline.
+    """A bounded set of items with a total limit, a per-holder limit and an optional timeout.
 
-    A full budget evicts the largest item of the largest holder, and of equal ones the oldest. So a
-    holder that fills it loses its own items first, and cannot keep a newcomer out with them.
-    An item counts as one, or as its size.
+    A holder is the client that an item is charged to, such as an IP address or a peer. When the
+    budget is full, it evicts the largest item of the holder with the highest usage, breaking ties
+    by evicting the oldest item. A holder that fills the budget therefore loses its own items
+    first and cannot lock out new holders. Limits apply to the sum of item sizes, which default
+    to 1.
 
     Args:
-        evict: Ends an item that has lost its place.
-        max_items: The limit for all holders together.
-        max_per_holder: The limit for one holder, such as an address or a peer.
-        deadline_s: An item is evicted after this time. None: never.
-        grace_s: A younger item only makes room for a holder that has fewer. This gives an honest
-            caller time to show credentials, and bounds how fast a stranger can replace items.
+        evict: Callback that releases an evicted item.
+        max_items: Limit for all holders combined.
+        max_per_holder: Limit for a single holder.
+        deadline_s: Time in seconds after which an item is evicted, or None for no timeout.
+        grace_s: Grace period in seconds during which a new item can only be evicted in favour of
+            a holder with lower usage. This gives a legitimate client time to authenticate and
+            limits how fast an attacker can replace items.
     """
 
     def __init__(
@@ -53,7 +56,7 @@ class Budget(Generic[Item]):
         self._deadline_s = deadline_s
         self._grace_s = grace_s
         self._slots: dict[Item, _Slot] = {}
-        self._held: dict[str, dict[Item, None]] = {}  # oldest first
+        self._held: dict[str, dict[Item, None]] = {}  # Each holder's items, oldest first.
         self._holder_sizes = Counter[str]()
         self._total_size = 0
 
@@ -64,10 +67,11 @@ class Budget(Generic[Item]):
         return item in self._slots
 
     def add(self, item: Item, holder: str, *, size: int = 1) -> bool:
-        """Gives `item` a place as the newest of its holder, or moves it to another holder.
+        """Adds `item` as the newest item of `holder`, replacing any existing entry for it.
 
         Returns:
-            False if there is no room, because the items that would have to go are too young.
+            True on success, or False if there is no room because the eviction candidate is still
+            in its grace period or is `item` itself.
         """
         loop = asyncio.get_running_loop()
         while (crowded := self._find_crowded(holder, size, self._slots.get(item))) is not None:
@@ -88,12 +92,12 @@ class Budget(Generic[Item]):
         return True
 
     def renew(self, item: Item) -> bool:
-        """Restarts the deadline of `item`. Returns False if it has no place."""
+        """Restarts the timeout of `item`. Returns False if the item is not in the budget."""
         slot = self._slots.get(item)
         return slot is not None and self.add(item, slot.holder, size=slot.size)
 
     def resize(self, item: Item, size: int) -> None:
-        """Changes the size of `item`, if it has a place. That may evict any item, also this one."""
+        """Changes the size of `item` if present. This may evict any item, including `item`."""
         slot = self._slots.get(item)
         if slot is None:
             return
@@ -103,7 +107,7 @@ class Budget(Generic[Item]):
             self._evict(self._victim_of(crowded))
 
     def discard(self, item: Item) -> None:
-        """Frees the place of `item`, if it has one, without ending the item."""
+        """Removes `item` if present, without calling the eviction callback."""
         slot = self._slots.pop(item, None)
         if slot is None:
             return
@@ -115,7 +119,7 @@ class Budget(Generic[Item]):
             del self._held[slot.holder]
 
     def evict_all(self, where: Callable[[Item], bool] = lambda _item: True) -> None:
-        """Ends every item, or those for which `where` holds."""
+        """Evicts all items that match the predicate `where`, which defaults to all items."""
         for item in list(filter(where, self._slots)):
             self._evict(item)
 
@@ -126,7 +130,10 @@ class Budget(Generic[Item]):
             del self._holder_sizes[holder]
 
     def _find_crowded(self, holder: str, size: int, former: _Slot | None) -> str | None:
-        """Returns the holder that has to make room for an item, which leaves its `former` slot."""
+        """Returns the holder to evict from so that an item fits, or None if there is no need.
+
+        `former` is the slot that the item currently occupies, if any. It is treated as free.
+        """
         freed = 0 if former is None else former.size
         freed_of_holder = freed if former is not None and former.holder == holder else 0
         if self._holder_sizes[holder] + size - freed_of_holder > self._max_per_holder:
@@ -144,7 +151,7 @@ class Budget(Generic[Item]):
 
 
 def holder_of_address(ip: str) -> str:
-    """Returns what counts as one address in a budget: an IPv4 address, or an IPv6 network."""
+    """Returns the quota key for an IP address: the IPv4 address itself, or the IPv6 /64 prefix."""
     if ":" not in ip:
         return ip
     address = ipaddress.IPv6Address(ip.partition("%")[0])

@@ -1,4 +1,4 @@
-"""Converts host names and addresses between the forms of people, gRPC and libp2p. No DNS."""
+"""Converts host names and addresses between user, gRPC and libp2p formats, without DNS lookups."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ _PORT = re.compile(r"[0-9]{1,5}")
 
 
 def normalise_host(text: str) -> str:
-    """Returns a DNS name or an IP address in normal form: ASCII, no brackets, no trailing dot.
+    """Normalises a DNS name or IP address to ASCII without brackets or a trailing dot.
 
     Raises:
-        ConfigError: The text is neither a name nor an address.
+        ConfigError: If the text is not a valid DNS name or IP address.
     """
     host = text.strip()
     if host.startswith("[") and host.endswith("]"):
@@ -32,7 +32,7 @@ def normalise_host(text: str) -> str:
     try:
         if ":" in host:
             if "%" in host:
-                raise ValueError("a zone after % has a meaning only on one machine")
+                raise ValueError("a zone index after % is only valid on one machine")
             return str(ipaddress.IPv6Address(host))
         if re.fullmatch(r"[0-9.]*[0-9]", host):
             return str(ipaddress.IPv4Address(host))
@@ -54,7 +54,7 @@ def split_address(text: str) -> tuple[str, int]:
     """Splits `host:port` into host and port, and removes the brackets around an IPv6 address.
 
     Raises:
-        ConfigError: The text does not have that form.
+        ConfigError: If the text is not a valid `host:port` address.
     """
     host, _, port = text.rpartition(":")
     is_well_formed = _HOST_BEFORE_PORT.fullmatch(host) and _PORT.fullmatch(port)
@@ -72,7 +72,7 @@ def join_address(host: str, port: int) -> str:
 
 
 def multiaddress(host: str, port: int) -> str:
-    """Returns the libp2p address of a TCP port. `host` comes from `normalise_host`."""
+    """Returns the libp2p TCP multiaddress for a port and a host normalised by `normalise_host`."""
     if ":" in host:
         kind = "ip6"
     elif re.fullmatch(r"[0-9.]+", host):
@@ -83,7 +83,7 @@ def multiaddress(host: str, port: int) -> str:
 
 
 def listen_multiaddresses(host: str, port: int) -> tuple[str, ...]:
-    """Returns the addresses on which libp2p has to listen to match a socket bound to `host`."""
-    if host == "::":  # a socket takes this for IPv4 too, but libp2p only for IPv6
+    """Returns the libp2p listen addresses that are equivalent to binding a socket to `host`."""
+    if host == "::":  # A dual-stack socket also accepts IPv4 on "::", but libp2p does not.
         return (multiaddress("0.0.0.0", port), multiaddress(host, port))
     return (multiaddress(host, port),)

@@ -1,7 +1,7 @@
-"""Opens TCP tunnels through the HTTP proxy in HTTPS_PROXY, with the CONNECT of h11.
+"""Opens TCP tunnels through the HTTP proxy in HTTPS_PROXY, using h11 to send CONNECT requests.
 
-A tunnel only carries bytes, so TLS stays end to end. Messages quote neither the variable nor the
-proxy's own words, because both may contain the password.
+A tunnel only forwards bytes, so TLS remains end-to-end. Error messages never include the value of
+the variable or text returned by the proxy, because both may contain the password.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ def has_proxy() -> bool:
 
 
 def bypasses_proxy(address: str) -> bool:
-    """Returns whether NO_PROXY lists a `host:port`: by name, domain, IP address or network."""
+    """Returns whether NO_PROXY matches a `host:port` by name, domain, IP address or network."""
     if urllib.request.proxy_bypass(address):
         return True
     host = address.rpartition(":")[0].strip("[]")
     for entry in urllib.request.getproxies_environment().get("no", "").split(","):
-        with suppress(ValueError):  # one of the two is a name
+        with suppress(ValueError):  # The host or the entry is a name rather than an IP address.
             if ipaddress.ip_address(host) in ipaddress.ip_network(entry.strip(), strict=False):
                 return True
     return False
@@ -53,12 +53,12 @@ def bypasses_proxy(address: str) -> bool:
 
 @dataclass(frozen=True)
 class HttpProxy:
-    """An HTTP proxy. Its string is for messages, and has no login.
+    """An HTTP proxy. Its string form omits the credentials and is safe to use in messages.
 
     Attributes:
-        host: Its name or IP address.
-        port: Its TCP port.
-        login: `user:password` for Basic authentication, or empty.
+        host: Host name or IP address of the proxy.
+        port: TCP port of the proxy.
+        login: `user:password` for Basic authentication, or empty for no authentication.
     """
 
     host: str
@@ -70,14 +70,14 @@ class HttpProxy:
 
     @staticmethod
     def from_environment() -> HttpProxy:
-        """Returns the proxy in HTTPS_PROXY.
+        """Returns the proxy configured in HTTPS_PROXY.
 
         Raises:
-            Unreachable: The variable is malformed, or names another kind of proxy.
+            Unreachable: If the variable is malformed or specifies a scheme other than HTTP.
         """
         url = urllib.request.getproxies_environment().get("https", "").strip()
         scheme, _, rest = url.rpartition("://")
-        # `urlsplit` would take a part of a password with "/" or "#" for the proxy's address.
+        # `urlsplit` would misparse a password containing "/" or "#" as the proxy address.
         login, _, address = rest.rpartition("@")
         if login and ":" not in login:
             login += ":"
@@ -89,15 +89,15 @@ class HttpProxy:
         raise Unreachable(f"the proxy in HTTPS_PROXY cannot be used; expected {_EXPECTED_URL}")
 
     async def open_tunnel(self, address: str, timeout_s: float) -> StreamPair:
-        """Returns a stream to a server. The caller closes it.
+        """Opens a tunnel to a server and returns the stream, which the caller must close.
 
         Args:
-            address: The server's `host:port`. The proxy resolves its name.
-            timeout_s: The deadline for the proxy's answer.
+            address: The server's `host:port`. The proxy resolves the host name.
+            timeout_s: Timeout in seconds for the proxy's response.
 
         Raises:
-            Unreachable: The proxy does not answer, or declines.
-            ConfigError: The address is malformed.
+            Unreachable: If the proxy does not respond or rejects the request.
+            ConfigError: If the address is malformed.
         """
         target = join_address(*split_address(address))
         try:

@@ -1,17 +1,18 @@
-"""The size limits of messages on the wire."""
+"""Size and lifetime limits for network messages."""
 
 from __future__ import annotations
 
 MAX_MESSAGE_BYTES = 4 << 20
-MAX_SERVICE_MESSAGE_BYTES = 16 << 20  # from the service; it may hold a snapshot
+MAX_SERVICE_MESSAGE_BYTES = 16 << 20  # Messages from the service may contain a snapshot.
 MAX_METADATA_BYTES = 8 << 10
-# A peer's frame after its hello. The largest is the report of an update with many deltas.
+# Limit for the frames that a peer sends after its hello message. The largest such frame reports
+# an update with many deltas.
 MAX_FRAME_BYTES = 256 << 10
-MAX_MESSAGES_PER_FRAME = 64  # in a frame that a peer sends
-MAX_ARGUMENT_CHARS = 16 << 10  # of an organiser's command
+MAX_MESSAGES_PER_FRAME = 64  # Applies to frames sent by a peer.
+MAX_ARGUMENT_CHARS = 16 << 10  # Applies to the argument of an organiser's command.
 MAX_ENTRIES_PER_CALL = 100_000
 
-# The lifetime of statements that prove their signer's presence (hello, join, command). It allows
-# for a slow link, and limits how long a copy can be replayed.
+# Lifetime of signed statements that prove liveness (hello, join, command). It is long enough for
+# a slow link and short enough to limit replay attacks.
 FRESH_S = 120.0
 MAX_FRESH_S = 900.0

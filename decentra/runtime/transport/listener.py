@@ -1,10 +1,13 @@
-"""A public TCP port in front of a server on loopback, which gives strangers a budget.
+"""A TCP proxy that protects a loopback server by limiting unauthenticated connections.
 
-gRPC and uvicorn either accept without a limit or refuse all callers once they are full. So a
-`Listener` accepts for them and forwards the bytes, which it neither decrypts nor changes.
+gRPC and uvicorn either accept unlimited connections or reject all clients once they are full. A
+`Listener` therefore accepts connections on the public port and forwards the bytes to the server
+without decrypting or modifying them.
 
-A new connection is a stranger's: it counts for its address, and gets `MAX_UNADMITTED_BYTES` and
-`UNADMITTED_S`. The server admits it once it has shown credentials. It then counts for their owner.
+A new connection is unauthenticated (a "stranger" in the code). It counts against the quota of its
+IP address and is limited to `MAX_UNADMITTED_BYTES` and `UNADMITTED_S`. Once the client presents
+valid credentials, the server admits the connection, which then counts against the quota of the
+authenticated identity.
 """
 
 from __future__ import annotations
@@ -22,14 +25,14 @@ from decentra.runtime.transport.hostnames import LOOPBACK
 from decentra.runtime.transport.streams import FLUSH_S
 
 UNADMITTED_S = 30.0
-GRACE_S = 2.0  # for a handshake and the first call on a slow link
-CLOSE_S = GRACE_S / 10  # to deliver a server's last bytes when the listener closes
+GRACE_S = 2.0  # Allows for a handshake and the first call on a slow link.
+CLOSE_S = GRACE_S / 10  # Time to flush the server's last bytes when the listener closes.
 MAX_UNADMITTED_BYTES = 64 << 10
-# Accepting is paced. A stranger that reconnects at once then waits in the kernel's queue like
-# any other caller, and cannot take all of the event loop's time.
+# Accepts are rate-limited, so a client that reconnects in a tight loop waits in the kernel's
+# backlog like any other client and cannot monopolise the event loop.
 ACCEPTS_PER_BATCH = 64
 ACCEPT_PAUSE_S = 0.025
-BACKLOG = 1 << 16  # the kernel caps it at its own limit
+BACKLOG = 1 << 16  # The kernel caps this value at its own limit.
 
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
@@ -38,11 +41,11 @@ def bind(host: str, port: int) -> socket.socket:
     """Returns a listening socket.
 
     Args:
-        host: A name or an IP address of this machine. "::" also listens for IPv4.
-        port: 0 takes any free port.
+        host: Host name or IP address of this machine. "::" also listens on IPv4.
+        port: TCP port, or 0 to select any free port.
 
     Raises:
-        OSError: The port is in use, or the address is not this machine's.
+        OSError: If the port is in use or the address does not belong to this machine.
     """
     return socket.create_server(
         (host, port),
@@ -53,13 +56,13 @@ def bind(host: str, port: int) -> socket.socket:
 
 
 class Connection:
-    """A caller's connection, and the one that carries its bytes to the server.
+    """A proxied connection, consisting of the client socket and a loopback socket to the server.
 
     Attributes:
-        address: The caller's address, as budgets count it.
-        num_calls: The calls made before admission. The server counts them.
-        on_received: Gets the size of each piece that an admitted caller sends.
-        on_closed: Is called when the connection has ended.
+        address: Client address, normalised for use as a quota key.
+        num_calls: Number of calls made before admission. The server increments this counter.
+        on_received: Callback that receives the size of each chunk sent by an admitted client.
+        on_closed: Callback that runs after the connection has closed.
     """
 
     def __init__(self, caller: socket.socket, address: str) -> None:
@@ -84,22 +87,22 @@ class Connection:
         return self._is_aborted
 
     def set_paused(self, is_paused: bool) -> None:
-        """Stops reading from the caller, or begins again. TCP holds the caller back meanwhile."""
+        """Pauses or resumes reading from the client. Pausing applies TCP backpressure."""
         self._caller.set_paused(is_paused)
 
     def abort(self) -> None:
-        """Ends the connection at once."""
+        """Closes the connection immediately."""
         self._is_aborted = True
         self._caller.abort()
         self._server.abort()
 
     async def _forward(self, server_port: int, by_port: dict[int, Connection]) -> None:
-        """Forwards until both sides have closed, and lists itself in `by_port` meanwhile."""
+        """Registers the connection in `by_port` and forwards bytes until both sides close."""
         loop = asyncio.get_running_loop()
         port = 0
         try:
             async with asyncio.timeout(FLUSH_S):
-                # Bound first: `connect` alone may use one port for connections to two servers.
+                # Bind first, because `connect` alone may reuse a local port for two servers.
                 transport, _ = await loop.create_connection(
                     lambda: self._server, LOOPBACK, server_port, local_addr=(LOOPBACK, 0)
                 )
@@ -118,7 +121,7 @@ class Connection:
             self._server.close()
             await asyncio.wait(sides, timeout=FLUSH_S)
         except OSError:
-            pass  # the caller has left or the server is down: either way the connection ends
+            pass  # The client disconnected or the server is down, so the connection is closed.
         finally:
             if by_port.get(port) is self:
                 del by_port[port]
@@ -128,22 +131,22 @@ class Connection:
 
 
 class _Side(asyncio.Protocol):
-    """One of the two sockets of a `Connection`. It writes what it reads to the other one."""
+    """One of the two sockets of a `Connection`. It forwards received bytes to the other socket."""
 
     other: _Side
 
     def __init__(self, allowance_bytes: int | None) -> None:
-        self.allowance_bytes = allowance_bytes  # None: no limit
+        self.allowance_bytes = allowance_bytes  # None means unlimited.
         self.transport: Any = None
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.on_forwarded: Callable[[int], None] = lambda _num_bytes: None
         self.is_paused = False
         self._held_back = b""
         self._is_started = False
-        self._is_full = False  # whether its write buffer is full
+        self._is_full = False  # Whether the write buffer is full.
 
     def start(self) -> None:
-        """Begins to forward, once both sides are connected."""
+        """Starts forwarding. Both sides must already be connected."""
         self._is_started = True
         self._flush()
 
@@ -208,12 +211,13 @@ class _Side(asyncio.Protocol):
 
 
 class Listener:
-    """Accepts connections as soon as it is created, and forwards them to a server on loopback.
+    """Accepts connections and forwards them to a loopback server, starting on construction.
 
     Args:
-        sockets: Listening sockets, which `close` closes.
-        server_port: Where the server listens on loopback.
-        max_strangers: The limit on connections that are not admitted. One address gets half.
+        sockets: Listening sockets. The listener takes ownership and closes them in `close`.
+        server_port: Loopback port on which the server listens.
+        max_strangers: Maximum number of unauthenticated connections. A single address may use
+            at most half of this limit.
     """
 
     def __init__(
@@ -229,7 +233,7 @@ class Listener:
         self._by_port: dict[int, Connection] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
-        # A host has two listeners, and a forwarded connection takes three descriptors.
+        # A host runs two listeners, and each forwarded connection uses three file descriptors.
         max_files = raise_file_limit()
         max_strangers = min(max_strangers, max_files // 16)
         self._strangers = Budget[Connection](
@@ -250,7 +254,7 @@ class Listener:
             self._resume_accepting(listening)
 
     def accept(self, caller: socket.socket, address: str) -> None:
-        """Takes over a connection, which counts for `address`. It is reset if there is no room."""
+        """Starts forwarding a socket from `address`, or resets it if the quota is exhausted."""
         caller.setblocking(False)
         connection = Connection(caller, address)
         has_room = self._strangers.add(connection, address)
@@ -262,15 +266,15 @@ class Listener:
         task.add_done_callback(self._tasks.discard)
 
     def connection_from(self, port: int) -> Connection | None:
-        """Returns the connection that the server sees coming from this port of loopback."""
+        """Returns the connection whose loopback source port is `port`, or None if not found."""
         return self._by_port.get(port)
 
     def admit(self, connection: Connection, owner: str) -> None:
-        """Exempts a connection from the limits for strangers.
+        """Exempts a connection from the limits on unauthenticated connections.
 
         Args:
-            connection: Its caller has shown credentials to the server.
-            owner: Whose credentials they are.
+            connection: Connection whose client has presented valid credentials to the server.
+            owner: Authenticated identity whose quota the connection now counts against.
         """
         if connection.is_aborted:
             return
@@ -281,14 +285,14 @@ class Listener:
         connection._caller.lift_limit()
 
     def stop_accepting(self) -> None:
-        """Frees the port. Connections that are forwarded go on."""
+        """Closes the listening sockets. Established connections stay open."""
         for listening in self._sockets:
             if listening.fileno() >= 0:
                 self._loop.remove_reader(listening.fileno())
                 listening.close()
 
     async def close(self) -> None:
-        """Ends all connections, after a moment for the last bytes of a server that has closed."""
+        """Closes all connections after briefly waiting for the server's last bytes to flush."""
         self.stop_accepting()
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=CLOSE_S)
@@ -306,9 +310,9 @@ class Listener:
             try:
                 caller, source = listening.accept()
             except ConnectionError:
-                continue  # the caller left while it was queued
+                continue  # The client disconnected while in the backlog.
             except OSError:
-                break  # no other caller waits, or there is no descriptor for now
+                break  # The backlog is empty, or no file descriptor is available.
             self.accept(caller, holder_of_address(source[0]))
         self._loop.remove_reader(listening.fileno())
         self._loop.call_later(ACCEPT_PAUSE_S, self._resume_accepting, listening)
@@ -319,14 +323,14 @@ class Listener:
         finally:
             self._admitted.discard(connection)
             connection.on_closed()
-            # A stranger that has made calls keeps its place until it is evicted. That bounds how
-            # many calls one address can begin in a second, however quickly it leaves.
+            # An unauthenticated connection that made calls occupies its slot until eviction. This
+            # limits the call rate per address even if the client disconnects immediately.
             if not connection.num_calls:
                 self._strangers.discard(connection)
 
 
 def _reset(caller: socket.socket) -> None:
-    """Closes a socket so that the kernel keeps nothing of it."""
+    """Closes a socket with a TCP reset, so that the kernel retains no state for it."""
     with suppress(OSError):
         caller.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
     caller.close()

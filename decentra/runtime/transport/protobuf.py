@@ -18,7 +18,7 @@ def parse(
     """Parses `data` as a message of class `cls`.
 
     Raises:
-        RejectedPayload: The bytes are malformed, or more than `max_bytes`.
+        RejectedPayload: If the data is malformed or larger than `max_bytes`.
     """
     name = cls.DESCRIPTOR.name
     if len(data) > max_bytes:
@@ -32,5 +32,5 @@ def parse(
 
 
 def dump(message: Message) -> bytes:
-    """Serialises a message so that equal messages give equal bytes."""
+    """Serialises a message deterministically, so that equal messages produce equal bytes."""
     return message.SerializeToString(deterministic=True)

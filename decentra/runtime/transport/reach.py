@@ -1,4 +1,4 @@
-"""Tells from where an address can be reached, and how a host gets a better one. No I/O."""
+"""Classifies addresses by reachability and suggests ways to make a host publicly reachable."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from decentra.runtime.transport.hostnames import split_address
 
 
 class Scope(IntEnum):
-    """From where an address can be reached. A wider scope has a higher value."""
+    """The network from which an address is reachable. Wider scopes have higher values."""
 
     MACHINE = 0
     LOCAL_NETWORK = 1
-    SHARED_NETWORK = 2  # RFC 6598: Tailscale, or the customers behind one NAT of a provider
+    SHARED_NETWORK = 2  # RFC 6598: Tailscale or carrier-grade NAT.
     INTERNET = 3
 
 
@@ -25,7 +25,7 @@ _NETWORKS = {
         "10.0.0.0/8",
         "172.16.0.0/12",
         "192.168.0.0/16",
-        "192.0.0.0/29",  # RFC 7335: a network that carries only IPv6, such as a phone's hotspot
+        "192.0.0.0/29",  # RFC 7335: used on IPv6-only networks, such as mobile hotspots.
         "169.254.0.0/16",
         "fc00::/7",
         "fe80::/10",
@@ -40,13 +40,13 @@ _PLACES = {
 
 
 def scope_of(host: str) -> Scope:
-    """Returns the scope of an IP address or a name. A name is judged by its form alone."""
+    """Returns the scope of an IP address or host name, without resolving the name."""
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
         return _scope_of_name(host.lower().removesuffix("."))
     if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:
-        address = address.ipv4_mapped  # a socket connects to this one
+        address = address.ipv4_mapped  # A socket would connect to the mapped IPv4 address.
     for scope, networks in _NETWORKS.items():
         if any(address in ipaddress.ip_network(network) for network in networks):
             return scope
@@ -67,7 +67,7 @@ def widest_scope(services: Sequence[str]) -> Scope:
 
 
 def _host_in(service: str) -> str:
-    """Returns the machine that a caller dials, from a `host:port` or a multiaddress."""
+    """Returns the host part of a `host:port` address or a multiaddress."""
     if service.startswith("/"):
         return service.split("/")[2]
     host, _ = split_address(service)
@@ -75,7 +75,7 @@ def _host_in(service: str) -> str:
 
 
 def describe_limit(services: Sequence[str]) -> str:
-    """Returns a clause that says where these addresses work, or "" if one works everywhere."""
+    """Returns a phrase describing where the addresses are reachable, or "" if any is public."""
     scope = widest_scope(services)
     if scope is Scope.INTERNET:
         return ""
@@ -83,11 +83,12 @@ def describe_limit(services: Sequence[str]) -> str:
 
 
 def ways_out(port: int, *, can_forward: bool = True) -> list[str]:
-    """Returns the ways to make a host reachable from other networks, the easiest first.
+    """Returns instructions for making a host reachable from other networks, easiest first.
 
     Args:
         port: The port that the averaging service listens on.
-        can_forward: False if the router has no public address, so that forwarding cannot help.
+        can_forward: Whether to suggest port forwarding. Pass False if the router does not have
+            a public address.
     """
     ways = []
     if can_forward:
@@ -108,6 +109,6 @@ def ways_out(port: int, *, can_forward: bool = True) -> list[str]:
 
 
 def format_ways_out(port: int, *, can_forward: bool = True) -> str:
-    """Returns `ways_out` as a numbered list, with one way on each line."""
+    """Formats the result of `ways_out` as a numbered list with one option per line."""
     ways = ways_out(port, can_forward=can_forward)
     return "\n".join(f"  {number}. {way}" for number, way in enumerate(ways, start=1))

@@ -1,22 +1,23 @@
-"""The limits that the operator of a relay sets. No I/O."""
+"""Resource limits that the operator of a libp2p relay can configure."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 UNLIMITED = 1 << 30
-BUFFER_BYTES = 32 << 10  # for each direction of each connection; p2pd's default is 16 MiB
+BUFFER_BYTES = 32 << 10  # Per connection and direction. p2pd's default is 16 MiB.
 
 
 @dataclass(frozen=True, slots=True)
 class RelayLimits:
-    """The limits of a relay. Peers connect again when it resets a connection.
+    """Resource limits of a relay. Peers reconnect when the relay resets a connection.
 
     Attributes:
-        connection_s: A relayed connection is reset after this time.
-        connection_bytes: It is also reset after this many bytes in one direction.
-        num_reservations: How many the relay gives out within 30 minutes. It cannot tell strangers
-            from peers, so strangers can take them all. By default there is no limit.
+        connection_s: Time in seconds after which a relayed connection is reset.
+        connection_bytes: Number of bytes in one direction after which a connection is reset.
+        num_reservations: Maximum number of reservations granted within 30 minutes. Unlimited by
+            default, because the relay does not authenticate clients and any client could
+            exhaust the limit.
     """
 
     connection_s: int = 6 * 3600
@@ -24,12 +25,12 @@ class RelayLimits:
     num_reservations: int = UNLIMITED
 
     def p2pd_flags(self) -> dict[str, int | str]:
-        """Returns p2pd's flags for these limits."""
+        """Returns the p2pd command-line flags that apply these limits."""
         return {
             "relayTimeLimit": f"{self.connection_s}s",
             "relayDataLimit": self.connection_bytes,
-            "relayMaxReservations": self.num_reservations + 1,  # the start takes one
-            # With a limit for the connections to one peer, strangers could use them all up.
+            "relayMaxReservations": self.num_reservations + 1,  # The startup check uses one.
+            # Unauthenticated clients could exhaust a limit on connections per peer.
             "relayMaxCircuits": UNLIMITED,
             "relayBufferSize": BUFFER_BYTES,
         }

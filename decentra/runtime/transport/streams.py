@@ -6,13 +6,13 @@ import asyncio
 from contextlib import suppress
 
 CHUNK_BYTES = 128 << 10
-FLUSH_S = 10.0  # to deliver the last bytes to one side after the other has closed
+FLUSH_S = 10.0  # Timeout for flushing buffered bytes to one side after the other has closed.
 
 StreamPair = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 async def accepts_connections(host: str, port: int, timeout_s: float) -> bool:
-    """Returns whether a TCP connection to the port succeeds in time. It sends nothing."""
+    """Returns whether a TCP connection to the port succeeds within the timeout."""
     try:
         async with asyncio.timeout(timeout_s):
             _, writer = await asyncio.open_connection(host, port)
@@ -23,7 +23,7 @@ async def accepts_connections(host: str, port: int, timeout_s: float) -> bool:
 
 
 async def splice(left: StreamPair, right: StreamPair) -> None:
-    """Copies bytes both ways until either stream ends, and then closes both."""
+    """Copies bytes in both directions until either stream closes, then closes both."""
     left_reader, left_writer = left
     right_reader, right_writer = right
     copies = (
@@ -46,7 +46,7 @@ async def splice(left: StreamPair, right: StreamPair) -> None:
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with suppress(OSError):  # a broken stream ends like a closed one
+    with suppress(OSError):  # A broken stream is treated like a closed stream.
         while True:
             chunk = await reader.read(CHUNK_BYTES)
             if not chunk or writer.is_closing():

@@ -1,4 +1,8 @@
-"""Lets each holder of a budget have one transfer at a time, such as of a packet or a blob."""
+"""Limits each client to one packet or blob transfer at a time.
+
+Requests are queued per holder, which is the identity that a client's resource usage is charged
+to. A turn is the right to run one transfer.
+"""
 
 from __future__ import annotations
 
@@ -11,18 +15,18 @@ from weakref import WeakValueDictionary
 from decentra.errors import Unreachable
 from decentra.ids import Party
 
-PIECE_BYTES = 256 << 10  # a sender's chunks end at each multiple of this
-RECHECK_S = 1.0  # how soon a turn that is overdue ends once another request waits
+PIECE_BYTES = 256 << 10  # Senders align chunk boundaries to multiples of this size.
+RECHECK_S = 1.0  # Interval for checking whether an overdue transfer is blocking another request.
 
 
 @dataclass
 class Turn:
-    """One transfer. Its owner reports the progress in `num_moved_bytes`."""
+    """A transfer in progress. The caller records its progress in `num_moved_bytes`."""
 
     num_moved_bytes: int = 0
 
     async def receive(self, read: Callable[[int], Awaitable[bytes]], num_bytes: int) -> bytes:
-        """Reads a packet piece by piece, and reports each piece as progress."""
+        """Reads a packet in chunks and updates `num_moved_bytes` after each chunk."""
         pieces = []
         for first in range(0, num_bytes, PIECE_BYTES):
             pieces.append(await read(min(PIECE_BYTES, num_bytes - first)))
@@ -33,16 +37,17 @@ class Turn:
 @dataclass
 class _HolderQueue:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    num_requests: int = 0  # with the one that has the turn
+    num_requests: int = 0  # Includes the active request.
 
 
 class TurnQueue:
-    """Serves the requests of one holder in their order. No holder waits for another.
+    """Serves each holder's requests in FIFO order. Different holders do not block each other.
 
     Args:
-        allowed_s: Returns how long a turn that has moved this many bytes may keep others waiting.
-            A peer with its own budget delays only itself, so its turns have no deadline.
-        num_spare: So many further requests of any holders need not wait.
+        allowed_s: Function that maps the bytes transferred so far to the number of seconds for
+            which the transfer may block queued requests. The timeout does not apply to a peer
+            with a dedicated budget, because that peer only delays itself.
+        num_spare: Number of extra requests, across all holders, that may bypass the queue.
     """
 
     def __init__(self, allowed_s: Callable[[int], float], num_spare: int = 0) -> None:
@@ -52,10 +57,10 @@ class TurnQueue:
 
     @asynccontextmanager
     async def take(self, party: Party) -> AsyncIterator[Turn]:
-        """Waits for a turn, and keeps it for a block.
+        """Waits for a turn and holds it for the duration of the `async with` block.
 
         Raises:
-            Unreachable: The block has kept others waiting for too long.
+            Unreachable: If the transfer times out while other requests are queued.
         """
         queue = self._queues.setdefault(party.holder, _HolderQueue())
         turn = Turn()
@@ -92,6 +97,6 @@ class TurnQueue:
         except TimeoutError:
             if not deadline.expired():
                 raise
-            raise Unreachable("this transfer is too slow, and others wait; try again") from None
+            raise Unreachable("this transfer is too slow and blocks others; try again") from None
         finally:
             timer.cancel()

@@ -1,6 +1,6 @@
-"""Offers streams of this process at Unix sockets, for libraries that only dial addresses.
+"""Exposes in-process streams as Unix sockets, for libraries that can only connect to addresses.
 
-Unlike a port on loopback, such a socket is closed to the other users of the machine.
+Unlike a loopback port, these sockets are not accessible to other users of the machine.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from typing import Any
 from decentra.errors import Unreachable
 from decentra.runtime.transport.streams import StreamPair, splice
 
-# A socket's path is part of a multiaddress or a URI, and has at most 104 bytes.
+# The socket path is embedded in a multiaddress or URI and is limited to 104 bytes.
 _SOCKET_PARENT = re.compile(r"[\w/.-]{1,32}", re.ASCII)
 
 
 def make_socket_folder(prefix: str) -> Path:
-    """Returns a private temporary folder. It is in /tmp if TMPDIR is unfit for a socket."""
+    """Creates a private temporary folder, using /tmp if TMPDIR is unsuitable for socket paths."""
     parent = tempfile.gettempdir()
     if not _SOCKET_PARENT.fullmatch(parent):
         parent = "/tmp"
@@ -31,24 +31,24 @@ def make_socket_folder(prefix: str) -> Path:
 
 
 class UnixForwarder:
-    """Keeps one Unix socket for each remote address, and forwards its connections there.
+    """Creates one Unix socket per remote address and forwards its connections to that address.
 
     Args:
-        open_stream: Returns a new stream to an address, or raises `Unreachable`.
+        open_stream: Callback that opens a new stream to an address, or raises `Unreachable`.
     """
 
     def __init__(self, open_stream: Callable[[str], Awaitable[StreamPair]]) -> None:
         self._open_stream = open_stream
-        self._paths: dict[str, Path] = {}  # by remote address
+        self._paths: dict[str, Path] = {}  # Keyed by remote address.
         self._servers = ExitStack()
         self._start_lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[Any]] = set()
 
     async def socket_to(self, address: str) -> Path:
-        """Returns the path of the socket that leads to an address.
+        """Returns the path of the socket that forwards to `address`, creating it if needed.
 
         Raises:
-            Unreachable: The socket cannot be created.
+            Unreachable: If the socket cannot be created.
         """
         async with self._start_lock:
             if address not in self._paths:
@@ -56,13 +56,13 @@ class UnixForwarder:
                     self._paths[address] = await self._start_server(address)
                 except OSError as error:
                     raise Unreachable(
-                        f"cannot create a socket among the temporary files ({error}); "
+                        f"cannot create a socket in the temporary directory ({error}); "
                         "free some space there, or set TMPDIR"
                     ) from None
             return self._paths[address]
 
     async def close(self) -> None:
-        """Removes the sockets, and ends their connections."""
+        """Removes the sockets and closes their connections."""
         self._servers.close()
         self._paths.clear()
         for task in self._tasks:
@@ -87,7 +87,7 @@ class UnixForwarder:
         try:
             await splice((reader, writer), await self._open_stream(address))
         except (Unreachable, asyncio.CancelledError):
-            pass  # the client sees its connection end, and connects again
+            pass  # The client sees the connection close and reconnects.
         finally:
             self._tasks.discard(task)
             writer.close()

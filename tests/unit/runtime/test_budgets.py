@@ -137,7 +137,7 @@ def test_a_slow_turn_ends_only_if_it_keeps_another_waiting() -> None:
         assert not slow.done()
         arrival_s = now()
         assert await hold(turns, MALLORY, 1.0) <= arrival_s + 1.0
-        with pytest.raises(Unreachable, match="others wait"):
+        with pytest.raises(Unreachable, match="blocks others"):
             await slow
 
     run(scenario())
