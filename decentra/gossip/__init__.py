@@ -1,15 +1,15 @@
 """Peer-to-peer networking: requests between peers, on top of hivemind's libp2p daemon and DHT.
 
-    exchange               both sides of the requests between peers
-    download               blobs, from the first source that gives them
-    messages, framing      their wire format
-    network                a pool of libp2p streams
-    service_pipe           the averaging service of a host without an open port
-    records                the addresses of the peers in the DHT
-    p2p/                   the daemon and the DHT node below all these
+    exchange               client and server for requests between peers
+    download               blob downloads with failover between sources
+    messages, framing      wire format of requests and responses
+    network                connection pool of libp2p streams
+    service_pipe           tunnel to the averaging service of a host without an open port
+    records                peer discovery through DHT records
+    p2p/                   the underlying libp2p daemon and DHT node
 
-No other package imports hivemind. `p2p.hivemind_internals` lists every use of its private parts,
-including the one below.
+No other package imports hivemind. `p2p.hivemind_internals` lists every use of hivemind's private
+API, including the lazy import in this module.
 """
 
 import importlib.util
@@ -18,7 +18,7 @@ from typing import Any
 
 
 def _register_hivemind_lazily() -> None:
-    """Its `__init__` runs only when a user's own code asks for a name such as `hivemind.DHT`."""
+    """Registers `hivemind`, deferring its `__init__` until a name like `hivemind.DHT` is used."""
     spec = None if "hivemind" in sys.modules else importlib.util.find_spec("hivemind")
     if spec is None or spec.loader is None:
         return
@@ -26,7 +26,7 @@ def _register_hivemind_lazily() -> None:
     package = importlib.util.module_from_spec(spec)
 
     def complete(name: str) -> Any:
-        # Tools probe all modules for other names with an underscore.
+        # Introspection tools probe every module for underscore names, which must not load it.
         if name.startswith("_") and name not in ("__version__", "__all__"):
             raise AttributeError(name)
         if importlib.util.find_spec(f"hivemind.{name}") is not None:

@@ -1,8 +1,9 @@
-"""Downloads a blob from the first source that gives it. Peers and readers both use this.
+"""Downloads content-addressed blobs with failover between sources, for peers and read-only clients.
 
-A download goes on where the previous source stopped, and is hashed before it is returned. A peer
-that is too slow or sends other bytes is avoided from then on, so it costs time once. Progress is
-counted over all attempts, so a source that begins a blob again and again does not seem to work.
+After a failure, the download resumes from the same offset at the next source. The digest is
+verified before the blob is returned. A source that is too slow or sends corrupt data is put into
+backoff, so that it does not delay later downloads. Progress is tracked across attempts, so a
+source that repeatedly restarts a blob is not mistaken for one that is making progress.
 """
 
 from __future__ import annotations
@@ -19,11 +20,12 @@ from decentra.protocol import timing
 from decentra.protocol.requests import GetBlob, TakeChunk
 from decentra.protocol.sources import Backoff
 
-MAX_PARTIAL_BLOBS = 8  # interrupted downloads that are kept
-# For one blob and one source. False bytes of another source can make an honest one begin anew.
+MAX_PARTIAL_BLOBS = 8  # Number of interrupted downloads retained for resumption.
+# Number of copies of a blob per source that count as progress. This is more than one because
+# corrupt data from another source can force a correct source to restart.
 MAX_COUNTED_COPIES = 2
 
-# Makes one request, over gRPC or libp2p.
+# Sends one blob request over gRPC or libp2p.
 Get = Callable[[PeerId, GetBlob, TakeChunk], Awaitable[None]]
 
 
@@ -35,22 +37,23 @@ class _PartialBlob:
 
 @dataclass
 class _Progress:
-    """The bytes of a blob that have counted, by source. It outlasts the partial data."""
+    """Download progress of one blob per source, retained even if the partial data is discarded."""
 
     digest: Digest
     num_bytes: Counter[PeerId] = field(default_factory=Counter)
 
 
 class Downloader:
-    """Downloads blobs.
+    """A resumable blob downloader that tracks progress.
 
     Args:
-        get: Makes the requests.
-        backoff: Gets the sources that fail.
+        get: Function that sends a blob request to a source.
+        backoff: Backoff tracker in which failed sources are recorded.
 
     Attributes:
-        total_bytes: All that it has received.
-        progress_bytes: The same, without what a source has sent beyond `MAX_COUNTED_COPIES`.
+        total_bytes: Total number of bytes received.
+        progress_bytes: Number of bytes received, counting at most `MAX_COUNTED_COPIES` copies of
+            a blob per source.
     """
 
     def __init__(self, get: Get, backoff: Backoff | None = None) -> None:
@@ -58,8 +61,8 @@ class Downloader:
         self.progress_bytes = 0
         self._get = get
         self._backoff = backoff or Backoff()
-        self._partial: dict[Digest, _PartialBlob] = {}  # interrupted, oldest first
-        self._progress: dict[FragmentId, _Progress] = {}  # for each fragment's unfinished blob
+        self._partial: dict[Digest, _PartialBlob] = {}  # Interrupted downloads, oldest first.
+        self._progress: dict[FragmentId, _Progress] = {}  # One unfinished blob per fragment.
 
     def progress_bytes_of(self, fragment: FragmentId, digest: Digest) -> int:
         """Returns the part of `progress_bytes` that belongs to an unfinished blob."""
@@ -68,17 +71,19 @@ class Downloader:
     async def download(
         self, request: GetBlob, max_bytes: int, sources: Sequence[PeerId], num_waited_for: int = 0
     ) -> bytes:
-        """Returns bytes that have the requested digest.
+        """Downloads a blob and returns its bytes after verifying the digest.
 
         Args:
-            request: The blob.
-            max_bytes: A longer answer is rejected.
-            sources: The peers to ask, in this order.
-            num_waited_for: This many of the first sources may hold the request, see `GetBlob`.
+            request: Request that identifies the blob.
+            max_bytes: Maximum blob size. Larger responses are rejected.
+            sources: Peers to try, in order.
+            num_waited_for: Number of leading sources that may block until the blob is available
+                (see `GetBlob`).
 
         Raises:
-            Refused: All sources have answered that they do not have it.
-            Unreachable: No source has given it. The message has the reason of each.
+            Refused: If every source reports that it does not have the blob.
+            Unreachable: If no source delivers the blob for any other reason. The message lists
+                the error for each source.
         """
         blob = self._partial.pop(request.digest, None) or _PartialBlob()
         errors = {}
@@ -92,18 +97,18 @@ class Downloader:
 
         reasons = "; ".join(f"{short(source)}: {error}" for source, error in errors.items())
         wanted = f"{request.fragment or 'file'} {request.digest[:12]}"
-        message = f"no peer gave {wanted}: {reasons or 'no source is known'}"
+        message = f"no peer provided {wanted}: {reasons or 'no source is known'}"
         is_missing = bool(errors) and all(isinstance(error, Refused) for error in errors.values())
         raise Refused(message) if is_missing else Unreachable(message)
 
     async def _complete(
         self, blob: _PartialBlob, source: PeerId, request: GetBlob, max_bytes: int
     ) -> bytes:
-        """Gets the rest of a blob from one source, and verifies the whole."""
+        """Downloads the remainder of a blob from one source and verifies the complete blob."""
         loop = asyncio.get_running_loop()
         offset = len(blob.data)
         began = loop.time()
-        first_chunk_at = math.inf  # until then, the request may wait in the source's queue
+        first_chunk_at = math.inf  # Before the first chunk, the source may be queueing the request.
 
         def take(chunk: bytes) -> None:
             nonlocal first_chunk_at
@@ -120,7 +125,7 @@ class Downloader:
             async with asyncio.timeout(timing.transfer_s(max_bytes)) as deadline:
                 await self._get(source, replace(request, offset=offset), take)
             if digest_of(blob.data) != request.digest:
-                raise RejectedPayload("digest", "got other bytes than expected", peer=source)
+                raise RejectedPayload("digest", "the data does not match its digest", peer=source)
         except RejectedPayload:
             suspects = blob.sources - {source} or {source}
             for suspect in suspects:
@@ -129,11 +134,11 @@ class Downloader:
             blob.sources.clear()
             if source in suspects:
                 raise
-            # The false bytes may be those of an earlier source, so this one starts anew.
+            # An earlier source may have sent the corrupt bytes, so retry this source from offset 0.
             return await self._complete(blob, source, request, max_bytes)
         except Refused:
             has_broken_off = len(blob.data) > offset
-            if has_broken_off or loop.time() - began > timing.CALL_S:  # or has held the request
+            if has_broken_off or loop.time() - began > timing.CALL_S:  # The rejection was slow.
                 self._backoff.add(source, loop.time())
             raise
         except (Unreachable, TimeoutError) as error:

@@ -1,7 +1,8 @@
-"""Both sides of the requests between peers. Nothing here makes decisions about rounds.
+"""Client and server for requests between peers. This module contains no training round logic.
 
-A stream carries one request at a time and is then reused. The transport authenticates both sides,
-and the first frame has the caller's credentials. `protocol.requests` defines the requests.
+A stream carries one request at a time and is reused afterwards. The transport authenticates both
+sides, and the first frame contains the caller's credentials. The request types are defined in
+`protocol.requests`.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ from decentra.protocol.requests import GetLog, GetSwarm, LocalPeer, PeerRequest,
 from decentra.runtime.transport.allowance import BYTE_S, LoopTime
 from decentra.runtime.transport.budget import Budget
 
-MAX_INTRODUCTION_BYTES = 8 << 10  # all that is parsed from a caller without credentials
+MAX_INTRODUCTION_BYTES = 8 << 10  # Maximum input parsed from an unauthenticated caller.
 MAX_CHUNK_BYTES = log.MAX_ENTRY_BYTES + log.MAX_HEADER_BYTES
-# Inbound streams. A peer has one for each of its eight downloads, and a few for other requests.
+# Limits on inbound streams. A peer needs eight for concurrent downloads and a few for other calls.
 MAX_HOLDER_STREAMS = 24
 STREAMS_PER_PLACE = 12
 
-CheckCaller = Callable[[PeerId, bytes], Party]  # raises unless these credentials are valid
+CheckCaller = Callable[[PeerId, bytes], Party]  # Raises if the credentials are invalid.
 _BROKEN = (TimeoutError, OSError, asyncio.IncompleteReadError)
 
 
@@ -37,13 +38,14 @@ _BROKEN = (TimeoutError, OSError, asyncio.IncompleteReadError)
 class Exchange:
     """Sends requests to other peers.
 
-    Every request raises `Unreachable` if the other peer does not answer or the stream breaks,
-    `Refused` if it declines, and `RejectedPayload` if its answer violates the protocol.
+    Every request raises `Unreachable` if the remote peer does not respond or the connection is
+    lost, `Refused` if the peer rejects the request, and `RejectedPayload` if the response violates
+    the protocol.
 
     Attributes:
-        network: Opens the streams. None if this peer has no p2p node.
-        credentials: Returns this peer's credentials.
-        addresses: Returns the addresses at which a peer can be dialled.
+        network: Network used to open streams, or None if this peer does not have a p2p node.
+        credentials: Function that returns this peer's credentials.
+        addresses: Function that returns the known addresses of a remote peer.
     """
 
     network: Network | None
@@ -57,16 +59,18 @@ class Exchange:
         take: TakeChunk,
         upload: AsyncIterable[Buffer] | None = None,
     ) -> None:
-        """Makes one request. The caller sets the deadline for the answer to begin.
+        """Sends one request and streams the response to `take`.
+
+        Unless there is an upload, the caller must enforce a timeout for the start of the response.
 
         Args:
-            peer: The callee.
-            request: The request.
-            take: Gets each chunk of the answer, and may raise to end it.
-            upload: The bytes of the packets that the request announces.
+            peer: The peer to send the request to.
+            request: The request message.
+            take: Callback that receives each response chunk. It may raise to abort the request.
+            upload: Payload bytes of the packets listed in the request, if any.
         """
         if self.network is None:
-            raise Unreachable("this peer reaches the host only")
+            raise Unreachable("this peer can only connect to the host")
         stream, is_new = await self.network.open(peer, self.addresses(peer))
         with _aborted_on_error(peer, stream):
             if is_new:
@@ -90,7 +94,7 @@ class Exchange:
             raise Refused(answer.refusal)
 
     async def ask(self, peer: PeerId, request: GetLog | GetSwarm) -> list[bytes]:
-        """Returns the chunks of an answer about the run, within limits of size and time."""
+        """Sends a log or swarm query and returns the response chunks, with size and time limits."""
         chunks: list[bytes] = []
         num_bytes = 0
 
@@ -113,27 +117,28 @@ class Exchange:
 
 @dataclass(eq=False)
 class _ServedStream:
-    """An inbound stream whose caller has shown credentials."""
+    """An inbound stream from an authenticated caller."""
 
     party: Party
     deadline: asyncio.Timeout
 
     def end(self) -> None:
-        """Cancels its request, also one that waits for a turn."""
+        """Cancels the stream's current request, even if the request is still queued."""
         if not self.deadline.expired():
             self.deadline.reschedule(0)
 
 
 class StreamServer:
-    """Answers other peers within their budgets, until they are revoked.
+    """Serves requests from other peers, enforcing per-peer quotas and revocations.
 
-    A peer cannot know who is connected while the host is away. So each trainer and storage peer
-    has a budget here, and only their total depends on the run's places.
+    While the host is offline, a peer cannot determine which peers are active in the run. Every
+    trainer and storage peer therefore gets its own quota, and only the total stream limit depends
+    on `max_peers`.
 
     Args:
-        local: Answers the requests.
-        time: Charges each caller for its time in the event loop.
-        max_peers: The places of the run.
+        local: Handler that produces the responses.
+        time: Rate limiter that charges each caller for its event loop time.
+        max_peers: Maximum number of peers in the run.
     """
 
     def __init__(self, local: LocalPeer, time: LoopTime, max_peers: int) -> None:
@@ -146,16 +151,16 @@ class StreamServer:
         )
 
     def end_revoked(self, revoked: Collection[str]) -> None:
-        """Ends the streams and the queued requests of all parties that are revoked."""
+        """Closes the streams and cancels the queued requests of all revoked callers."""
         self._streams.evict_all(lambda served: served.party.is_revoked(revoked))
 
     async def serve(self, check: CheckCaller, caller: PeerId, stream: PeerStream) -> None:
-        """Answers the requests on a stream until the caller closes it or violates the protocol.
+        """Serves requests on a stream until the caller closes it or violates the protocol.
 
         Args:
-            check: Verifies the credentials in the stream's first frame.
-            caller: The peer that opened the stream, as the transport has authenticated it.
-            stream: Is closed at the end.
+            check: Function that verifies the credentials in the stream's first frame.
+            caller: Id of the peer that opened the stream, as authenticated by the transport.
+            stream: The inbound stream, which is closed before this method returns.
         """
         try:
             first = await receive_message(stream, INTRODUCTIONS, max_bytes=MAX_INTRODUCTION_BYTES)
@@ -170,16 +175,20 @@ class StreamServer:
                 finally:
                     self._streams.discard(served)
         except DecentraError as error:
-            with suppress(*_BROKEN):  # the stream ends anyway, and the reason is a courtesy
+            with suppress(*_BROKEN):  # Sending the reason is best-effort.
                 await send_message(stream, Reply(str(error), is_last=True))
                 await _discard_input(stream)
         except _BROKEN:
-            pass  # the caller has left, or has lost its place
+            pass  # The caller disconnected, or the stream was evicted.
         finally:
             stream.abort()
 
     async def _answer_all(self, served: _ServedStream, stream: PeerStream) -> None:
-        """A request that is refused has been read whole, unless its caller may not upload."""
+        """Reads and serves requests in a loop.
+
+        The stream remains usable after a rejection because the request has been read in full,
+        unless the caller lacks permission to upload.
+        """
         party = served.party
 
         async def read(num_bytes: int) -> bytes:
@@ -194,7 +203,7 @@ class StreamServer:
         while True:
             await self._time.wait(party.holder)
             request = await receive_message(stream, REQUESTS, timeout_s=None)
-            self._streams.renew(served)  # idle streams are evicted first
+            self._streams.renew(served)  # Renewal ensures that idle streams are evicted first.
             reply = Reply()
             try:
                 await self._local.answer(party, request, read, send)
@@ -204,7 +213,10 @@ class StreamServer:
 
 
 async def _discard_input(stream: PeerStream) -> None:
-    """Waits a moment for the caller to close. Unread bytes would reset the stream and the reply."""
+    """Discards input until the caller closes the stream or a short timeout expires.
+
+    Closing a stream with unread bytes would reset it, and the reply could be lost.
+    """
     async with asyncio.timeout(timing.FLUSH_S):
         while await stream.reader.read(MAX_INTRODUCTION_BYTES):
             pass
@@ -218,5 +230,5 @@ def _aborted_on_error(peer: PeerId, stream: PeerStream) -> Iterator[None]:
     except BaseException as error:
         stream.abort()
         if isinstance(error, _BROKEN):
-            raise Unreachable(f"{short(peer)} broke off ({type(error).__name__})") from None
+            raise Unreachable(f"{short(peer)} disconnected ({type(error).__name__})") from None
         raise

@@ -1,14 +1,14 @@
-"""Writes and reads the frames of a stream between two peers.
+"""Reads and writes length-prefixed frames on a stream between two peers.
 
-A frame is:
+A frame has the following layout:
 
-    length   of the message, 4 bytes, big-endian
-    message  its tag and its fields as canonical JSON
-    body     as many bytes as the message announces
+    length   message size in bytes, as a 4-byte big-endian integer
+    message  the message tag and fields as canonical JSON
+    body     optional payload whose size is specified in the message
 
-Every length is checked against its limit before the bytes are read. All functions raise
-`TimeoutError` after a silence of `timing.IDLE_S`, and `OSError` or `IncompleteReadError` if the
-stream breaks.
+Every length is validated against its limit before the bytes are read. All functions raise
+`TimeoutError` if the stream is idle for `timing.IDLE_S`, and `OSError` or `IncompleteReadError` if
+the connection is lost.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from decentra.ids import Buffer
 from decentra.protocol import serialization, timing
 
 LENGTH_BYTES = 4
-WRITE_BYTES = 128 << 10  # between two checks of the deadline
+WRITE_BYTES = 128 << 10  # The idle timeout restarts after each chunk of this size.
 MAX_MESSAGE_BYTES = 256 << 10
 
 
@@ -33,7 +33,7 @@ async def send_message(stream: PeerStream, message: Any, body: Buffer = b"") -> 
 
 
 async def send_bytes(stream: PeerStream, data: Buffer) -> None:
-    """Sends bytes that a message has announced."""
+    """Sends raw bytes whose size was specified in a preceding message."""
     for start in range(0, len(data), WRITE_BYTES):
         stream.writer.write(data[start : start + WRITE_BYTES])
         async with asyncio.timeout(timing.IDLE_S):
@@ -46,16 +46,17 @@ async def receive_message(
     timeout_s: float | None = timing.IDLE_S,
     max_bytes: int = MAX_MESSAGE_BYTES,
 ) -> Any:
-    """Returns the message of the next frame.
+    """Reads the next frame and returns its message.
 
     Args:
-        stream: The stream.
-        expected: The messages that may arrive, by their tags.
-        timeout_s: How long the frame may take to begin. With None the caller has a deadline.
-        max_bytes: The longest message.
+        stream: Stream to read from.
+        expected: Accepted message classes, keyed by tag.
+        timeout_s: Timeout in seconds for the start of the frame, or None if the caller enforces
+            its own timeout.
+        max_bytes: Maximum message size in bytes.
 
     Raises:
-        RejectedPayload: The message is too long, or malformed.
+        RejectedPayload: If the message is too large or malformed.
     """
     async with asyncio.timeout(timeout_s):
         num_bytes = int.from_bytes(await stream.reader.readexactly(LENGTH_BYTES), "big")
@@ -65,7 +66,7 @@ async def receive_message(
 
 
 async def receive_bytes(stream: PeerStream, num_bytes: int) -> bytes:
-    """Returns the next bytes. The caller has checked their number."""
+    """Reads exactly `num_bytes` bytes. The caller must validate `num_bytes` first."""
     data = bytearray()
     while len(data) < num_bytes:
         async with asyncio.timeout(timing.IDLE_S):

@@ -1,4 +1,4 @@
-"""The messages on a stream between two peers, beside those of `protocol.requests`. No I/O."""
+"""Peer-to-peer stream messages that supplement the requests in `protocol.requests`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from decentra.protocol.requests import GetBlob, GetLog, GetSwarm, PutDeltas
 
 @dataclass(frozen=True, slots=True)
 class Introduction:
-    """Carries the caller's credentials. It is the first frame of every stream."""
+    """The first message on every stream, containing the caller's credentials."""
 
     TAG: ClassVar[str] = "introduction"
 
@@ -21,7 +21,7 @@ class Introduction:
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """A part of an answer. Its bytes follow."""
+    """The header of one response chunk, followed on the stream by `num_bytes` payload bytes."""
 
     TAG: ClassVar[str] = "chunk"
 
@@ -30,11 +30,11 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """Ends an answer.
+    """The final message of a response.
 
     Attributes:
-        refusal: Why the request was refused, if it was.
-        is_last: The callee closes the stream, so the caller may not reuse it.
+        refusal: The reason for rejecting the request, or an empty string on success.
+        is_last: Whether the server is closing the stream, in which case it must not be reused.
     """
 
     TAG: ClassVar[str] = "reply"

@@ -1,6 +1,7 @@
 """A pool of libp2p streams to other peers. It implements `ports.Network`.
 
-Streams are reused, because opening one takes a round trip through two daemons and a handshake.
+Streams are reused because opening a stream requires a handshake and a round trip through two
+daemons.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ class GossipNetwork:
         """Returns a stream to `peer`, and whether it is new rather than reused.
 
         Raises:
-            Unreachable: No stream could be opened.
+            Unreachable: If no stream can be opened.
         """
         self._drop_stale_streams()
         idle_streams = self._idle.get(peer)
@@ -47,8 +48,8 @@ class GossipNetwork:
         return stream, True
 
     def release(self, peer: PeerId, stream: PeerStream) -> None:
-        """Takes back a stream whose request is answered, so that `open` can reuse it."""
-        assert isinstance(stream, Stream), "it came from `open`"
+        """Returns a stream to the pool after its request completes, so `open` can reuse it."""
+        assert isinstance(stream, Stream), "expected a stream returned by `open`"
         idle_streams = self._idle.setdefault(peer, [])
         if len(idle_streams) >= MAX_IDLE_STREAMS_PER_PEER or not stream.is_open:
             stream.abort()

@@ -1,4 +1,4 @@
-"""The network below `Exchange`. The simulator has an implementation of its own."""
+"""The network interface used by `Exchange`, implemented by both libp2p and the simulator."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ from decentra.ids import PeerId
 
 
 class PeerStream(Protocol):
-    """A byte stream to another peer, with the reader and the writer of an asyncio stream."""
+    """A byte stream to another peer, with an asyncio-style reader and writer."""
 
     reader: Any
     writer: Any
 
     def abort(self) -> None:
-        """Closes the stream at once and drops the bytes that were not sent yet."""
+        """Closes the stream immediately and discards any unsent bytes."""
         ...
 
 
 class Network(Protocol):
-    """Opens streams to other peers."""
+    """An interface for opening and reusing streams to other peers."""
 
     async def open(self, peer: PeerId, addresses: Sequence[str]) -> tuple[PeerStream, bool]:
         """Returns a stream to `peer`, and whether it is new rather than reused.
 
         Raises:
-            Unreachable: No stream could be opened.
+            Unreachable: If no stream can be opened.
         """
         ...
 
     def release(self, peer: PeerId, stream: PeerStream, /) -> None:
-        """Takes back a stream whose request is answered, so that `open` can reuse it."""
+        """Returns a stream to the pool after its request completes, so `open` can reuse it."""
         ...

@@ -1,11 +1,11 @@
-"""DHT records through which peers find each other.
+"""Publishes and looks up the DHT records used for peer discovery.
 
-Each publisher has one record per run. It is signed with the publisher's identity, so
-no other node can replace it, and it expires. A record is only a hint: the peer still has to show
-a signed log.
+Each publisher has one expiring record per run. The record is signed with the publisher's identity
+key, so no other node can replace it. A record is only a hint, and the peer must still present a
+signed log.
 
-A peer's record also has its position in the log. So it is encrypted with a key that follows from
-the invite, and the nodes that store it learn only the publisher's id.
+Because a record includes the peer's log position, it is encrypted with a key derived from the
+invite. The DHT nodes that store the record can only see the publisher's id.
 """
 
 from __future__ import annotations
@@ -28,23 +28,23 @@ from decentra.protocol.auth.invite import Invite
 from decentra.protocol.auth.keys import peer_id_of
 from decentra.storage.contacts import Contact
 
-MAX_CONTACT_BYTES = 1536  # leaves room in `guard.MAX_RECORD_BYTES` for the signature
+MAX_CONTACT_BYTES = 1536  # Leaves room for the signature within `guard.MAX_RECORD_BYTES`.
 NONCE_BYTES = 12
 
 
 async def publish_contact(
     node: GossipNode, invite: Invite, addresses: Sequence[str], position: int
 ) -> bool:
-    """Stores this peer's record for `MAX_TTL_S`, and returns whether a node took it.
+    """Publishes this peer's record for `MAX_TTL_S` and returns whether any node stored it.
 
     Args:
-        node: The publisher.
-        invite: Names the run, and has the key of the encryption.
-        addresses: Where the peer can be reached. The last ones are left out if they do not fit.
-        position: The number of its newest entry.
+        node: The p2p node that publishes the record.
+        invite: The run's invite, from which the DHT key and the encryption key are derived.
+        addresses: The peer's addresses. The list is truncated if the record would be too large.
+        position: Index of the peer's latest log entry.
 
     Raises:
-        Unreachable: The DHT did not answer.
+        Unreachable: If the DHT does not respond.
     """
     content = b""
     for num_addresses in range(len(addresses), -1, -1):
@@ -60,23 +60,23 @@ async def publish_contact(
 async def lookup_contacts(
     node: GossipNode, invite: Invite, *, is_thorough: bool = True
 ) -> list[Contact]:
-    """Returns the valid records of a run's peers, the highest position first.
+    """Returns the valid records of a run's peers, sorted by descending log position.
 
     Args:
-        node: Makes the lookup.
-        invite: Names the run, and has the key of the encryption.
-        is_thorough: Whether all nodes near the key are asked, each of which sends all its records.
-            Otherwise the first node that has any is believed, which may be this one.
+        node: The p2p node that performs the lookup.
+        invite: The run's invite, from which the DHT key and the encryption key are derived.
+        is_thorough: If True, queries all nodes near the key, each of which returns all its
+            records. If False, uses the first node that has any records, which may be this node.
 
     Raises:
-        Unreachable: The DHT did not answer.
+        Unreachable: If the DHT does not respond.
     """
     cipher = _cipher(invite)
     contacts = []
     records = await _get(node, contacts_key(invite), is_thorough=is_thorough)
     for subkey, value in records.items():
         publisher = publisher_of(subkey)
-        with suppress(InvalidTag, ValueError, RejectedPayload):  # anyone can store anything
+        with suppress(InvalidTag, ValueError, RejectedPayload):  # DHT values are untrusted.
             content = cipher.decrypt(value[:NONCE_BYTES], value[NONCE_BYTES:], None)
             contact = serialization.from_bytes(Contact, content)
             if publisher is not None and contact.peer == peer_id_of(publisher):
@@ -85,7 +85,7 @@ async def lookup_contacts(
 
 
 def contacts_key(invite: Invite) -> str:
-    """Returns the DHT key of a run's peers. The run's id, which is no secret, does not give it."""
+    """Returns the DHT key of a run's peers, which cannot be derived from the public run id."""
     return "peers/" + _derive("decentra contacts: DHT key", invite).hex()
 
 
@@ -105,14 +105,14 @@ async def _store(node: GossipNode, key: str, value: bytes, ttl_s: float) -> bool
             value,
             time.time() + min(ttl_s, MAX_TTL_S),
             subkey=node.validator.subkey,
-            # Others cannot query a node that only dials out, so a copy there would be useless.
+            # Other nodes cannot query an outbound-only node, so a local copy would be useless.
             exclude_self=node.is_client,
         )
     return bool(is_stored)
 
 
 async def _get(node: GossipNode, key: str, *, is_thorough: bool = True) -> dict[bytes, bytes]:
-    """Returns the values under a key, by their subkeys."""
+    """Returns the values stored under a DHT key, indexed by subkey."""
     num_workers = None if is_thorough else 1
     async with _dht_call():
         stored = await node.dht.get(key, latest=is_thorough, num_workers=num_workers)
@@ -127,5 +127,5 @@ async def _dht_call() -> AsyncIterator[None]:
     try:
         async with asyncio.timeout(timing.CALL_S):
             yield
-    except Exception as error:  # hivemind raises whatever the remote handler raised
+    except Exception as error:  # hivemind re-raises any exception from the remote handler.
         raise Unreachable(f"the DHT gave no answer ({error!r:.200})") from None

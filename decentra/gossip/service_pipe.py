@@ -1,9 +1,9 @@
-"""Carries connections to the averaging service in p2p streams, for a host without an open port.
+"""Tunnels connections to the averaging service over p2p streams, for hosts without an open port.
 
     gRPC client -> Unix socket -> p2p stream, direct or relayed -> the service's `Listener`
 
-The pipe only copies bytes, so the service's pinned TLS stays end to end. hivemind is imported at
-the first relayed address, because that takes seconds.
+Each tunnel (a "pipe") only copies bytes, so the service's pinned TLS remains end-to-end. Importing
+hivemind takes several seconds, so it is deferred until a relayed address is first used.
 """
 
 from __future__ import annotations
@@ -33,15 +33,16 @@ CONNECT_S = timing.CALL_S
 
 
 async def serve_pipes(node: GossipNode, accept: Callable[[socket.socket, str], None]) -> None:
-    """Hands each inbound pipe to the service, as if it had come to the service's port.
+    """Passes each inbound pipe to the service as if it were a connection to the service's port.
 
     Args:
-        node: The host's node.
-        accept: Takes over a caller's socket. The second argument names the caller in budgets.
+        node: The host's p2p node.
+        accept: Callback that takes ownership of a client socket. Its second argument is the key
+            under which the client's quota is tracked.
     """
 
     async def handle(peer: PeerId, stream: Stream) -> None:
-        # The service's listener has its own budget, and admits the callers that show credentials.
+        # The service's listener enforces its own quotas and admits authenticated clients.
         node.exempt(stream)
         ours, theirs = socket.socketpair()
         accept(theirs, peer)
@@ -52,7 +53,7 @@ async def serve_pipes(node: GossipNode, accept: Callable[[socket.socket, str], N
 
 
 class ServicePipes:
-    """A client's ends of the pipes. Until it is given a p2p node, it runs one without a port."""
+    """The client side of the pipes. It uses a temporary outbound-only node until `use_node`."""
 
     def __init__(self) -> None:
         self._node: GossipNode | None = None
@@ -61,11 +62,11 @@ class ServicePipes:
         self._forwarder = UnixForwarder(self._open_stream)
 
     async def socket_to(self, relayed: str) -> Path:
-        """Connects to the host, and returns a Unix socket that leads to its service.
+        """Connects to the host and returns the path of a Unix socket that forwards to its service.
 
         Raises:
-            Unreachable: The relay does not answer, or does not lead to the host.
-            ConfigError: The address is malformed, or hivemind is not installed.
+            Unreachable: If the relay does not respond or cannot reach the host.
+            ConfigError: If the address is malformed or hivemind is not installed.
         """
         _, host = split_relayed(relayed)
         node = await self._started_node()
@@ -73,18 +74,18 @@ class ServicePipes:
             await node.connect(host, [relayed], CONNECT_S)
         except Unreachable as error:
             raise Unreachable(
-                f"the host does not answer: {error}; do the host and the relay both run?"
+                f"the host does not answer: {error}; check that the host and the relay are running"
             ) from None
         return await self._forwarder.socket_to(relayed)
 
     async def use_node(self, node: GossipNode) -> None:
-        """Opens further pipes with a peer's node. Those of the earlier node break."""
+        """Uses `node` for new pipes and closes the temporary node along with its pipes."""
         async with self._start_lock:
             self._node = node
             await self._own_node.aclose()
 
     async def close(self) -> None:
-        """Ends all pipes, and the node if it is this object's own."""
+        """Closes all pipes and the temporary node, if one was started."""
         await self._forwarder.close()
         self._node = None
         await self._own_node.aclose()

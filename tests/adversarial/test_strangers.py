@@ -249,7 +249,7 @@ def test_a_p2pd_that_grows_too_large_is_restarted(
             pid = target.daemon.pid
             with monkeypatch.context() as patch:
                 patch.setattr(node, "MAX_DAEMON_MEMORY_BYTES", 1 << 20)
-                assert "p2pd takes" in (await events.wait_for("p2p-died"))["reason"]
+                assert "p2pd uses" in (await events.wait_for("p2p-died"))["reason"]
             await events.wait_for("p2p-restarted")
             assert target.daemon.pid != pid
 

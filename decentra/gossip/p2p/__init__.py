@@ -1,1 +1,1 @@
-"""hivemind's libp2p daemon and DHT, with relays and limits. Begin with `node`."""
+"""Wraps hivemind's libp2p daemon and DHT, adding relays and limits. `node` is the entry point."""

@@ -1,4 +1,4 @@
-"""Parses the libp2p multiaddresses that decentra dials and listens on. All of them are TCP."""
+"""Parses and validates the libp2p TCP multiaddresses that decentra dials and listens on."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from decentra.runtime.transport.hostnames import MAX_PORT, multiaddress, normali
 from decentra.runtime.transport.reach import Scope, scope_of
 
 MAX_ADDRESS_CHARS = 300
-MAX_ADDRESSES = 16  # per peer, so that a hostile one cannot make others dial many machines
+MAX_ADDRESSES = 16  # Per peer, so that a malicious peer cannot trigger dials to many machines.
 
 _DIAL_ORDER = ("ip4", "dns4", "dns", "ip6", "dns6")  # IPv6 is often broken in home networks
 _EXAMPLE = "/ip4/203.0.113.7/tcp/7410/p2p/12D3KooW..."
@@ -33,7 +33,7 @@ class Address:
     Attributes:
         kind: "ip4", "ip6", "dns", "dns4" or "dns6".
         host: An IP address or a DNS name.
-        port: The TCP port. In a listen address, 0 stands for any free port.
+        port: The TCP port. In a listen address, 0 selects any free port.
         peer: The peer id after `/p2p/`, if the address has one.
     """
 
@@ -53,7 +53,7 @@ class Address:
 
     @property
     def is_public(self) -> bool:
-        """Whether it may be reachable from the internet."""
+        """Whether the address may be reachable from the internet."""
         return scope_of(self.host) is Scope.INTERNET
 
     def __str__(self) -> str:
@@ -66,7 +66,7 @@ def parse_multiaddr(text: str) -> Address:
     """Parses a TCP multiaddress and normalises its host.
 
     Raises:
-        ConfigError: The address is malformed. The message says which part.
+        ConfigError: If the address is malformed. The message identifies the invalid part.
     """
     match = _TCP_ADDRESS.fullmatch(text.strip()[: MAX_ADDRESS_CHARS + 1])
     if match is None or int(match["port"]) > MAX_PORT:
@@ -80,10 +80,10 @@ def parse_multiaddr(text: str) -> Address:
 
 
 def parse_node_address(text: str) -> Address:
-    """Parses the address of a bootstrap node or relay, which has a port and a peer id.
+    """Parses the address of a bootstrap node or relay, which must include a port and a peer id.
 
     Raises:
-        ConfigError: The address is malformed or incomplete.
+        ConfigError: If the address is malformed or incomplete.
     """
     address = parse_multiaddr(text)
     if address.peer is None or address.port == 0:
@@ -113,8 +113,8 @@ def dialable(peer: PeerId, texts: Iterable[str]) -> tuple[str, ...]:
 
     Args:
         peer: The peer to dial.
-        texts: Untrusted addresses. One is skipped if it is malformed, is not TCP, has port 0,
-            names another peer, or has an underscore, which libp2p refuses in a name.
+        texts: Untrusted addresses. An address is skipped if it is malformed, is not TCP, has
+            port 0, has a different peer id, or contains an underscore, which libp2p rejects.
 
     Returns:
         At most `MAX_ADDRESSES` distinct addresses without the peer id, IPv4 first.
@@ -133,14 +133,15 @@ def dialable(peer: PeerId, texts: Iterable[str]) -> tuple[str, ...]:
 
 
 def claim_ports(texts: Sequence[str]) -> tuple[str, ...]:
-    """Checks that listen addresses are free, and replaces each port 0 by a free port.
+    """Checks that the listen addresses are available and replaces each port 0 with a free port.
 
-    With a fixed port, a restarted p2pd comes back at the same address. p2pd itself would not notice
-    a taken port, because it shares ports with the user's other daemons (SO_REUSEPORT).
+    Fixing the port ensures that a restarted libp2p daemon (p2pd) listens on the same address. p2pd
+    cannot detect port conflicts itself, because it sets SO_REUSEPORT and would share the port with
+    other daemons of the same user.
 
     Raises:
-        PortTaken: Another process listens on one of the ports.
-        ConfigError: An address is malformed, or does not belong to this machine.
+        PortTaken: If another process is listening on one of the ports.
+        ConfigError: If an address is malformed or does not belong to this machine.
     """
     return tuple(_claim_port(parse_multiaddr(text)) for text in texts)
 
@@ -153,7 +154,7 @@ def _claim_port(address: Address) -> str:
         )
     family = socket.AF_INET if address.kind == "ip4" else socket.AF_INET6
     with socket.socket(family, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a port in TIME_WAIT is free
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Allow ports in TIME_WAIT.
         if family == socket.AF_INET6:
             probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         try:

@@ -1,4 +1,4 @@
-"""The peers through which a node attaches to the network. No I/O."""
+"""An in-memory address book of the peers that a node can use to join the network."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ AddressesByPeer = dict[PeerId, tuple[str, ...]]
 
 
 class AddressBook:
-    """The bootstrap nodes, and the other peers that answered most recently.
+    """The addresses of the bootstrap nodes and of the peers that responded most recently.
 
     Args:
-        me: This peer, which is never listed.
-        initial_peers: The bootstrap nodes, each with a port and `/p2p/PEER`.
-        known_peers: An earlier result of `known_addresses`. Malformed ones are skipped.
+        me: The local peer id, which is excluded from the address book.
+        initial_peers: Bootstrap node addresses, each with a port and a `/p2p/PEER` suffix.
+        known_peers: Addresses saved from `known_addresses`. Malformed addresses are skipped.
 
     Raises:
-        ConfigError: A bootstrap address is malformed or incomplete.
+        ConfigError: If a bootstrap address is malformed or incomplete.
     """
 
     def __init__(
@@ -35,7 +35,7 @@ class AddressBook:
     ) -> None:
         self._me = me
         self._bootstraps: AddressesByPeer = {}
-        self._known: AddressesByPeer = {}  # oldest first
+        self._known: AddressesByPeer = {}  # Ordered from oldest to newest.
         for text in initial_peers:
             self._add_bootstrap(text)
         for text in known_peers:
@@ -52,7 +52,7 @@ class AddressBook:
             self._bootstraps[address.peer] = (*earlier, address.dial)
 
     def remember(self, peer: PeerId, addresses: Sequence[str]) -> None:
-        """Records that `peer` has answered. The oldest peer is dropped if the book is full."""
+        """Records the addresses of a responsive peer, evicting the oldest peer if necessary."""
         new_addresses = dialable(peer, addresses)
         if peer == self._me or not new_addresses:
             return
@@ -63,15 +63,15 @@ class AddressBook:
             del self._known[next(iter(self._known))]
 
     def forget(self, peer: PeerId) -> None:
-        """Drops a peer that no longer answers. It remains a bootstrap node if it is one."""
+        """Removes an unresponsive peer from the known peers. Bootstrap entries are retained."""
         self._known.pop(peer, None)
 
     def addresses_of(self, peer: PeerId) -> tuple[str, ...]:
-        """Returns where `peer` is a bootstrap node, and where it has answered."""
+        """Returns the bootstrap addresses of `peer`, followed by its other known addresses."""
         return self._bootstraps.get(peer, ()) + self._known.get(peer, ())
 
     def sample(self, num_others: int = NUM_SAMPLED_PEERS) -> AddressesByPeer:
-        """Returns all bootstrap nodes, and a few of the other peers at random."""
+        """Returns all bootstrap nodes and a random sample of up to `num_others` other peers."""
         others = [peer for peer in self._known if peer not in self._bootstraps]
         sampled = random.sample(others, min(num_others, len(others)))
         return self._bootstraps | {peer: self._known[peer] for peer in sampled}
@@ -81,7 +81,7 @@ class AddressBook:
         return _with_peer_ids(self._bootstraps)
 
     def known_addresses(self) -> tuple[str, ...]:
-        """Returns the addresses of the peers that have answered, with their peer ids."""
+        """Returns the addresses of the peers that have responded, with their peer ids."""
         return _with_peer_ids(self._known)
 
 

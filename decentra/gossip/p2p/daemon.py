@@ -1,7 +1,8 @@
-"""Controls one p2pd process, libp2p's daemon. `node` restarts it and runs the DHT on it.
+"""Controls a single p2pd process, the libp2p daemon.
 
-p2pd has no limit on connections, so a flood of its port degrades gossip. Only the streams that it
-hands to this process have a budget.
+The `node` module restarts the daemon and runs the DHT on top of it. p2pd does not limit
+connections, so a connection flood degrades peer-to-peer traffic. Quotas only apply to the streams
+that p2pd passes to this process.
 """
 
 from __future__ import annotations
@@ -38,16 +39,16 @@ from decentra.runtime.transport.relay_limits import RelayLimits
 from decentra.runtime.transport.unix_sockets import make_socket_folder
 
 STARTUP_S = 6 * timing.CALL_S
-CONTROL_S = timing.CALL_S  # for a request that p2pd answers without the network
+CONTROL_S = timing.CALL_S  # Timeout for requests that p2pd handles without network access.
 READ_BUFFER_BYTES = 128 << 10
 MAX_DHT_MESSAGE_BYTES = 256 << 10
-MAX_REASON_CHARS = 600  # p2pd names each address that it has tried
+MAX_REASON_CHARS = 600  # p2pd's error messages list every address that it tried.
 MAX_UNADMITTED_STREAMS = 128
 MAX_UNADMITTED_STREAMS_PER_PEER = 16
 
 RELAY_PROTOCOL = "/libp2p/circuit/relay/0.2.0/hop"
-# p2pd obeys a relay's flags only if its start is not interrupted; see `relay.start_relay`. One
-# thread, few garbage collections and coarse timers (50 ms, on Linux) make that likely.
+# p2pd only applies the relay flags if its startup is not preempted (see `relay.start_relay`). A
+# single thread, infrequent garbage collection and coarse timers (50 ms on Linux) make this likely.
 _RELAY_SCRIPT = """
 echo 50000000 2>/dev/null >/proc/self/timerslack_ns
 export GOMAXPROCS=1 GOGC=400
@@ -56,7 +57,7 @@ exec "$@"
 
 _NO_ANSWER = "p2pd does not answer"
 _ADDRESS_ERRORS = (MultiaddrError, ValueError, LookupError)
-# The binary forms of "/p2p" and "/p2p-circuit". p2pd refuses hivemind's encoding of a peer id.
+# Binary encodings of "/p2p" and "/p2p-circuit". p2pd rejects hivemind's encoding of a peer id.
 _P2P_CODE = b"\xa5\x03"
 _CIRCUIT_CODE = b"\xa2\x02"
 
@@ -66,7 +67,7 @@ class Stream:
     """A bidirectional byte stream to another peer.
 
     Attributes:
-        remote_host: Where an inbound stream comes from: the caller's address, or its relay's.
+        remote_host: For an inbound stream, the IP address of the caller or of its relay.
     """
 
     reader: asyncio.StreamReader
@@ -78,7 +79,7 @@ class Stream:
         return not self.writer.is_closing() and not self.reader.at_eof()
 
     def abort(self) -> None:
-        """Closes the stream at once and drops the bytes that were not sent yet."""
+        """Closes the stream immediately and discards any unsent bytes."""
         self.writer.transport.abort()
 
 
@@ -86,14 +87,15 @@ StreamHandler = Callable[[PeerId, Stream], Awaitable[None]]
 
 
 class Daemon:
-    """A running p2pd. Create it with `start`.
+    """A running p2pd process. Use `start` to create an instance.
 
-    Every call has a deadline, and raises `Unreachable` if p2pd or the other peer does not answer.
+    Every request has a timeout and raises `Unreachable` if p2pd or the remote peer does not
+    respond.
 
     Attributes:
-        p2p: hivemind's handle of the process.
-        listen: The listen addresses, with the ports that were chosen for port 0.
-        peer_id: This peer.
+        p2p: hivemind's handle to the process.
+        listen: The listen addresses, with port 0 replaced by the selected port.
+        peer_id: The local peer id.
     """
 
     def __init__(self, p2p: P2P, listen: tuple[str, ...], socket_folder: Path) -> None:
@@ -119,23 +121,25 @@ class Daemon:
         may_route: bool = True,
         relay_limits: RelayLimits | None = None,
     ) -> Daemon:
-        """Starts p2pd. It connects to no bootstrap node yet, because that may be down.
+        """Starts p2pd without connecting to the bootstrap nodes, which may be down.
 
         Args:
-            key_file: This peer's identity.
-            listen: Multiaddresses to listen on. Without any, p2pd only dials out.
-            announce: Multiaddresses that p2pd advertises instead of those it listens on.
-            may_route: Whether others may ask it for addresses. False if they may not reach it.
-            relay_limits: Makes it a relay for anyone. Use `relay.start_relay` for that.
+            key_file: Path to this peer's identity key.
+            listen: Multiaddresses to listen on. If empty, p2pd only makes outbound connections.
+            announce: Multiaddresses to advertise instead of the listen addresses.
+            may_route: Whether other peers may query this daemon for peer addresses. Pass False if
+                the daemon may be unreachable.
+            relay_limits: If set, runs p2pd as a public relay with these limits. Use
+                `relay.start_relay` to ensure that the limits are applied.
 
         Raises:
-            ConfigError: The key or an address cannot be used.
-            PortTaken: Another process listens on one of the ports.
-            Unreachable: p2pd did not start.
+            ConfigError: If the key or an address is invalid.
+            PortTaken: If another process is listening on one of the ports.
+            Unreachable: If p2pd fails to start.
         """
         install_guard()
-        raise_file_limit()  # p2pd inherits the limit
-        load_key(key_file)  # if the file were missing, p2pd would silently make an RSA identity
+        raise_file_limit()  # p2pd inherits the limit.
+        load_key(key_file)  # If the file were missing, p2pd would silently generate an RSA key.
         announced = [parse_multiaddr(text) for text in announce]
         if any(address.port == 0 for address in announced):
             raise ConfigError(f"announced addresses need their port, got {', '.join(announce)}")
@@ -149,7 +153,7 @@ class Daemon:
         return cls(p2p, listen, socket_folder)
 
     async def stop_relaying(self) -> None:
-        """Removes the small relay that every p2pd runs for anyone, whatever its flags say."""
+        """Disables the limited public relay that p2pd always starts regardless of its flags."""
 
         async def refuse(_info: Any, _reader: Any, writer: asyncio.StreamWriter) -> None:
             writer.close()
@@ -159,7 +163,7 @@ class Daemon:
             await self.p2p.remove_binary_stream_handler(RELAY_PROTOCOL)
 
     async def close(self) -> None:
-        """Ends p2pd and removes its sockets. The process is gone when this returns."""
+        """Terminates p2pd, waits for the process to exit and removes its sockets."""
         try:
             await hivemind_internals.stop_p2pd(self.p2p)
         finally:
@@ -172,23 +176,24 @@ class Daemon:
         return hivemind_internals.process_of(self.p2p).pid
 
     async def wait_for_exit(self) -> str:
-        """Waits until the process ends, and returns a sentence that says how."""
+        """Waits for the process to exit and returns a description of its exit status."""
         code = await hivemind_internals.process_of(self.p2p).wait()
         if code < 0:
             return f"p2pd was ended by signal {-code}"
         return f"p2pd ended with status {code}"
 
     def memory_bytes(self) -> int:
-        """Returns the resident memory of the process, or 0 if it has ended."""
+        """Returns the RSS of the process in bytes, or 0 if it has exited."""
         try:
             return int(psutil.Process(self.pid).memory_info().rss)
         except psutil.Error:
             return 0
 
     async def addresses(self, timeout_s: float = CONTROL_S) -> tuple[str, ...]:
-        """Returns the addresses at which others can reach this peer. It doubles as a health check.
+        """Returns the addresses at which this peer can be reached. Also serves as a health check.
 
-        Each ends in `/p2p/PEER`, and loopback comes last. A peer that only dials out has none.
+        Each address ends in `/p2p/PEER`, and loopback addresses are listed last. The result is
+        empty for an outbound-only peer.
         """
         request = p2pd_pb2.Request(type=p2pd_pb2.Request.IDENTIFY)
         response = await self._request(request, timeout_s, _NO_ANSWER)
@@ -205,9 +210,9 @@ class Daemon:
     # ---------------------------------------------------------------- other peers
 
     async def connect(self, peer: PeerId, addresses: Sequence[str], timeout_s: float) -> None:
-        """Connects to `peer`, or returns at once if it is connected.
+        """Connects to `peer`, or returns immediately if it is already connected.
 
-        Without `addresses`, p2pd asks its other peers for them.
+        If `addresses` is empty, p2pd queries its other peers for the addresses.
         """
         addresses = dialable(peer, addresses)
         connect = p2pd_pb2.ConnectRequest(
@@ -222,7 +227,7 @@ class Daemon:
         await self._request(request, timeout_s, failure)
 
     async def connect_through(self, relay: PeerId, peer: PeerId, timeout_s: float) -> None:
-        """Connects to `peer` through a relay that is connected already."""
+        """Connects to `peer` through a relay that is already connected."""
         relay_id = peer_id_bytes(relay)
         circuit = _P2P_CODE + bytes([len(relay_id)]) + relay_id + _CIRCUIT_CODE
         connect = p2pd_pb2.ConnectRequest(
@@ -232,13 +237,13 @@ class Daemon:
         await self._request(request, timeout_s, "the peer does not answer")
 
     async def disconnect(self, peer: PeerId) -> None:
-        """Ends all connections to `peer`, with their streams."""
+        """Closes all connections and streams to `peer`."""
         disconnect = p2pd_pb2.DisconnectRequest(peer=peer_id_bytes(peer))
         request = p2pd_pb2.Request(type=p2pd_pb2.Request.DISCONNECT, disconnect=disconnect)
         await self._request(request, CONTROL_S, _NO_ANSWER)
 
     async def connections(self) -> dict[PeerId, Route]:
-        """Returns the kind of connection that a new stream takes to each connected peer."""
+        """Returns the route (direct or relayed) that a new stream would use, per connected peer."""
         routes: dict[PeerId, Route] = {}
         for info in await self._list_peers():
             peer = PeerId(PeerID(info.id).to_base58())
@@ -249,15 +254,15 @@ class Daemon:
         return routes
 
     async def peers(self) -> frozenset[PeerId]:
-        """Returns the peers that are connected now."""
+        """Returns the currently connected peers."""
         infos = await self._list_peers()
         return frozenset(PeerId(PeerID(info.id).to_base58()) for info in infos)
 
     async def address_of(self, peer: PeerId) -> str:
-        """Returns the address of a connected peer as budgets count it.
+        """Returns the IP address of a connected peer, normalised for use as a quota key.
 
         Raises:
-            Unreachable: The peer is not connected.
+            Unreachable: If the peer is not connected.
         """
         infos = await self._list_peers()
         wanted_id = peer_id_bytes(peer)
@@ -274,7 +279,7 @@ class Daemon:
     # ---------------------------------------------------------------- streams
 
     async def open_stream(self, peer: PeerId, protocol: str, timeout_s: float) -> Stream:
-        """Opens a stream to the handler that `peer` has for `protocol`. The caller closes it."""
+        """Opens a stream to the `protocol` handler of `peer`. The caller must close the stream."""
         stream_open = p2pd_pb2.StreamOpenRequest(
             peer=peer_id_bytes(peer), proto=[protocol], timeout=max(1, int(timeout_s))
         )
@@ -284,10 +289,10 @@ class Daemon:
         return stream
 
     async def serve(self, protocol: str, handler: StreamHandler) -> None:
-        """Passes each inbound stream of `protocol` to `handler`, until the daemon ends.
+        """Passes each inbound stream of `protocol` to `handler` until the daemon exits.
 
-        libp2p authenticates the peer id that `handler` gets. The stream counts as a stranger's
-        until `exempt` is called for it.
+        The peer id passed to `handler` is authenticated by libp2p. The limits for unauthenticated
+        streams apply until `exempt` is called for the stream.
         """
 
         async def handle(
@@ -305,7 +310,7 @@ class Daemon:
             await self.p2p.add_binary_stream_handler(protocol, handle)
 
     def exempt(self, stream: Stream) -> None:
-        """Frees one inbound stream from strangers' limits, because its handler has its own."""
+        """Removes the default limits from an inbound stream whose handler enforces its own."""
         self._unadmitted_streams.discard(stream)
 
     # ---------------------------------------------------------------- the control socket
@@ -330,7 +335,7 @@ class Daemon:
                 if response.type == p2pd_pb2.Response.ERROR:
                     raise P2PDaemonError(response.error.msg)
             except BaseException:
-                # This includes cancellation: an abandoned control connection would stay open.
+                # Also close on cancellation, or the control connection would leak.
                 writer.transport.abort()
                 raise
             return response, Stream(reader, writer)
@@ -375,7 +380,7 @@ async def _start_p2pd(
 
 @asynccontextmanager
 async def _p2pd_call(failure: str, timeout_s: float) -> AsyncIterator[None]:
-    """Sets a deadline, and turns errors into an `Unreachable` that starts with `failure`."""
+    """Applies a timeout and converts errors to `Unreachable`, with `failure` as message prefix."""
     try:
         async with asyncio.timeout(timeout_s):
             yield
@@ -387,7 +392,7 @@ async def _p2pd_call(failure: str, timeout_s: float) -> AsyncIterator[None]:
 
 
 def _encode_addresses(texts: Sequence[str]) -> list[bytes]:
-    """Returns untrusted addresses in libp2p's binary form, except for those that it refuses."""
+    """Encodes untrusted addresses in libp2p's binary format, skipping invalid addresses."""
     encoded = []
     for text in texts:
         with suppress(*_ADDRESS_ERRORS):
@@ -396,7 +401,7 @@ def _encode_addresses(texts: Sequence[str]) -> list[bytes]:
 
 
 def _host_of(remote: Multiaddr) -> str:
-    """Returns the IP address with which a connection's address begins, or "" if it has none."""
+    """Returns the leading IP address of a multiaddress, or "" if it does not start with one."""
     try:
         first = str(remote.split(maxsplit=1)[0])
     except _ADDRESS_ERRORS:
@@ -408,12 +413,12 @@ def _host_of(remote: Multiaddr) -> str:
 def _is_circuit(encoded: bytes) -> bool:
     try:
         return any(protocol.name == "p2p-circuit" for protocol in Multiaddr(encoded).protocols())
-    except _ADDRESS_ERRORS:  # p2pd knows more transports than hivemind does
+    except _ADDRESS_ERRORS:  # p2pd supports transports that hivemind cannot parse.
         return False
 
 
 def peer_id_bytes(peer: PeerId) -> bytes:
-    """Returns a peer id as libp2p's messages have it."""
+    """Returns the binary encoding of a peer id that is used in libp2p messages."""
     try:
         return bytes(PeerID.from_base58(peer).to_bytes())
     except ValueError:

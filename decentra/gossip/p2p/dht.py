@@ -1,7 +1,7 @@
-"""hivemind's DHT protocol with a budget for what other nodes store here, ask for and announce.
+"""Extends hivemind's DHT protocol with limits on storage, lookups and routing table size.
 
-Any node may use the DHT, so every sender counts as a stranger. Records that this node publishes
-itself are outside of the budget.
+Any node may use the DHT, so every sender is treated as untrusted. The limits do not apply to
+records that this node publishes itself.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from decentra.ids import PeerId
 from decentra.protocol import timing
 from decentra.runtime.transport.budget import Budget
 
-MAX_RECORDS = 2048  # with `guard.MAX_RECORD_BYTES` each, 4 MB in all
-MAX_RECORDS_PER_ADDRESS = 32  # too few to fill a key
+MAX_RECORDS = 2048  # About 4 MB in total at `guard.MAX_RECORD_BYTES` per record.
+MAX_RECORDS_PER_ADDRESS = 32  # Low enough that one address cannot fill all subkeys of a key.
 MAX_UNFINISHED_STORES = 16
 MAX_ROUTES = 1024
-# An answer up to this size is always sent. Larger ones share a budget for each time window.
+# Responses up to this size are always sent. Larger responses are rate-limited per time window.
 SMALL_ANSWER_BYTES = 8 << 10
 ANSWER_WINDOW_S = timing.CALL_S
 MAX_ANSWER_BYTES = 2 << 20
@@ -39,7 +39,7 @@ MAX_ANSWER_BYTES_PER_PEER = 256 << 10
 
 
 def node_id_of(peer: PeerId) -> DHTID:
-    """Returns the one DHT id that `peer` may have."""
+    """Returns the DHT node id derived from `peer`, which is the only id that the peer may use."""
     return DHTID.generate(source=peer)
 
 
@@ -47,18 +47,18 @@ async def start_dht(daemon: Daemon, validator: RecordValidator, *, is_client: bo
     """Returns a hivemind `DHTNode` that runs on `daemon`.
 
     Args:
-        daemon: Carries the DHT's calls.
-        validator: Signs and checks records.
-        is_client: Whether the node only queries the DHT, and stores nothing for others.
+        daemon: The libp2p daemon that transports the DHT calls.
+        validator: Validator that signs and verifies records.
+        is_client: Whether the node only queries the DHT and does not store records for other nodes.
     """
     dht = await hivemind_internals.create_dht_node(
         DHTNode,
         DHTProtocol,
         p2p=daemon.p2p,
-        node_id=node_id_of(daemon.peer_id),  # stable across restarts, so others keep their routes
+        node_id=node_id_of(daemon.peer_id),  # A stable id keeps remote routes valid after restarts.
         client_mode=is_client,
         record_validator=validator,
-        # A cached list of records would hide new ones until it expires.
+        # A cached record list would hide new records until the cache entry expires.
         cache_locally=False,
         cache_nearest=0,
         cache_on_store=False,
@@ -71,11 +71,11 @@ async def start_dht(daemon: Daemon, validator: RecordValidator, *, is_client: bo
 
 
 class DHTNode(node.DHTNode):  # type: ignore[misc]
-    """Searches for the nodes near a key without downloading the key's records.
+    """A DHT node that finds the nodes nearest to a key without downloading the key's records.
 
-    A node answers a search with all records of that key. So a peer that stores its own record would
-    get those of all peers from every node that it asks. The id beside the key has the same nearest
-    nodes, and no records.
+    Nodes respond to a search with all records stored under the key, so a peer publishing its own
+    record would download every peer's record from each node that it queries. This class instead
+    searches for an adjacent id, which has the same nearest nodes but no records.
     """
 
     async def find_nearest_nodes(
@@ -95,17 +95,19 @@ class DHTNode(node.DHTNode):  # type: ignore[misc]
 
 
 def _beside(key: DHTID) -> DHTID:
-    """Returns the id that differs in the last bit. Applied twice, it returns `key`."""
+    """Returns `key` with its lowest bit flipped. This function is its own inverse."""
     return DHTID(key ^ 1)
 
 
 class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
-    """Answers the DHT calls of other nodes within this module's limits.
+    """Serves DHT calls from other nodes, subject to the limits defined in this module.
 
-    It keeps the name of its base class, from which hivemind derives the method names on the wire.
+    The class must have the same name as its base class, because hivemind derives the RPC method
+    names from the class name.
 
     Attributes:
-        address_of: Returns a connected peer's address. Nothing is stored until it is set.
+        address_of: Function that returns a connected peer's address. Store requests are rejected
+            until this attribute is set.
     """
 
     def __init__(self, **options: Any) -> None:
@@ -116,7 +118,7 @@ class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
             max_items=MAX_RECORDS,
             max_per_holder=MAX_RECORDS_PER_ADDRESS,
             deadline_s=MAX_TTL_S + CLOCK_SLACK_S,
-            grace_s=math.inf,  # a flood must not push out the records that were there before
+            grace_s=math.inf,  # A flood of new records must not evict existing records.
         )
         self._num_unfinished_stores = 0
         self._answered_bytes = Counter[PeerID]()
@@ -125,7 +127,7 @@ class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
     async def rpc_ping(
         self, request: dht_pb2.PingRequest, context: P2PContext
     ) -> dht_pb2.PingResponse:
-        request.validate = False  # validation would make this node call back and wait
+        request.validate = False  # Validation would make this node dial back and wait.
         return await super().rpc_ping(request, context)
 
     async def rpc_store(
@@ -163,20 +165,20 @@ class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
         self, node_id: DHTID | None, peer_id: PeerID, responded: bool = True
     ) -> None:
         if responded and node_id != node_id_of(PeerId(peer_id.to_base58())):
-            return  # with ids of its choice, one peer could fill the table
+            return  # A peer that could choose arbitrary ids could fill the routing table.
         await super().update_routing_table(node_id, peer_id, responded)
         table = self.routing_table
         if len(table.uid_to_peer_id) > MAX_ROUTES:
-            # Buckets are bounded, but their lists of replacements are not.
+            # Buckets are bounded, but their replacement lists are not.
             for bucket in table.buckets:
                 for replacement_id in list(bucket.replacement_nodes):
                     del table[replacement_id]
 
     def _validate_dictionary(self, key_bytes: bytes, dictionary: DictionaryDHTValue) -> bool:
-        """Removes the invalid records from another node's answer. Returns whether any are left.
+        """Removes invalid records from a response and returns whether any records remain.
 
-        hivemind would drop the whole answer. But an honest node may hold a stranger's record that
-        is invalid here, for example because their clocks differ.
+        hivemind would discard the entire response. However, a correct node may store a third-party
+        record that fails validation locally, for example because of clock skew.
         """
         for subkey, (value, expires_at_s) in list(dictionary.items()):
             record = DHTRecord(key_bytes, self.serializer.dumps(subkey), value, expires_at_s)
@@ -193,7 +195,7 @@ class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
             yield DHTRecord(record.key, self.serializer.dumps(subkey), value, expires_at_s)
 
     def _store_all(self, records: Iterator[DHTRecord], address: str) -> bool:
-        """Stores records until one is refused, and returns whether all were stored."""
+        """Stores records until one is rejected, and returns whether all were stored."""
         for record in records:
             is_stored = self._store(record, address)
             if not is_stored:
@@ -208,7 +210,7 @@ class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
         present = self._subkeys_of(key).get(subkey)
         if present is not None and present.expiration_time >= record.expiration_time:
             return False
-        # A record stays in the budget of its first sender, so no other node can get it evicted.
+        # A record stays charged to its first sender, so other nodes cannot cause its eviction.
         place = (key, subkey)
         has_room = self._records.renew(place)
         if not has_room:
@@ -246,6 +248,6 @@ class DHTProtocol(protocol.DHTProtocol):  # type: ignore[misc]
 
 
 def _compact(storage: Any) -> None:
-    """Drops the heap entries that hivemind keeps for replaced values until they expire."""
+    """Removes the stale heap entries that hivemind retains for overwritten values until expiry."""
     if len(storage.expiration_heap) > 2 * len(storage.key_to_heap):
         storage.expiration_heap = sorted(storage.key_to_heap.values())

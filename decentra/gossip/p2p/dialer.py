@@ -1,12 +1,13 @@
-"""Connects to peers: directly if either side has an open port, and else through a relay.
+"""Connects to peers directly if either side has an open port, and otherwise through a relay.
 
-    1. Dial the peer's own addresses.
-    2. If none answers, dial it through a relay.
-    3. Ask it to call back. If it reaches this machine, it replaces the relayed connection by a
-       direct one. That happens before the connection is used, because its streams end with it.
+    1. Dial the peer's direct addresses.
+    2. If no address responds, connect to the peer through a relay.
+    3. Ask the peer to dial back. If it can reach this machine, it replaces the relayed connection
+       with a direct connection. This happens before any streams are opened, because closing the
+       relayed connection would also close its streams.
 
-p2pd backs off from an address that has failed, for up to 5 minutes. So it is only asked to dial
-what has just answered a probe.
+The libp2p daemon (p2pd) backs off from a failed address for up to 5 minutes, so addresses are
+checked with a TCP probe before p2pd dials them.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ from decentra.runtime.transport.reach import Scope, scope_of, widest_scope
 from decentra.runtime.transport.streams import accepts_connections
 
 CALL_BACK_PROTOCOL = "/decentra/call-back"
-PROBE_S = timing.DIAL_S / 2  # enough to send a lost first packet again
-LOCAL_PROBE_S = PROBE_S / 5  # a private address answers quickly or not at all
+PROBE_S = timing.DIAL_S / 2  # Long enough to retransmit a lost SYN packet.
+LOCAL_PROBE_S = PROBE_S / 5  # A private address responds quickly or not at all.
 POLL_S = PROBE_S / 50
 MAX_RELAYS_PER_PEER = 4
 MAX_CALL_BACK_ADDRESSES = 4
@@ -42,22 +43,22 @@ MAX_REQUEST_BYTES = 2048
 _YES = b"y"
 _NO = b"n"
 
-# A lookup cannot be cancelled. In the loop's own threads, a stranger's slow names would hold up
-# this node's lookups and its work on disk.
+# DNS lookups cannot be cancelled. Lookups for unauthenticated callers use a separate thread pool,
+# because in the default pool they could block this node's own lookups and disk I/O.
 _STRANGERS_LOOKUPS = ThreadPoolExecutor(max_workers=2, thread_name_prefix="call-back")
 
 
 class BackingOff(Unreachable):
-    """A port is open, but p2pd does not dial it yet because it has failed before."""
+    """Raised when a port is open but p2pd is still backing off after an earlier failed dial."""
 
 
 class Dialer:
-    """Makes the connections of one node.
+    """Establishes the outbound connections of one node.
 
     Args:
-        daemon: Returns the node's current p2pd.
-        relays: This peer's relays. The other peers of its run probably use them too.
-        own_addresses: Returns this peer's addresses.
+        daemon: Function that returns the node's current p2pd.
+        relays: This peer's relays, which the other peers in the run are likely to use as well.
+        own_addresses: Function that returns this peer's addresses.
     """
 
     def __init__(
@@ -76,15 +77,15 @@ class Dialer:
         return self._current_daemon()
 
     async def connect(self, peer: PeerId, addresses: Sequence[str], timeout_s: float) -> None:
-        """Connects to `peer`, or returns at once if it is connected.
+        """Connects to `peer`, or returns immediately if it is already connected.
 
         Args:
-            peer: The peer.
-            addresses: Its direct and relayed addresses, untrusted.
-            timeout_s: The deadline of each step.
+            peer: The peer to connect to.
+            addresses: The peer's direct and relayed addresses, treated as untrusted input.
+            timeout_s: Timeout in seconds for each connection step.
 
         Raises:
-            Unreachable: The peer answers neither directly nor through a relay.
+            Unreachable: If the peer cannot be reached directly or through a relay.
         """
         relays = self._relays_to(peer, addresses)
         if not relays:
@@ -95,10 +96,10 @@ class Dialer:
                 await self._dial(peer, addresses, relays, timeout_s)
 
     async def connect_to_relay(self, relay: Address, timeout_s: float) -> None:
-        """Connects to a relay, or returns at once if it is connected.
+        """Connects to a relay, or returns immediately if it is already connected.
 
         Raises:
-            Unreachable: It does not answer.
+            Unreachable: If the relay does not respond.
         """
         assert relay.peer is not None
         if relay.peer not in await self._daemon.connections():
@@ -107,7 +108,8 @@ class Dialer:
     async def may_answer(self, peer: PeerId, addresses: Sequence[str]) -> bool:
         """Returns whether a peer is connected or has an open port.
 
-        After a failed dial, p2pd asks all its peers for other addresses. This check does not.
+        A failed dial makes p2pd query all its peers for other addresses. This check avoids that
+        traffic.
         """
         if peer in await self._daemon.connections():
             return True
@@ -134,7 +136,7 @@ class Dialer:
             was_backing_off = isinstance(error, BackingOff)
 
         await self._dial_through_any(peer, relays, timeout_s)
-        if was_backing_off:  # any connection to the peer ends the backoff
+        if was_backing_off:  # Any connection to the peer clears the backoff.
             await self._switch_to_direct(peer, addresses, timeout_s)
         elif await self.is_reached_by(peer, timeout_s):
             await self._wait_for_call_back(peer, timeout_s)
@@ -166,26 +168,29 @@ class Dialer:
                 await self._daemon.connect_through(relay.peer, peer, timeout_s)
                 return
             except Unreachable as error:
-                reasons.append(f"the relay {relay.dial} does not lead to {short(peer)} ({error})")
+                reasons.append(f"the relay {relay.dial} cannot reach {short(peer)} ({error})")
         raise Unreachable("; ".join(reasons))
 
     async def _switch_to_direct(
         self, peer: PeerId, addresses: Sequence[str], timeout_s: float
     ) -> None:
-        """Replaces a relayed connection. p2pd makes no second one beside it, so that ends first."""
+        """Replaces a relayed connection with a direct connection.
+
+        The relayed connection is closed first because p2pd does not dial a connected peer.
+        """
         routes = await self._daemon.connections()
         if routes.get(peer) is Route.DIRECT:
             return
         await self._daemon.disconnect(peer)
-        with suppress(Unreachable):  # the side that wanted the connection uses the relay again
+        with suppress(Unreachable):  # On failure, the initiating peer falls back to the relay.
             await self._daemon.connect(peer, addresses, timeout_s)
 
-    # ---------------------------------------------------------------- calling back
+    # ---------------------------------------------------------------- dial-back
 
     async def is_reached_by(self, peer: PeerId, timeout_s: float) -> bool:
-        """Returns whether a connected peer or relay finds a port of this peer open.
+        """Returns whether a connected peer or relay can reach one of this peer's ports.
 
-        If the connection is relayed, the other side then calls back.
+        If the check succeeds and the connection is relayed, the remote peer dials back directly.
         """
         addresses = dialable(self._daemon.peer_id, self._own_addresses())
         if not addresses:
@@ -213,7 +218,10 @@ class Dialer:
                     await asyncio.sleep(POLL_S)
 
     async def answer_call_back(self, peer: PeerId, stream: Stream, timeout_s: float) -> None:
-        """Answers `is_reached_by`. Anyone may ask, so the stream keeps a stranger's deadline."""
+        """Handles a remote `is_reached_by` request by probing the caller and dialling back.
+
+        Any node may send this request, so the timeout for unauthenticated streams still applies.
+        """
         try:
             request = await stream.reader.readuntil(b"\n")
         except asyncio.LimitOverrunError:
@@ -225,15 +233,15 @@ class Dialer:
         stream.writer.write(_YES if is_open else _NO)
         if not is_open:
             return
-        await stream.reader.read(1)  # the caller closes the stream once it has the answer
+        await stream.reader.read(1)  # The caller closes the stream after reading the response.
         async with self._lock_of(peer):
             await self._switch_to_direct(peer, [address.dial for address in addresses], timeout_s)
 
     def _scopes_to_probe(self, caller_host: str) -> set[Scope]:
-        """Returns where a caller may have ports probed, without scanning a private network."""
+        """Returns the scopes that a caller may probe, to prevent scans of private networks."""
         endpoints = [*self._own_addresses(), *map(str, self._relays)]
         if widest_scope(endpoints) is Scope.INTERNET:
-            # Behind a tunnel or a container's proxy, strangers seem to come from a private address.
+            # Behind a tunnel or container proxy, external callers appear to have private addresses.
             return {Scope.INTERNET}
         return {Scope.INTERNET, _scope_of_caller(caller_host)}
 
@@ -257,7 +265,7 @@ async def _any_is_open(addresses: Sequence[Address]) -> bool:
 
 
 async def _addresses_within(scopes: set[Scope], texts: Sequence[str]) -> list[Address]:
-    """Resolves a caller's addresses, and returns the first few that lie in one of the scopes."""
+    """Resolves addresses and returns up to `MAX_CALL_BACK_ADDRESSES` that lie within `scopes`."""
     addresses = []
     for text in texts:
         address = await _resolve(parse_multiaddr(text))
@@ -270,7 +278,7 @@ def _scope_of_caller(host: str) -> Scope:
     try:
         ipaddress.ip_address(host)
     except ValueError:
-        return Scope.INTERNET  # p2pd knows a relay by its name only
+        return Scope.INTERNET  # p2pd reports only a host name for the relay, not an IP address.
     return scope_of(host)
 
 

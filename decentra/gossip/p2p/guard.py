@@ -1,8 +1,8 @@
 """Limits the size, nesting and lifetime of DHT values, so that they cannot crash the process.
 
-hivemind unpacks a tuple (msgpack extension type 0x40) by calling the unpacker recursively, without
-a limit. Every level takes a large piece of the C stack, so about 200 levels, less than 1 kB on the
-wire, end the process with SIGSEGV.
+hivemind deserializes tuples (msgpack extension type 0x40) by calling the unpacker recursively
+without a depth limit. Each level uses a large amount of C stack, so about 200 levels (less than
+1 kB on the wire) overflow the stack and crash the process with SIGSEGV.
 """
 
 from __future__ import annotations
@@ -25,30 +25,31 @@ from decentra.protocol.auth.keys import SIGNATURE_BYTES, Keypair, is_signed
 
 MAX_EXT_DEPTH = 8
 MAX_SUBKEYS = 128  # per DHT key
-MAX_STORED_BYTES = 128 << 10  # per DHT key, subkeys included
-MAX_RECORD_BYTES = 2 << 10  # key, subkey and value
+MAX_STORED_BYTES = 128 << 10  # per DHT key, including subkeys
+MAX_RECORD_BYTES = 2 << 10  # Combined size of the key, subkey and value.
 MAX_TTL_S = timing.EXPIRY_S
-CLOCK_SLACK_S = timing.EXPIRY_S / 10  # a storing node's clock may be behind the publisher's
-PUBLISHER_PREFIX = b"by:"  # in a subkey, before the public key of the only node that may store
+CLOCK_SLACK_S = timing.EXPIRY_S / 10  # A storing node's clock may lag behind the publisher's.
+PUBLISHER_PREFIX = b"by:"  # Subkey prefix, followed by the public key of the only allowed writer.
 RECORD_PURPOSE = "dht-record"
 
-_unpacking = threading.local()  # `depth` counts the extensions that this thread is inside of
+_unpacking = threading.local()  # `depth` is the current thread's extension nesting depth.
 
 
 @cache
 def install_guard() -> None:
-    """Patches hivemind for this process. Call it before a DHT node starts; repeats do nothing.
+    """Patches hivemind in this process to enforce the limits on DHT values.
 
-    Afterwards hivemind's unpacker raises `RejectedPayload` for extensions that nest deeper than
-    `MAX_EXT_DEPTH`, and a full DHT key accepts no new subkeys.
+    After patching, hivemind's unpacker raises `RejectedPayload` for extensions nested deeper than
+    `MAX_EXT_DEPTH`, and a full DHT key rejects new subkeys. This function is idempotent and must
+    be called before starting a DHT node.
     """
     _guard_unpacker()
     _guard_storage()
-    # hivemind rejects DNS names with underscores, although resolvers accept them. `address` checks
-    # every name instead, both outbound and inbound.
+    # hivemind rejects DNS names with underscores, although resolvers accept them. The `address`
+    # module validates all inbound and outbound names instead.
     domain.to_bytes = lambda _kind, name: name.encode("ascii")
     domain.to_string = lambda _kind, name: name.decode("ascii")
-    # hivemind would print to the terminal. This leaves its messages to the root logger.
+    # Send hivemind's log messages to the root logger instead of printing them to the terminal.
     use_hivemind_log_handler("nowhere")
 
 
@@ -80,7 +81,7 @@ def _guard_storage() -> None:
         stored = self.get(key)
         has_subkeys = stored is not None and isinstance(stored.value, DictionaryDHTValue)
         if has_subkeys and not _has_room(stored.value, subkey, value):
-            return False  # nothing is evicted, so a flood of strangers cannot push out a peer
+            return False  # Rejecting instead of evicting protects existing records from a flood.
         return bool(store_subkey(self, key, subkey, value, expiration_time))
 
     DHTLocalStorage.store_subkey = bounded_store_subkey
@@ -97,23 +98,23 @@ def _has_room(subkeys: DictionaryDHTValue, subkey: Any, value: bytes) -> bool:
 
 
 def publisher_of(subkey: object) -> bytes | None:
-    """Returns the public key that a subkey names, or None if anyone may write under it."""
+    """Returns the public key embedded in a subkey, or None if any node may write to the subkey."""
     if isinstance(subkey, bytes) and subkey.startswith(PUBLISHER_PREFIX):
         return subkey.removeprefix(PUBLISHER_PREFIX)
     return None
 
 
 class RecordValidator(RecordValidatorBase):  # type: ignore[misc]
-    """Signs and checks records with the identities of their publishers, and limits them.
+    """Signs and verifies records with their publishers' identity keys, and enforces record limits.
 
-    hivemind's own validator makes a new RSA key in each process. A restarted peer could not
-    replace its record then, and each record would be three times as large.
+    hivemind's built-in validator generates a new RSA key in each process, which would prevent a
+    restarted peer from replacing its record and would triple the record size.
 
     Args:
-        key: This node's identity.
+        key: This node's identity key pair.
 
     Attributes:
-        subkey: The subkey under which only this node can store.
+        subkey: The subkey that only this node can write to.
     """
 
     def __init__(self, key: Keypair) -> None:
@@ -121,7 +122,7 @@ class RecordValidator(RecordValidatorBase):  # type: ignore[misc]
         self._key = key
 
     def sign_value(self, record: DHTRecord) -> bytes:
-        """Returns the value, followed by a signature if the subkey is this node's."""
+        """Returns the value, with a signature appended if the subkey belongs to this node."""
         value: bytes = record.value
         if _publisher_of(record) != self._key.public:
             return value
@@ -133,21 +134,21 @@ class RecordValidator(RecordValidatorBase):  # type: ignore[misc]
         return value if _publisher_of(record) is None else value[:-SIGNATURE_BYTES]
 
     def validate(self, record: DHTRecord) -> bool:
-        """Returns whether the record is within the limits, and signed if its subkey has a key."""
-        # Keys are stored as numbers, so one of another length would be filed under a different key.
+        """Returns whether a record is within the limits and has a valid signature, if required."""
+        # Keys are stored as integers, so a key with the wrong length would alias another key.
         if len(record.key) != DHTID.HASH_NBYTES:
             return False
         if len(record.key) + len(record.subkey) + len(record.value) > MAX_RECORD_BYTES:
             return False
         latest_expiry_s = time.time() + MAX_TTL_S + CLOCK_SLACK_S
-        if not record.expiration_time <= latest_expiry_s:  # this form also rejects NaN
+        if not record.expiration_time <= latest_expiry_s:  # The negated form also rejects NaN.
             return False
         try:
             # A value without a subkey would replace the records of all publishers.
             subkey = MSGPackSerializer.loads(record.subkey)
-            # One unreadable value would make hivemind fail every lookup of its key.
+            # A single unparsable value would make every hivemind lookup of this key fail.
             value = MSGPackSerializer.loads(self.strip_value(record))
-        except Exception:  # hostile bytes can make the parser raise anything
+        except Exception:  # Malicious input can make the parser raise any exception.
             return False
         if not isinstance(subkey, bytes) or not isinstance(value, bytes):
             return False

@@ -1,15 +1,17 @@
-"""Every use of hivemind's private parts, with its reason. Check them when hivemind is upgraded.
+"""Wraps and documents all uses of hivemind's private API. Review these when upgrading hivemind.
 
-The functions of this module cover the p2pd process and the DHT node. The other uses are:
+The functions in this module manage the libp2p daemon (p2pd) and the DHT node. The private API is
+also used in the following places:
 
-- `gossip/__init__.py` registers the `hivemind` package, and puts off its `__init__`. That
-  would load an averager, an optimizer and scipy, which are unused and slow every process's start.
+- `gossip/__init__.py` registers the `hivemind` package but defers its `__init__`, which would
+  slow down startup by importing an unused averager, an optimizer and scipy.
 - `guard.install_guard` wraps `MSGPackSerializer._decode_ext_types` and
-  `DHTLocalStorage.store_subkey`, which have no limits on hostile input. It also replaces the
+  `DHTLocalStorage.store_subkey`, which do not limit malicious input. It also replaces the
   multiaddress codec for DNS names, which rejects names with underscores.
-- `dht.DHTProtocol` edits the routing table and the storage's `expiration_heap`, which otherwise
-  grow without a bound. It overrides `_validate_dictionary`, where one bad record hides all others.
-- `dht.DHTNode` relies on `store_many` searching with `find_nearest_nodes`.
+- `dht.DHTProtocol` prunes the routing table and the storage's `expiration_heap`, which would
+  otherwise grow without bound. It also overrides `_validate_dictionary`, which would discard all
+  records if one record is invalid.
+- `dht.DHTNode` relies on `store_many` calling `find_nearest_nodes` for its search.
 """
 
 from __future__ import annotations
@@ -34,9 +36,9 @@ async def start_p2pd(
 ) -> P2P:
     """Starts p2pd like `P2P.create(**options)`, with its Unix sockets in `socket_folder`.
 
-    hivemind has no option for that folder, for further `flags` of p2pd, or for a `launcher`
-    that executes it. It also leaves the process of a failed start to the garbage collector, so this
-    function keeps the half-built object and ends its process.
+    hivemind does not have options for the socket folder, additional p2pd `flags`, or a `launcher`
+    command prefix. After a failed start, it also leaves the subprocess to the garbage collector, so
+    this function tracks the partially initialised object and terminates the subprocess.
     """
     _start_p2pd_in_own_session()
     instances: list[P2P] = []
@@ -62,10 +64,11 @@ async def start_p2pd(
 
 
 def _start_p2pd_in_own_session() -> None:
-    """Keeps Ctrl-C in a terminal from ending p2pd before this peer has left the run cleanly.
+    """Patches hivemind to start p2pd in a new session, so that p2pd does not receive Ctrl-C.
 
-    hivemind takes no options for the subprocess, so its module gets a copy of `asyncio` that adds
-    one. p2pd still ends with its parent.
+    The peer needs p2pd to leave the run cleanly. hivemind does not accept subprocess options, so
+    its `asyncio` reference is replaced with a copy that passes `start_new_session=True`. p2pd
+    still exits when its parent process exits.
     """
     subprocess = SimpleNamespace(**vars(asyncio.subprocess))
     subprocess.create_subprocess_exec = partial(
@@ -77,13 +80,13 @@ def _start_p2pd_in_own_session() -> None:
 
 
 def process_of(p2p: P2P) -> asyncio.subprocess.Process:
-    """Returns the p2pd process, which hivemind offers no way to watch."""
+    """Returns the p2pd subprocess, which hivemind does not expose publicly."""
     process: asyncio.subprocess.Process = p2p._child
     return process
 
 
 async def stop_p2pd(p2p: P2P) -> None:
-    """Ends p2pd, by force if necessary. Unlike `P2P.shutdown`, it also works if p2pd is frozen."""
+    """Terminates p2pd, killing it after a timeout. Unlike `P2P.shutdown`, this handles a hang."""
     process = p2p._child
     listen_task = p2p._listen_task
     p2p._terminate()
@@ -97,14 +100,14 @@ async def stop_p2pd(p2p: P2P) -> None:
             process.kill()
         await process.wait()
     finally:
-        # If the garbage collector closed the output pipe, it would complain about a closed loop.
+        # Close the output pipe now, or the garbage collector would warn about a closed event loop.
         process._transport.close()
         if listen_task is not None:
             await asyncio.wait({listen_task}, timeout=TERMINATE_S)
 
 
 def forget_cancelled_calls(p2p: P2P) -> None:
-    """Frees the DHT calls that their callers cancelled, which hivemind would keep for ever."""
+    """Releases the handler tasks of cancelled DHT calls, which hivemind would otherwise leak."""
     tasks = p2p._client.control._handler_tasks
     finished_ids = [call_id for call_id, task in tasks.items() if task.done()]
     for call_id in finished_ids:
@@ -112,15 +115,16 @@ def forget_cancelled_calls(p2p: P2P) -> None:
 
 
 async def create_dht_node(node_class: Any, protocol_class: type, **options: Any) -> Any:
-    """Returns `node_class.create(**options)` with another protocol, which is no option there."""
+    """Returns `node_class.create(**options)` after patching hivemind to use `protocol_class`."""
     hivemind_node.DHTProtocol = protocol_class
     return await node_class.create(**options)
 
 
 def abandon_dht_node(dht: Any) -> None:
-    """Stops a DHT node without talking to p2pd.
+    """Stops a DHT node without communicating with p2pd.
 
-    `DHTNode.shutdown` needs a live p2pd, and only removes handlers that end with p2pd anyway.
+    `DHTNode.shutdown` requires a running p2pd, and only removes handlers that are discarded anyway
+    when p2pd exits.
     """
     dht.is_alive = False
     if dht.cache_refresh_task is not None:

@@ -1,8 +1,10 @@
-"""This peer's node in the p2p network: one p2pd and one DHT node, supervised.
+"""The local p2p node, which supervises one libp2p daemon (p2pd) and one DHT node.
 
-Background tasks run while the node is open. One restarts p2pd when it dies, freezes, grows too
-large or reaches no peer. One pings known peers to keep the node attached to the network. One renews
-the node's reservations at its relays.
+While the node is open, background tasks do the following:
+
+- Restart p2pd if it crashes, hangs, uses too much memory or cannot reach any peer.
+- Ping known peers to keep the node attached (connected) to the network.
+- Renew the node's relay reservations.
 """
 
 from __future__ import annotations
@@ -41,30 +43,30 @@ from decentra.protocol.timing import CALL_S, DIAL_S, EXPIRY_S, FIRST_BACKOFF_S, 
 from decentra.runtime.system import EventSink, backoff
 from decentra.runtime.transport.relay_limits import RelayLimits
 
-MAX_CLOCK_SKEW_S = 3.0  # DHT nodes refuse a peer whose clock differs more
+MAX_CLOCK_SKEW_S = 3.0  # DHT nodes reject peers with a larger clock skew.
 MIN_WELL_CONNECTED_PEERS = 2
-# p2pd takes 62 MB when idle. Only a restart bounds what strangers make it hold.
+# p2pd uses 62 MB when idle. Untrusted peers can grow its memory, which only a restart releases.
 MAX_DAEMON_MEMORY_BYTES = 512 << 20
-MAX_RENEW_S = 300.0  # p2pd's longest backoff
+MAX_RENEW_S = 300.0  # Equals p2pd's maximum dial backoff.
 
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """The intervals and deadlines of a node's supervision.
+    """Intervals and timeouts for supervising a node, in seconds.
 
     Attributes:
-        ping_s: The interval and the deadline of health checks of p2pd. It is also the interval of
-            pings to known peers while few peers are connected.
-        max_missed_pings: p2pd is restarted after this many failed checks in a row.
-        connect_s: The deadline for connecting to a peer.
-        refresh_s: The interval of pings to known peers once enough peers are connected.
-        routes_s: The interval of lookups that refresh the DHT's routes. Each asks many nodes.
-        renew_s: A p2pd that reaches no peer for this long is replaced, once the port of one is
-            open. p2pd backs off for up to 5 minutes between two dials of an address, and a new
-            process forgets that. The time doubles with each replacement that does not help.
-        retry_s: The first pause after a failure. It doubles with each further failure.
-        retry_max_s: The longest such pause. It is short because others cannot dial a peer behind
-            a router, so its own retries decide how soon it is back after an outage.
+        ping_s: Interval and timeout of p2pd health checks. Also the interval between pings to
+            known peers while few peers are connected.
+        max_missed_pings: Number of consecutive failed health checks that trigger a p2pd restart.
+        connect_s: Timeout for connecting to a peer.
+        refresh_s: Interval between pings to known peers once enough peers are connected.
+        routes_s: Interval between DHT routing table refreshes, each of which queries many nodes.
+        renew_s: Time without any connection after which p2pd is restarted, provided that a known
+            peer has an open port. A restart clears p2pd's dial backoff of up to 5 minutes. The
+            time doubles after each restart that does not restore connectivity.
+        retry_s: Initial retry delay after a failure. It doubles with each consecutive failure.
+        retry_max_s: Maximum retry delay. It is short because a peer behind NAT cannot be dialled,
+            so its own retries determine how quickly it reconnects after an outage.
     """
 
     ping_s: float = DIAL_S
@@ -78,15 +80,17 @@ class Timing:
 
 
 class GossipNode:
-    """A p2p node that survives the loss of its p2pd and of its bootstrap nodes.
+    """A p2p node that recovers from p2pd crashes and bootstrap node outages.
 
-    Create it with `await GossipNode.start(...)`, and end it with `await node.close()`.
+    Create a node with `await GossipNode.start(...)` and shut it down with `await node.close()`.
 
     Attributes:
-        peer_id: This peer.
-        is_client: Whether it has no open port. It then queries the DHT but stores for no others.
-        is_attached: Whether a bootstrap node or a known peer answers, or there is none to ask.
-        validator: Signs and checks DHT records.
+        peer_id: The local peer id.
+        is_client: Whether the node runs in DHT client mode because it does not have an open port.
+            A client queries the DHT but does not store records for other nodes.
+        is_attached: Whether a bootstrap node or known peer responded to the last ping. Also True
+            if there are no peers to ping.
+        validator: Validator that signs and verifies DHT records.
     """
 
     def __init__(
@@ -144,23 +148,23 @@ class GossipNode:
         events: EventSink,
         timing: Timing = Timing(),
     ) -> GossipNode:
-        """Starts p2pd and the DHT node. If no peer answers, it starts anyway and keeps trying.
+        """Starts p2pd and the DHT node. If no peer responds, the node retries in the background.
 
         Args:
-            key_file: This peer's identity. The file is created if it is missing.
-            listen: Multiaddresses to listen on. Without any, the peer only dials out.
-            announce: Multiaddresses to advertise instead of those it listens on.
-            initial_peers: The bootstrap nodes.
-            known_peers: What `known_peers` returned in an earlier process.
-            relays: The bootstrap nodes through which others can reach this peer.
-            relay_limits: Makes this node a relay for anyone, within these limits.
-            events: Receives reports of restarts and outages.
-            timing: The intervals of the supervision.
+            key_file: Path to this peer's identity key. The file is created if it is missing.
+            listen: Multiaddresses to listen on. If empty, the node only makes outbound connections.
+            announce: Multiaddresses to advertise instead of the listen addresses.
+            initial_peers: Addresses of the bootstrap nodes.
+            known_peers: Addresses that `known_peers` returned in an earlier process.
+            relays: Addresses of the bootstrap nodes that relay inbound connections to this peer.
+            relay_limits: If set, runs this node as a public relay with these limits.
+            events: Event sink for reporting restarts and outages.
+            timing: Intervals and timeouts for supervision.
 
         Raises:
-            ConfigError: The key or an address cannot be used.
-            PortTaken: Another process listens on one of the ports.
-            Unreachable: p2pd or the DHT node did not start.
+            ConfigError: If the key or an address is invalid.
+            PortTaken: If another process is listening on one of the ports.
+            Unreachable: If p2pd or the DHT node fails to start.
         """
         node = cls(
             key_file,
@@ -183,7 +187,7 @@ class GossipNode:
         return node
 
     async def close(self) -> None:
-        """Leaves the network, ends p2pd and removes its sockets. It may be called twice."""
+        """Leaves the network, terminates p2pd and removes its sockets. This is idempotent."""
         if self._supervisor is not None:
             self._supervisor.cancel()
             await asyncio.wait({self._supervisor})
@@ -192,9 +196,10 @@ class GossipNode:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Where others reach this peer, each with `/p2p/PEER` at its end.
+        """The addresses at which this peer can be reached, each ending in `/p2p/PEER`.
 
-        Only a peer without an open port names its relays, after its direct addresses.
+        Relayed addresses follow the direct addresses, and are only included if the peer does not
+        have an open port.
         """
         if not self._reservations.is_hidden:
             return self._direct_addresses
@@ -212,7 +217,7 @@ class GossipNode:
 
     @property
     def dht(self) -> Any:
-        """hivemind's `DHTNode`, for `records`. Raises `Unreachable` during a restart."""
+        """The hivemind `DHTNode` used by `records`. Raises `Unreachable` during a restart."""
         if self._dht is None:
             raise Unreachable(
                 "the DHT node of this peer is being restarted; try again in a few seconds"
@@ -220,27 +225,27 @@ class GossipNode:
         return self._dht
 
     def known_peers(self) -> tuple[str, ...]:
-        """Returns addresses through which the next start can attach without a bootstrap node."""
+        """Returns peer addresses that can be saved to rejoin later without a bootstrap node."""
         return self._address_book.known_addresses()
 
     async def connect(self, peer: PeerId, addresses: Sequence[str], timeout_s: float) -> None:
-        """Connects to `peer`, or returns at once if it is connected.
+        """Connects to `peer`, or returns immediately if it is already connected.
 
-        The connection is direct if either side has an open port. Otherwise it leads through a relay
-        that `addresses` name, or one of this node's. `timeout_s` is the deadline of each step.
+        The connection is direct if either side has an open port. Otherwise, it uses a relay listed
+        in `addresses` or one of this node's relays. `timeout_s` applies to each connection step.
 
         Raises:
-            Unreachable: The peer did not answer in time.
+            Unreachable: If the peer does not respond within the timeout.
         """
         candidates = tuple(addresses)
-        if self._reservations.relays:  # any direct address would spare the relay
+        if self._reservations.relays:  # Try all known direct addresses to avoid loading the relay.
             candidates += self._address_book.addresses_of(peer)
         await self._dialer.connect(peer, candidates, timeout_s)
         if not is_hidden(addresses):
             self._address_book.remember(peer, addresses)
 
     async def serve(self, protocol: str, handler: StreamHandler) -> None:
-        """Passes each inbound stream of `protocol` to `handler`, also after a restart of p2pd.
+        """Passes each inbound stream of `protocol` to `handler`, including after p2pd restarts.
 
         A stream is closed when `handler` returns.
         """
@@ -249,7 +254,7 @@ class GossipNode:
             await self._daemon.serve(protocol, supervised_handler)
 
     def exempt(self, stream: Stream) -> None:
-        """Frees one inbound stream from strangers' limits, because its handler has its own."""
+        """Removes the default limits from an inbound stream whose handler enforces its own."""
         if self._daemon is not None:
             self._daemon.exempt(stream)
 
@@ -312,7 +317,7 @@ class GossipNode:
         while True:
             try:
                 await step()
-            except Exception as error:  # task boundary: without supervision the node would be lost
+            except Exception as error:  # task boundary: supervision must survive any error
                 reason = f"{_describe(error)}; trying again in {retry_s:.0f} s"
                 self._events.emit("p2p-waiting", reason=reason)
                 await asyncio.sleep(_jittered(retry_s))
@@ -320,7 +325,7 @@ class GossipNode:
     async def _restart_after_failure(self) -> None:
         if self._daemon is not None:
             event, reason = await self._wait_for_failure(self._daemon)
-            self._events.emit(event, reason=f"{reason}; it is started again")
+            self._events.emit(event, reason=f"{reason}; restarting it")
 
         failed_at_s = time.monotonic()
         self.is_attached = False
@@ -339,7 +344,7 @@ class GossipNode:
                 await self._attach()
                 return
             except (DecentraError, OSError) as error:
-                reason = f"p2pd did not come back: {error}; trying again in {pause_s:.0f} s"
+                reason = f"p2pd failed to restart: {error}; trying again in {pause_s:.0f} s"
                 self._events.emit("p2p-waiting", reason=reason)
                 await asyncio.sleep(pause_s)
 
@@ -357,7 +362,7 @@ class GossipNode:
                 hivemind_internals.forget_cancelled_calls(daemon.p2p)
                 memory_bytes = daemon.memory_bytes()
                 if memory_bytes > MAX_DAEMON_MEMORY_BYTES:
-                    return "p2p-died", f"p2pd takes {memory_bytes / 1e6:.0f} MB"
+                    return "p2p-died", f"p2pd uses {memory_bytes / 1e6:.0f} MB"
                 if self._reservations.needs_new_daemon:
                     return "p2p-renewed", "the relay is back, but p2pd is backing off from it"
 
@@ -381,7 +386,7 @@ class GossipNode:
 
     async def _renew_reservations(self) -> None:
         await asyncio.sleep(_jittered(self._reservations.pause_s))
-        if self._dht is not None:  # else a restart is under way, which renews them itself
+        if self._dht is not None:  # Skip during a restart, which renews the reservations itself.
             await self._reservations.renew(self.daemon, self._dialer, self._timing.connect_s)
 
     async def _answer_call_back(self, peer: PeerId, stream: Stream) -> None:
@@ -390,9 +395,9 @@ class GossipNode:
     # ---------------------------------------------------------------- staying attached
 
     async def _stay_attached(self) -> None:
-        """Pings known peers regularly, with backoff while none answers.
+        """Pings known peers periodically, with exponential backoff while no peer responds.
 
-        It returns during a restart of p2pd, which attaches the new process itself.
+        Returns when p2pd is being restarted, because the restart reconnects the new process.
         """
         timing = self._timing
         pauses_s = backoff(timing.retry_s, timing.retry_max_s)
@@ -428,16 +433,16 @@ class GossipNode:
         num_answers = await self._ping_known_peers()
         if not num_answers:
             return
-        # A node that knows few others has few to ask, and may be lost with its bootstrap node.
+        # A node with a sparse routing table could become isolated if its bootstrap node fails.
         is_sparse = len(self.dht.protocol.routing_table.uid_to_peer_id) < MIN_WELL_CONNECTED_PEERS
         if is_sparse or not was_attached or time.monotonic() > self._routes_due_at_s:
             await self._refresh_routes()
 
     async def _ping_known_peers(self) -> int:
-        """Pings the bootstrap nodes and some other peers, and returns how many answered."""
+        """Pings the bootstrap nodes and a sample of known peers, and returns the response count."""
         num_others = NUM_SAMPLED_WHILE_ATTACHED if self.is_attached else NUM_SAMPLED_PEERS
         targets = self._address_book.sample(num_others)
-        if not targets:  # this is the first node of a network
+        if not targets:  # This is the first node in the network.
             self.is_attached = True
             return 0
 
@@ -450,7 +455,7 @@ class GossipNode:
         num_answers = sum(answers)
         self.is_attached = num_answers > 0
         if not self.is_attached:
-            return 0  # this machine may be offline, so no peer is forgotten
+            return 0  # This machine may be offline, so keep all peers in the address book.
 
         for peer, has_answered in zip(targets, answers, strict=True):
             if not has_answered:
@@ -461,7 +466,7 @@ class GossipNode:
         return num_answers
 
     async def _ping(self, daemon: Daemon, dht: Any, peer: PeerId, addresses: Sequence[str]) -> bool:
-        """Connects to `peer` and sends a DHT ping. Returns whether it answered."""
+        """Connects to `peer`, sends a DHT ping and returns whether the peer responded."""
         timeout_s = self._timing.connect_s
         remote = PeerID.from_base58(peer)
         request = dht_pb2.PingRequest(peer=dht.protocol.node_info, validate=False)
@@ -471,41 +476,41 @@ class GossipNode:
                 return False
             await daemon.connect(peer, addresses, timeout_s)
             response = await dht.protocol.get_stub(remote).rpc_ping(request, timeout=timeout_s)
-        except Exception:  # hivemind raises whatever the remote handler raised
+        except Exception:  # hivemind re-raises any exception from the remote handler.
             return False
 
         if response.dht_time:
             self._check_clock(peer, sent_at_s, response.dht_time)
-        if response.peer.node_id:  # a peer that only dials out has none, and routes for no others
+        if response.peer.node_id:  # Outbound-only peers send no node id and do not route queries.
             await dht.protocol.update_routing_table(node_id_of(peer), remote, responded=True)
         self._address_book.remember(peer, addresses)
         return True
 
     def _check_clock(self, peer: PeerId, sent_at_s: float, remote_time_s: float) -> None:
-        """Warns if the peer's time lies well outside of the interval that the ping took."""
+        """Emits a warning event if the clock skew to `peer` exceeds `MAX_CLOCK_SKEW_S`."""
         skew_s = max(sent_at_s - remote_time_s, remote_time_s - time.time(), 0.0)
         if skew_s > MAX_CLOCK_SKEW_S:
             reason = (
-                f"this machine's clock and that of {peer} differ by {skew_s:.0f} s, "
+                f"the clocks of this machine and {peer} differ by {skew_s:.0f} s, "
                 f"and at most {MAX_CLOCK_SKEW_S:.0f} s are tolerated; set the clock"
             )
             self._events.emit("clock-skew", peer=peer, skew_s=skew_s, reason=reason)
 
     async def _refresh_routes(self) -> None:
-        """Looks up this node's own id, which refreshes its routes and those of its neighbours.
+        """Refreshes the routing tables of this node and its neighbours by looking up its own id.
 
-        That takes seconds if some peers are behind routers, so `start` does not wait for it.
+        The lookup can take seconds if some peers are behind NAT, so `start` does not wait for it.
         """
         self._routes_due_at_s = time.monotonic() + _jittered(self._timing.routes_s)
         try:
             async with asyncio.timeout(2 * self._timing.connect_s):
                 await self.dht.find_nearest_nodes([self.dht.node_id])
-        except Exception as error:  # hivemind raises whatever the remote handler raised
+        except Exception as error:  # hivemind re-raises any exception from the remote handler.
             self._events.emit("lookup-failed", key="own id", reason=_describe(error))
 
 
 class _StreamHandlers:
-    """A node's handlers of inbound streams, and the tasks in which they run."""
+    """A registry of inbound stream handlers that also tracks their running tasks."""
 
     def __init__(self, events: EventSink) -> None:
         self.by_protocol: dict[str, StreamHandler] = {}
@@ -513,7 +518,7 @@ class _StreamHandlers:
         self._running: set[asyncio.Task[None]] = set()
 
     def add(self, protocol: str, handler: StreamHandler) -> StreamHandler:
-        """Registers `handler`, and returns the wrapper that p2pd is to call."""
+        """Registers `handler` and returns the wrapper to register with p2pd."""
         self.by_protocol[protocol] = partial(self._run, protocol, handler)
         return self.by_protocol[protocol]
 
@@ -532,8 +537,8 @@ class _StreamHandlers:
         try:
             await handler(peer, stream)
         except asyncio.CancelledError:
-            pass  # p2pd is being stopped, and asyncio would log a traceback for every stream
-        except Exception as error:  # task boundary: a failure ends this stream only
+            pass  # p2pd is stopping. Re-raising would make asyncio log a traceback per stream.
+        except Exception as error:  # task boundary: a failure only closes this stream
             is_io_error = isinstance(error, OSError | asyncio.IncompleteReadError | RuntimeError)
             has_peer_left = is_io_error and not stream.is_open
             if not has_peer_left:
@@ -549,5 +554,5 @@ def _describe(error: Exception) -> str:
 
 
 def _jittered(pause_s: float) -> float:
-    """Varies a pause, so that peers that were cut off together do not all retry at once."""
+    """Adds random jitter to a delay, so that peers do not all retry at once after an outage."""
     return pause_s * random.uniform(0.8, 1.2)

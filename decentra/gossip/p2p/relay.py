@@ -1,8 +1,9 @@
-"""Starts a p2pd that relays, and asks relays for reservations. p2pd carries the relayed bytes.
+"""Starts the libp2p daemon (p2pd) as a relay, and requests reservations from relays.
 
-A relay leads only to peers that have a reservation. p2pd can ask for one by itself, but it waits an
-hour before it asks the same relay again, as after the relay's restart. So this module sends the
-request, a `HopMessage` of libp2p's "Circuit Relay v2".
+A relay only forwards connections to peers that hold a reservation. p2pd can request reservations
+itself, but it waits an hour before retrying the same relay, for example after a relay restart.
+This module therefore sends the request directly, as a `HopMessage` of libp2p's Circuit Relay v2
+protocol. The relayed traffic itself is handled by p2pd.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from decentra.runtime.transport.relay_limits import RelayLimits
 MAX_REPLY_BYTES = 4096
 MAX_STARTS = 200
 
-# A `HopMessage` in protobuf, and the numbers of its fields.
+# Encoded `HopMessage` request types and protobuf field numbers.
 _RESERVE = b"\x08\x00"
 _CONNECT = b"\x08\x01"
 _PEER_FIELD = 2
@@ -49,37 +50,38 @@ _REFUSALS = {
 
 
 async def reserve(daemon: Daemon, relay: PeerId, timeout_s: float) -> None:
-    """Makes or renews a reservation at a connected relay. It ends with that connection.
+    """Acquires or renews a reservation at a connected relay, valid until the connection closes.
 
     Raises:
-        Unreachable: The relay does not answer, or refuses.
+        Unreachable: If the relay does not respond or rejects the request.
     """
     await _ask(daemon, relay, _RESERVE, timeout_s)
 
 
 async def check_path(daemon: Daemon, relay: PeerId, peer: PeerId, timeout_s: float) -> None:
-    """Checks that a connected relay leads to `peer`.
+    """Checks that a connected relay can forward connections to `peer`.
 
     Raises:
-        Unreachable: It does not. The message says why.
+        Unreachable: If the relay cannot reach the peer. The message includes the reason.
     """
     peer_message = _bytes_field(_PEER_ID_FIELD, peer_id_bytes(peer))
     await _ask(daemon, relay, _CONNECT + _bytes_field(_PEER_FIELD, peer_message), timeout_s)
 
 
 async def start_relay(start: Callable[[], Awaitable[Daemon]], limits: RelayLimits) -> Daemon:
-    """Starts p2pd until it relays within `limits`.
+    """Starts p2pd as a relay, restarting it until it applies `limits`.
 
-    p2pd starts two relays at the same time, and the later one replaces the other. One has the
-    limits of the flags. The other has libp2p's defaults, and resets a connection after 128 KiB.
-    Only a reservation shows which of them has won, so a second p2pd asks for one.
+    p2pd has a race condition at startup: it starts two relay services concurrently, and the later
+    service replaces the earlier. One service uses the configured limits, while the other uses
+    libp2p's defaults and resets connections after 128 KiB. The active limits are only visible in
+    a reservation response, so a second p2pd process requests a reservation to verify them.
 
     Args:
-        start: Starts a p2pd with the flags of `limits`.
-        limits: What a reservation has to show.
+        start: Function that starts p2pd with the flags for `limits`.
+        limits: The limits that the reservation response must report.
 
     Raises:
-        Unreachable: p2pd did not start, or never with these limits.
+        Unreachable: If p2pd fails to start, or does not apply the limits in `MAX_STARTS` attempts.
     """
     async with AsyncExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="decentra-relay-"))
@@ -104,7 +106,7 @@ async def start_relay(start: Callable[[], Awaitable[Daemon]], limits: RelayLimit
 
 
 async def _has_limits(relay: Daemon, limits: RelayLimits, inspector: Daemon) -> bool:
-    # The relay dials, because the inspector backs off from it after the previous attempt.
+    # The relay dials the inspector, which may be in backoff after the previous attempt.
     await relay.connect(inspector.peer_id, inspector.listen, CONTROL_S)
     reply = await _ask(inspector, relay.peer_id, _RESERVE, CONTROL_S)
     limit = _fields_of(reply[_LIMIT_FIELD])
@@ -116,7 +118,7 @@ async def _has_limits(relay: Daemon, limits: RelayLimits, inspector: Daemon) -> 
 
 
 async def _ask(daemon: Daemon, relay: PeerId, request: bytes, timeout_s: float) -> dict[int, Any]:
-    """Sends a request to a relay, and returns the fields of its reply unless that is a refusal."""
+    """Sends a request to a relay and returns the reply fields. Raises `Unreachable` on failure."""
     stream = await daemon.open_stream(relay, RELAY_PROTOCOL, timeout_s)
     try:
         async with asyncio.timeout(timeout_s):
@@ -137,7 +139,7 @@ async def _ask(daemon: Daemon, relay: PeerId, request: bytes, timeout_s: float) 
 
 
 def _fields_of(message: bytes) -> dict[int, Any]:
-    """Returns the numbers and byte strings in a protobuf message, by field."""
+    """Returns the integer and bytes fields of a protobuf message, keyed by field number."""
     fields: Any = UnknownFieldSet(Empty.FromString(message))
     return {field.field_number: field.data for field in fields if _is_plain(field.data)}
 
@@ -152,5 +154,5 @@ def _bytes_field(number: int, value: bytes) -> bytes:
 
 
 def _with_length(value: bytes) -> bytes:
-    assert len(value) < 128, "a longer length takes several bytes"
+    assert len(value) < 128, "lengths of 128 or more require a multi-byte varint"
     return bytes([len(value)]) + value

@@ -1,4 +1,7 @@
-"""Renews a peer's reservations at its relays, and learns from them whether it has an open port."""
+"""Renews a peer's relay reservations and uses the relays to detect whether it has an open port.
+
+A relay only forwards connections to peers that hold a reservation with it.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +17,20 @@ from decentra.gossip.p2p.relay import reserve
 from decentra.protocol import timing
 from decentra.runtime.system import EventSink
 
-# A reservation ends unnoticed if the connection to the relay breaks and p2pd makes a new one.
-# Renewing it often also keeps that connection in the router's table.
+# A reservation is silently lost when p2pd (the libp2p daemon) reconnects to the relay. Frequent
+# renewal restores the reservation and also keeps the router's NAT mapping alive.
 RENEW_S = timing.GOSSIP_S
 RETRY_S = RENEW_S / 5
 REPORT_EVERY_S = 6 * RENEW_S
-FIRST_PATIENCE_S = 4 * RETRY_S  # with p2pd's backoff; after this, a new p2pd is quicker
+FIRST_PATIENCE_S = 4 * RETRY_S  # After waiting this long for p2pd's backoff, a restart is faster.
 
 
 class Reservations:
-    """The reservations of one peer, over all its p2pd processes.
+    """The relay reservations of one peer, tracked across p2pd restarts.
 
     Attributes:
-        relays: Where the peer wants a reservation.
-        is_hidden: Whether it has relays, and none of them has found a port of it open.
+        relays: Relays at which the peer requests a reservation.
+        is_hidden: Whether the peer has relays and no relay has been able to connect to it directly.
     """
 
     def __init__(self, relays: Sequence[Address], events: EventSink) -> None:
@@ -41,28 +44,28 @@ class Reservations:
 
     @property
     def pause_s(self) -> float:
-        """The time until the next call of `renew`."""
+        """The delay in seconds until `renew` should be called again."""
         if len(self._held) < len(self.relays):
             return RETRY_S
         return RENEW_S
 
     @property
     def needs_new_daemon(self) -> bool:
-        """Whether a relay is back, but p2pd keeps backing off from it."""
+        """Whether p2pd needs a restart because it keeps backing off from a reachable relay."""
         now_s = time.monotonic()
         return any(
             now_s > since_s + self._patience_s for since_s in self._backing_off_since_s.values()
         )
 
     def forget(self) -> None:
-        """Drops what was known about the p2pd that has just ended."""
+        """Clears the state associated with the p2pd process that has just exited."""
         if self.needs_new_daemon:
-            self._patience_s *= 2  # restarts do not help if another program has the relay's port
+            self._patience_s *= 2  # Restarts do not help if another program uses the relay's port.
         self._held.clear()
         self._backing_off_since_s.clear()
 
     async def renew(self, daemon: Daemon, dialer: Dialer, timeout_s: float) -> None:
-        """Takes or renews all reservations. A failure is reported as an event."""
+        """Acquires or renews all reservations. Failures are reported as events."""
         renewals = [self._renew_at(relay, daemon, dialer, timeout_s) for relay in self.relays]
         await asyncio.gather(*renewals)
 
@@ -103,7 +106,7 @@ class Reservations:
             return
         self._reported_at_s[relay] = now_s
         reason = (
-            f"the relay {relay.dial} gives this machine no reservation ({error}); trying again. "
-            "Does 'decentra bootstrap' run there, with this address and an open port?"
+            f"cannot get a reservation at the relay {relay.dial} ({error}); trying again. "
+            "Check that 'decentra bootstrap' is running at this address and that its port is open."
         )
         self._events.emit("relay-waiting", reason=reason)

@@ -47,7 +47,7 @@ def test_a_reset_of_a_new_stream_makes_a_fetch_try_the_next_source() -> None:
 
         agent.ports.network.open = open_and_reset
         request = GetBlob(digest_of(b"file"))
-        with pytest.raises(Unreachable, match="broke off"):
+        with pytest.raises(Unreachable, match="disconnected"):
             await agent.links.downloader.download(request, 4, [RESETTING])
         assert await agent.links.downloader.download(request, 4, [RESETTING, ANSWERING]) == b"file"
 
