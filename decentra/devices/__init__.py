@@ -1,1 +1,1 @@
-"""A machine's memory and accelerators, what a run needs of them, and the plan that fits both."""
+"""Hardware detection, resource estimates for a run, and device placement planning."""

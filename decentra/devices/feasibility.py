@@ -1,6 +1,7 @@
-"""Judges whether volunteers with gaming GPUs and home links can carry out a run. No I/O.
+"""Checks whether a run is feasible for volunteers with gaming GPUs and home internet connections.
 
-The machines are assumed, so a problem is a warning and never an error.
+The checks use assumed hardware rather than measurements, so problems are reported as warnings and
+never as errors. An expert share is the set of MoE experts that one peer trains.
 """
 
 from __future__ import annotations
@@ -24,19 +25,20 @@ from decentra.runtime.units import (
 
 USUAL_GPU_BYTES = 12 * GIB
 LARGE_GPU_BYTES = 24 * GIB
-LARGE_MEMORY_BYTES = 28 * GIB  # what is free in a PC with 32 GiB
-# A volunteer who comes for an evening should get the weights, and be in several rounds.
+LARGE_MEMORY_BYTES = 28 * GIB  # Typical free memory on a PC with 32 GiB of RAM.
+# A volunteer who joins for a few hours should be able to download the weights and contribute to
+# several rounds.
 MAX_DOWNLOAD_S = forecast.HOUR_S
 MAX_ROUND_S = forecast.HOUR_S / 2
 MAX_TRAINING_S = 30 * DAY_S
-# Up to four passes are almost as good as new text (arXiv 2305.16264).
+# Repeating data for up to four epochs is almost as good as using new data (arXiv 2305.16264).
 GOOD_PASSES = 4
-# A rented server, to show what a faster host would change.
+# Specification of a rented server, used to show the effect of a faster host.
 FAST_HOST = {"host_up": "1gbit", "host_cores": forecast.MAX_HOST_THREADS}
 
 
 def find_problems(manifest: Manifest) -> list[str]:
-    """Returns a text for each reason why a recipe run may not work, with what would."""
+    """Returns one warning per feasibility problem of a recipe run, each with a suggested fix."""
     checks = (
         _check_gpu,
         _check_memory,
@@ -62,25 +64,25 @@ def _smallest_workload(manifest: Manifest, num_experts: int) -> forecast.Workloa
 
 
 def min_gpu_bytes(manifest: Manifest, num_experts: int) -> float:
-    """Returns the smallest GPU that trains this share, one row of full length at a time."""
+    """Returns the minimum GPU memory for training `num_experts` experts on one full-length row."""
     workload = _smallest_workload(manifest, num_experts)
     return forecast.peer_memory(manifest, workload).device_bytes / forecast.USABLE_DEVICE_FRACTION
 
 
 def min_share(manifest: Manifest) -> int:
-    """Returns the fewest experts for each expected peer with which all experts are trained."""
+    """Returns the minimum number of experts per expected peer needed to cover all experts."""
     return math.ceil(manifest.model.num_experts / forecast.expected_peers(manifest))
 
 
 def expected_share(manifest: Manifest) -> int:
-    """Returns the experts of a peer, with those that it will have to adopt."""
+    """Returns the number of experts per peer, including unassigned experts it must take over."""
     if manifest.placement.has_fixed_shares:
         return manifest.experts_per_peer
     return max(manifest.experts_per_peer, min_share(manifest))
 
 
 def _largest_share(manifest: Manifest, gpu_bytes: float) -> int:
-    """Returns the most experts that a GPU can train, up to `expected_share`; 0 if none."""
+    """Returns the most experts that fit in `gpu_bytes`, from 0 up to `expected_share`."""
     shares = range(expected_share(manifest), 0, -1)
     return next((share for share in shares if min_gpu_bytes(manifest, share) <= gpu_bytes), 0)
 
@@ -89,7 +91,7 @@ def _check_gpu(manifest: Manifest) -> str:
     needed_bytes = min_gpu_bytes(manifest, expected_share(manifest))
     if needed_bytes <= LARGE_GPU_BYTES:
         return ""
-    remedy = "Take a smaller model"
+    remedy = "Use a smaller model"
     if share := _largest_share(manifest, LARGE_GPU_BYTES):
         num_peers = math.ceil(manifest.model.num_experts / share)
         remedy = f"It would fit with --num-experts {share} and --peers {num_peers} or more"
@@ -113,7 +115,7 @@ def _check_memory(manifest: Manifest) -> str:
     return (
         f"a peer with less than {format_gib(needed_bytes)} of free main memory rewrites experts "
         f"on its disk: up to {forecast.describe_writes(manifest, others_bytes)}. "
-        f"Find peers with that much, or {_shrink(needed_bytes / LARGE_MEMORY_BYTES)}"
+        f"Find peers with that much memory, or {_shrink(needed_bytes / LARGE_MEMORY_BYTES)}"
     )
 
 
@@ -142,17 +144,17 @@ def _check_cpu(manifest: Manifest) -> str:
     if cpu_s <= MAX_ROUND_S:
         return ""
     return (
-        f"the host's CPU needs about {format_duration(cpu_s)} for each round, on any link. "
-        f"Take fewer peers, or {_shrink(cpu_s / MAX_ROUND_S)}"
+        f"the host's CPU needs about {format_duration(cpu_s)} per round, regardless of bandwidth. "
+        f"Use fewer peers, or {_shrink(cpu_s / MAX_ROUND_S)}"
     )
 
 
 def _shrink(excess: float) -> str:
-    return f"take a model of at most {math.floor(1000 / excess) / 10:g} % of this size"
+    return f"use a model of at most {math.floor(1000 / excess) / 10:g} % of this size"
 
 
 def training_s(manifest: Manifest) -> float:
-    """Returns the seconds in which the expected peers' GPUs use up a budget of tokens, or 0."""
+    """Returns the estimated seconds to train on the token budget, or 0 if no budget is set."""
     if manifest.stop.tokens is None:
         return 0.0
     if (run := forecast_run(manifest)) is not None:
@@ -170,14 +172,17 @@ def _check_duration(manifest: Manifest) -> str:
     num_peers = forecast.expected_peers(manifest)
     return (
         f"the budget takes {num_peers} gaming GPUs about {format_duration(duration_s)} without "
-        f"a pause. For {format_duration(MAX_TRAINING_S)}, take a smaller model, "
+        f"a pause. For {format_duration(MAX_TRAINING_S)}, use a smaller model, "
         f"--peers {math.ceil(excess * num_peers)}, "
         f"or --set stop.tokens={_round_down(manifest.stop.tokens / excess)}"
     )
 
 
 def _check_passes(manifest: Manifest) -> str:
-    """No default budget follows the size of a public dataset."""
+    """Returns a warning if the budget implies too many epochs over the public dataset, or "".
+
+    The check is needed because default budgets do not scale with the dataset size.
+    """
     dataset = manifest.dataset
     stop = manifest.stop
     if dataset is None:
@@ -199,7 +204,7 @@ def _check_passes(manifest: Manifest) -> str:
         return ""
     return (
         f"the budget reads the dataset roughly {_round_down(num_passes):,} times, so the model "
-        f"may learn it by heart. Take more data, or {remedy}{_describe_fast_host(manifest)}"
+        f"may memorise it. Use more data, or {remedy}{_describe_fast_host(manifest)}"
     )
 
 
@@ -209,8 +214,8 @@ def _check_round_steps(manifest: Manifest) -> str:
     if run is None or round(run.round_steps) <= max_steps:
         return ""
     return (
-        f"a gaming GPU makes about {run.round_steps:,.0f} steps in a round, and the defaults were "
-        f"measured with up to {max_steps}. Take a larger batch{_describe_fast_host(manifest)}"
+        f"a gaming GPU runs about {run.round_steps:,.0f} steps per round, and the defaults were "
+        f"measured with up to {max_steps}. Use a larger batch{_describe_fast_host(manifest)}"
     )
 
 
@@ -222,7 +227,7 @@ def _check_num_rounds(manifest: Manifest) -> str:
 
 
 def _describe_fast_host(manifest: Manifest) -> str:
-    """Returns the rounds with a rented server as the host, if they would be notably shorter."""
+    """Describes the speedup from hosting on a rented server, or returns "" if it is negligible."""
     rounds = manifest.rounds.model_copy(update=FAST_HOST)
     now = forecast_run(manifest)
     fast = forecast_run(manifest.model_copy(update={"rounds": rounds}))
@@ -237,7 +242,7 @@ def _describe_fast_host(manifest: Manifest) -> str:
 
 
 def _round_down(value: float) -> int:
-    """Keeps two significant digits, and returns at least 1."""
+    """Rounds `value` down to two significant digits, with a minimum of 1."""
     number = max(1, int(value))
     unit: int = 10 ** max(0, len(str(number)) - 2)
     return number - number % unit

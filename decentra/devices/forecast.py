@@ -1,6 +1,8 @@
-"""The memory, disk, traffic and time that a run takes, and how far apart its rounds have to be.
+"""Estimates a run's memory, disk, network traffic and time, and derives its round interval.
 
-Arithmetic on the manifest only. `docs/measurements.md` compares it with measurements.
+All estimates are computed from the manifest. `docs/measurements.md` compares them with
+measurements. A peer's expert share is the set of MoE experts that it trains. Its sidecar is the
+process that handles networking for the trainer.
 """
 
 from __future__ import annotations
@@ -30,56 +32,57 @@ from decentra.storage.optimizer_states import max_states
 from decentra.storage.retention import COPIES_PER_CHECKPOINT, max_checkpoints
 
 FLOAT_BYTES = 4
-BYTES_PER_WEIGHT = {32: 4.0, 16: 2.0, 8: 1.01, 4: 0.5625}  # with their scales
-SPARSE_SHARE = 0.85  # the size of a typical sparse packet, relative to the largest one
+BYTES_PER_WEIGHT = {32: 4.0, 16: 2.0, 8: 1.01, 4: 0.5625}  # Includes quantization scales.
+SPARSE_SHARE = 0.85  # Typical size of a sparse packet as a fraction of its maximum size.
 HOUR_S = 3600.0
 ANY_EXPERT = expert_module(0)
-USUAL_NUM_PEERS = 4  # assumed in pretraining, and as the number of shares, unless a run states it
-MIN_ROUND_S = 0.1  # for its messages, however small the model is
-NOTABLE_DELAY_S = 1.0  # a round that takes this much longer gets a warning
-# The learning rates that suit narrower models are too high for wider ones.
+USUAL_NUM_PEERS = 4  # Default number of peers in pretraining, and default number of expert shares.
+MIN_ROUND_S = 0.1  # Messaging overhead per round, regardless of model size.
+NOTABLE_DELAY_S = 1.0  # Extra time per round that triggers a warning.
+# Models of at least this width need lower learning rates than narrower models.
 LARGE_HIDDEN_SIZE = 256
 MAX_TUNING_LR = 2e-4
-SFT_TILE_TOKENS = 4096  # TRL computes logits in tiles of this size
+SFT_TILE_TOKENS = 4096  # TRL computes logits in tiles of this size.
 SFT_TILE_VOCAB = 32768
 
-# Sizes of processes without weights, measured on Linux.
-PEER_PROCESS_BYTES = 0.9e9  # the trainer with transformers and TRL, and its sidecar
+# Baseline memory per process, excluding weights, as measured on Linux.
+PEER_PROCESS_BYTES = 0.9e9  # The trainer (with transformers and TRL) plus its sidecar.
 HOST_PROCESS_BYTES = 0.5e9
-RANK_PROCESS_BYTES = 0.6e9  # a further trainer, which has no sidecar; not measured
-DEVICE_CONTEXT_BYTES = 0.5e9  # an accelerator's runtime; not measured
-# The host gets one thread for this number of weights, if it has the cores.
+RANK_PROCESS_BYTES = 0.6e9  # Each additional rank, which has no sidecar (estimated).
+DEVICE_CONTEXT_BYTES = 0.5e9  # The accelerator's runtime context (estimated).
+# The host uses one thread per this many weights, limited by its CPU cores.
 WEIGHTS_PER_HOST_THREAD = 8 * MAX_ELEMENTS
 MAX_HOST_THREADS = 8
-# These count fp32 copies of the values concerned.
-HOST_THREAD_COPIES = 12.0  # an estimate for the fragment that one thread works on
-TRAINER_COPIES = 4.0  # the weights, their gradient and two moments
-SIDECAR_COPIES = 2.0  # the committed weights and the vectors that the trainer copies into
-DISK_COPIES = 5.0  # two checkpoints, the updates since, and one being written; measured 4.7
-OPTIMIZER_DISK_COPIES = 4.0  # two moments, in the saved file and in the one being written
-# The host also has the initial weights, and those of the last rollback.
+# The following constants are numbers of fp32 copies of the respective tensors.
+HOST_THREAD_COPIES = 12.0  # Working memory for the fragment that one thread processes (estimated).
+TRAINER_COPIES = 4.0  # Weights, gradients and two optimizer moments.
+SIDECAR_COPIES = 2.0  # Committed weights and the buffers that the trainer copies into.
+DISK_COPIES = 5.0  # Two checkpoints, later updates and a checkpoint being written (measured: 4.7).
+OPTIMIZER_DISK_COPIES = 4.0  # Two moments each in the saved file and the file being written.
+# The host also stores the initial weights and the weights from the last rollback.
 HOST_DISK_COPIES = DISK_COPIES + 2.0
-LOGITS_COPIES = 3.0  # the logits, their softmax and its gradient
-SCORES_COPIES = 2.5  # of one layer's attention scores, beside those that are kept; not measured
+LOGITS_COPIES = 3.0  # Logits, softmax output and softmax gradient.
+SCORES_COPIES = 2.5  # Temporary copies of one layer's attention scores (estimated).
 PREFETCHED_LAYERS = 2  # The device holds this many layers of offloaded experts.
-# The larger projection has two thirds of a layer's expert weights, and is unpacked to 16 bits.
+# The larger projection has two thirds of a layer's expert weights and is dequantized to 16 bits.
 UNPACKED_BYTES_PER_WEIGHT = 2 * 2 / 3
-UNPACKED_COPIES_OF_WHOLE_WEIGHTS = 3  # the frozen matrices, the own ones, and their gradients
-QUANTIZING_COPIES = 4.0  # copies of one matrix, while bitsandbytes packs it on a CPU
-LARGEST_MATRIX_SHARE = 1 / 3  # of a layer, whose MLP has three
-USABLE_DEVICE_FRACTION = 0.9  # the rest is for the allocator's fragmentation
-HEAP_FACTOR = 1.5  # the fragmentation of a CPU's heap by activations
+UNPACKED_COPIES_OF_WHOLE_WEIGHTS = 3  # Frozen matrices, trainable matrices and their gradients.
+QUANTIZING_COPIES = 4.0  # Copies of one matrix while bitsandbytes quantizes it on a CPU.
+LARGEST_MATRIX_SHARE = 1 / 3  # Fraction of a layer's weights, given three matrices per MLP.
+USABLE_DEVICE_FRACTION = 0.9  # The remainder is headroom for allocator fragmentation.
+HEAP_FACTOR = 1.5  # Overhead from CPU heap fragmentation caused by activations.
 
 FLOPS_PER_TOKEN_AND_PARAMETER = 6
-GPU_FLOPS_PER_S = 2e13  # assumed of a gaming GPU, and not measured
-GPU_MIN_STEP_S = 0.02  # likewise
-# The host's round on one core of a 2 GHz server: tests/bench/LOG.md, "the host's CPU".
+GPU_FLOPS_PER_S = 2e13  # Assumed throughput of a gaming GPU (not measured).
+GPU_MIN_STEP_S = 0.02  # Assumed minimum step time of a gaming GPU (not measured).
+# Host CPU time per round on one 2 GHz server core. See "the host's CPU" in tests/bench/LOG.md.
 HOST_S_PER_WEIGHT = 45e-9
-HOST_S_PER_SPARSE_BYTE = 160e-9  # for each delta
-HOST_S_PER_DENSE_VALUE = 10e-9  # for each delta; an estimate
-# Further threads do not shorten this part of it: "rows, arithmetic and the host's cores" there.
+HOST_S_PER_SPARSE_BYTE = 160e-9  # Per delta.
+HOST_S_PER_DENSE_VALUE = 10e-9  # Per delta (estimated).
+# Fraction of the host's CPU time that cannot be parallelised. See "rows, arithmetic and the
+# host's cores" in tests/bench/LOG.md.
 HOST_SERIAL_FRACTION = 0.25
-# The recipe saves its optimizer at this mean rate at most, so that weeks of it spare an SSD.
+# Maximum average write rate for the recipe's optimizer state, to limit SSD wear in long runs.
 OPTIMIZER_BYTES_PER_S = 250e3
 
 Place = Literal["device", "host", "disk"]
@@ -87,21 +90,22 @@ Place = Literal["device", "host", "disk"]
 
 @dataclass(frozen=True)
 class Workload:
-    """How a peer trains.
+    """The training settings that determine a peer's memory usage.
 
     Attributes:
-        num_experts: Its share of the experts.
-        step_tokens: The tokens in one forward pass: the batch size times the length.
-        bits: The precision of frozen weights.
-        place: Where frozen experts are. Without an accelerator, "device" is main memory.
-        is_checkpointed: Activations are computed again in the backward pass.
-        has_accelerator: It computes on a device with memory of its own, in 16 bits.
-        num_shards: The ranks among which FSDP2 divides the weights, except experts below an
-            adapter.
-        is_replicated: DDP keeps a second copy of the gradients, in its buckets.
-        num_local_ranks: The ranks that share this machine's main memory.
-        scores_per_token: The attention scores that a head stores for each token: the length of a
-            row, or 0 with flash attention.
+        num_experts: Number of experts that the peer trains.
+        step_tokens: Number of tokens per forward pass (micro-batch size times sequence length).
+        bits: Bit width of frozen weights.
+        place: Where frozen experts are stored: on the device, in CPU memory ("host") or on disk.
+            Without an accelerator, "device" means CPU memory.
+        is_checkpointed: Whether activation checkpointing is enabled.
+        has_accelerator: Whether the peer computes in 16 bits on a device with dedicated memory.
+        num_shards: Number of ranks across which FSDP2 shards the weights. The frozen base experts
+            of an adapter are not sharded.
+        is_replicated: Whether DDP is used, which stores a second copy of the gradients in buckets.
+        num_local_ranks: Number of ranks that share this machine's CPU memory.
+        scores_per_token: Number of attention scores stored per head and token. This is the
+            sequence length, or 0 with flash attention.
     """
 
     num_experts: int
@@ -118,7 +122,7 @@ class Workload:
 
 @dataclass(frozen=True)
 class Memory:
-    """Bytes that a peer needs at least: without mapped files, and without `mappable_bytes`."""
+    """Minimum device and CPU memory of a peer, excluding mapped files and `mappable_bytes`."""
 
     device_bytes: float
     host_bytes: float
@@ -129,12 +133,12 @@ class Memory:
 
 
 def default_batch(manifest: Manifest) -> tuple[int, int]:
-    """Returns the rows of the run's batch, and the tokens of a row of full length."""
+    """Returns the run's batch size and maximum sequence length."""
     return manifest.batch_size, manifest.max_length
 
 
 def default_workload(manifest: Manifest, bits: int = 32) -> Workload:
-    """Returns the workload of a peer on a CPU with default settings and rows of full length."""
+    """Returns the workload of a CPU peer with default settings and full-length sequences."""
     batch_size, length = default_batch(manifest)
     step_tokens = batch_size * length
     if not manifest.model.is_pretrained:
@@ -149,7 +153,7 @@ def default_workload(manifest: Manifest, bits: int = 32) -> Workload:
 
 
 def activation_bytes(manifest: Manifest, workload: Workload) -> float:
-    """Returns the bytes that a step keeps for its backward pass."""
+    """Returns the bytes of activations that a step stores for the backward pass."""
     size = manifest.model.size
     if workload.is_checkpointed:
         values_per_token = size.num_layers * size.hidden_size + 2 * size.layer_activations
@@ -170,7 +174,7 @@ def activation_bytes(manifest: Manifest, workload: Workload) -> float:
 
 
 def peer_memory(manifest: Manifest, workload: Workload) -> Memory:
-    """Returns the memory on one device, and the main memory of the sidecar and the local ranks."""
+    """Returns the memory per device and the total CPU memory of the sidecar and local ranks."""
     size = manifest.model.size
     share = workload.num_experts / manifest.model.num_experts
     experts_in_sidecar = share if is_large(size) else 1.0
@@ -180,14 +184,14 @@ def peer_memory(manifest: Manifest, workload: Workload) -> Memory:
     num_ranks = workload.num_local_ranks
     rank = _rank_memory(manifest, workload)
     training_bytes = sidecar_bytes + num_ranks * rank.host_bytes
-    # The sidecar gets its weights only after the ranks have built the model.
+    # The sidecar allocates its weights after the ranks build the model, so the peaks do not add up.
     building_bytes = num_ranks * _building_bytes(manifest, workload)
     process_bytes = PEER_PROCESS_BYTES + (num_ranks - 1) * RANK_PROCESS_BYTES
     return Memory(rank.device_bytes, process_bytes + max(training_bytes, building_bytes))
 
 
 def _rank_memory(manifest: Manifest, workload: Workload) -> Memory:
-    """Returns the memory of one rank's tensors while it trains."""
+    """Returns the memory used by one rank's tensors during training."""
     size = manifest.model.size
     share = workload.num_experts / manifest.model.num_experts
     num_trained = size.trainable_dense + share * size.trainable_experts
@@ -195,10 +199,11 @@ def _rank_memory(manifest: Manifest, workload: Workload) -> Memory:
 
     trainer_bytes = FLOAT_BYTES * TRAINER_COPIES * num_trained
     if manifest.is_adapter:
-        # A dense layer's B has an A of about its size. Other peers' B have no gradient.
+        # Each dense LoRA B matrix has an A matrix of similar size. The B matrices of other peers'
+        # experts do not have gradients.
         trainer_bytes += FLOAT_BYTES * (size.trainable_dense + num_of_others)
     trainer_bytes /= workload.num_shards
-    if workload.is_replicated:  # DDP has buckets for all that may be trained
+    if workload.is_replicated:  # DDP allocates buckets for all potentially trainable parameters.
         trainer_bytes += FLOAT_BYTES * (num_trained + num_of_others)
     if manifest.is_adapter or not size.trainable_dense:
         dense_bytes = frozen_dense_bytes(size, workload)
@@ -208,7 +213,7 @@ def _rank_memory(manifest: Manifest, workload: Workload) -> Memory:
     step_bytes = activation_bytes(manifest, workload) + matrix_bytes
     trainer_bytes += max(step_bytes, QUANTIZING_COPIES * matrix_bytes)
 
-    # A stack has room for all experts of its layer, as long as one of them is frozen.
+    # If any expert is frozen, the stacked frozen weights are allocated for all experts in a layer.
     has_frozen = manifest.is_adapter or share < 1
     frozen_bytes = _stacks_bytes(size, workload) if has_frozen else 0.0
     if not manifest.is_adapter:
@@ -228,7 +233,7 @@ def _rank_memory(manifest: Manifest, workload: Workload) -> Memory:
 
 
 def _unpacked_matrix_bytes(manifest: Manifest, workload: Workload) -> float:
-    """Returns the largest matrix of a 4-bit dense model in fp32, in which a CPU works on it."""
+    """Returns the fp32 size of a 4-bit dense model's largest matrix when dequantized on a CPU."""
     size = manifest.model.size
     is_packed = manifest.is_adapter and workload.bits < 16 and not size.expert_parameters
     if workload.has_accelerator or not is_packed:
@@ -241,9 +246,10 @@ def _stacks_bytes(size: ModelSize, workload: Workload) -> float:
 
 
 def offloaded_bytes(manifest: Manifest, workload: Workload) -> float:
-    """Returns the most bytes of frozen experts that one micro-batch brings to the device.
+    """Returns the maximum bytes of offloaded experts copied to the device per micro-batch.
 
-    Each layer comes once for the forward pass, and once for recomputation and the backward pass.
+    Each layer is copied twice: once for the forward pass, and once for recomputation and the
+    backward pass.
     """
     if workload.place == "device":
         return 0.0
@@ -251,7 +257,7 @@ def offloaded_bytes(manifest: Manifest, workload: Workload) -> float:
 
 
 def _building_bytes(manifest: Manifest, workload: Workload) -> float:
-    """Returns the main memory in which a rank builds the whole model; 0 if it does not."""
+    """Returns the CPU memory that a rank needs to build the model before sharding, or 0."""
     size = manifest.model.size
     if workload.num_shards == 1:
         return 0.0
@@ -262,7 +268,7 @@ def _building_bytes(manifest: Manifest, workload: Workload) -> float:
 
 
 def frozen_dense_bytes(size: ModelSize, workload: Workload) -> float:
-    """Returns the memory of frozen dense weights. The few of a mixture are never quantised."""
+    """Returns the size of the frozen dense weights, which are never quantized in an MoE model."""
     compute_bytes = 2 if workload.has_accelerator else FLOAT_BYTES
     if size.expert_parameters:
         return compute_bytes * size.dense_parameters
@@ -273,16 +279,18 @@ def frozen_dense_bytes(size: ModelSize, workload: Workload) -> float:
 
 
 def is_large(size: ModelSize) -> bool:
-    """Mirrors `Layout.is_large`: a process may then map the experts of others from disk."""
+    """Returns whether other peers' experts may be memory-mapped. Mirrors `Layout.is_large`."""
     return size.trainable_dense + size.trainable_experts > LARGE_MODEL_ELEMENTS
 
 
 def mappable_bytes(manifest: Manifest, num_experts: int) -> float:
-    """Returns the exact weights of others' experts that are in memory only where they fit.
+    """Returns the size of other peers' fp32 expert weights that can be memory-mapped from disk.
+
+    These weights are held in memory only if there is enough room.
 
     Args:
-        manifest: The run.
-        num_experts: Those that the peer trains itself; 0 for the host.
+        manifest: The run's manifest.
+        num_experts: Number of experts that the peer trains, or 0 for the host.
     """
     size = manifest.model.size
     if not is_large(size):
@@ -292,7 +300,7 @@ def mappable_bytes(manifest: Manifest, num_experts: int) -> float:
 
 
 def describe_memory(manifest: Manifest, workload: Workload, free: Memory | None = None) -> str:
-    """Returns a sentence that says how much memory a peer needs, and under which conditions."""
+    """Returns a sentence describing a peer's memory requirement and the settings it assumes."""
     conditions = [f"{workload.step_tokens} tokens a step"]
     if workload.is_checkpointed:
         conditions.append("activation checkpointing")
@@ -325,7 +333,7 @@ def describe_memory(manifest: Manifest, workload: Workload, free: Memory | None 
 
 
 def with_log_sizes(manifest: Manifest, layout: Layout) -> Manifest:
-    """Returns the manifest with the sizes that follow from its layout and codec."""
+    """Returns a copy of the manifest with parameter counts and delta sizes set from the layout."""
     experts = [fragment for fragment in layout.fragments if experts_of(fragment.module)]
     dense = [fragment for fragment in layout.fragments if not experts_of(fragment.module)]
     changing = [fragment for fragment in dense if fragment.module != BUFFERS]
@@ -347,7 +355,7 @@ def _delta_bytes(manifest: Manifest, fragment: Fragment) -> int:
 
 
 def _update_over_delta(manifest: Manifest, module: ModuleId) -> float:
-    """Returns how many times larger an update is than a delta of the same tensors."""
+    """Returns the ratio of the encoded update size to the encoded delta size for a module."""
     spans = ((0, 1 << 20),)
     delta_codec = manifest.codec_of(module)
     update_codec = manifest.codec.updates or delta_codec
@@ -355,10 +363,11 @@ def _update_over_delta(manifest: Manifest, module: ModuleId) -> float:
 
 
 def up_bytes_per_round(manifest: Manifest) -> float:
-    """Estimates the maximum number of bytes that a peer sends in a round, if it is a reducer.
+    """Estimates the maximum bytes that a peer uploads per round when it also acts as a reducer.
 
-    Where all peers train a fragment, each sends its delta, and as a reducer one update's worth.
-    The only owner of an expert is its reducer: it sends no delta, but the update to all others.
+    For a fragment that all peers train, each peer uploads its delta plus, as a reducer, the
+    equivalent of one update. The sole owner of an expert is also that expert's reducer, so it
+    uploads no delta but sends the update to all other peers.
     """
     size = manifest.model.size
     share = manifest.experts_per_peer / manifest.model.num_experts
@@ -367,14 +376,14 @@ def up_bytes_per_round(manifest: Manifest) -> float:
     num_peers = manifest.placement.num_shares
     if num_peers is not None:
         num_owners = max(1.0, num_peers * share)
-        # An update goes to the other peers and to the host.
+        # Each update is sent to the other peers and to the host.
         expert_factor = (1 - 1 / num_owners) + update_factor * num_peers / num_owners
     dense_bytes = (1 + _update_over_delta(manifest, DENSE)) * size.dense_delta_bytes
     return dense_bytes + expert_factor * share * size.expert_delta_bytes
 
 
 def _round_traffic(manifest: Manifest, num_experts: int) -> dict[str, float]:
-    """Returns the bytes that a peer with this share and the host transfer, if the host reduces."""
+    """Returns the per-round traffic between one peer and the host when the host is the reducer."""
     size = manifest.model.size
     update_bytes = _update_over_delta(manifest, DENSE) * size.dense_delta_bytes
     update_bytes += _update_over_delta(manifest, ANY_EXPERT) * size.expert_delta_bytes
@@ -389,7 +398,7 @@ def _round_traffic(manifest: Manifest, num_experts: int) -> dict[str, float]:
 
 
 def _total_traffic(manifest: Manifest, num_experts: int) -> dict[str, float]:
-    """Returns the bytes of a peer in all rounds of slices. The last one has a finer codec."""
+    """Returns a peer's total traffic in a sync run, whose last round uses a more precise codec."""
     size = manifest.model.size
     usual = _round_traffic(manifest, num_experts)
     num_own = (
@@ -408,7 +417,7 @@ def _total_traffic(manifest: Manifest, num_experts: int) -> dict[str, float]:
 
 
 def _optimizer_disk_bytes(manifest: Manifest, workload: Workload) -> int:
-    """Only the recipe saves its optimizer's state."""
+    """Returns the disk space for optimizer state, or 0 for a custom training loop."""
     if manifest.kind is RunKind.CUSTOM:
         return 0
     size = manifest.model.size
@@ -418,14 +427,14 @@ def _optimizer_disk_bytes(manifest: Manifest, workload: Workload) -> int:
 
 
 def _logged_bytes(manifest: Manifest) -> float:
-    """Returns what every peer stores in a round: the update, and its part of a checkpoint."""
+    """Returns the bytes that each peer stores per round: the update plus amortised checkpoints."""
     update_bytes = _round_traffic(manifest, 0)["down_bytes_per_round"]
     period = ROUNDS_PER_CHECKPOINT if manifest.is_sync else MAX_UPDATES_PER_CHECKPOINT
     return update_bytes + max(update_bytes, manifest.model.size.trainable_bytes / period)
 
 
 def _written_bytes(manifest: Manifest, workload: Workload) -> float:
-    """Returns what a trainer writes to disk in a round of the shortest length."""
+    """Returns the bytes that a trainer writes to disk in a round of minimum duration."""
     num_bytes = _logged_bytes(manifest)
     if manifest.kind is RunKind.RECIPE:
         num_bytes += OPTIMIZER_BYTES_PER_S * shortest_round_s(manifest)
@@ -435,7 +444,11 @@ def _written_bytes(manifest: Manifest, workload: Workload) -> float:
 
 
 def _host_written_bytes(manifest: Manifest) -> float:
-    """The host also writes residuals, the outer optimizer's state, and the slices of a sync run."""
+    """Returns the bytes that the host writes to disk per round.
+
+    In addition to updates and checkpoints, the host writes residuals, the outer optimizer state
+    and, in a sync run, the peers' deltas.
+    """
     weights_bytes = manifest.model.size.trainable_bytes
     num_bytes = _logged_bytes(manifest) + _num_state_vectors(manifest) * weights_bytes
     if not manifest.codec.error_decay:
@@ -447,12 +460,12 @@ def _host_written_bytes(manifest: Manifest) -> float:
 
 
 def _num_state_vectors(manifest: Manifest) -> int:
-    optimizer = BUILT_IN.get(manifest.outer.optimizer)  # a peer may lack any other
+    optimizer = BUILT_IN.get(manifest.outer.optimizer)  # Custom optimizers may not be installed.
     return 0 if optimizer is None else optimizer.num_state_vectors
 
 
 def describe_writes(manifest: Manifest, round_bytes: float) -> str:
-    """Returns what the bytes of each round come to in a day, or in a run that may be shorter."""
+    """Formats per-round disk writes as a daily total, or a run total if the run is under a day."""
     interval_s = shortest_round_s(manifest)
     num_rounds = min(manifest.stop.rounds or 0, MAX_COUNT)
     if num_rounds and num_rounds * interval_s < DAY_S:
@@ -461,17 +474,18 @@ def describe_writes(manifest: Manifest, round_bytes: float) -> str:
 
 
 def newcomer_bytes(manifest: Manifest) -> int:
-    """Returns the most that a new peer downloads from the run before it trains."""
+    """Returns the maximum bytes that a new peer downloads from the run before it can train."""
     return manifest.model.size.trainable_bytes + manifest.file_bytes
 
 
 def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> dict[str, float]:
-    """Returns the memory, disk, traffic and times of a peer and of the host.
+    """Returns memory, disk, traffic and time estimates for a peer and for the host.
 
-    Disk does not include a base model in the Hub's cache. `up_mb_per_hour` is there only where
-    rounds have a minimum interval, and the totals only in a sync run. The first download is that
-    before round 1, and the late one the most after it. Memory includes the mappable bytes; a
-    machine that lacks room for them writes them in each round instead.
+    Disk estimates exclude a base model in the Hugging Face Hub cache. `up_mb_per_hour` is only
+    present if rounds have a minimum interval, and traffic totals are only present for sync runs.
+    `first_download_bytes` applies to a peer that joins before round 1, and `late_download_bytes`
+    is the maximum for a peer that joins later. Memory estimates include `mappable_bytes`. A machine
+    without enough memory for those weights writes them to disk in every round instead.
     """
     workload = workload or default_workload(manifest)
     size = manifest.model.size
@@ -520,7 +534,7 @@ def forecast_resources(manifest: Manifest, workload: Workload | None = None) -> 
 
 
 def expected_peers(manifest: Manifest) -> int:
-    """Returns the number of trainers that the run was made for, or a usual one."""
+    """Returns the number of trainers that the run is configured for, or a default if unset."""
     if manifest.placement.num_shares is not None:
         return manifest.placement.num_shares
     is_finetuning = manifest.model.is_pretrained and not manifest.is_pretraining
@@ -529,15 +543,16 @@ def expected_peers(manifest: Manifest) -> int:
 
 
 def num_turns(manifest: Manifest) -> float:
-    """Returns the rounds of an async run in which each expected trainer sends one delta."""
+    """Returns the number of async rounds needed for every expected trainer to send one delta."""
     num_fragments = len(manifest.initial_checkpoint) or 1
     return max(1.0, expected_peers(manifest) / turn_size(num_fragments))
 
 
 def host_bytes_per_interval(manifest: Manifest) -> float:
-    """Returns what the host of an async run sends while each expected trainer brings one delta.
+    """Returns the bytes that an async run's host uploads while each trainer contributes one delta.
 
-    A crowd takes turns, and every turn has an update that goes to all trainers.
+    With many trainers, only a subset contributes to each round, but every round's update is sent
+    to all trainers.
     """
     update_bytes = _round_traffic(manifest, manifest.experts_per_peer)["host_up_bytes_per_round"]
     return num_turns(manifest) * expected_peers(manifest) * update_bytes
@@ -547,26 +562,29 @@ def host_bytes_per_interval(manifest: Manifest) -> float:
 
 
 def newcomer_download_s(manifest: Manifest) -> float:
-    """Returns the seconds in which the host's uplink carries `newcomer_bytes`."""
+    """Returns the seconds that the host needs to upload `newcomer_bytes`."""
     return newcomer_bytes(manifest) / bytes_per_s(manifest.rounds.host_uplink)
 
 
 def max_host_threads(manifest: Manifest) -> int:
-    """Returns on how many fragments a host works at once, at most. Its forecast counts all."""
+    """Returns the maximum number of fragments that the host processes in parallel.
+
+    The host's memory estimate assumes that all of these threads are active.
+    """
     size = manifest.model.size
     num_threads = (size.trainable_dense + size.trainable_experts) // WEIGHTS_PER_HOST_THREAD
     return max(1, min(num_threads, MAX_HOST_THREADS))
 
 
 def host_cpu_s(manifest: Manifest) -> float:
-    """Returns the seconds in which the host's threads compute a round, by Amdahl's law."""
+    """Returns the host's multi-threaded compute time per round in seconds, using Amdahl's law."""
     num_threads = min(max_host_threads(manifest), manifest.rounds.host_cores or MAX_HOST_THREADS)
     parallel_fraction = (1 - HOST_SERIAL_FRACTION) / num_threads
     return host_core_s(manifest) * (HOST_SERIAL_FRACTION + parallel_fraction)
 
 
 def host_core_s(manifest: Manifest) -> float:
-    """Returns the seconds in which one core merges, checks and applies a round of all peers."""
+    """Returns the single-core seconds needed to validate, merge and apply one round's deltas."""
     size = manifest.model.size
 
     def delta_s(module: ModuleId, num_values: int, num_bytes: int) -> float:
@@ -582,26 +600,29 @@ def host_core_s(manifest: Manifest) -> float:
 
 
 def host_round_s(manifest: Manifest) -> float:
-    """Returns the seconds in which the host's uplink carries `host_bytes_per_interval`."""
+    """Returns the seconds that the host needs to upload `host_bytes_per_interval`."""
     return host_bytes_per_interval(manifest) / bytes_per_s(manifest.rounds.host_uplink)
 
 
 def shortest_round_s(manifest: Manifest) -> float:
-    """Returns the time that the rules and the host need for a round, without open ports."""
+    """Returns the minimum round duration in seconds, assuming that no peer has an open port.
+
+    The duration is limited by the configured interval, the host's uplink and the host's CPU.
+    """
     min_interval_s = manifest.rounds.min_interval_s or MIN_ROUND_S
     return max(min_interval_s, host_round_s(manifest), host_cpu_s(manifest))
 
 
 def round_s(manifest: Manifest) -> float:
-    """Returns the seconds of training in a round if no peer has an open port.
+    """Returns the training time per round in seconds, assuming that no peer has an open port.
 
-    It is 0 if the steps decide when a round ends, as in a sync run.
+    Returns 0 if rounds end after a fixed number of steps, as in a sync run.
     """
     return shortest_round_s(manifest) if manifest.rounds.min_interval_s else 0.0
 
 
 def uplink_warning(manifest: Manifest) -> str:
-    """Returns a warning if the host's uplink makes the rounds notably longer, else ""."""
+    """Returns a warning if the host's upload bandwidth noticeably slows down rounds, or ""."""
     rounds = manifest.rounds
     needed_s = host_round_s(manifest)
     possible_s = max(rounds.min_interval_s or 0.0, round(host_cpu_s(manifest), 1))
@@ -612,7 +633,7 @@ def uplink_warning(manifest: Manifest) -> str:
         f"to send each update to {expected_peers(manifest)} peers, the host's uplink needs "
         f"{needed_mbit:,.0f} Mbit/s. With {rounds.host_uplink} (--host-upload), a peer's round "
         f"takes {needed_s:.1f} s instead of {possible_s:g} s. Host the run on a faster link, or "
-        "have some peers open a port, so that they pass updates on"
+        "have some peers open a port, so that they can forward updates"
     )
 
 
@@ -622,9 +643,9 @@ def _with_rounds(manifest: Manifest, **changes: float) -> Manifest:
 
 
 def with_round_defaults(manifest: Manifest, layout: Layout) -> Manifest:
-    """Returns the manifest with its sizes, and with default times for home links.
+    """Returns the manifest with size fields and default round timings for home connections.
 
-    The rounds of an async run are so far apart that packets take half of a peer's uplink.
+    The round interval of an async run is chosen so that uploads use half of a peer's bandwidth.
     """
     manifest = with_log_sizes(manifest, layout)
     rounds = manifest.rounds
@@ -632,7 +653,7 @@ def with_round_defaults(manifest: Manifest, layout: Layout) -> Manifest:
         return manifest
     up_bytes_per_s = bytes_per_s(rounds.up)
     min_interval_s = round(up_bytes_per_round(manifest) / (up_bytes_per_s / 2), 1)
-    # Without `codec.error_decay`, the last deltas leave nothing out, so they are larger.
+    # Without `codec.error_decay`, the final deltas are not sparsified and are therefore larger.
     with_dense_codec = manifest.model_copy(update={"codec": CodecSpec(name=DENSE_CODEC)})
     last_round_bytes = up_bytes_per_round(with_log_sizes(with_dense_codec, layout))
     longest_round_s = max(min_interval_s, round(last_round_bytes / up_bytes_per_s, 1))
@@ -644,7 +665,7 @@ def with_round_defaults(manifest: Manifest, layout: Layout) -> Manifest:
 
 
 def lr_warning(manifest: Manifest) -> str:
-    """Returns a warning if the learning rate would undo what a large model knows, else ""."""
+    """Returns a warning if the learning rate risks catastrophic forgetting, or ""."""
     is_continued = manifest.model.is_pretrained and not manifest.is_adapter
     is_large = manifest.model.size.hidden_size >= LARGE_HIDDEN_SIZE
     lr = manifest.inner_lr or 0.0
@@ -652,5 +673,5 @@ def lr_warning(manifest: Manifest) -> str:
         return ""
     return (
         f"learning_rate is {lr:g}, and this run trains the weights of a pretrained model: "
-        f"above {MAX_TUNING_LR:g} such models forget what they knew; 2e-5 is a good start"
+        f"above {MAX_TUNING_LR:g} this risks catastrophic forgetting; 2e-5 is a good start"
     )

@@ -1,4 +1,4 @@
-"""Decides where and in which precision a model answers. No I/O."""
+"""Selects the device and precision for running inference with a model."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from decentra.devices.plan import Machine, Precision, possible_bits, precision_o
 from decentra.errors import ConfigError
 from decentra.runtime.units import format_gib
 
-MAX_WEIGHTS_FRACTION = 0.8  # of the free memory; the rest is for activations and logits
+MAX_WEIGHTS_FRACTION = 0.8  # Fraction of free memory. The rest is for activations and logits.
 
 
 @dataclass(frozen=True)
 class InferencePlan:
-    """How a model that is not trained is loaded.
+    """The device and precision settings for loading a model for inference.
 
     Attributes:
-        device: Where it computes, such as "cuda:0" or "cpu".
-        precision: What it computes in.
-        bits: The precision of its weights; of a mixture, that of its experts.
-        is_on_disk: Its experts are mapped from files.
+        device: Compute device, such as "cuda:0" or "cpu".
+        precision: Compute dtype.
+        bits: Bit width of the weights. For an MoE model, this applies to the expert weights.
+        is_on_disk: Whether the expert weights are memory-mapped from disk.
     """
 
     device: str
@@ -31,12 +31,12 @@ class InferencePlan:
 
 
 def plan_inference(machine: Machine, size: ModelSize) -> InferencePlan:
-    """Returns the most bits that fit the best accelerator, or else the CPU.
+    """Returns the highest-precision plan that fits on the best accelerator, or else on the CPU.
 
     Raises:
-        ConfigError: The model does not fit this machine.
+        ConfigError: If the model does not fit in this machine's memory.
     """
-    candidates = []  # each with the free bytes of its device
+    candidates = []  # Pairs of a plan and the free bytes on its device.
     if machine.accelerators:
         best = max(machine.accelerators, key=lambda accelerator: accelerator.free_bytes)
         for bits in possible_bits(size, None, has_accelerator=True):
@@ -53,7 +53,7 @@ def plan_inference(machine: Machine, size: ModelSize) -> InferencePlan:
             return plan
     raise ConfigError(
         f"the model needs {format_gib(needed_bytes)} of memory, and {format_gib(free_bytes)} "
-        "are free. Close other programs, or take a machine with more memory"
+        "are free. Close other programs, or use a machine with more memory"
     )
 
 

@@ -1,4 +1,4 @@
-"""Finds how much memory this process may use. It does not import torch."""
+"""Determines how much memory this process may use, without importing torch."""
 
 from __future__ import annotations
 
@@ -18,40 +18,40 @@ OWN_CGROUPS_FILE = Path("/proc/self/cgroup")
 
 
 def check_resources(manifest: Manifest, folder: Path, disk_bytes: int, memory_bytes: int) -> None:
-    """Compares the least that a run needs with what this machine has, before the run is fetched.
+    """Checks that this machine has enough disk space and memory before a run is downloaded.
 
     Args:
-        manifest: The run.
-        folder: Where its files go.
-        disk_bytes: What will be written there.
-        memory_bytes: What will be in memory at one time.
+        manifest: The run's manifest.
+        folder: Directory in which the run's files will be stored.
+        disk_bytes: Minimum disk space required in `folder`.
+        memory_bytes: Minimum memory required.
 
     Raises:
-        ConfigError: The disk or the memory is too small.
+        ConfigError: If there is not enough free disk space or memory.
     """
     check_free_disk(folder, disk_bytes, f"run '{manifest.name}'")
     check_memory(manifest, memory_bytes)
 
 
 def check_memory(manifest: Manifest, memory_bytes: int) -> None:
-    """Raises ConfigError if this process cannot have so many bytes of a run in memory."""
+    """Raises ConfigError if this process may use less than `memory_bytes` of memory."""
     free_bytes = free_memory_bytes()
     if memory_bytes > free_bytes:
         raise ConfigError(
             f"run '{manifest.name}' needs {format_gib(memory_bytes)} of memory or more, "
             f"and {format_gib(free_bytes)} are free. "
-            "Close other programs, or take a machine with more memory"
+            "Close other programs, or use a machine with more memory"
         )
 
 
 def free_memory_bytes(groups: Path = OWN_CGROUPS_FILE, cgroups: Path = CGROUP_ROOT) -> int:
-    """Returns how much memory this process may use in total, including what it uses now.
+    """Returns the total memory that this process may use, including its current RSS.
 
-    That is the lowest of what the machine, the control groups and the resource limits allow.
+    The result is the minimum of the limits set by physical memory, cgroups and rlimits.
 
     Args:
-        groups: The file that lists this process's control groups.
-        cgroups: Where control groups are mounted.
+        groups: File that lists this process's cgroups.
+        cgroups: Mount point of the cgroup file system.
     """
     usage = psutil.Process().memory_info()
     limits = [usage.rss + psutil.virtual_memory().available]
@@ -59,7 +59,7 @@ def free_memory_bytes(groups: Path = OWN_CGROUPS_FILE, cgroups: Path = CGROUP_RO
 
     data_limit, _ = resource.getrlimit(resource.RLIMIT_DATA)
     if data_limit != resource.RLIM_INFINITY:
-        limits.append(data_limit * 3 // 4)  # a trainer reserves a quarter and never touches it
+        limits.append(data_limit * 3 // 4)  # A trainer reserves a quarter without ever using it.
     address_space_limit, _ = resource.getrlimit(resource.RLIMIT_AS)
     if address_space_limit != resource.RLIM_INFINITY:
         only_reserved_bytes = usage.vms - usage.rss
@@ -68,12 +68,12 @@ def free_memory_bytes(groups: Path = OWN_CGROUPS_FILE, cgroups: Path = CGROUP_RO
 
 
 def available_bytes() -> int:
-    """Returns how much memory this process may take beyond what it uses now."""
+    """Returns how much memory this process may allocate in addition to its current RSS."""
     return max(0, free_memory_bytes() - int(psutil.Process().memory_info().rss))
 
 
 def _free_bytes_in_cgroups(groups: Path, cgroups: Path) -> list[int]:
-    """Returns the free memory of every limited control group that contains this process."""
+    """Returns the free memory of each memory-limited cgroup that contains this process."""
     try:
         lines = groups.read_text().splitlines()
     except OSError:
@@ -85,9 +85,9 @@ def _free_bytes_in_cgroups(groups: Path, cgroups: Path) -> list[int]:
         if len(fields) != 3:
             continue
         _, controllers, group = fields
-        if controllers == "":  # version 2
+        if controllers == "":  # cgroup v2
             free_bytes += _free_bytes_up_to(cgroups, group, "memory.max", "memory.current")
-        elif "memory" in controllers.split(","):  # version 1
+        elif "memory" in controllers.split(","):  # cgroup v1
             free_bytes += _free_bytes_up_to(
                 cgroups / "memory", group, "memory.limit_in_bytes", "memory.usage_in_bytes"
             )
@@ -95,11 +95,11 @@ def _free_bytes_in_cgroups(groups: Path, cgroups: Path) -> list[int]:
 
 
 def _free_bytes_up_to(root: Path, group: str, limit_file: str, usage_file: str) -> list[int]:
-    """Returns the free memory of a control group and of its ancestors, where they have a limit."""
+    """Returns the free memory of a cgroup and its ancestors, skipping levels without a limit."""
     free_bytes = []
     group_dir = root / group.strip("/")
     for folder in (group_dir, *group_dir.parents):
-        with suppress(OSError, ValueError):  # the limit is "max", or this level is not visible
+        with suppress(OSError, ValueError):  # The limit is "max", or this level is not visible.
             limit_bytes = int((folder / limit_file).read_text())
             used_bytes = int((folder / usage_file).read_text())
             free_bytes.append(limit_bytes - used_bytes + _reclaimable_bytes(folder))
@@ -109,12 +109,12 @@ def _free_bytes_up_to(root: Path, group: str, limit_file: str, usage_file: str) 
 
 
 def _reclaimable_bytes(group_dir: Path) -> int:
-    """Returns the page cache that a control group counts as used but frees on demand."""
+    """Returns the size of the reclaimable page cache that is included in a cgroup's usage."""
     with suppress(OSError, ValueError):
         lines = (group_dir / "memory.stat").read_text().splitlines()
         sizes = {name: int(value) for name, value in map(str.split, lines)}
-        # In version 1, only the totals include the groups below this one.
+        # In cgroup v1, only the "total_" counters include descendant cgroups.
         prefix = "total_" if "total_inactive_file" in sizes else ""
-        # Unlike "file", these leave out shared memory, which cannot be dropped.
+        # Unlike "file", these counters exclude shared memory, which cannot be reclaimed.
         return sizes.get(f"{prefix}active_file", 0) + sizes.get(f"{prefix}inactive_file", 0)
     return 0

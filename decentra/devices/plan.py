@@ -1,17 +1,21 @@
-"""Decides how a peer uses its machine. No I/O: the facts of the machine are an argument.
+"""Plans the devices, precision, parallelism and micro-batch size with which a peer trains.
 
-The plan is the first way to train that fits the free memory. It gives up, in this order:
+The planner takes a hardware description as input and performs no I/O. It selects the first
+configuration that fits in free memory, applying these memory savings in order:
 
-1. speed: smaller micro-batches with gradient accumulation, and activation checkpointing;
-2. the precision of frozen weights, unless the run names one;
-3. a whole model on each device: FSDP2 instead of DDP;
-4. frozen experts on the device: with one rank, they go to host memory, then to mapped files. There
-   they have the fewest bits, because every pass copies them.
+1. Use activation checkpointing and smaller micro-batches with gradient accumulation.
+2. Reduce the precision of frozen weights, unless the run specifies a precision.
+3. With multiple ranks, shard the model with FSDP2 instead of replicating it with DDP.
+4. With a single rank, offload frozen experts to CPU memory, and then to memory-mapped files.
+   Offloaded experts use the lowest bit width because every pass copies them to the device.
 
-Every rank takes the run's batch in each step, whatever the micro-batch.
+The batch size per rank and step is set by the run and does not depend on the micro-batch size.
 
-A forecast can be too low. So each plan names its *fallback*: the next way that needs less memory.
-Fallbacks checkpoint activations, and their numbers do not depend on the free memory.
+Memory estimates can be too low, so each plan specifies a *fallback*: the next configuration that
+needs less memory. Fallbacks use activation checkpointing, and their indices do not depend on the
+amount of free memory.
+
+A peer's expert share is the set of MoE experts that it trains. All other experts are frozen.
 """
 
 from __future__ import annotations
@@ -41,19 +45,20 @@ from decentra.runtime.units import format_gib
 Precision = Literal["fp32", "bf16", "fp16"]
 Strategy = Literal["single", "ddp", "fsdp"]
 
-MAX_ACTIVATIONS_FRACTION = 0.25  # activations that need more of the free memory are checkpointed
-MIN_EFFICIENT_TOKENS = 2048  # checkpointing is preferred to a micro-batch with fewer tokens
-MIN_PEER_FRACTION = 0.6  # a device with less of the best one's free memory would hold it back
+MAX_ACTIVATIONS_FRACTION = 0.25  # Checkpoint activations that exceed this fraction of free memory.
+MIN_EFFICIENT_TOKENS = 2048  # Prefer activation checkpointing to micro-batches with fewer tokens.
+MIN_PEER_FRACTION = 0.6  # Skip devices with less than this fraction of the largest free memory.
 
 
 @dataclass(frozen=True)
 class Machine:
-    """The facts of a machine, as `devices.survey.read_machine` returns them.
+    """A machine's hardware description, as returned by `devices.survey.read_machine`.
 
     Attributes:
-        free_bytes: The main memory that this peer may use.
-        accelerators: Those that it may use.
-        visibility: The variables with which a scheduler or the user granted them, if any.
+        free_bytes: CPU memory available to this peer, in bytes.
+        accelerators: Accelerators available to this peer.
+        visibility: Environment variables with which a scheduler or the user restricted the
+            visible devices, or an empty string.
     """
 
     free_bytes: int
@@ -63,20 +68,21 @@ class Machine:
 
 @dataclass(frozen=True)
 class PlanRequest:
-    """A peer's wishes. For a field that is None, the run or the plan decides.
+    """A peer's requested settings. Fields set to None are chosen by the run or the planner.
 
     Attributes:
         device: "auto", "cpu", a type such as "cuda" or "mps", or one device such as "cuda:1".
-        bits: The precision of frozen weights. It is followed whether or not it fits, and
-            whatever the run names.
-        num_experts: The size of its share of the experts.
-        batch_size: The rows that a rank takes in a step.
-        length: The tokens of the longest row.
-        is_checkpointed: Whether activations are computed again in the backward pass.
-        num_ranks: The processes on all nodes, if they are given. Default: one for each device.
-        num_local_ranks: Those of them on this machine. Default: one for each device, or else all.
-        strategy: How several ranks hold the model.
-        fallback: `DevicePlan.fallback` of a plan with which memory has run out.
+        bits: Bit width of frozen weights. This overrides the run's setting and is used even if
+            the model is not expected to fit in memory.
+        num_experts: Number of experts that this peer trains.
+        batch_size: Number of rows per rank and step.
+        length: Maximum sequence length in tokens.
+        is_checkpointed: Whether to use activation checkpointing.
+        num_ranks: Total number of ranks across all nodes. Defaults to one per device.
+        num_local_ranks: Number of ranks on this machine. Defaults to one per accelerator, or to
+            `num_ranks` without accelerators.
+        strategy: Parallelism strategy for multiple ranks.
+        fallback: The `DevicePlan.fallback` of a previous plan that ran out of memory.
     """
 
     device: str = "auto"
@@ -93,19 +99,22 @@ class PlanRequest:
 
 @dataclass(frozen=True)
 class DevicePlan:
-    """How a peer trains on its machine.
+    """The training configuration selected for a peer's machine.
 
     Attributes:
         devices: The device of each rank on this machine, such as ("cuda:0", "cuda:1") or ("cpu",).
-        precision: What matrix products are computed in. Trained weights stay in fp32.
-        strategy: How the ranks hold the model.
-        num_ranks: The processes that train, on all nodes.
-        micro_batch_size: The rows in one forward pass of a rank.
-        accumulation_steps: The micro-batches that make a rank's batch.
-        workload: The bits and place of frozen weights, and whether activations are checkpointed.
-        reasons: A sentence for each decision.
-        fallback: The number of the plan to try if memory runs out, from 1. None if there is none.
-        max_held_experts: The most experts that fit with this plan, own and adopted ones together.
+        precision: Compute dtype for matrix multiplications. Trainable weights stay in fp32.
+        strategy: Parallelism strategy: a single rank, DDP or FSDP2.
+        num_ranks: Total number of training processes across all nodes.
+        micro_batch_size: Number of rows per forward pass on each rank.
+        accumulation_steps: Number of gradient accumulation steps per batch.
+        workload: Memory-related settings, such as the bit width and placement of frozen weights
+            and activation checkpointing.
+        reasons: Human-readable explanations of the planner's decisions.
+        fallback: One-based index of the plan to try after an out-of-memory error, or None if no
+            smaller plan exists.
+        max_held_experts: Maximum number of trainable experts that fit with this plan, including
+            experts taken over from other peers.
     """
 
     devices: tuple[str, ...]
@@ -126,11 +135,11 @@ class DevicePlan:
 
 
 def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> DevicePlan:
-    """Returns the best way to train a run on a machine, with the reasons.
+    """Returns the best training configuration for a run on a machine.
 
     Raises:
-        ConfigError: The machine lacks the requested device, the model cannot have the requested
-            bits, or nothing fits.
+        ConfigError: If the requested device is unavailable, the model does not support the
+            requested bit width or strategy, or no configuration fits in memory.
     """
     accelerators = choose_accelerators(machine, request)
     free = _free_memory(machine, accelerators)
@@ -138,7 +147,7 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
     if not candidates:
         raise ConfigError(
             "FSDP2 needs accelerators, and cannot shard quantised weights or the frozen experts "
-            "below an adapter: take --strategy ddp"
+            "below an adapter: use --strategy ddp"
         )
     preferred = candidates[0]
     is_checkpointed = request.is_checkpointed is not False
@@ -175,7 +184,10 @@ def plan_device(machine: Machine, manifest: Manifest, request: PlanRequest) -> D
 def _count_fitting_experts(
     manifest: Manifest, plan: DevicePlan, free: Memory, accelerators: list[Accelerator]
 ) -> int:
-    """A share grows while the peer trains, so all sizes on the way have to fit as well."""
+    """Returns the maximum number of trainable experts that fit in memory with `plan`.
+
+    An expert share can grow during training, so every intermediate size must fit as well.
+    """
     for num_experts in range(plan.workload.num_experts, manifest.model.num_experts):
         grown = replace(plan, workload=replace(plan.workload, num_experts=num_experts + 1))
         if not _fits(manifest, grown, free, accelerators):
@@ -184,7 +196,7 @@ def _count_fitting_experts(
 
 
 def best_workload(machine: Machine, manifest: Manifest, request: PlanRequest) -> Workload | None:
-    """Returns the preferred way to train among those that fit a machine, if any does."""
+    """Returns the most preferred workload that fits on a machine, or None if nothing fits."""
     accelerators = choose_accelerators(machine, request)
     free = _free_memory(machine, accelerators)
     for plan in _candidates(manifest, request, accelerators, free):
@@ -194,11 +206,12 @@ def best_workload(machine: Machine, manifest: Manifest, request: PlanRequest) ->
 
 
 def fitting_share(machine: Machine, manifest: Manifest, request: PlanRequest) -> int:
-    """Returns how many experts a new peer takes: the run's share, or fewer if that does not fit.
+    """Returns the number of experts for a new peer: the run's default, or fewer to fit in memory.
 
-    It takes fewer rather than offload, or round to 4 bits where that does harm. A fixed share is at
-    least an even one, so that each expert gets an owner; any other is at least one group. If not
-    even that fits, it returns the run's, and `plan_device` raises.
+    Training fewer experts is preferred to offloading, and to 4-bit quantization if the run is
+    sensitive to it. With fixed shares, the minimum is an even split across peers, so that every
+    expert has an owner. Otherwise, the minimum is one expert group. If the minimum does not fit
+    either, this function returns the run's default and `plan_device` raises an error.
     """
     num_usual = manifest.experts_per_peer
     if manifest.placement.has_fixed_shares:
@@ -212,7 +225,7 @@ def fitting_share(machine: Machine, manifest: Manifest, request: PlanRequest) ->
 def preferred_shares(
     machine: Machine, manifest: Manifest, request: PlanRequest, sizes: Iterable[int]
 ) -> dict[int, Workload]:
-    """Returns the sizes that fit best, and how each is trained. See `fitting_share`."""
+    """Returns the workload of each share size that ranks best by the `fitting_share` criteria."""
     workloads = {}
     merits = {}
     for size in sizes:
@@ -226,7 +239,10 @@ def preferred_shares(
 
 
 def needs_single_rank(machine: Machine, manifest: Manifest, request: PlanRequest) -> bool:
-    """Returns whether the ranks are left to the plan, and only one fits: it alone can offload."""
+    """Returns whether the run only fits with a single rank, which allows offloading experts.
+
+    Returns False if the request specifies the number of ranks or a strategy.
+    """
     if request.num_ranks or request.strategy or best_workload(machine, manifest, request):
         return False
     return best_workload(machine, manifest, replace(request, num_ranks=1)) is not None
@@ -236,10 +252,10 @@ def needs_single_rank(machine: Machine, manifest: Manifest, request: PlanRequest
 
 
 def choose_accelerators(machine: Machine, request: PlanRequest) -> list[Accelerator]:
-    """Returns the accelerators to train on; none for the CPU.
+    """Returns the accelerators to train on, or an empty list to train on the CPU.
 
     Raises:
-        ConfigError: The machine lacks the requested device.
+        ConfigError: If the requested device is unavailable.
     """
     if request.device == "cpu":
         return []
@@ -261,7 +277,7 @@ def choose_accelerators(machine: Machine, request: PlanRequest) -> list[Accelera
 
 
 def is_named(device: str, name: str) -> bool:
-    """Returns whether a value of `--device` includes an accelerator such as "cuda:1"."""
+    """Returns whether an accelerator such as "cuda:1" matches the `--device` value `name`."""
     device_type, _, _ = device.partition(":")
     return name in ("auto", device_type, device)
 
@@ -271,9 +287,9 @@ def _no_such_device(machine: Machine, name: str) -> ConfigError:
     choices = ", ".join(["auto", "cpu", *devices])
     message = f"device: expected one of {choices}, got {name[:40]!r}"
     if machine.visibility:
-        return ConfigError(f"{message}. Devices count from 0 among those of {machine.visibility}")
+        return ConfigError(f"{message}. Devices are numbered from 0 within {machine.visibility}")
     if not devices:
-        return ConfigError(f"{message}. torch sees no accelerator; 'decentra doctor' says more")
+        return ConfigError(f"{message}. torch sees no accelerator; run 'decentra doctor'")
     return ConfigError(message)
 
 
@@ -283,19 +299,19 @@ def _free_memory(machine: Machine, accelerators: list[Accelerator]) -> Memory:
 
 
 def precision_of(accelerators: Sequence[Accelerator]) -> Precision:
-    """Returns what these accelerators compute in together; without any, what a CPU does."""
+    """Returns the compute dtype that all accelerators support, or "fp32" for the CPU."""
     if not accelerators:
         return "fp32"
     return "bf16" if all(accelerator.has_bf16 for accelerator in accelerators) else "fp16"
 
 
-# ---------------------------------------------------------------- the ways to train
+# ---------------------------------------------------------------- candidate plans
 
 
 def _candidates(
     manifest: Manifest, request: PlanRequest, accelerators: list[Accelerator], free: Memory
 ) -> Iterator[DevicePlan]:
-    """Yields the ways to train, the preferred one first."""
+    """Yields candidate plans in order of preference."""
     default_size, default_length = default_batch(manifest)
     batch_size = request.batch_size or default_size
     length = request.length or default_length
@@ -337,7 +353,7 @@ def _candidates(
 def _batches(
     manifest: Manifest, request: PlanRequest, whole: Workload, batch_size: int, free: Memory
 ) -> list[tuple[int, bool]]:
-    """Returns pairs of a micro-batch size and whether to checkpoint, the fastest first."""
+    """Returns (micro-batch size, activation checkpointing) pairs, fastest first."""
     sizes = [size for size in range(batch_size, 0, -1) if batch_size % size == 0]
     if request.is_checkpointed is not None:
         return [(size, request.is_checkpointed) for size in sizes]
@@ -357,7 +373,7 @@ def _batches(
 def _layouts(
     manifest: Manifest, request: PlanRequest, num_ranks: int, accelerators: list[Accelerator]
 ) -> Iterator[tuple[Place, Strategy, int]]:
-    """Yields the ways to hold the weights: the place of frozen ones, a strategy, and their bits."""
+    """Yields (frozen expert placement, strategy, bit width) tuples in order of preference."""
     wanted_bits = request.bits or manifest.model.bits
     all_bits = possible_bits(manifest.model.size, wanted_bits, has_accelerator=bool(accelerators))
     if num_ranks == 1:
@@ -370,7 +386,7 @@ def _layouts(
         return
 
     if manifest.has_experts and not manifest.is_adapter:
-        all_bits = [32]  # the Trainer wraps all experts before the peer knows its share
+        all_bits = [32]  # The Trainer wraps all experts before the peer's experts are assigned.
     strategies: list[Strategy] = [request.strategy] if request.strategy else ["ddp", "fsdp"]
     for strategy, bits in product(strategies, all_bits):
         if strategy == "ddp" or (accelerators and not _has_packed_base(manifest, bits)):
@@ -384,19 +400,19 @@ def _has_packed_base(manifest: Manifest, bits: int) -> bool:
 
 
 def possible_bits(size: ModelSize, bits: int | None, *, has_accelerator: bool) -> list[int]:
-    """Returns the precisions of frozen weights to try, the highest first."""
-    if size.possible_bits:  # a quantised checkpoint
+    """Returns the candidate bit widths for frozen weights, highest first."""
+    if size.possible_bits:  # The checkpoint is already quantized.
         if bits is not None and bits in size.possible_bits:
             return [bits]
         return [min(size.possible_bits) if has_accelerator else max(size.possible_bits)]
     if bits == 8 and not size.expert_parameters:
-        raise ConfigError("--bits 8 is for the experts of a mixture; take 32, 16 or 4")
+        raise ConfigError("--bits 8 is only supported for MoE experts; use 32, 16 or 4")
     if bits:
         return [bits]
     all_bits = [16, 8, 4] if has_accelerator else [32, 16, 8, 4]
     if size.expert_parameters:
         return all_bits
-    # A dense model in 16 bits also computes in them, which takes a CPU many times as long.
+    # A dense model stored in 16 bits also computes in 16 bits, which is many times slower on a CPU.
     return [all_bits[0], 4]
 
 
@@ -429,7 +445,7 @@ def _too_large(manifest: Manifest, smallest: DevicePlan, free: Memory) -> Config
     remedies.append("a machine with more memory")
     return ConfigError(
         f"{describe_memory(manifest, smallest.workload, free)}. "
-        f"Close other programs, or take {', or '.join(remedies)}"
+        f"Close other programs, or use {', or '.join(remedies)}"
     )
 
 
@@ -446,12 +462,12 @@ def _explain_devices(machine: Machine, request: PlanRequest, chosen: list[Accele
     reason = f"it trains on {', '.join(map(describe_accelerator, chosen))}{granted}"
     unused = [each for each in machine.accelerators if each not in chosen]
     if unused and request.device == "auto" and request.num_ranks is None:
-        reason += f"; {', '.join(map(describe_accelerator, unused))} would hold it back"
+        reason += f"; {', '.join(map(describe_accelerator, unused))} would be a bottleneck"
     return reason
 
 
 def describe_accelerator(accelerator: Accelerator) -> str:
-    """Returns an accelerator's names and free memory."""
+    """Formats an accelerator's device string, model name and free memory for display."""
     return f"{accelerator.device} ({accelerator.name}, {format_gib(accelerator.free_bytes)} free)"
 
 
@@ -474,7 +490,7 @@ def _explain_batch(plan: DevicePlan) -> str:
     if plan.accumulation_steps == 1:
         return ""
     return (
-        f"to fit the memory, a batch has to be taken in {plan.accumulation_steps} "
+        f"to fit in memory, each batch is split into {plan.accumulation_steps} "
         f"micro-batches of {plan.micro_batch_size}"
     )
 
@@ -489,21 +505,22 @@ def _explain_frozen_weights(
             f"so each step fetches up to {step_bytes / 1e9:.1f} GB of them, which is slow"
         )
     if plan.workload.bits < preferred.workload.bits and not request.bits:
-        return f"frozen weights do not fit in {preferred.workload.bits} bits, so they get fewer"
+        return f"frozen weights do not fit in {preferred.workload.bits} bits, so fewer are used"
     return ""
 
 
 def _explain_rounding(manifest: Manifest, plan: DevicePlan) -> str:
-    """A peer measures its losses on its own rounded weights, so they do not show this.
+    """Returns a warning if this peer's quantization may degrade the merged model, or "".
 
-    Trials: tests/bench/LOG.md, "peers with 4 bits".
+    The peer evaluates on its own quantized weights, so its loss does not reveal the degradation.
+    For experiments, see "peers with 4 bits" in tests/bench/LOG.md.
     """
     if not manifest.is_sensitive_to_bits:
         return ""
     bits = plan.workload.bits
     run_bits = manifest.model.bits
     risk = (
-        "Where only some peers have 4 bits, the model can lose much of their topics, "
+        "If only some peers use 4 bits, the model can get much worse on those peers' data, "
         "and their held-out loss does not show it"
     )
     if run_bits not in (None, bits):
@@ -511,6 +528,6 @@ def _explain_rounding(manifest: Manifest, plan: DevicePlan) -> str:
     if run_bits is None and bits == 4:
         return (
             f"warning: this peer has frozen weights in 4 bits. {risk}. "
-            "Unless all have 4, ask the organiser for a run with 'decentra init --bits 4'"
+            "Unless all peers use 4 bits, ask the organiser for a run with 'decentra init --bits 4'"
         )
     return ""

@@ -1,6 +1,6 @@
-"""Forecasts the rounds, the tokens and the duration of an async pretraining run. No I/O.
+"""Estimates the number of rounds, number of tokens and duration of an async pretraining run.
 
-It assumes the expected number of peers, each with a gaming GPU and without an open port.
+The estimate assumes the expected number of peers, each with a gaming GPU and no open port.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from decentra.config import Manifest
 from decentra.devices import forecast
 
-# Rough, for compressed text. A smaller vocabulary is taken to read bytes.
+# Rough bytes-per-token estimates for compressed text. A model whose vocabulary is smaller than
+# `MIN_SUBWORD_VOCAB` is assumed to use byte-level tokens.
 MIN_SUBWORD_VOCAB = 1024
 PARQUET_BYTES_PER_SUBWORD = 2.5
 PARQUET_BYTES_PER_BYTE = 0.5
@@ -19,14 +20,16 @@ PARQUET_BYTES_PER_BYTE = 0.5
 
 @dataclass(frozen=True)
 class RunForecast:
-    """The course of a run. Its tokens are the product of its rounds, peers, steps and batch.
+    """The estimated length of a run.
+
+    The total token count is the product of rounds, peers, local steps and tokens per batch.
 
     Attributes:
-        num_rounds: The rounds until the budget is used up.
-        round_s: The duration of a round.
-        round_steps: The local steps of each peer in a round.
-        num_tokens: The tokens of all peers.
-        num_passes: How often these tokens cover the public dataset; None if there is none.
+        num_rounds: Number of rounds until the training budget is exhausted.
+        round_s: Duration of one round in seconds.
+        round_steps: Number of local steps per peer and round.
+        num_tokens: Total number of tokens processed by all peers.
+        num_passes: Number of epochs over the public dataset, or None without a public dataset.
     """
 
     num_rounds: int
@@ -37,7 +40,7 @@ class RunForecast:
 
     @property
     def duration_s(self) -> float:
-        """The duration of the whole run, without pauses."""
+        """The total duration of the run in seconds, assuming no interruptions."""
         return self.num_rounds * self.round_s
 
 
@@ -60,7 +63,7 @@ def forecast_run(manifest: Manifest) -> RunForecast | None:
 
 
 def count_passes(manifest: Manifest, num_tokens: int) -> float | None:
-    """Returns roughly how often these tokens cover the public dataset; None if there is none."""
+    """Converts `num_tokens` to approximate epochs over the public dataset, or None without one."""
     if manifest.dataset is None:
         return None
     has_subwords = manifest.model.size.vocab_size >= MIN_SUBWORD_VOCAB

@@ -1,4 +1,4 @@
-"""Reads the facts of this machine from which `plan` decides."""
+"""Detects this machine's free memory and accelerators, and passes them to the device planner."""
 
 from __future__ import annotations
 
@@ -23,11 +23,12 @@ from decentra.runtime.ranks import Ranks
 
 
 def read_machine(device: str = "auto") -> Machine:
-    """Returns this machine's facts. Call it after the sidecar is forked.
+    """Returns this machine's free memory and accelerators. Call this after forking the sidecar.
 
     Args:
-        device: The value of `--device`. Reading an accelerator takes memory on it, so only those
-            that it names are read. If it names none, all are, so that the error can list them.
+        device: The value of `--device`. Querying an accelerator allocates memory on it, so only
+            matching accelerators are queried. If there is no match, all accelerators are queried
+            so that the error message can list them.
     """
     if device == "cpu":
         return Machine(free_memory_bytes())
@@ -43,23 +44,23 @@ def read_machine(device: str = "auto") -> Machine:
 
 
 def plan_here(manifest: Manifest, request: PlanRequest) -> DevicePlan:
-    """Returns the plan for a run on this machine, as it is now.
+    """Returns the device plan for a run, based on this machine's currently free memory.
 
     Raises:
-        ConfigError: The machine lacks the requested device, or the run does not fit.
+        ConfigError: If the requested device is unavailable or the run does not fit in memory.
     """
     return plan_device(read_machine(request.device), manifest, request)
 
 
 def choose_ranks(manifest: Manifest, request: PlanRequest) -> tuple[int, dict[str, str]]:
-    """Returns how many ranks to start on this machine, and the variables that hide other devices.
+    """Returns the number of local ranks and the environment variables that hide unused devices.
 
     Args:
-        manifest: The run.
-        request: The user's choices. By default, each accelerator that is worth using gets a rank.
+        manifest: The run's manifest.
+        request: The user's settings. By default, one rank is started per suitable accelerator.
 
     Raises:
-        ConfigError: The machine lacks the requested device, or has too few.
+        ConfigError: If the requested device is unavailable or there are fewer devices than ranks.
     """
     machine = read_machine(request.device)
     if needs_single_rank(machine, manifest, request):
@@ -79,12 +80,13 @@ def choose_ranks(manifest: Manifest, request: PlanRequest) -> tuple[int, dict[st
 
 
 def plan_job(manifest: Manifest, request: PlanRequest) -> DevicePlan:
-    """Returns the plan for a rank of torchrun, with its own device only. All ranks call it.
+    """Returns the device plan for the current torchrun rank, listing only that rank's device.
 
-    Each reads its own device, and all plan for the weakest one. So they get the same plan.
+    This is a collective call that all ranks must make. Each rank queries its own device, and all
+    ranks plan for the minimum capabilities across devices so that their plans match.
 
     Raises:
-        ConfigError: A node has fewer devices than ranks, or the run does not fit.
+        ConfigError: If a node has fewer devices than ranks or the run does not fit in memory.
     """
     ranks = job.connect(request.device)
     machine = read_machine(_device_of_rank(request.device))
@@ -99,10 +101,11 @@ def plan_job(manifest: Manifest, request: PlanRequest) -> DevicePlan:
 
 
 def _hardest_request(manifest: Manifest, own: PlanRequest, ranks: Ranks) -> PlanRequest:
-    """Returns one request for all ranks.
+    """Combines the requests of all ranks by taking the maximum of each requirement.
 
-    Only rank 0 has the state folder, which knows the share, and a variable may be set on one node.
-    Ranks with different numbers of micro-batches would wait for each other forever.
+    Requests can differ because only rank 0 can read the assigned experts from the state folder,
+    and because an environment variable may be set on only one node. Ranks that used different
+    numbers of micro-batches would deadlock.
     """
     _, length = default_batch(manifest)
     num_experts = manifest.experts_per_peer if own.num_experts is None else own.num_experts
@@ -119,7 +122,7 @@ def _hardest_request(manifest: Manifest, own: PlanRequest, ranks: Ranks) -> Plan
 
 
 def _device_of_rank(name: str) -> str:
-    """Returns this rank's accelerator among those that `--device` names, or else that name."""
+    """Returns this rank's accelerator among those matching `name`, or `name` if none match."""
     if name == "cpu":
         return name
     named = [device for device in devices.visible_devices() if is_named(device, name)]
@@ -133,5 +136,5 @@ def _check_device_for_each(num_ranks: int, usable: list[str]) -> None:
     if len(usable) < num_ranks:
         raise ConfigError(
             f"{num_ranks} ranks on this machine need a device each, "
-            f"but they can use only {', '.join(usable)}: start fewer, or take --device cpu"
+            f"but they can use only {', '.join(usable)}: start fewer, or use --device cpu"
         )

@@ -143,7 +143,7 @@ def test_the_cpu_can_be_asked_for_on_a_machine_with_gpus() -> None:
 def test_devices_count_among_those_that_the_scheduler_granted() -> None:
     plan = plan_device(MACHINES["Slurm"], RUNS["8B adapter"], PlanRequest(device="cuda:1"))
     assert (plan.devices, plan.strategy) == (("cuda:1",), "single")
-    with pytest.raises(ConfigError, match="count from 0 among those of CUDA_VISIBLE_DEVICES=2,3"):
+    with pytest.raises(ConfigError, match="numbered from 0 within CUDA_VISIBLE_DEVICES=2,3"):
         plan_device(MACHINES["Slurm"], RUNS["8B adapter"], PlanRequest(device="cuda:3"))
 
 

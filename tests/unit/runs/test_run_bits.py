@@ -36,7 +36,7 @@ def test_peers_follow_the_run_and_one_that_differs_is_warned(tmp_path: Path) -> 
 
 def test_bits_that_the_model_cannot_have_are_refused(tmp_path: Path) -> None:
     init = ("init", tmp_path / "run", "--model", pretrained(tmp_path / "base"))
-    decentra(*init, "--bits", "8").refused(ExitCode.USAGE, "experts of a mixture")
+    decentra(*init, "--bits", "8").refused(ExitCode.USAGE, "MoE experts")
     decentra(*init, "--bits", "4", "--full").refused(ExitCode.USAGE, "frozen weights")
     decentra(*init, "--bits", "5").refused(ExitCode.USAGE, "bits")
     assert not (tmp_path / "run").exists()
