@@ -1,1 +1,1 @@
-"""Real swarms on one machine: `decentra demo`, and those of `decentra doctor --train`."""
+"""Runs a host and peers on one machine, for `decentra demo` and `decentra doctor --train`."""

@@ -1,4 +1,4 @@
-"""Runs decentra commands in child processes, for swarms on one machine."""
+"""Runs decentra commands as subprocesses, to start a host and peers on one machine."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from decentra.runtime.event_loop import die_with_parent
 
 SHUTDOWN_TIMEOUT_S = 10.0
 NUM_TAIL_LINES = 8
-# These keys of the host's output hold the invite or lead to it.
+# These keys in the host's output contain the invite or give access to it.
 SECRET_KEYS = ("invite", "invites", "organiser_page")
 HOST_OPTIONS = "--address 127.0.0.1 --listen 127.0.0.1 --bootstrap-port 0 --service-port 0 --json"
 PEER_OPTIONS = "--listen /ip4/127.0.0.1/tcp/0 --json"
 
 
 class ChildCommand:
-    """A decentra command in a child process. Its output goes to files."""
+    """A decentra command that runs in a subprocess, with its output redirected to files."""
 
     def __init__(self, name: str, arguments: Sequence[object], log_dir: Path) -> None:
         self.name = name
@@ -34,11 +34,11 @@ class ChildCommand:
 
     @property
     def exit_code(self) -> int | None:
-        """The exit code, or None if the process has not ended."""
+        """The exit code, or None if the process has not exited."""
         return None if self._process is None else self._process.returncode
 
     async def start(self, *, prints_secrets: bool = False) -> None:
-        """Starts the command. With `prints_secrets`, only `read_json` gets its stdout."""
+        """Starts the command. With `prints_secrets`, stdout is piped to `read_json`, not logged."""
         environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
         command = [sys.executable, "-m", "decentra.cli.main", *self._arguments]
         with self._stdout_file.open("ab") as stdout, self._stderr_file.open("ab") as stderr:
@@ -53,9 +53,9 @@ class ChildCommand:
             )
 
     async def read_json(self) -> dict[str, Any]:
-        """Returns the next line of stdout, and saves it without `SECRET_KEYS`.
+        """Parses the next stdout line as JSON, and logs a copy with `SECRET_KEYS` removed.
 
-        The result is empty if the process ends first.
+        Returns the full object, or an empty dict if the process exits before printing a line.
         """
         assert self._process is not None
         assert self._process.stdout is not None
@@ -70,14 +70,14 @@ class ChildCommand:
         self._process.kill()
 
     async def wait(self, timeout_s: float | None = None) -> None:
-        """Returns when the process has ended, or after the timeout."""
+        """Waits until the process exits or the timeout expires."""
         assert self._process is not None
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._process.wait()
 
     async def shut_down(self) -> None:
-        """Sends Ctrl-C, and kills the process if that does not end it in time."""
+        """Sends SIGINT, and kills the process if it does not exit within `SHUTDOWN_TIMEOUT_S`."""
         if self._process is None or self.exit_code is not None:
             return
         self._process.send_signal(signal.SIGINT)
@@ -86,7 +86,7 @@ class ChildCommand:
             self.kill()
 
     def last_json(self) -> dict[str, Any]:
-        """Returns the last JSON object on stdout, or an empty one."""
+        """Returns the last JSON object printed to stdout, or an empty dict if none was printed."""
         lines = self._stdout_file.read_text().splitlines()
         json_lines = [line for line in lines if line.startswith("{")]
         return json.loads(json_lines[-1]) if json_lines else {}

@@ -1,4 +1,4 @@
-"""Shows a demo's progress on stderr: as a live table in a terminal, and otherwise as lines."""
+"""Displays demo progress on stderr, as a live table in a terminal or as plain lines otherwise."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ CRASH_STYLES = {
 
 @dataclass(frozen=True)
 class DemoProgress:
-    """A demo at one moment.
+    """The current state of a demo, for display.
 
     Attributes:
-        status: The run's status.
-        num_rounds: How many rounds the demo needs at least.
-        domain_of: The text of each peer, by the peer's name.
-        victim: The name of the peer that the demo kills.
-        phase: What has happened to that peer.
+        status: The run's status report.
+        num_rounds: Minimum number of rounds that the demo runs.
+        domain_of: The text domain that each peer trains on, keyed by peer name.
+        victim: Name of the peer that the demo kills.
+        phase: Current crash and recovery phase of the killed peer.
     """
 
     status: RunReport
@@ -60,26 +60,26 @@ class DemoProgress:
     phase: CrashPhase
 
     def describe_round(self) -> str:
-        """Returns the number of rounds that are done, beside the number that the demo needs."""
+        """Formats the number of completed rounds together with the planned number."""
         num_done = self.status["num_rounds"]
-        if num_done > self.num_rounds:  # the killed peer or an expert needs more rounds
+        if num_done > self.num_rounds:  # The killed peer or an expert needs extra rounds.
             return f"round {num_done} ({self.num_rounds} planned)"
         return f"round {num_done} of {self.num_rounds}"
 
 
 class DemoDisplay(ABC):
-    """Where a demo reports."""
+    """Base class for demo progress displays."""
 
     def __init__(self) -> None:
         self._began_at = time.monotonic()
 
     @abstractmethod
     def report(self, message: str, style: str = "") -> None:
-        """Prints a line that stays. `style` is a style of rich."""
+        """Prints a permanent message. `style` is a `rich` style string."""
 
     @abstractmethod
     def update(self, progress: DemoProgress) -> None:
-        """Shows the newest state."""
+        """Updates the display with the latest progress."""
 
     def _with_time(self, message: str) -> str:
         return f"[{time.monotonic() - self._began_at:4.0f} s] {message}"
@@ -109,7 +109,7 @@ class LineDisplay(DemoDisplay):
 
 
 class TableDisplay(DemoDisplay):
-    """Is drawn by a `rich.live.Live`, as a table of the peers and the current step."""
+    """Shows a table of the peers and the current activity, rendered by `rich.live.Live`."""
 
     def __init__(self, console: Console) -> None:
         super().__init__()
@@ -135,7 +135,10 @@ class TableDisplay(DemoDisplay):
 
 @contextmanager
 def open_display() -> Iterator[DemoDisplay]:
-    """Yields the display that suits stderr. Either one shows the steps of `runtime.activity`."""
+    """Yields a table display if stderr is interactive, and a line display otherwise.
+
+    Both displays show the current step from `runtime.activity`.
+    """
     console = Console(stderr=True, markup=False, highlight=False)
     if not console.is_interactive:
         with activity.announce("running the demo"):
@@ -143,7 +146,7 @@ def open_display() -> Iterator[DemoDisplay]:
         return
     display = TableDisplay(console)
     with Live(display, console=console, refresh_per_second=REFRESHES_PER_S, transient=True):
-        console.show_cursor()  # a second Ctrl-C exits without restoring the terminal
+        console.show_cursor()  # A second Ctrl-C exits without restoring the terminal.
         yield display
 
 

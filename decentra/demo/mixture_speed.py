@@ -1,9 +1,9 @@
-"""Times a training step of a mixture, for `decentra doctor --train`.
+"""Benchmarks a training step of an MoE model, for `decentra doctor --train`.
 
-It compares the step with transformers' own, with a plain product of matrices, and with itself in
-each way to multiply experts.
+The benchmark compares decentra's MoE layers with the transformers implementation and with a plain
+matrix multiplication. It also times each strategy for grouping the expert matmuls.
 
-Shapes: B rows, T tokens.
+Shape suffixes: B is the batch size and T is the sequence length.
 """
 
 from __future__ import annotations
@@ -30,18 +30,19 @@ from decentra.runs.creating.defaults import LORA_RANK
 from decentra.runtime.devices import has_grouped_kernel
 
 NUM_EXPERTS = 128
-NUM_STEPS = 3  # the fastest one counts
+NUM_STEPS = 3  # The fastest step is reported.
 GPU_TYPES = ("cuda", "xpu", "mps")
-GPU_WIDTH = 768  # the two models then take about 1 GB
+GPU_WIDTH = 768  # At this width, the two models use about 1 GB.
 CPU_WIDTH = 64
-BATCH_ROWS = (2, 8)  # on a GPU, one for each side of the rule in `best_grouping`
-PRODUCT_WIDTHS = 5  # the sides of the plain product, in widths of the model
+BATCH_ROWS = (2, 8)  # On a GPU, these batch sizes fall on either side of `best_grouping`'s cutoff.
+PRODUCT_WIDTHS = 5  # Side length of the reference matmul, as a multiple of the hidden size.
 
 
 def time_mixture(device: torch.device, dtype: torch.dtype) -> list[Finding]:
-    """Returns the times of a step of two layers with random weights.
+    """Times a training step of a two-layer MoE model with random weights and returns findings.
 
-    Ours trains adapters on a share of the experts. That of transformers trains no expert at all.
+    The decentra model trains adapters on a subset of the experts, while the transformers baseline
+    keeps all experts frozen.
     """
     width = GPU_WIDTH if device.type in GPU_TYPES else CPU_WIDTH
     config = AutoConfig.for_model(
@@ -93,7 +94,10 @@ def _time_ways(model: PreTrainedModel, tokens_BT: Tensor, ways: list[type[Groupi
 
 
 def _compare_with_product(model: PreTrainedModel, tokens_BT: Tensor, matrix: Tensor) -> str:
-    """Only the needed operations count, which are those of `Loop`."""
+    """Returns a sentence comparing the step's TFLOP/s with a plain matrix multiplication.
+
+    FLOPs are counted with the `Loop` strategy, which performs only the required operations.
+    """
     _choose_way(model, Loop)
     with FlopCounterMode(display=False) as counter:
         _step(model, tokens_BT)
@@ -101,8 +105,8 @@ def _compare_with_product(model: PreTrainedModel, tokens_BT: Tensor, matrix: Ten
     step_tflops = 1e-12 * counter.get_total_flops() / _least_s(partial(_step, model, tokens_BT))
     product_tflops = 1e-12 * 2 * len(matrix) ** 3 / _least_s(lambda: (matrix @ matrix)[0, 0].item())
     return (
-        f"a step of {tokens_BT.numel()} tokens makes {step_tflops:.3g} TFLOP/s, "
-        f"and a plain product of matrices {product_tflops:.3g}"
+        f"a step of {tokens_BT.numel()} tokens reaches {step_tflops:.3g} TFLOP/s, "
+        f"and a plain matrix multiplication reaches {product_tflops:.3g}"
     )
 
 
@@ -115,7 +119,7 @@ def _step(model: PreTrainedModel, tokens_BT: Tensor) -> None:
     embeddings = embedding_of(model).requires_grad_()
     model(tokens_BT, labels=tokens_BT, use_cache=False).loss.backward()
     assert embeddings.grad is not None
-    embeddings.grad[0, 0].item()  # waits for the device
+    embeddings.grad[0, 0].item()  # Synchronise with the device.
 
 
 def _least_s(job: Callable[[], object]) -> float:

@@ -1,7 +1,7 @@
-"""Runs a whole swarm on this machine, through the real commands.
+"""Runs a complete training demo on this machine, using the regular CLI commands.
 
-The demo starts a host and peers, kills one peer and restarts it, ends the run, and pulls and
-evaluates the model. It only starts processes and watches them.
+The demo starts a host and several peers, kills and restarts one peer, stops the run, and then
+downloads and evaluates the model. All training happens in subprocesses that this module monitors.
 """
 
 from __future__ import annotations
@@ -37,17 +37,17 @@ from decentra.storage.output_folder import OutputFolder
 
 DEMO_SETTINGS = (
     'name="demo"',
-    "rounds.up=1gbit",  # traffic on loopback is free
+    "rounds.up=1gbit",  # Bandwidth is not a constraint on loopback.
     "codec.name=int2",
-    "placement.experts_per_peer=4",  # all eight would fit, but the demo shows shares
-    "rounds.inner_steps=10",  # all peers share one machine's cores, so rounds cost training time
+    "placement.experts_per_peer=4",  # All eight would fit, but the demo shows expert partitioning.
+    "rounds.inner_steps=10",  # Peers share the CPU cores, so frequent rounds slow down training.
 )
-EXCERPT_BYTES = 36_000  # of each other domain, so that a quarter of a peer's text is mixed
-# Fractions of the run's rounds.
+EXCERPT_BYTES = 36_000  # Per additional domain, which together form a quarter of a peer's text.
+# The following values are fractions of the total number of rounds.
 KILL_AT_FRACTION = 0.35
 DOWNTIME_FRACTION = 0.12
-MIN_EXPERT_FRACTION = 0.6  # the demo goes on until every expert has this many
-# A shorter demo has no fixed end, because the killed peer may need more rounds to come back.
+MIN_EXPERT_FRACTION = 0.6  # The demo continues until every expert is trained for this many rounds.
+# Shorter demos have no fixed round limit, because the killed peer may need extra rounds to rejoin.
 MIN_ROUNDS_FOR_FIXED_END = 24
 
 STATUS_POLL_S = 1.0
@@ -61,12 +61,12 @@ INITIAL_MODEL_FOLDER = "initial-model"
 
 @dataclass(frozen=True)
 class DemoResult:
-    """The output of `decentra demo --json`. Losses are held-out, in nats per token."""
+    """The output of `decentra demo --json`. Losses are on held-out data, in nats per token."""
 
     ok: bool
     dir: str
     seconds: float
-    seconds_to_first_round: float | None  # until the first round was done
+    seconds_to_first_round: float | None  # Time until the first round completed.
     num_peers: int
     num_experts: int
     experts_of: dict[str, list[int]]  # by peer name
@@ -77,14 +77,14 @@ class DemoResult:
     loss_end: float
     initial_loss_per_domain: dict[str, float]
     loss_per_domain: dict[str, float]
-    weights_equal: bool  # every peer ended with the weights that were pulled
+    weights_equal: bool  # Whether every peer's final weights match the downloaded model.
     peers_killed: int
     peers_rejoined: int
     sent_bytes_per_peer: int
 
 
 class _CrashScenario:
-    """Kills the last peer during the run, restarts it, and notices when its deltas count again."""
+    """Kills the last peer mid-run, restarts it, and detects when its deltas are merged again."""
 
     def __init__(
         self,
@@ -101,7 +101,7 @@ class _CrashScenario:
         self._commit_at_restart = 0
 
     async def advance(self, status: RunReport) -> None:
-        """Moves on to the next phase if it is due."""
+        """Advances to the next crash phase if the run has progressed far enough."""
         name = self.victim.name
         num_rounds = status["num_rounds"]
         last_contribution = status["contributed"].get(name, 0)
@@ -110,7 +110,7 @@ class _CrashScenario:
             if is_due and last_contribution and self._have_all_joined(status):
                 self.victim.kill()
                 self._restart_round = num_rounds + max(1, DOWNTIME_FRACTION * self._num_rounds)
-                self._enter(CrashPhase.KILLED, f"{name} is killed (kill -9); the others train on")
+                self._enter(CrashPhase.KILLED, f"{name} is killed (kill -9); the others continue")
         elif self.phase is CrashPhase.KILLED:
             if num_rounds >= self._restart_round:
                 await self.victim.start()
@@ -120,7 +120,11 @@ class _CrashScenario:
             self._enter(CrashPhase.REJOINED, f"{name} is back: its work is in the model again")
 
     def _have_all_joined(self, status: RunReport) -> bool:
-        """A peer that joined after the kill would be given the victim's experts."""
+        """Returns whether all peers have joined and are live.
+
+        The kill waits for this because a peer that joined later would be assigned the killed
+        peer's experts.
+        """
         trainers = [peer for peer in status["peers"] if peer["role"] == "trainer"]
         return sum(trainer["is_live"] for trainer in trainers) == self._num_peers
 
@@ -130,14 +134,14 @@ class _CrashScenario:
 
 
 class Demo:
-    """One demo.
+    """Orchestrates one demo run with a local host and several peers.
 
     Args:
-        root: Where all files go. An earlier demo there is replaced.
-        num_peers: How many trainers to start.
-        num_rounds: The run ends after this many rounds, once the killed peer is back. A
-            A lower `stop.rounds` in the run's settings ends it sooner.
-        display: Shows the progress.
+        root: Output directory. The output of an earlier demo in this directory is replaced.
+        num_peers: Number of trainers to start.
+        num_rounds: Number of rounds after which the run stops, provided that the killed peer has
+            rejoined. A lower `stop.rounds` in the run's settings stops the run earlier.
+        display: Display for progress output.
     """
 
     def __init__(
@@ -166,16 +170,16 @@ class Demo:
         settings: Sequence[str],
         stop: StopRequest,
     ) -> DemoResult:
-        """Runs the demo to its end, and leaves the model in `root / "model"`.
+        """Runs the demo to completion and saves the trained model in `root / "model"`.
 
         Args:
-            source: A run.toml. None uses the built-in settings.
-            settings: Overrides, each as section.key=value.
-            stop: Aborts the demo.
+            source: Path to a run.toml file, or None to use the built-in settings.
+            settings: Setting overrides in the form section.key=value.
+            stop: Stop request that aborts the demo when set.
 
         Raises:
-            KeyboardInterrupt: `stop` was set.
-            Unreachable: A process failed, or the demo took too long.
+            KeyboardInterrupt: If `stop` is set.
+            Unreachable: If a subprocess fails or cannot be reached.
         """
         outputs = ["run", "logs", MODEL_FOLDER, INITIAL_MODEL_FOLDER, INVITE_FILE, RESULT_FILE]
         outputs += [TEXTS_FOLDER, *self._peer_names]
@@ -195,12 +199,12 @@ class Demo:
 
     @activity.step("creating the run")
     def _create_run(self, source: Path | None, settings: Sequence[str]) -> RunDir:
-        # Otherwise the first peer would use up rounds while the others load their libraries.
+        # Wait for all peers, or the first peer would consume rounds while the rest are starting.
         defaults = [f"stop.peers={len(self._peer_names)}"]
         if source is None:
             defaults += DEMO_SETTINGS
             if self._num_rounds >= MIN_ROUNDS_FOR_FIXED_END:
-                # With a fixed end, the learning rate decays towards it.
+                # A fixed number of rounds enables learning rate decay.
                 defaults.append(f"stop.rounds={self._num_rounds}")
         run = RunDir(self._root / "run")
         create_run(run.root, rules=source, settings=parse_settings([*defaults, *settings]))
@@ -237,7 +241,7 @@ class Demo:
         return parse_invite(addresses["invite"])
 
     async def _start_peers(self, invite: Invite) -> None:
-        # The invite goes in a file, because other users can read command lines.
+        # Pass the invite in a file, because other users can read command-line arguments.
         Folder(self._root).replace(INVITE_FILE, invite.encode().encode())
         domains = embedded_domain_names()
         for index, name in enumerate(self._peer_names):
@@ -258,7 +262,7 @@ class Demo:
         client: AveragingClient,
         crash: _CrashScenario,
     ) -> RunReport:
-        """Follows the run, ends it when it has enough rounds, and returns its final status."""
+        """Monitors the run, stops it after enough rounds, and returns its final status."""
         manifest = run.manifest()
         last_error = ""
         while True:
@@ -277,7 +281,7 @@ class Demo:
 
             may_stop = crash.phase is CrashPhase.REJOINED and not status["is_stopping"]
             if may_stop and self._has_enough_rounds(status):
-                reason = f"the demo has its {self._num_rounds} rounds"
+                reason = f"the demo completed its {self._num_rounds} rounds"
                 await client.command(run.run_key(), "stop", reason)
             await crash.advance(status)
             self._show(status, crash)
@@ -303,7 +307,7 @@ class Demo:
         return status["num_rounds"] >= self._num_rounds
 
     def _check_peers(self, status: RunReport, crash: _CrashScenario) -> None:
-        """Raises `Unreachable` if a peer has ended that should be running."""
+        """Raises `Unreachable` if a peer has exited unexpectedly."""
         if status["is_stopping"]:
             return
         for peer in self._peers:
@@ -354,7 +358,7 @@ class Demo:
 
 
 def _write_texts(folder: Path, own_domain: str) -> None:
-    """Writes a peer's data: all of one domain, and an excerpt of each other."""
+    """Writes a peer's training data: the full text of `own_domain` and excerpts of the rest."""
     domains = embedded_domain_names()
     start = domains.index(own_domain) * EXCERPT_BYTES
     excerpt = slice(start, start + EXCERPT_BYTES)
@@ -381,5 +385,5 @@ def _losses_on_domains(folder: Path) -> dict[str, Any]:
 def _check_running(process: ChildCommand) -> None:
     if process.exit_code is not None:
         raise Unreachable(
-            f"{process.name} ended on its own; the end of its log:\n{process.log_tail()}"
+            f"{process.name} exited unexpectedly; the end of its log:\n{process.log_tail()}"
         )

@@ -1,10 +1,10 @@
-"""Fine-tunes two tiny models in real swarms on this machine, for `decentra doctor --train`.
+"""Fine-tunes two tiny models with a local host and peers, for `decentra doctor --train`.
 
-The peers are `decentra join`, with TRL's loss, checkpointing and an adapter on 4-bit weights. A
-dense model and a mixture hold those weights in different code, so both are tried.
+The peers run `decentra join` with TRL's loss, activation checkpointing and an adapter on 4-bit
+weights. Dense and MoE models use different code paths for quantized weights, so both are tested.
 
-One peer trains on the user's device and one on the CPU, which is the reference. Both end with the
-run's weights, so they must measure the same loss on the same text.
+One peer trains on the user's device, and a reference peer trains on the CPU. Both peers finish
+with the same merged weights, so they must report the same loss on the same text.
 """
 
 from __future__ import annotations
@@ -62,26 +62,28 @@ SETTINGS = (
     "sft.warmup_steps=1",
     "sft.learning_rate=0.003",
     "rounds.up=1gbit",
-    "mode=sync",  # so that both peers make the same steps, however slowly the device starts
+    "mode=sync",  # Both peers run the same number of steps, even if the device starts slowly.
     "stop.epochs=1",
 )
 TEXT_BYTES = 20_000
 LIBRARIES = ("decentra", "torch", "transformers")
-TRAINING_TIMEOUT_S = 600.0  # the model is tiny, and a driver that hangs is a finding
+TRAINING_TIMEOUT_S = 600.0  # The model is tiny, so a timeout suggests a hung driver.
 POLL_S = 0.2
-MAX_LOSS_DIFFERENCE = 0.02  # relative; an accelerator computes in 16 bits
+MAX_LOSS_DIFFERENCE = 0.02  # Relative tolerance, because accelerators compute in 16 bits.
 NUM_LOG_LINES = 25
 _FIX = "please report this; until it is fixed, 'join --device cpu' may work"
 
 
 async def check_training(device: str) -> list[Finding]:
-    """Returns the findings of a short training. They name no user, address or invite.
+    """Runs a short training test and returns its findings.
+
+    The findings do not contain user names, addresses or invites.
 
     Args:
-        device: As for `decentra join --device`.
+        device: Device to test, in the format of `decentra join --device`.
 
     Raises:
-        ConfigError: The machine lacks the device, or the memory for even this model.
+        ConfigError: If the device is unavailable or the test model does not fit in memory.
     """
     findings = [_describe_software(), check_accelerators()]
     for name, values in MODELS.items():
@@ -93,7 +95,7 @@ async def check_training(device: str) -> list[Finding]:
             findings.append(Finding(name, Level.OK, "; ".join(plan.reasons)))
             try:
                 findings += await _run_swarm(root, device)
-            finally:  # the peers have cached the base model there
+            finally:  # The peers cache the base model in the run's state directory.
                 shutil.rmtree(run_state_dir(manifest.run_id()), ignore_errors=True)
     if all(finding.level is not Level.FAIL for finding in findings):
         with activity.step("timing a mixture"):
@@ -165,7 +167,7 @@ def _make_peer(root: Path, name: str, device: str) -> ChildCommand:
 
 
 async def _wait_for_end(host: ChildCommand, peers: list[ChildCommand]) -> ChildCommand | None:
-    """Returns the process that failed or took too long, if any."""
+    """Waits for the peers to finish. Returns the process that failed or timed out, or None."""
     deadline_s = time.monotonic() + TRAINING_TIMEOUT_S
     while True:
         failed = [process for process in (*peers, host) if process.exit_code]
@@ -188,7 +190,7 @@ def _describe_failure(process: ChildCommand) -> Finding:
 def compare_peers(
     tested: dict[str, Any], reference: dict[str, Any], duration_s: float
 ) -> list[Finding]:
-    """Judges the output of `join --json` on a device by that of a peer on the CPU."""
+    """Compares the `join --json` output of the tested device with the CPU reference output."""
     initial_loss = tested["initial_held_out_loss"]
     loss = tested["held_out_loss"]
     reference_loss = reference["held_out_loss"]

@@ -36,4 +36,4 @@ def test_a_mixture_is_timed_beside_that_of_transformers() -> None:
     assert "ms with adapters" in beside.detail
     assert "ms with Loop" in ways.detail
     assert "ms with Tiles" in ways.detail
-    assert "TFLOP/s, and a plain product" in speed.detail
+    assert "TFLOP/s, and a plain matrix multiplication" in speed.detail
