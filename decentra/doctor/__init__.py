@@ -1,1 +1,1 @@
-"""Checks a machine and its connection to a run, and suggests fixes. It changes nothing."""
+"""Read-only diagnostics for a machine and its connection to a run, with suggested fixes."""

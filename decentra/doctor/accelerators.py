@@ -14,11 +14,11 @@ from decentra.devices.survey import read_machine
 from decentra.doctor.finding import Finding, Level
 from decentra.runtime import triton
 
-_DRIVER_TOOLS = ("nvidia-smi", "rocm-smi")  # a machine that has one probably has a GPU
+_DRIVER_TOOLS = ("nvidia-smi", "rocm-smi")  # If either tool is installed, a GPU is likely present.
 
 
 def check_accelerators() -> Finding:
-    """Lists the accelerators, and warns of a GPU driver of which torch can make no use."""
+    """Lists the accelerators, and warns if a GPU driver is installed but torch cannot use it."""
     machine = read_machine()
     granted = f", with {machine.visibility}" if machine.visibility else ""
     if machine.accelerators:
@@ -31,7 +31,7 @@ def check_accelerators() -> Finding:
         fix = "training may be faster with Triton; on Ubuntu: sudo apt install gcc python3-dev"
         return Finding("device", Level.WARN, detail, fix)
 
-    detail = f"torch {torch.__version__} sees no accelerator{granted}, so the CPU trains"
+    detail = f"torch {torch.__version__} sees no accelerator{granted}, so training uses the CPU"
     if machine.visibility or not any(shutil.which(tool) for tool in _DRIVER_TOOLS):
         return Finding("device", Level.OK, detail)
     fix = "this machine has a GPU driver: install the build of torch for it, from pytorch.org"

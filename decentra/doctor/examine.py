@@ -1,4 +1,4 @@
-"""Decides which checks apply, and runs them in order."""
+"""Selects the applicable `decentra doctor` checks and runs them in order."""
 
 from __future__ import annotations
 
@@ -12,18 +12,20 @@ from decentra.doctor.own_host import OwnHost, check_reach, explain_silence
 from decentra.errors import ConfigError
 from decentra.protocol.auth.invite import Invite
 
-HOST_PORTS = (7410, 7411)  # the default ports of the bootstrap node and the averaging service
+HOST_PORTS = (7410, 7411)  # Default ports of the bootstrap node and the averaging service.
 
 
 async def examine(
     state_dir: Path, invite: Invite | None, own_host: OwnHost | None = None
 ) -> list[Finding]:
-    """Runs all checks. This takes a few seconds, and about two minutes at most.
+    """Runs all applicable checks and returns their findings.
+
+    The checks usually take a few seconds, and at most about two minutes.
 
     Args:
-        state_dir: Where the peer keeps its state. It need not exist.
-        invite: The run that this machine wants to join. With None it is checked as a host.
-        own_host: The run's host, if it belongs on this machine.
+        state_dir: The peer's state directory, which does not have to exist.
+        invite: Invite of the run to join, or None to check whether this machine can host a run.
+        own_host: The host's network settings, if the run is hosted on this machine.
     """
     findings = await asyncio.to_thread(machine.check_disk, state_dir)
     findings += machine.check_keys(state_dir)
@@ -78,12 +80,12 @@ def _check_memory_for_run(manifest: Manifest) -> Finding:
     try:
         plan = plan_here(manifest, PlanRequest())
     except ConfigError as error:
-        # Rows may be shorter than the run allows, and a peer may take fewer experts.
-        fix = "'decentra join' plans again, for your rows and options"
+        # Actual sequences may be shorter than the maximum, and the peer may train fewer experts.
+        fix = "'decentra join' recomputes this estimate for your data and options"
         try:
             plan_here(manifest, PlanRequest(num_experts=1, length=1))
         except ConfigError:
-            return Finding(check, Level.FAIL, str(error), "take a machine with more memory")
+            return Finding(check, Level.FAIL, str(error), "use a machine with more memory")
         return Finding(check, Level.WARN, str(error), fix)
     return Finding(check, Level.OK, "; ".join(plan.reasons))
 

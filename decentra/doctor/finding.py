@@ -1,4 +1,4 @@
-"""The results of checks, and the exit code that follows from them. No I/O."""
+"""Defines the results of diagnostic checks and maps them to an exit code."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from decentra.errors import DecentraError, ExitCode, Unreachable
 
 
 class Level(StrEnum):
-    """How serious a finding is."""
+    """The severity of a finding."""
 
     OK = "ok"
-    WARN = "warn"  # it works, but not well; the exit code stays 0
+    WARN = "warn"  # Usable but degraded. The exit code remains 0.
     FAIL = "fail"
-    UNREACHABLE = "unreachable"  # another machine does not answer
+    UNREACHABLE = "unreachable"  # A remote machine does not respond.
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,10 +24,10 @@ class Finding:
     """The result of one check.
 
     Attributes:
-        check: What was checked.
-        level: How serious the result is.
-        detail: What the check found.
-        fix: One command or action that solves the problem. Empty if there is no problem.
+        check: Name of the check.
+        level: Severity of the result.
+        detail: Description of the result.
+        fix: A command or action that solves the problem, or an empty string if there is none.
     """
 
     check: str
@@ -37,13 +37,13 @@ class Finding:
 
 
 def failure(check: str, error: DecentraError | OSError | ImportError, fix: str) -> Finding:
-    """Returns the finding for a check that ended with an error."""
+    """Returns the finding for a check that raised an exception."""
     level = Level.UNREACHABLE if isinstance(error, Unreachable) else Level.FAIL
     return Finding(check, level, str(error) or type(error).__name__, fix)
 
 
 def exit_code(findings: Iterable[Finding]) -> ExitCode:
-    """Returns the exit code for a report. An unreachable machine outranks other failures."""
+    """Returns the exit code for the findings. UNREACHABLE takes precedence over FAIL."""
     levels = {finding.level for finding in findings}
     if Level.UNREACHABLE in levels:
         return ExitCode.UNREACHABLE
@@ -53,7 +53,7 @@ def exit_code(findings: Iterable[Finding]) -> ExitCode:
 
 
 def to_json(findings: Sequence[Finding]) -> dict[str, Any]:
-    """Returns what `decentra doctor --json` prints."""
+    """Returns the findings as the JSON object printed by `decentra doctor --json`."""
     code = exit_code(findings)
     return {
         "ok": code is ExitCode.OK,

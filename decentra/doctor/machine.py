@@ -1,7 +1,8 @@
-"""Checks this machine's disk, memory, ports and keys. The checks block and open no connection.
+"""Checks this machine's disk space, memory, ports and key files.
 
-The doctor's checks report problems as findings instead of raising. This module imports neither
-torch, hivemind nor gRPC, so that a broken installation can be a finding too.
+The checks are synchronous, do not open network connections, and report problems as findings
+instead of raising. This module does not import torch, hivemind or gRPC, so that a broken
+installation can also be reported as a finding.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from decentra.runtime.system import shell_command
 from decentra.runtime.units import GIB, format_gib
 
 MIN_DISK_BYTES = 1 * GIB
-RECOMMENDED_DISK_BYTES = 8 * GIB  # the default budget for blobs
+RECOMMENDED_DISK_BYTES = 8 * GIB  # Equals the default disk quota for blobs.
 MIN_MEMORY_BYTES = 1 * GIB
 RECOMMENDED_MEMORY_BYTES = 2 * GIB
 MAX_LISTED_RUNS = 4
@@ -52,7 +53,7 @@ def _check_capacity(
 
 
 def check_disk(state_dir: Path) -> list[Finding]:
-    """Checks that a state directory can be written and has room. It is not created."""
+    """Checks that the state directory is writable and has enough space, without creating it."""
     path = state_dir.expanduser().absolute()
     existing_dir = next(folder for folder in (path, *path.parents) if folder.is_dir())
     try:
@@ -60,7 +61,7 @@ def check_disk(state_dir: Path) -> list[Finding]:
         tempfile.TemporaryFile(dir=existing_dir).close()
     except OSError as error:
         detail = f"cannot write in {existing_dir}: {error.strerror}"
-        fix = "give a folder of your own with --dir, on a disk that has space"
+        fix = "pass a writable folder with --dir, on a disk that has free space"
         return [Finding("disk", Level.FAIL, detail, fix)]
 
     capacity = _check_capacity(
@@ -75,10 +76,10 @@ def check_disk(state_dir: Path) -> list[Finding]:
 
 
 def _report_disk_usage(state_dir: Path) -> list[Finding]:
-    """Lists the largest children of a folder. In the default state directory these are runs."""
+    """Reports the largest entries in `state_dir`. In the default directory, each entry is a run."""
     bytes_per_child: Counter[str] = Counter()
     for path in state_dir.rglob("*"):
-        with suppress(OSError):  # a running peer may delete the file meanwhile
+        with suppress(OSError):  # A running peer may delete the file concurrently.
             if path.is_file() and not path.is_symlink():
                 child = path.relative_to(state_dir).parts[0]
                 bytes_per_child[child] += path.stat().st_size
@@ -113,7 +114,7 @@ def check_memory() -> Finding:
 
 
 def check_ports(ports: Sequence[int], host: str = "0.0.0.0") -> list[Finding]:
-    """Checks that a host's ports are free. Other peers need no fixed port."""
+    """Checks that the ports needed for hosting are free. Only a host needs fixed ports."""
     return [_check_port(host, port) for port in ports]
 
 
@@ -125,7 +126,7 @@ def _check_port(host: str, port: int) -> Finding:
     try:
         claim_ports((f"/ip4/{host}/tcp/{port}",))
     except PortTaken:
-        fix = f"nothing if that is your own 'decentra host'; otherwise end it, or {use_other_port}"
+        fix = f"ignore this if it is your 'decentra host'; otherwise stop it, or {use_other_port}"
         return Finding(check, Level.FAIL, f"in use by {_describe_listener(port)}", fix)
     except DecentraError as error:
         return failure(check, error, use_other_port)
@@ -142,7 +143,7 @@ def _describe_listener(port: int) -> str:
 
 
 def check_keys(state_dir: Path) -> list[Finding]:
-    """Checks that only their owner has access to the key files."""
+    """Checks that the key files are only accessible to their owner."""
     folder = state_dir.expanduser()
     candidates = [*folder.glob("*.key"), *folder.glob("tls.pem")]
     key_files = sorted(path for path in candidates if path.is_file())

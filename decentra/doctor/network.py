@@ -1,6 +1,6 @@
 """Checks the p2p daemon, the bootstrap nodes and the averaging service, without joining the run.
 
-Every check reports problems as findings instead of raising, and every wait has a deadline.
+Every check reports problems as findings instead of raising, and every network call has a timeout.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from decentra.gossip.p2p.node import GossipNode
     from decentra.protocol.auth.credentials import TrustChain
 
-MAX_CLOCK_SKEW_S = 3.0  # beyond this, DHT nodes refuse this peer's records
+MAX_CLOCK_SKEW_S = 3.0  # With a larger skew, DHT nodes reject this peer's records.
 CONNECT_TIMEOUT_S = 5.0
 HANDSHAKE_TIMEOUT_S = 10.0
 NODE_START_TIMEOUT_S = 60.0
@@ -38,7 +38,7 @@ _ASK_ABOUT_HOST = (
     "ask the organiser whether 'decentra host' runs and its port is open; try another network"
 )
 _ASK_ABOUT_PORT = "ask the organiser whether that port leads to the bootstrap node"
-_ASK_ABOUT_RELAY = "ask whoever runs the relay whether 'decentra bootstrap' runs there"
+_ASK_ABOUT_RELAY = "ask the relay's operator whether 'decentra bootstrap' runs there"
 _ASK_ABOUT_RELAYED_HOST = "the relay answers, so the host is down or offline; ask the organiser"
 _ASK_ABOUT_PROXY = "if the host runs, check HTTPS_PROXY, or ask the proxy's administrator"
 _DO_NOT_JOIN = (
@@ -55,7 +55,7 @@ async def probe_node() -> AsyncIterator[tuple[GossipNode | None, Finding]]:
     """Runs a p2p node on loopback, with a temporary identity.
 
     Yields:
-        The node, or None if it does not start, and a finding that says which.
+        A tuple of the node (None if it failed to start) and a finding with the startup result.
     """
     with tempfile.TemporaryDirectory(prefix="decentra-doctor-") as folder:
         node = None
@@ -74,7 +74,7 @@ async def probe_node() -> AsyncIterator[tuple[GossipNode | None, Finding]]:
 
 
 async def _start_node(key_file: Path) -> tuple[GossipNode, float]:
-    """Returns a node, and the seconds that it took to start."""
+    """Starts a p2p node and returns it together with its startup time in seconds."""
     from decentra.gossip.p2p.node import GossipNode
     from decentra.protocol.auth.keys import load_or_create_key
 
@@ -102,21 +102,22 @@ def _explain_start_failure(error: DecentraError | OSError | ImportError) -> Find
         f"pip install --force-reinstall --no-deps {_HIVEMIND}; "
         "look for a full /tmp or a security module"
     )
-    # Even an `Unreachable` is this machine's fault here.
+    # Startup is purely local, so even an `Unreachable` error indicates a problem on this machine.
     return replace(failure("p2p node", error, fix), level=Level.FAIL)
 
 
 async def check_bootstrap(addresses: Sequence[str], node: GossipNode | None) -> list[Finding]:
     """Checks that the bootstrap nodes accept connections and have the expected peer ids.
 
-    One working node is enough to join. If there is one, unreachable nodes are only warnings.
+    One working node is enough to join, so if any node works, unreachable nodes are only reported
+    as warnings.
 
     Args:
-        addresses: Their multiaddresses.
-        node: A local node. Without one, the peer ids are not checked.
+        addresses: Multiaddresses of the bootstrap nodes.
+        node: Local p2p node used to verify the peer ids, or None to skip that verification.
     """
     if not addresses:
-        detail = "the invite names no bootstrap node"
+        detail = "the invite lists no bootstrap node"
         return [Finding("bootstrap", Level.FAIL, detail, _ASK_FOR_INVITE)]
     findings = [await _check_bootstrap_node(address, node) for address in addresses]
     if not any(finding.level is Level.OK for finding in findings):
@@ -131,7 +132,7 @@ def _unreachable_as_warning(finding: Finding) -> Finding:
 
 
 async def check_nodes(invite: Invite, node: GossipNode | None) -> list[Finding]:
-    """Like `check_bootstrap`, for the nodes of an invite. Its relays are named as such."""
+    """Checks the bootstrap nodes and relays in an invite, labelling relay findings as "relay"."""
     findings = []
     for relay in invite.relays:
         finding = await _check_bootstrap_node(relay, node)
@@ -144,7 +145,7 @@ async def check_nodes(invite: Invite, node: GossipNode | None) -> list[Finding]:
 
 
 def explain_silent_service(service: Finding, nodes: Sequence[Finding]) -> Finding:
-    """Returns the finding for an unreachable service, with what the relays reveal of the cause."""
+    """Returns the finding for an unreachable service, refining its fix if a relay responded."""
     relays = [finding for finding in nodes if finding.check == "relay"]
     if any(relay.level is Level.OK for relay in relays):
         return replace(service, fix=_ASK_ABOUT_RELAYED_HOST)
@@ -152,17 +153,17 @@ def explain_silent_service(service: Finding, nodes: Sequence[Finding]) -> Findin
 
 
 def beside_working_service(findings: Sequence[Finding]) -> list[Finding]:
-    """Returns the findings of `check_nodes` for a run whose averaging service answers.
+    """Adjusts the findings of `check_nodes` for a run whose averaging service is reachable.
 
-    That one port is enough, and one node may have several addresses. So a silent bootstrap node is
-    no problem. A silent relay gets a warning.
+    Findings for unreachable bootstrap addresses are removed, because the service port is enough
+    to join and a node may have several addresses. Unreachable relays are downgraded to warnings.
     """
     others = [finding for finding in findings if finding.fix != _ASK_ABOUT_HOST]
     others = [_unreachable_as_warning(finding) for finding in others]
     has_working_node = any(finding.level is Level.OK for finding in others)
     if has_working_node or len(others) == len(findings):
         return others
-    detail = "no p2p port answers, and none is needed: all traffic goes through the host's one port"
+    detail = "no p2p port answers, and none is needed: all traffic uses the host's service port"
     return [*others, Finding("bootstrap", Level.OK, detail)]
 
 
@@ -190,7 +191,7 @@ async def _check_bootstrap_node(multiaddress: str, node: GossipNode | None) -> F
     try:
         await node.connect(address.peer, (multiaddress,), HANDSHAKE_TIMEOUT_S)
     except DecentraError as error:
-        detail = f"{address.dial} is open, but the node of the invite is not behind it: {error}"
+        detail = f"{address.dial} is open, but is not the node listed in the invite: {error}"
         return Finding("bootstrap", Level.UNREACHABLE, detail, _ASK_ABOUT_PORT)
     return Finding("bootstrap", Level.OK, f"{address.dial} is {address.peer} ({latency})")
 
@@ -210,11 +211,11 @@ async def check_service(
     """Checks the invite's token, the averaging service's certificate, and this machine's clock.
 
     Args:
-        invite: The run.
-        wall_s: The Unix time to use instead of this machine's clock.
+        invite: Invite of the run to check.
+        wall_s: Unix time to use instead of this machine's clock.
 
     Returns:
-        The findings, and the run's manifest if the service could be read.
+        A tuple of the findings and the run's manifest, which is None if the request failed.
     """
     from decentra.averaging.client import AveragingClient
     from decentra.gossip.service_pipe import ServicePipes
@@ -223,7 +224,7 @@ async def check_service(
     trust = TrustChain(invite.run_id, invite.run_public)
     now_s = time.time() if wall_s is None else wall_s
     findings = [_check_token(invite, trust, now_s)]
-    # The clock has to run on: reaching a host through its relay takes seconds.
+    # Use an offset rather than a fixed time, because connecting through a relay takes seconds.
     shift_s = now_s - time.time()
     client = AveragingClient(
         invite.services,
@@ -252,14 +253,15 @@ async def check_service(
 
 
 async def check_proxy(services: Sequence[str], *, is_needed: bool) -> list[Finding]:
-    """Asks the HTTP proxy for a tunnel to the service.
+    """Checks that the HTTP proxy can open a tunnel to the averaging service.
 
     Args:
-        services: The service's addresses. Without any, the proxy is only named.
-        is_needed: The service did not answer. Otherwise a proxy that fails is no problem.
+        services: The service's addresses. If empty, the proxy is reported but not contacted.
+        is_needed: Whether the service was unreachable. If False, a failed tunnel is not reported
+            as a problem.
 
     Returns:
-        One finding with the proxy's answer, or none if no proxy is set.
+        A list with one finding for the proxy, or an empty list if no proxy is configured.
     """
     from decentra.averaging.proxy_pipes import check_tunnel, proxied_addresses
     from decentra.runtime.transport.http_proxy import HttpProxy, has_proxy
@@ -272,7 +274,7 @@ async def check_proxy(services: Sequence[str], *, is_needed: bool) -> list[Findi
         return [Finding("proxy", Level.WARN, str(error), "correct HTTPS_PROXY, or unset it")]
     addresses = proxied_addresses(services)
     if not addresses:
-        reason = "NO_PROXY lists the host" if services else "that takes an invite"
+        reason = "NO_PROXY lists the host" if services else "no invite was given"
         return [Finding("proxy", Level.OK, f"{proxy} was not asked, because {reason}")]
 
     errors = []

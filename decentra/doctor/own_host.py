@@ -1,4 +1,4 @@
-"""Checks on the host's machine whether the host runs, and whether others can reach it."""
+"""Checks whether a host on this machine is running and whether peers can reach it."""
 
 from __future__ import annotations
 
@@ -18,13 +18,14 @@ CHECK = "reach"
 
 @dataclass(frozen=True)
 class OwnHost:
-    """A host on this machine, as of its last start.
+    """The network settings that a host on this machine used when it was last started.
 
     Attributes:
-        services: The addresses in its invite: the widest `host:port` first, a relayed one last.
-        port: The port that its averaging service listens on.
-        is_forwarded: The router had agreed to forward that port.
-        start_command: Starts it.
+        services: Service addresses in the host's invite. The most widely reachable `host:port`
+            is first, and a relayed address, if any, is last.
+        port: Port that the averaging service listens on.
+        is_forwarded: Whether the router accepted a port forwarding request for `port`.
+        start_command: Shell command that starts the host.
     """
 
     services: Sequence[str]
@@ -34,15 +35,15 @@ class OwnHost:
 
 
 def explain_silence(host: OwnHost) -> Finding:
-    """Returns the finding for a host whose service does not even answer on its own machine."""
-    detail = f"the host is down: nothing of this run answers at port {host.port} of this machine"
+    """Returns the finding for a host whose service does not respond even on the local machine."""
+    detail = f"the host is down: this run does not answer at port {host.port} of this machine"
     return Finding("averaging service", Level.UNREACHABLE, detail, host.start_command)
 
 
 async def check_reach(host: OwnHost, invite: Invite) -> Finding:
-    """Checks the address that others get, of a host that is known to run.
+    """Checks whether a running host is reachable at the address in its invite.
 
-    From inside its network this is no proof either way, and the finding says so.
+    A check from inside the host's own network is inconclusive, so the finding includes a caveat.
     """
     if is_relayed(host.services[-1]):
         return await _check_relay(host.services[-1], invite)
@@ -56,18 +57,18 @@ async def check_reach(host: OwnHost, invite: Invite) -> Finding:
         return Finding(CHECK, Level.WARN, detail, f"for peers elsewhere, {ways}")
 
     if await _answers(service, invite):
-        detail = f"the host answers at {service}; a firewall may still keep other machines out"
+        detail = f"the host answers at {service}; a firewall may still block other machines"
         return Finding(CHECK, Level.OK, detail)
-    proof = "a peer's 'decentra doctor INVITE' tells for sure"
+    proof = "run 'decentra doctor INVITE' on a peer to confirm"
     if host.is_forwarded:
         _, public_port = split_address(service)
         detail = (
             f"the host runs, and the router agreed to forward port {public_port}; "
-            f"{service} does not answer from inside, which is so with many routers"
+            f"{service} does not answer from inside the network, which is normal for many routers"
         )
         return Finding(CHECK, Level.WARN, detail, proof)
     detail = f"the host runs, but it seems that others cannot reach you: {service} does not answer"
-    fix = f"some routers forward a port only for callers outside, so {proof}. If it fails, {ways}"
+    fix = f"some routers only forward external connections, so {proof}. If it fails, {ways}"
     return Finding(CHECK, Level.UNREACHABLE, detail, fix)
 
 

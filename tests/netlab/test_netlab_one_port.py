@@ -124,7 +124,7 @@ def test_doctor_tells_a_relay_that_is_down_from_a_host_that_is_down(homes: Homes
 
     relay.kill()
     assert "others cannot reach you" in homes.problems(ORGANISER, folder)["reach"]["detail"]
-    assert "whoever runs the relay" in homes.problems("a", invite)["relay"]["fix"]
+    assert "the relay's operator" in homes.problems("a", invite)["relay"]["fix"]
     relay.start()
     homes.cluster.wait_for("the relay", lambda: "--via" in relay.out_since_start)
     host.interrupt()

@@ -140,7 +140,7 @@ def test_a_bootstrap_node_with_another_id_fails_unless_a_second_one_works(tmp_pa
 
     wrong_alone, wrong_of_two, right_of_two = run_with_deadline(scenario())
     assert wrong_alone.level is Level.UNREACHABLE
-    assert "not behind it" in wrong_alone.detail
+    assert "is not the node listed in the invite" in wrong_alone.detail
     assert wrong_of_two.level is Level.WARN
     assert right_of_two.level is Level.OK
 
