@@ -1,5 +1,6 @@
-"""Peers take turns in one process, to show what each would gain from a run. No network.
+"""Simulates a run in a single process, without networking, to show how each peer would benefit.
 
-`swarm` has the rounds, and `arms` compares them with training alone and on pooled data. `recipe`
-brings the model and rows of `decentra join`, and `own_model` those of any PyTorch loop.
+`swarm` simulates the rounds, and `arms` compares the result with two baselines: training alone and
+training on pooled data. `recipe` supplies the model and data as `decentra join` would load them.
+`own_model` supplies them for a custom PyTorch training loop.
 """

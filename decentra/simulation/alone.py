@@ -1,9 +1,11 @@
-"""Trains one owner's adapter for `decentra train`, with the trainer of `decentra join`.
+"""Implements `decentra train`, which trains a LoRA adapter on a single machine.
 
-It creates a sync run of one peer with a round for each epoch, and never hosts it. So the defaults,
-the steps and the exported folder are those of any run.
+The command creates a synchronous run with one peer and one round per epoch, and trains it with the
+trainer of `decentra join`, without starting a host. The defaults, the training steps and the export
+format are therefore the same as in any other run.
 
-Until the adapter is written, a hidden folder beside it holds that run and the checkpoints.
+Until the adapter is exported, the run and its checkpoints are stored in a hidden working directory
+next to the output folder.
 """
 
 from __future__ import annotations
@@ -60,7 +62,7 @@ from decentra.train.runner import train_with_progress, wrapping_libraries
 from decentra.train.trainer import SwarmTrainer
 
 LATEST = "latest"
-NUM_TRAINER_SEEDS = 2**32  # numpy takes no larger one
+NUM_TRAINER_SEEDS = 2**32  # NumPy requires seeds below this value.
 
 
 @dataclass(frozen=True)
@@ -78,19 +80,22 @@ class AdapterRecipe:
 def train_alone(
     target: Path, recipe: AdapterRecipe, peer: PeerConfig, extra_files: Mapping[str, bytes]
 ) -> ResultReport:
-    """Trains an adapter, and writes that of its best epoch. An interrupted training continues.
+    """Trains an adapter and exports the weights from the best epoch.
+
+    If an earlier call was interrupted, training resumes from the latest checkpoint.
 
     Args:
-        target: The adapter's folder, which must be new or empty.
-        recipe: The model, and what is trained on it.
-        peer: The rows, and how they are trained, as for `decentra join`.
-        extra_files: More files for the folder, by name.
+        target: The output folder for the adapter. It must be new or empty.
+        recipe: The base model and the adapter options.
+        peer: The training data and training arguments, as for `decentra join`.
+        extra_files: The contents of additional files for the output folder, keyed by file name.
 
     Raises:
-        ConfigError: A setting is wrong, the model does not fit, or the target exists.
-        DataError: The data cannot be read, or no row is usable.
-        OutOfMemory: The model or a step did not fit the device.
-        TrainingError: The training has diverged.
+        ConfigError: If a setting is invalid, the model does not fit in memory, or the output
+            folder is not empty.
+        DataError: If the data cannot be read or has no usable rows.
+        OutOfMemory: If the device runs out of memory while loading the model or training.
+        TrainingError: If training diverges.
     """
     check_target(target)
     check_has_no_budget(peer.sft)
@@ -107,8 +112,8 @@ def train_alone(
             splits = {"train": trainer.train_dataset, "held_out": trainer.eval_dataset or ()}
             folder = source.root.with_name(digest_of_inputs(str(peer.sft), [splits]))
             if not _has_checkpoint(folder) and _has_checkpoint(workspace):
-                activity.print_line("the rows or the options have changed, so it starts anew")
-            if trainer.replay is not None:  # while the model is still the base model
+                activity.print_line("the rows or the options have changed, so training restarts")
+            if trainer.replay is not None:  # Sample before the adapter weights are loaded.
                 trainer.replay.sample(trainer.accelerator)
             model = CommonModel(trainer.model, source.layout(manifest))
             model.load(read_initial_weights(source, manifest))
@@ -127,7 +132,10 @@ def train_alone(
 
 @contextmanager
 def _workspace(target: Path) -> Iterator[Path]:
-    """Yields the hidden folder. It stays only after a failure, and only with a checkpoint."""
+    """Creates, locks and yields the hidden working directory.
+
+    The directory is deleted on exit, unless training failed after saving a checkpoint.
+    """
     target = target.resolve()
     folder = target.with_name(f".{target.name}.decentra-unfinished")
     target.parent.mkdir(parents=True, exist_ok=True)
@@ -136,7 +144,7 @@ def _workspace(target: Path) -> Iterator[Path]:
     try:
         lock.acquire()
     except Timeout:
-        raise ConfigError(f"another process trains {target}; give another folder") from None
+        raise ConfigError(f"another process is training {target}; use another folder") from None
     is_finished = False
     try:
         yield folder
@@ -148,7 +156,7 @@ def _workspace(target: Path) -> Iterator[Path]:
                 shutil.rmtree(run_state_dir(run_id), ignore_errors=True)
             shutil.rmtree(folder)
         else:
-            activity.print_line(f"the same command continues from the checkpoint in {folder}")
+            activity.print_line(f"rerun the same command to resume from the checkpoint in {folder}")
         lock.release()
 
 
@@ -178,12 +186,14 @@ def _create_run_once(workspace: Path, name: str, recipe: AdapterRecipe) -> RunDi
 
 
 class _Checkpoints:
-    """The weights of the validated epochs and the latest ones, which a new instance loads.
+    """Stores the latest weights and the weights of each validated epoch.
+
+    The constructor loads the latest checkpoint into the model, if one exists.
 
     Attributes:
-        folder: Holds them.
-        num_steps: The steps behind the model's weights.
-        scores: Those of the validated epochs so far.
+        folder: The checkpoint directory.
+        num_steps: The number of optimizer steps completed so far.
+        scores: The validation scores of the epochs validated so far.
     """
 
     def __init__(self, folder: Path, model: CommonModel) -> None:
@@ -197,7 +207,7 @@ class _Checkpoints:
             self.num_steps = int(metadata["num_steps"])
             self.scores = [log.Score(**each) for each in json.loads(metadata["scores"])]
             model.load(self.weights_of(LATEST))
-            activity.print_line(f"it continues after step {self.num_steps}")
+            activity.print_line(f"resuming after step {self.num_steps}")
 
     def save(self, label: int | str) -> None:
         fragments = self._model.layout.fragments
@@ -220,15 +230,15 @@ class _Checkpoints:
             return open_tensors(self.folder / f"{label}.safetensors")
         except IntegrityError:
             raise IntegrityError(
-                f"a checkpoint is damaged; to start anew, delete {self.folder}"
+                f"a checkpoint is damaged; to restart training, delete {self.folder}"
             ) from None
 
 
 class _Epochs(TrainerCallback):
-    """Lets a trainer go on from its checkpoint, validates its epochs, and saves it now and then."""
+    """Trainer callback that resumes training, validates epochs and saves periodic checkpoints."""
 
     def __init__(self, trainer: SwarmTrainer, name: str, checkpoints: _Checkpoints) -> None:
-        assert trainer.steps_per_epoch is not None, "it has rows of its own"
+        assert trainer.steps_per_epoch is not None, "the trainer has a local dataset"
         self._trainer = trainer
         self._name = name
         self._checkpoints = checkpoints
@@ -236,7 +246,7 @@ class _Epochs(TrainerCallback):
         self._save_at = -math.inf
 
     def train(self) -> None:
-        """Makes the steps that the checkpoint lacks."""
+        """Runs the training steps that remain after the latest checkpoint."""
         trainer = self._trainer
         trainer.first_step = self._checkpoints.num_steps
         num_steps = self._steps_per_epoch * trainer.manifest.stop.num_slices
@@ -251,7 +261,7 @@ class _Epochs(TrainerCallback):
             self._checkpoints.folder,
             trainer.manifest.run_id(),
             trainer.model,
-            trainer.optimizer.optimizer,  # inside the wrapper of accelerate
+            trainer.optimizer.optimizer,  # Unwrap the Accelerate optimizer wrapper.
             trainer.accelerator.scaler,
             Ranks.connect(),
         )
@@ -276,7 +286,11 @@ class _Epochs(TrainerCallback):
             self._save_at = now + save_interval_s(self._moments.count_bytes(), now - began_at)
 
     def _validate(self, epoch: int) -> None:
-        """Scores as `decentra eval` does, whatever batches fit the memory."""
+        """Records the epoch's held-out loss and general-text loss.
+
+        The held-out loss is computed as in `decentra eval`, so it does not depend on the training
+        batch size.
+        """
         trainer = self._trainer
         loss = None
         if trainer.eval_dataset is not None:

@@ -1,7 +1,9 @@
-"""Trains the arms of a comparison: all peers together, their data pooled, and each peer alone.
+"""Trains the *arms* of a simulation, which are the training setups that it compares.
 
-Pooled and alone are one machine with the run's inner optimizer, without shares and rounds. In a
-sync run, each arm hands over its best validated weights, by the run's rule.
+The "together" arm simulates decentralized training with all peers. The "pooled" arm trains on all
+peers' data, and the "alone" arm trains on one peer's data. These two baselines model a single
+machine that uses the run's inner optimizer, trains all experts and takes no outer steps. For a
+synchronous run, every arm selects its best validated weights with the run's selection rule.
 """
 
 from __future__ import annotations
@@ -35,18 +37,20 @@ from decentra.storage.fragment_store import decode_weights
 
 @dataclass(frozen=True)
 class Experiment:
-    """A run, its model, and its peers' data.
+    """The run, model and per-peer data for a simulation.
 
     Attributes:
-        manifest: The run.
+        manifest: The run's manifest.
         model: The model that all arms use.
-        initial_weights: The weights that each arm begins with.
+        initial_weights: The weights that each arm starts from.
         peers: The peers' names.
-        make_learner: Returns a new loop over the rows of some peers, in the order of a seed.
-        evaluate: Scores the model on each peer's test rows, and under `report.EVERYBODY` on all.
-        optimizer: Replaces the run's outer optimizer.
-        held_out_loss: Returns the model's loss on a peer's held-out rows, or None if it has none.
-            Without it, the last weights are the result.
+        make_learner: Returns a new training loop over the given peers' rows, shuffled with the
+            given seed.
+        evaluate: Returns the model's test metrics, keyed by peer name. The key `report.EVERYBODY`
+            holds the metrics on all test rows.
+        optimizer: Overrides the run's outer optimizer.
+        held_out_loss: Returns the model's loss on a peer's held-out rows, or None if the peer has
+            no held-out rows. If this attribute is None, each arm uses its final weights.
         answer: Returns the model's answers to the test rows.
     """
 
@@ -64,17 +68,18 @@ class Experiment:
 def run_arms(
     experiment: Experiment, arms: Collection[str], num_seeds: int, folder: Path | None = None
 ) -> SimulationReport:
-    """Scores the initial weights, and trains and scores some arms.
+    """Evaluates the initial weights, then trains and evaluates the given arms.
 
     Args:
-        experiment: What to train.
-        arms: Some of `ARMS`.
-        num_seeds: Each seed is another order of the rows. The first is that of the real run.
-        folder: Finished arms are stored here, and those that it has are not trained again.
+        experiment: The run, model and data to train with.
+        arms: A subset of `ARMS`.
+        num_seeds: The number of seeds per arm. Each seed shuffles the rows differently, and the
+            first seed matches the real run.
+        folder: A cache folder for finished arms. Cached arms are not trained again.
 
     Raises:
-        ConfigError: An arm is unknown.
-        TrainingError: The training has diverged.
+        ConfigError: If an arm name is unknown.
+        TrainingError: If training diverges.
     """
     check_arms(arms, num_seeds)
     jobs = [(arm, "") for arm in ARMS if arm in arms and arm != "alone"]
@@ -91,7 +96,10 @@ def run_arms(
 
 
 def run_arm(experiment: Experiment, arm: str, seed: int, peer: str = "") -> ArmResult:
-    """Trains and scores one arm, whose weights stay in the model. `peer` is for the arm "alone"."""
+    """Trains and evaluates one arm, and leaves the resulting weights in the model.
+
+    `peer` selects the peer for the "alone" arm.
+    """
     learners = start_arm(experiment, arm, seed, peer)
     began_at = time.perf_counter()
     num_steps = sum(learner.num_steps for learner in learners.values())
@@ -140,7 +148,7 @@ def _start_validation(experiment: Experiment, peers: Sequence[str]) -> Validatio
 
 
 def start_arm(experiment: Experiment, arm: str, seed: int, peer: str = "") -> dict[str, Learner]:
-    """Gives the model its initial weights, and returns a new loop for each machine of an arm."""
+    """Resets the model to the initial weights and returns one new training loop per machine."""
     run_seed = experiment.manifest.seed + seed
     torch.manual_seed(run_seed)
     experiment.model.restart(experiment.initial_weights)
@@ -154,7 +162,7 @@ def start_arm(experiment: Experiment, arm: str, seed: int, peer: str = "") -> di
 
 
 def make_swarm(experiment: Experiment, learners: Mapping[str, Learner]) -> SimulatedSwarm:
-    """Returns the swarm of the arm "together" before its first round."""
+    """Returns a new simulated swarm for the "together" arm."""
     return SimulatedSwarm(
         experiment.manifest,
         experiment.model,
@@ -216,11 +224,11 @@ def _stored(folder: Folder, label: str, train: Callable[[], ArmResult]) -> ArmRe
     return result
 
 
-# ---------------------------------------------------------------- the run
+# ---------------------------------------------------------------- run settings
 
 
 def check_arms(arms: Collection[str], num_seeds: int) -> None:
-    """Raises ConfigError unless there is something to train."""
+    """Raises ConfigError if `arms` is empty or has an unknown name, or if `num_seeds` < 1."""
     if not arms or not set(arms) <= set(ARMS):
         raise ConfigError(f"arms: expected some of {', '.join(ARMS)}, got {list(arms)!r:.80}")
     if num_seeds < 1:
@@ -228,21 +236,21 @@ def check_arms(arms: Collection[str], num_seeds: int) -> None:
 
 
 def check_budget(manifest: Manifest) -> None:
-    """Raises ConfigError unless the run's budget says how many rounds it has."""
+    """Raises ConfigError unless the run's budget determines the number of rounds."""
     stop = manifest.stop
     if not manifest.is_sync and (stop.rounds is None or stop.tokens is not None):
         raise ConfigError(
-            f"expected a run with a budget of epochs or rounds, and '{manifest.name}' has another; "
-            "create one with Swarm.create(..., rounds=N)"
+            f"expected a run with a budget of epochs or rounds, but '{manifest.name}' has a "
+            "different budget; create one with Swarm.create(..., rounds=N)"
         )
 
 
 def with_budget_in_rounds(manifest: Manifest, step_tokens: float) -> Manifest:
-    """Returns the manifest with the rounds that use up its tokens, in place of those.
+    """Returns the manifest with any token budget converted to the equivalent number of rounds.
 
     Args:
-        manifest: A run with a budget.
-        step_tokens: The tokens of one step of all peers together.
+        manifest: The manifest of a run that has a budget.
+        step_tokens: The number of tokens per step, summed over all peers.
     """
     stop = manifest.stop
     if stop.tokens is None:
@@ -253,14 +261,14 @@ def with_budget_in_rounds(manifest: Manifest, step_tokens: float) -> Manifest:
 
 
 def count_steps(manifest: Manifest, num_peers: int, steps_of_epochs: int) -> int:
-    """Returns the steps of a machine that stands for some peers, under the run's budget."""
+    """Returns the total step count for one machine that trains on `num_peers` peers' data."""
     if manifest.is_sync:
         return steps_of_epochs
     return num_peers * manifest.stop.num_slices * manifest.rounds.inner_steps
 
 
 def read_initial_weights(run: RunDir, manifest: Manifest) -> Weights:
-    """Returns the weights that a run begins with. Raises IntegrityError for a damaged folder."""
+    """Returns the run's initial weights. Raises IntegrityError if the run folder is corrupt."""
     weights = {}
     for fragment in run.layout(manifest).fragments:
         blob = run.read_initial_blob(manifest.initial_checkpoint[fragment.id])

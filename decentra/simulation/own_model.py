@@ -1,4 +1,4 @@
-"""`decentra.simulate`: compares alone, together and pooled for any PyTorch model."""
+"""Implements `decentra.simulate`, which simulates decentralized training of any PyTorch model."""
 
 from __future__ import annotations
 
@@ -49,37 +49,41 @@ def simulate(
     num_seeds: int = 1,
     results: str | Path | None = None,
 ) -> SimulationReport:
-    """Trains a model alone, together and on pooled data, in this process.
+    """Compares decentralized training with training alone and on pooled data, in one process.
 
-    The peers take turns on `model`, which ends with the weights of the last arm. For another kind
-    of loop, give a `simulation.arms.Experiment` to `run_arms`.
+    Each of these three setups is called an *arm*. All simulated peers train `model` in turn, and
+    on return it holds the weights of the last arm. To use a different training loop, pass a
+    `simulation.arms.Experiment` to `run_arms`.
 
-    Together, each peer has its own values of the run's personal tensors, and is scored with them.
+    In the "together" arm, each peer is trained and evaluated with its own copy of the run's
+    personal (not averaged) tensors.
 
     Args:
-        run: A folder from `Swarm.create(folder, model, rounds=N)`. It stays as it is.
+        run: A run folder created by `Swarm.create(folder, model, rounds=N)`. It is not modified.
         model: The model that the run was created with.
-        train: Each peer's rows, by its name.
-        test: Other rows of some or all of these peers.
-        optimizer: Makes a peer's inner optimizer for the model's parameters.
-        loss: Returns the model's loss on a batch.
-        evaluate: Returns the model's metrics on test rows, such as `{"accuracy": 0.9}`.
-        parameters: As given to `Swarm.create`.
-        epochs: The passes of each peer over its rows; default: the run's.
-        batch_size: The rows of a step.
-        collate_fn: As for a `DataLoader`.
-        outer_optimizer: Replaces the run's. It need not be installed.
-        arms: Some of "together", "pooled" and "alone".
-        num_seeds: Each seed is another order of the rows.
-        results: A folder for finished arms, which a later call does not train again. Take another
-            one if you change the contents of the rows or one of the three functions.
+        train: The training datasets, keyed by peer name.
+        test: The test datasets for some or all of the peers, keyed by peer name.
+        optimizer: A function that creates a peer's inner optimizer from the model's parameters.
+        loss: A function that returns the model's loss on a batch.
+        evaluate: A function that returns the model's test metrics, such as `{"accuracy": 0.9}`.
+        parameters: The same value that was passed to `Swarm.create`.
+        epochs: The number of epochs that each peer trains for. Defaults to the run's setting.
+        batch_size: The number of rows per step.
+        collate_fn: The collate function passed to each `DataLoader`.
+        outer_optimizer: Overrides the run's outer optimizer. It does not have to be installed as
+            a plugin.
+        arms: The arms to train: any of "together", "pooled" and "alone".
+        num_seeds: The number of seeds per arm. Each seed shuffles the rows differently.
+        results: A cache folder for finished arms, which later calls do not train again. Use a new
+            folder after changing the dataset contents, `optimizer`, `loss` or `evaluate`.
 
     Returns:
-        The report, which you can print.
+        The simulation report. Print it to see the results as tables.
 
     Raises:
-        ConfigError: The run has no number of rounds, or the model or the data do not fit it.
-        TrainingError: The training has diverged.
+        ConfigError: If the run has no fixed number of rounds, or the model or data do not match
+            the run.
+        TrainingError: If training diverges.
     """
     run_dir = RunDir(Path(run))
     manifest = run_dir.manifest()

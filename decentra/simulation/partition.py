@@ -1,4 +1,4 @@
-"""Deals the rows of one table to several peers, and those of a test table in the same way.
+"""Partitions a training table among several peers, and a test table in the same way.
 
 Shapes: P peers.
 """
@@ -22,21 +22,22 @@ from decentra.errors import ConfigError, DataError
 from decentra.runtime.units import format_some
 
 MAX_TOPICS = 10_000
-MAX_LISTED_TOPICS = 10  # a peer's line lists at most this many
+MAX_LISTED_TOPICS = 10  # Maximum number of topics printed per peer.
 
 
 class Partition:
-    """Deals rows at random, or by the *topic* that a column gives each.
+    """Assigns rows to peers, either at random or by *topic* (the row's value in a given column).
 
     Args:
-        num_peers: P.
-        column: All rows of a topic go to one peer, and the peers get about equally many topics.
-        dirichlet: Instead, each topic is spread over the peers in proportions that are drawn from
+        num_peers: The number of peers, P.
+        column: The topic column. If set, all rows with the same topic are assigned to the same
+            peer, and each peer receives about the same number of topics.
+        dirichlet: If set, each topic is instead split among the peers in proportions sampled from
             a Dirichlet distribution with this concentration (arXiv 1905.12022, section 4).
-        seed: Decides all draws.
+        seed: The random seed.
 
     Raises:
-        ConfigError: `dirichlet` is not positive, or lacks a column.
+        ConfigError: If `dirichlet` is not positive, or is given without `column`.
     """
 
     def __init__(
@@ -55,11 +56,11 @@ class Partition:
         self._dirichlet = dirichlet
         self._rng = np.random.default_rng(seed)
         self._turns: list[int] = []
-        self._topics = {name: Counter[str]() for name in self.names}  # their rows so far
-        self._proportions: dict[str, npt.NDArray[np.float64]] = {}  # [P] for each topic
+        self._topics = {name: Counter[str]() for name in self.names}  # Row counts per topic.
+        self._proportions: dict[str, npt.NDArray[np.float64]] = {}  # Shape [P] per topic.
 
     def peer_of(self, topic: str) -> str:
-        """Returns the peer that gets the next row. Without a column, its topic does not matter."""
+        """Returns the peer to assign the next row to. `topic` is ignored if no column is set."""
         num_peers = len(self.names)
         if self._column is None:
             return self.names[self._next_turn()]
@@ -75,7 +76,7 @@ class Partition:
         return name
 
     def describe_topics(self) -> list[str]:
-        """Returns a line for each peer that has topics, with its largest ones and their rows."""
+        """Returns one line per peer that has topics, listing its largest topics and row counts."""
         lines = []
         for name, topics in self._topics.items():
             by_size = [f"{topic!r:.40} ({num_rows})" for topic, num_rows in topics.most_common()]
@@ -84,13 +85,13 @@ class Partition:
         return lines
 
     def write(self, location: str | Path, folder: Path) -> dict[str, Path]:
-        """Writes a file of JSON lines for each peer into a new folder.
+        """Partitions a table and writes one JSON Lines file per peer into a new folder.
 
         Returns:
-            The files of the peers that have rows, by name.
+            The file paths, keyed by peer name. Peers without rows are omitted.
 
         Raises:
-            DataError: The location is not a table, or a row lacks the column.
+            DataError: If the location is not a table, or a row is missing the topic column.
         """
         path, split = split_location(location)
         if is_plain_text(path) or (path.is_dir() and not is_saved_dataset(path)):
@@ -107,13 +108,13 @@ class Partition:
         return {name: file for name, file in paths.items() if num_rows[name]}
 
     def _next_turn(self) -> int:
-        """Each peer has one turn before any has a second."""
+        """Returns the next peer index in a shuffled round-robin order."""
         if not self._turns:
             self._turns = self._rng.permutation(len(self.names)).tolist()
         return self._turns.pop()
 
     def _topic_of(self, row: Any, origin: str) -> str:
-        if self._column is None or not isinstance(row, dict):  # its peer reports a damaged row
+        if self._column is None or not isinstance(row, dict):  # Malformed rows are reported later.
             return ""
         column = find_column(row, self._column)
         if column is None:

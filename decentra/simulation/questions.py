@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
 
 class Questions:
-    """Holds those test rows that have an answer, in one order for all arms.
+    """The test rows that have a reference answer, in the same order for all arms.
 
     Args:
         tokenizer: The run's tokenizer.
-        test_rows: By the name of a peer, or `EVERYBODY`.
+        test_rows: The test rows, keyed by peer name or by `EVERYBODY`.
     """
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase, test_rows: Mapping[str, EvalRows]):
@@ -35,12 +35,12 @@ class Questions:
         return len(self._rows)
 
     def answer(self, model: Model) -> list[str]:
-        """Returns a model's answers."""
+        """Generates and returns the model's answer to each question."""
         model.eval()
         return answer_rows(model, self._tokenizer, self._rows)
 
     def with_chrf(self, result: ArmResult) -> ArmResult:
-        """Returns the result with chrF among its metrics."""
+        """Returns a copy of the result with the chrF score added to its metrics."""
         metrics = {}
         for name, known in result.metrics.items():
             own = [index for index, owner in enumerate(self._owners) if name in (owner, EVERYBODY)]
@@ -50,7 +50,7 @@ class Questions:
         return result.model_copy(update={"metrics": metrics})
 
     def records(self, results: Iterable[ArmResult]) -> Iterator[dict[str, object]]:
-        """Yields each answer of each arm, with its question and the expected answer."""
+        """Yields one record per generated answer, including the question and reference answer."""
         for result in results:
             for index, answer in enumerate(result.answers):
                 yield {
@@ -64,6 +64,6 @@ class Questions:
                 }
 
     def _question_of(self, row: EvalRow) -> str:
-        """A held-out row has only its tokens."""
+        """Returns the question text, decoding the prompt tokens if the row has no stored text."""
         prompt = row.tokens[: row.answer_start]
         return row.question or decode(self._tokenizer, prompt, skip_special_tokens=True)

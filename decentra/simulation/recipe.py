@@ -1,4 +1,4 @@
-"""Gives a simulation the model, the rows and the training steps of `decentra join`."""
+"""Simulates a recipe run with the same model, data and training steps as `decentra join`."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ from decentra.train.trainer import PretrainingTrainer, SwarmTrainer
 
 NUM_MEASURED_ROWS = 1000
 WITHOUT_TEST_ROWS = (
-    "the scores are those of the held-out rows, which also choose a sync run's best round; "
-    "give other rows with --test"
+    "the scores are computed on the held-out rows, which also select a sync run's best round; "
+    "pass separate test rows with --test"
 )
 
 
 @dataclass(frozen=True)
 class CommonOptions:
-    """The options of `decentra join` that all simulated peers have."""
+    """The `decentra join` options that apply to all simulated peers."""
 
     columns: ColumnMap | None = None
     sft: Mapping[str, Any] = field(default_factory=dict)
@@ -71,23 +71,25 @@ def simulate_recipe(
     answers_file: Path | None = None,
     with_chrf: bool = False,
 ) -> SimulationReport:
-    """Simulates a run of `decentra init`. Arms that this machine has finished are not repeated.
+    """Simulates a run created by `decentra init` and returns the report.
+
+    Results are cached, so arms that have already finished on this machine are not trained again.
 
     Args:
-        run_dir: The run's folder, which stays as it is.
-        data: Each peer's data, by its name.
-        test: The test data of each peer, or of `EVERYBODY`. Without any, the held-out rows serve,
-            or the training rows if the run is to learn those by heart.
-        options: How the peers read and train.
-        wanted_arms: See `run_arms`.
-        num_seeds: See `run_arms`.
-        answers_file: A new file for each arm's answers to the test rows.
-        with_chrf: Also score those answers.
+        run_dir: The run's folder. It is not modified.
+        data: The location of each peer's training data, keyed by peer name.
+        test: The location of the test data, keyed by peer name or by `EVERYBODY`. If empty, the
+            held-out rows are used, or the training rows if the run's goal is to memorise them.
+        options: The data and training options for all peers.
+        wanted_arms: The arms to train. See `run_arms`.
+        num_seeds: The number of seeds per arm. See `run_arms`.
+        answers_file: The path of a new file in which to save each arm's answers to the test rows.
+        with_chrf: Whether to also score the generated answers with chrF.
 
     Raises:
-        ConfigError: The run cannot be simulated, or its model does not fit this machine.
-        DataError: Some data cannot be read, or there are no test rows.
-        TrainingError: The training has diverged.
+        ConfigError: If the run cannot be simulated, or its model does not fit in memory.
+        DataError: If the data cannot be read, or there are no test rows.
+        TrainingError: If training diverges.
     """
     arms.check_arms(wanted_arms, num_seeds)
     with ExitStack() as stack:
@@ -109,7 +111,7 @@ def simulate_recipe(
             test_rows[name] = stack.enter_context(open_test_rows(run, location, options))
             activity.print_line(f"test rows of {Path(location).name}: {test_rows[name].report}")
         if not test_rows:
-            raise DataError("no peer holds rows out; give test rows with --test")
+            raise DataError("no peer has held-out rows; pass test rows with --test")
         if not test:
             activity.print_line(WITHOUT_TEST_ROWS)
         elif not run.manifest.memorise:
@@ -135,7 +137,10 @@ def simulate_recipe(
 def _warn_of_overlap(
     rows: Mapping[str, datasets.Dataset], scored: Mapping[str, EvalRows], what: str
 ) -> None:
-    """Compares the tokens of whole sequences, so it misses rows that are packed."""
+    """Prints a warning if any evaluation rows also occur in the training data.
+
+    Rows are compared as complete token sequences, so overlap with packed rows is not detected.
+    """
     unmatched = Counter(key_of(row.tokens) for each in scored.values() for row in each)
     num_rows = unmatched.total()
     for each in rows.values():
@@ -145,13 +150,17 @@ def _warn_of_overlap(
     if num_trained:
         activity.print_line(
             f"{num_trained} of the {num_rows} {what} are also trained on, so the scores look "
-            "better than they will be on new rows. Take them out of one of the files"
+            "better than they will be on new rows. Remove the duplicates from one of the files"
         )
 
 
 @contextmanager
 def open_run(run_dir: Path) -> Iterator[Run]:
-    """Yields a run as a peer would fetch it. It needs no host. Raises as `simulate_recipe` does."""
+    """Opens a local run folder without a host, and yields the run as a peer would receive it.
+
+    Raises:
+        ConfigError: If the run uses a custom model.
+    """
     source = RunDir(run_dir)
     manifest = source.manifest()
     if manifest.kind is RunKind.CUSTOM:
@@ -165,7 +174,7 @@ def open_run(run_dir: Path) -> Iterator[Run]:
 
 @contextmanager
 def open_test_rows(run: Run, location: str | Path, options: CommonOptions) -> Iterator[EvalRows]:
-    """Yields rows that are encoded as the peers encode theirs."""
+    """Yields the test rows, encoded in the same way as the peers' training rows."""
     encoder = run.row_encoder(options.sft)
     window_tokens = encoder.max_length or run.manifest.max_length
     with open_eval_rows([location], options.columns, encoder, window_tokens) as rows:
@@ -173,15 +182,15 @@ def open_test_rows(run: Run, location: str | Path, options: CommonOptions) -> It
 
 
 def check_has_no_budget(sft: Mapping[str, Any]) -> None:
-    """Raises ConfigError if the arguments set the steps or the seed, which are the run's."""
+    """Raises ConfigError if the arguments set the training length or seed, which the run sets."""
     if own_budget := sft.keys() & {"max_steps", "num_train_epochs", "seed", "data_seed"}:
-        raise ConfigError(f"--sft {min(own_budget)}: the epochs and the run's seed decide this")
+        raise ConfigError(f"--sft {min(own_budget)}: the run's epochs and seed determine this")
 
 
 def make_common_trainer(
     run: Run, rows: Mapping[str, datasets.Dataset], options: CommonOptions
 ) -> SwarmTrainer:
-    """Loads the model, and returns the trainer whose single steps all peers use."""
+    """Loads the model and returns the trainer that executes the training steps for all peers."""
     check_has_no_budget(options.sft)
     all_rows = datasets.concatenate_datasets(list(rows.values()))
     plan = run.plan(
@@ -202,7 +211,7 @@ def make_common_trainer(
         run=run,
         plan=plan,
     )
-    # `Trainer.train` would do this before its first step.
+    # Repeat the setup that `Trainer.train` would perform before the first step.
     args = trainer.args
     if args.activation_checkpointing:
         trainer.model.activation_checkpointing_enable()
@@ -221,7 +230,7 @@ def make_experiment(
     test_rows: Mapping[str, EvalRows],
     held_out: Mapping[str, EvalRows] | None = None,
 ) -> arms.Experiment:
-    """Returns the experiment for peers with these rows. `held_out` rows choose its results."""
+    """Builds the experiment from each peer's rows. `held_out` is used to select the best round."""
     step_tokens = trainer.rows_per_step * sum(map(_mean_length, rows.values()))
     manifest = arms.with_budget_in_rounds(trainer.manifest, step_tokens)
     return arms.Experiment(
@@ -236,7 +245,7 @@ def make_experiment(
 
 
 def _mean_length(rows: datasets.Dataset) -> float:
-    """Returns the tokens of a row, from an even sample."""
+    """Returns the mean number of tokens per row, estimated from evenly spaced rows."""
     stride = math.ceil(len(rows) / NUM_MEASURED_ROWS)
     return fmean(len(tokens) for tokens in rows[::stride]["input_ids"])
 
@@ -248,7 +257,7 @@ def make_learner(
     peers: Sequence[str],
     seed: int,
 ) -> Learner:
-    """Returns a loop over the rows of some peers."""
+    """Returns a training loop over the combined rows of the given peers."""
     args = trainer.args
     own_rows = rows[peers[0]]
     if len(peers) > 1:
@@ -288,7 +297,10 @@ def make_learner(
 
 
 def _rows_of_epoch(trainer: SwarmTrainer, rows: datasets.Dataset) -> datasets.Dataset:
-    """A peer with few rows repeats them within an epoch, and so the pooled arm does too."""
+    """Returns one epoch of a peer's rows for the pooled arm.
+
+    A small dataset is repeated up to the minimum epoch length, as it would be on a real peer.
+    """
     min_rows = MIN_EPOCH_STEPS * trainer.rows_per_step
     if len(rows) >= min_rows:
         return rows
@@ -310,7 +322,10 @@ def _evaluate(model: Model, test_rows: Mapping[str, EvalRows]) -> dict[str, Metr
 
 
 def digest_of_inputs(settings: str, groups: Sequence[Mapping[str, Iterable[object]]]) -> str:
-    """Stored results are only taken for the same tokens, whatever their files are called."""
+    """Returns a cache key that hashes the package version, the settings and the tokenized rows.
+
+    The key does not depend on file names, so cached results remain valid if a file is renamed.
+    """
     digest = blake3(f"{__version__} {settings}".encode())
     for group in groups:
         digest.update(json.dumps(list(group)).encode())

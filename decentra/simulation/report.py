@@ -1,4 +1,8 @@
-"""The results of a simulation, as JSON and as text. No I/O."""
+"""Formats simulation results as JSON and as text tables. This module performs no I/O.
+
+An *arm* is one training setup in the comparison: "together" (decentralized training), "pooled" (one
+machine with all peers' data) or "alone" (one peer with only its own data).
+"""
 
 from __future__ import annotations
 
@@ -15,29 +19,31 @@ from decentra.runs.coverage import describe_coverage
 from decentra.runtime.units import format_bytes
 from decentra.simulation.swarm import Costs
 
-ARMS = ("together", "pooled", "alone")  # in the order in which they are trained
-BASE = "base"  # stands for the initial weights
+ARMS = ("together", "pooled", "alone")  # The arms are trained in this order.
+BASE = "base"  # Arm name for the initial weights.
 SHOWN_ARMS = (BASE, "alone", "together", "pooled")
-EVERYBODY = "*"  # stands for the test rows of all peers
-BAR_WIDTH = 24  # in characters
+EVERYBODY = "*"  # Key for the combined test rows of all peers.
+BAR_WIDTH = 24  # Maximum bar width in characters.
 
-Metrics = Mapping[str, float]  # such as the loss, by name
+Metrics = Mapping[str, float]  # Maps metric names, such as "loss", to values.
 
 
 class ArmResult(BaseModel):
-    """The outcome of one training.
+    """The result of training one arm with one seed.
 
     Attributes:
         arm: One of `ARMS`, or `BASE`.
-        peer: The peer that trained alone; empty in other arms.
-        seed: From 0 on.
-        metrics: On each peer's test rows, if it has any, and under `EVERYBODY` on all.
-        costs: What a real run would take.
-        coverage: Together and in a sync run: how much of each peer's training counts, 0 to 1.
-        duration_s: What the simulation took, without scoring.
-        answers: On request, its answers to the test rows.
-        choice: In a sync run, which round was scored, and why.
-        divergence: A warning if the training losses ended far above their best.
+        peer: The peer's name in the "alone" arm. Empty in other arms.
+        seed: The zero-based seed index.
+        metrics: The test metrics, keyed by peer name for each peer that has test rows. The key
+            `EVERYBODY` holds the metrics on all test rows.
+        costs: The estimated network traffic and training time of a real run.
+        coverage: The fraction of each peer's training that is included in the weights, from 0 to
+            1. Only set for the "together" arm of a synchronous run.
+        duration_s: The simulation time in seconds, excluding evaluation on the test rows.
+        answers: The generated answers to the test rows, if requested.
+        choice: For a synchronous run, a description of which round was evaluated and why.
+        divergence: A warning message if the final training loss is far above its minimum.
     """
 
     model_config = ConfigDict(frozen=True, ser_json_inf_nan="strings")
@@ -55,18 +61,18 @@ class ArmResult(BaseModel):
 
 
 def label_of(arm: str, seed: int, peer: str) -> str:
-    """Returns the name of one training."""
+    """Returns the display label for a combination of arm, seed and peer."""
     return f"{peer} {arm}, seed {seed}".strip()
 
 
 @dataclass(frozen=True)
 class SimulationReport:
-    """All arms and seeds. `print(report)` shows them as a table with bars.
+    """The results of all arms and seeds. `print(report)` shows them as tables with bar charts.
 
     Attributes:
         peers: The peers' names.
-        results: One for each training.
-        uplink: The speed of the host's and the peers' uplinks, such as "10mbit".
+        results: One result per combination of arm, seed and (for the "alone" arm) peer.
+        uplink: The upload bandwidth of the host and the peers, such as "10mbit".
     """
 
     peers: Sequence[str]
@@ -74,12 +80,12 @@ class SimulationReport:
     uplink: str
 
     def by_seed(self, peer: str, arm: str, rows: str) -> dict[str, list[float]]:
-        """Returns each metric's values for the model that a peer gets from an arm.
+        """Returns the per-seed values of each metric for a peer's model in the given arm.
 
         Args:
-            peer: The peer.
+            peer: The peer's name.
             arm: One of `SHOWN_ARMS`.
-            rows: Whose test rows: a peer's name, or `EVERYBODY`.
+            rows: The test set to report on: a peer's name, or `EVERYBODY` for all test rows.
         """
         values: dict[str, list[float]] = {}
         for result in self.results:
@@ -89,11 +95,14 @@ class SimulationReport:
         return values
 
     def mean(self, peer: str, arm: str, rows: str) -> dict[str, float]:
-        """Returns the means of `by_seed`."""
+        """Returns each metric from `by_seed`, averaged over seeds."""
         return {name: fmean(values) for name, values in self.by_seed(peer, arm, rows).items()}
 
     def costs(self) -> dict[str, float]:
-        """Returns the bytes and the seconds of training together; nothing without that arm."""
+        """Returns the mean traffic, training time and transfer time of the "together" arm.
+
+        The result is empty if that arm was not trained.
+        """
         costs = [result.costs for result in self.results if result.arm == "together"]
         if not costs:
             return {}
@@ -104,7 +113,7 @@ class SimulationReport:
         }
 
     def to_json(self) -> dict[str, Any]:
-        """Returns the means for each peer and arm, the costs, and all single results."""
+        """Returns the mean metrics per peer and arm, the costs, and the individual results."""
         peers: dict[str, Any] = {peer: {} for peer in self.peers}
         for peer in self.peers:
             for arm in dict.fromkeys(result.arm for result in self.results):
@@ -132,7 +141,7 @@ class SimulationReport:
     def _notes(self) -> Iterator[str]:
         num_seeds = len({result.seed for result in self.results})
         if num_seeds == 1:
-            yield "This is one seed, so small differences may be noise."
+            yield "Only one seed was run, so small differences may be noise."
         else:
             yield f"These are means of {num_seeds} seeds, +- their standard deviation."
         for result in self.results:
@@ -142,8 +151,8 @@ class SimulationReport:
                 yield f"{label_of(result.arm, result.seed, result.peer)}: {result.divergence}"
         if costs := self.costs():
             yield (
-                f"Together transfers {format_bytes(costs['num_bytes'])} in all. With a machine "
-                f"like this for each peer and uplinks of {self.uplink},\nit takes "
+                f"Together transfers {format_bytes(costs['num_bytes'])} in total. If each peer has "
+                f"a machine like this one and uplinks of {self.uplink},\nthe run takes "
                 f"{costs['training_s']:,.0f} s of training and {costs['transfer_s']:,.0f} s of "
                 "transfers."
             )
@@ -153,7 +162,7 @@ class SimulationReport:
 
 
 def _table(title: str, rows: Mapping[tuple[str, str], Mapping[str, list[float]]]) -> Iterator[str]:
-    """Yields a line for each peer and arm that has metrics. The bars show the first metric."""
+    """Yields the lines of a table with one row per peer and arm. Bars plot the first metric."""
     rows = {key: metrics for key, metrics in rows.items() if metrics}
     if not rows:
         return

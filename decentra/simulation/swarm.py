@@ -1,13 +1,15 @@
-"""The rounds of a run without faults, for peers that take turns on one model. No I/O.
+"""Simulates the rounds of a fault-free run, with all peers training one model instance in turn.
 
-Slices, shares, codecs, clipping and the outer step are the code of a real run. In a sync run the
-weights are therefore those of a real run. In an async run, all rounds take the same time, so a
-peer's number of steps is its speed. At the end of a round, the rules of a real run decide which
-peers send a delta. The update reaches the peers in the middle of the next round, since packets take
-half of the uplink.
+The simulation uses the production code for step scheduling, expert assignment, codecs, clipping
+and the outer step. For a synchronous run, it therefore produces the same weights as a real run.
 
-Shapes: N elements of a fragment, W words of a packed one, S state vectors of the outer optimizer,
-L layers, E experts.
+For an asynchronous run, all rounds are assumed to take the same time, so a peer's speed is modelled
+by its number of steps. At the end of a round, the production pacing rules decide which peers send a
+delta. The peers receive the update halfway through the next round, because packets use half of the
+upload bandwidth. This module performs no I/O.
+
+Shapes: N elements per fragment, W words per packed fragment, S state vectors of the outer
+optimizer, L layers, E experts.
 """
 
 from __future__ import annotations
@@ -46,19 +48,19 @@ from decentra.runtime.ranks import Ranks
 from decentra.swarm.counting import TokenCounter
 from decentra.swarm.tensors import RunTensors
 
-Weights = Mapping[FragmentId, Tensor]  # fp32 [N] for each fragment
+Weights = Mapping[FragmentId, Tensor]  # One fp32 [N] vector per fragment.
 
 
 @dataclass(frozen=True)
 class Learner:
-    """A peer's training loop, with its own rows and optimizer.
+    """A peer's training loop, with its own data and optimizer.
 
     Attributes:
-        step: Makes the optimizer step with this number, from 0 on. It may return the loss.
-        num_steps: Its steps in the whole run.
-        forge: For a hostile peer: returns what it sends instead of a delta.
-        claimed_speedup: For a hostile peer: the factor by which it overstates its speed.
-        is_allowed: Its deltas are not clipped, as after `decentra allow`.
+        step: Runs the optimizer step with the given zero-based index, and may return the loss.
+        num_steps: The peer's total number of steps in the run.
+        forge: For a malicious peer, a function that returns a forged delta to replace the real one.
+        claimed_speedup: For a malicious peer, the factor by which it overstates its throughput.
+        is_allowed: Whether the peer's deltas are exempt from clipping, as after `decentra allow`.
     """
 
     step: Callable[[int], float | None]
@@ -69,18 +71,20 @@ class Learner:
 
 
 class CommonModel:
-    """The one model that all peers use in turn. Each has its own values of the personal tensors.
+    """A single model instance that all simulated peers use in turn.
+
+    Personal tensors, which are never averaged, are stored separately for each peer.
 
     Args:
-        module: The model.
-        layout: The run's fragments.
-        parameters: As for `decentra.Swarm`.
+        module: The PyTorch model.
+        layout: The run's fragment layout.
+        parameters: The shared parameters, as for `decentra.Swarm`.
 
     Attributes:
-        tensors: Its tensors by their roles.
+        tensors: The model's tensors, grouped by role (shared, frozen or personal).
 
     Raises:
-        ConfigError: The model does not have the run's tensors.
+        ConfigError: If the names or shapes of the model's shared tensors differ from the layout.
     """
 
     def __init__(
@@ -94,8 +98,8 @@ class CommonModel:
         if differences := shapes.items() ^ layout.shapes.items():
             name, _ = min(differences)
             raise ConfigError(
-                f"{name}: the run has the shape {layout.shapes.get(name)}, and the model "
-                f"{shapes.get(name)}; give the model that the run was created with"
+                f"{name}: the shape is {layout.shapes.get(name)} in the run, but "
+                f"{shapes.get(name)} in the model; pass the model that the run was created with"
             )
         self._shared = SharedModel(module, roles.shared)
         self._vectors = {each.id: torch.empty(each.num_elements) for each in layout.fragments}
@@ -111,18 +115,18 @@ class CommonModel:
 
     @property
     def has_personal_tensors_of_peers(self) -> bool:
-        """Whether the model depends on `switch_to`."""
+        """Whether a peer is selected and the model has personal tensors that differ by peer."""
         return bool(self._peer and self.tensors.roles.personal)
 
     def restart(self, weights: Weights) -> None:
-        """Like `load`, and also gives the tensors that peers do not share their first values."""
+        """Loads the weights and resets all per-peer tensors to their initial values."""
         self._own_by_peer = {}
         self._peer = ""
         self._load_own(self._initial_own)
         self.load(weights)
 
     def switch_to(self, peer: str) -> None:
-        """Gives the model a peer's personal tensors, and keeps those of the peer before."""
+        """Saves the current peer's personal tensors and loads the given peer's tensors."""
         self._own_by_peer[self._peer] = self._copy_own()
         self._peer = peer
         self._load_own(self._own_by_peer.get(peer, self._initial_own))
@@ -132,13 +136,13 @@ class CommonModel:
 
     def _load_own(self, values: Sequence[Tensor]) -> None:
         for entry, own_values in zip(self._own_tensors, values, strict=True):
-            entry.tensor.data = own_values.clone()  # a personal buffer may change its shape
+            entry.tensor.data = own_values.clone()  # A personal buffer may change shape.
 
     def load(self, weights: Weights, trained: Collection[FragmentId] | None = None) -> None:
-        """Gives the model these weights. Only `trained` fragments get gradients; default: all.
+        """Loads the weights, and enables gradients only for `trained` fragments (default: all).
 
-        The experts of the other fragments become frozen copies in the model's bits. Their vectors
-        must not change afterwards, since each is packed only once.
+        The experts in the other fragments are loaded as frozen copies at the model's bit width.
+        Their weight vectors must not be modified afterwards, because the packed values are cached.
         """
         own_fragments = weights if trained is None else trained
         own_names = {slot.name for key in own_fragments for slot in self.layout[key].slots}
@@ -158,7 +162,7 @@ class CommonModel:
         self._shared.transfer("load-packed", fragment.id, self._ranks)
 
     def copy_to(self, weights: Weights) -> None:
-        """Overwrites the vectors of some fragments with the model's weights."""
+        """Copies the model's current weights into the fragment vectors in `weights`."""
         for fragment, values_N in weights.items():
             self._shared.transfer("snapshot", fragment, self._ranks)
             values_N.copy_(self._vectors[fragment])
@@ -166,13 +170,13 @@ class CommonModel:
 
 @dataclass
 class Costs:
-    """The traffic and the time of the rounds so far.
+    """The cumulative network traffic and training time of the simulated rounds.
 
     Attributes:
-        num_bytes: The packets of all deltas, and of the updates for each peer.
-        awaited_bytes: The bytes that peers wait for: in each round the largest upload, and then
-            the host's upload to every peer.
-        training_s: The slowest peer's steps in each round, on this machine.
+        num_bytes: The total size of all delta packets, plus the update packets sent to each peer.
+        awaited_bytes: The bytes on the critical path. In each round, these are the largest peer
+            upload plus the host's uploads to all peers.
+        training_s: The slowest peer's training time on this machine, summed over rounds.
     """
 
     num_bytes: int = 0
@@ -182,11 +186,11 @@ class Costs:
 
 @dataclass
 class _Peer:
-    """A trainer and its sidecar.
+    """The state of a simulated trainer and its sidecar.
 
     Attributes:
-        shifts: The updates that have not reached it yet.
-        sent: Its counters when it sent its newest delta.
+        shifts: The pending updates that have not yet been applied to the peer's live weights.
+        sent: The peer's counters at the time when it sent its latest delta.
     """
 
     learner: Learner
@@ -202,11 +206,11 @@ class _Peer:
 
     @property
     def num_tokens(self) -> int:
-        """Its tokens so far, or its steps if the model's inputs cannot be counted."""
+        """The number of tokens processed so far, or the step count if tokens cannot be counted."""
         return max(self.steps.stop, self.counter.num_tokens)
 
     def report(self, num_rounds: int) -> Counters:
-        """Returns the counters of its heartbeat. A round counts as one second."""
+        """Returns the peer's heartbeat counters, treating each round as one second."""
         return Counters(
             num_steps=self.steps.stop,
             num_tokens=self.num_tokens,
@@ -215,12 +219,12 @@ class _Peer:
         )
 
     def start_delta(self) -> None:
-        """Records that it sends a delta now."""
+        """Records the current counters when the peer sends a delta."""
         round_steps = self.steps.stop - self.sent.num_steps
         self.sent = Counters(self.steps.stop, self.num_tokens, round_steps=round_steps)
 
     def progress_of(self, fragment: Fragment) -> TrainerProgress:
-        """Returns the steps and tokens behind a fragment, as a real trainer reports them."""
+        """Returns the step and token counts for a fragment, as a real trainer would report them."""
         experts = list(experts_of(fragment.module))
         if experts and self.routed_LE is not None:
             tokens_E = self.routed_LE.sum(dim=0) // len(self.routed_LE)
@@ -230,7 +234,7 @@ class _Peer:
 
 @dataclass
 class _FragmentHistory:
-    """The records of the reducer and the log about one fragment. `updates` has the newest first."""
+    """The reducer state and log state of one fragment. `updates` is ordered newest first."""
 
     clipper: Clipper
     logged: log.FragmentState
@@ -240,19 +244,20 @@ class _FragmentHistory:
 
 
 class SimulatedSwarm:
-    """Plays the peers and the host of a run.
+    """Simulates the peers and the host of a run.
 
     Args:
-        manifest: The run, with a budget of epochs or rounds.
+        manifest: The run's manifest. Its budget must be in epochs or rounds.
         model: The model that the learners train.
-        weights: The initial weights, which stay as they are.
-        learners: By name, in the order in which they join and get their experts.
-        optimizer: Replaces the run's outer optimizer.
+        weights: The initial weights. They are not modified.
+        learners: The training loops, keyed by peer name. Peers join and are assigned experts in
+            this order.
+        optimizer: Overrides the run's outer optimizer.
 
     Attributes:
-        weights: The run's weights. Each round makes new tensors.
-        num_rounds: The rounds so far.
-        costs: What they took.
+        weights: The committed weights. Each round allocates new tensors for them.
+        num_rounds: The number of rounds started so far.
+        costs: The cumulative network traffic and training time.
     """
 
     def __init__(
@@ -267,7 +272,7 @@ class SimulatedSwarm:
         self.weights = dict(weights)
         self.num_rounds = 0
         self.costs = Costs()
-        self.has_late_updates = not manifest.is_sync  # they come half a round late
+        self.has_late_updates = not manifest.is_sync  # Async updates arrive half a round late.
         self._previous_weights = weights
         self._manifest = manifest
         self._model = model
@@ -277,7 +282,7 @@ class SimulatedSwarm:
         self._optimizer = optimizer or outer_optimizer_of(manifest)
         fragments = model.layout.fragments
         self._peers: dict[PeerId, _Peer] = {}
-        # By name, as a host adds up their deltas.
+        # Sort by name, which is the order in which a real host sums the deltas.
         for name, experts in sorted(share_out(manifest, list(learners)).items()):
             own = [fragment for fragment in fragments if is_trained(fragment.module, experts)]
             self._peers[name] = _Peer(
@@ -300,7 +305,7 @@ class SimulatedSwarm:
         return self.num_rounds >= self._manifest.stop.num_slices
 
     def coverage(self) -> dict[str, float]:
-        """Returns by name how much of a peer's steps the clipping of slices has left, 0 to 1."""
+        """Returns the fraction of each peer's steps that remains after clipping, from 0 to 1."""
         return {
             name: peer.kept_steps / max(1, peer.steps.stop) for name, peer in self._peers.items()
         }
@@ -313,7 +318,7 @@ class SimulatedSwarm:
         return self.weights
 
     def averaged_weights(self) -> Weights:
-        """Returns the mean of the last rounds' weights of a pretraining run."""
+        """Returns the weights of a pretraining run, averaged over the most recent rounds."""
         num_undone = weight_average.num_averaged_rounds(self.num_rounds) - 1
         pulled = {}
         for fragment in self._model.layout.fragments:
@@ -323,20 +328,20 @@ class SimulatedSwarm:
         return pulled
 
     def run(self) -> None:
-        """Makes the remaining rounds, and gives the model the `pulled_weights`."""
+        """Runs the remaining rounds and loads `pulled_weights` into the model."""
         while not self.is_over:
             self.run_round()
         self.load_pulled_weights()
 
     def load_pulled_weights(self) -> None:
-        """Gives the model the `pulled_weights`."""
+        """Loads `pulled_weights` into the model."""
         self._model.load(self.pulled_weights())
 
     def run_round(self) -> None:
-        """Lets each peer make its steps, and reduces their deltas.
+        """Runs each peer's local steps, reduces the deltas, and applies the updates.
 
         Raises:
-            TrainingError: The training has diverged.
+            TrainingError: If training diverges.
         """
         self.num_rounds += 1
         self.costs.training_s += max(map(self._train, self._peers))
@@ -358,7 +363,7 @@ class SimulatedSwarm:
         self.costs.awaited_bytes += max(sent_bytes.values()) + update_bytes
 
     def _train(self, name: PeerId) -> float:
-        """Returns the seconds that the peer's steps took."""
+        """Runs the peer's local steps for this round and returns the elapsed time in seconds."""
         peer = self._peers[name]
         self._model.switch_to(name)
         size = DataSize(0, peer.learner.num_steps)
@@ -373,7 +378,7 @@ class SimulatedSwarm:
         return time.perf_counter() - began_at
 
     def _make_steps(self, peer: _Peer, steps: range, committed: Weights) -> None:
-        """The experts that the peer does not train have their `committed` weights."""
+        """Runs the steps, using `committed` weights for experts that the peer does not train."""
         if not steps:
             return
         self._model.load({**committed, **peer.live}, trained=peer.live)
@@ -384,7 +389,7 @@ class SimulatedSwarm:
 
     @contextmanager
     def _counting_tokens(self, peer: _Peer) -> Iterator[None]:
-        """Credits a peer with the tokens that the common model gets meanwhile."""
+        """Adds the tokens that the model processes inside the context to the peer's counters."""
         module = self._model.module
         before_LE = count_routed_tokens(module) if self._manifest.counts_routed_tokens else None
         with module.register_forward_pre_hook(peer.counter, with_kwargs=True):
@@ -394,7 +399,7 @@ class SimulatedSwarm:
             peer.routed_LE = new_LE if peer.routed_LE is None else peer.routed_LE + new_LE
 
     def _choose_senders(self) -> list[PeerId]:
-        """Makes the round's plan as the service would, and returns the peers that send a delta."""
+        """Plans the round like the averaging service, and returns the peers that send a delta."""
         if self._manifest.is_sync or self.is_over:
             self._plan = Plan()
             return list(self._peers)
@@ -486,7 +491,10 @@ class SimulatedSwarm:
         return SliceRound(steps, progress, is_last=self.is_over)
 
     def _apply(self, fragment: Fragment, result: RoundResult) -> None:
-        """Moves the weights as the table in `delta_tracker` says."""
+        """Adds the update to the committed weights and queues each peer's live-weight change.
+
+        The update rules are listed in the table in `delta_tracker`.
+        """
         update_N = decode_packet(result.update.packet, fragment).dense()
         self.weights[fragment.id] = self.weights[fragment.id] + update_N
         step_fraction = result.update.step_fraction
@@ -502,7 +510,7 @@ class SimulatedSwarm:
 
 
 def share_out(manifest: Manifest, names: Sequence[str]) -> placement.Placement:
-    """Returns the experts that peers get if they join in this order, and ask for no others."""
+    """Returns each peer's experts, assuming that peers join in this order with default settings."""
     groups = manifest.expert_groups()
     shares: dict[PeerId, tuple[int, ...]] = {}
     if manifest.placement.has_fixed_shares:

@@ -1,4 +1,4 @@
-"""Chooses the result of a simulated training as a sync run chooses its own."""
+"""Selects the best round of a simulation, using the same rule as a real synchronous run."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from decentra.simulation.swarm import CommonModel, Weights
 
 
 class Validation:
-    """Scores and keeps the weights of the validated rounds.
+    """Computes held-out losses for the validated rounds and stores their weights.
 
     Args:
-        manifest: A sync run.
-        model: The model that is trained.
-        peers: The peers whose rows it is trained on.
-        held_out_loss: Returns the model's loss on a peer's held-out rows; None if it has none.
+        manifest: The manifest of a synchronous run.
+        model: The model being trained.
+        peers: The names of the peers whose data the model is trained on.
+        held_out_loss: A function that returns the model's loss on a peer's held-out rows, or None
+            if the peer has no held-out rows.
     """
 
     def __init__(
@@ -37,11 +38,11 @@ class Validation:
         self._weights: dict[int, Weights] = {}
 
     def is_due(self, number: int) -> bool:
-        """Returns whether this round is validated."""
+        """Returns whether validation is scheduled for the given round."""
         return results.is_validated(self._manifest, number)
 
     def record(self, number: int) -> None:
-        """Scores the model, which has the weights of this round."""
+        """Records the held-out losses of a round. The model must hold that round's weights."""
         for peer in self._peers:
             loss = self._held_out_loss(peer)
             if loss is not None:
@@ -53,7 +54,7 @@ class Validation:
             self._model.copy_to(self._weights[number])
 
     def load_result(self) -> log.Result:
-        """Gives the model the chosen weights, unless these are the last ones."""
+        """Selects the best round, loads its weights unless it is the last round, and returns it."""
         losses = {peer: self._losses[peer] for peer in self._peers}
         rounds = range(self._manifest.stop.num_slices + 1)
         result = results.choose_result(self._manifest, losses, rounds)

@@ -256,7 +256,7 @@ def test_packed_held_out_rows_are_answered_one_by_one(tmp_path: Path) -> None:
     decentra("init", "run", "--model", pretrained(tmp_path / "base"), *SHORT, *packing)
     data = ("--data", write_table("anna.csv", 400), "--data", "ben.csv", *COLUMNS)
     simulated = decentra("simulate", "run", *data, "--arms", "together", "--answers", "answers")
-    assert "give other rows with --test" in simulated.err
+    assert "pass separate test rows with --test" in simulated.err
     assert len(Path("answers").read_text().splitlines()) > 2 * 20
 
 

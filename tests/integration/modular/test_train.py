@@ -52,7 +52,7 @@ def test_an_interrupted_training_continues_to_the_same_adapter(tmp_path: Path) -
         assert decentra("train", tmp_path / "anna", *options).code == 130
     assert not (tmp_path / "anna").exists()
     continued = decentra("train", tmp_path / "anna", *options)
-    [checkpoint] = re.findall(r"it continues after step (\d+)", continued.err)
+    [checkpoint] = re.findall(r"resuming after step (\d+)", continued.err)
     printed_steps = re.findall(r"step (\d+): loss", continued.err)
     assert int(printed_steps[0]) == int(checkpoint) + 1
     torch.testing.assert_close(weights_of(tmp_path / "anna"), weights_of(tmp_path / "whole"))
