@@ -170,7 +170,7 @@ def test_an_adapter_on_the_hub_cannot_make_a_run_share_a_local_model(
     hub: FakeHub, tmp_path: Path
 ) -> None:
     hub.folder = save_adapter(pretrained(tmp_path / "private"))
-    with pytest.raises(ConfigError, match="names a folder of this machine"):
+    with pytest.raises(ConfigError, match="refers to a local folder"):
         create_run(tmp_path / "run", NAME)
 
 

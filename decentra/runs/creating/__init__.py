@@ -1,1 +1,5 @@
-"""Creates runs: `recipe` or `custom` sets defaults and weights, and `initial_checkpoint` writes."""
+"""Creates new runs.
+
+`recipe` and `custom` choose the default settings and the initial weights. `initial_checkpoint`
+writes the run folder.
+"""

@@ -1,4 +1,4 @@
-"""Creates a run whose peers load and train a model of their own, in their own scripts."""
+"""Creates a run in which peers load and train a custom model with a custom training loop."""
 
 from __future__ import annotations
 
@@ -58,21 +58,21 @@ def create_custom_run(
     inner_steps: int | None = None,
     settings: Settings | None = None,
 ) -> Manifest:
-    """Creates a run that begins with the current weights of a model.
+    """Creates a run that starts from the model's current weights, and returns its manifest.
 
     Args:
         folder: The run's folder.
-        model: The model.
-        files: The files that peers get with the model, by name.
-        parameters: The parameters that peers share; default: those that require a gradient.
-        personal: The tensors that each peer has its own of; see `assign_roles`.
-        experts: The name of the modules that hold a mixture's experts.
-        default_mode: The mode if the settings name none.
-        inner_steps: The optimizer steps between two rounds.
-        settings: Keys of the manifest, over those of the folder's run.toml and the defaults.
+        model: The model to train.
+        files: The files that peers download with the model, keyed by file name.
+        parameters: The parameters that peers share. Defaults to all that require a gradient.
+        personal: The tensors that stay local to each peer. See `assign_roles`.
+        experts: The name of the modules that contain the experts of an MoE model.
+        default_mode: The mode to use if the settings do not specify one.
+        inner_steps: The number of local optimizer steps per round.
+        settings: Manifest fields that override the folder's run.toml and the defaults.
 
     Raises:
-        ConfigError: The folder holds a run, or the arguments do not fit the model.
+        ConfigError: If the folder already contains a run, or the arguments do not match the model.
     """
     roles = _choose_roles(model, parameters, personal)
     not_frozen = {**roles.shared, **roles.personal}
@@ -120,15 +120,17 @@ def create_custom_run(
 def _choose_roles(
     model: nn.Module, parameters: Iterable[Tensor] | None, personal: Personal
 ) -> Roles:
-    """Returns the run's roles. A buffer is frozen if it has no average, or no place in the result.
+    """Assigns each of the model's tensors a role: shared, frozen or personal.
+
+    A buffer is frozen if it cannot be averaged (it is empty or not finite) or is not exported.
 
     Raises:
-        ConfigError: The result would lack a parameter that is trained, or cannot hold a tensor.
+        ConfigError: If a trainable parameter would not be exported, or a frozen tensor is sparse.
     """
     roles = assign_roles(model, parameters, personal)
     for name, entry in roles.frozen.items():
         if entry.tensor.is_sparse or entry.tensor.is_sparse_csr:
-            raise ConfigError(f"{name} is sparse, so no run can store it: write personal={name!r}")
+            raise ConfigError(f"{name} is sparse, so a run cannot store it: set personal={name!r}")
     tensors = {name: entry.tensor for name, entry in roles.shared.items()}
     left_out = [entry.tensor for entry in roles.personal.values()]
     exported, _ = list_saved_tensors(model, tensors, left_out)
@@ -137,14 +139,14 @@ def _choose_roles(
     unsaved = [name for name in roles.parameters if name not in saved]
     if unsaved:
         raise ConfigError(
-            f"the model trains {describe_names(unsaved, roles.names)}, but does not save that, so "
-            "the pulled model would lack it. With PEFT, add its module to modules_to_save"
+            f"the model trains but does not save {describe_names(unsaved, roles.names)}, so "
+            "the pulled model would be incomplete. With PEFT, add the module to modules_to_save"
         )
     for name, value in saved_state(model).items():
         if not isinstance(value, Tensor):
             warnings.warn(
-                f"{name} is no tensor, so peers do not share it and the pulled model lacks it: "
-                "load that with strict=False, or keep the value in a buffer",
+                f"{name} is not a tensor, so it is neither shared nor included in the pulled "
+                "model: load the model with strict=False, or store the value in a buffer",
                 stacklevel=4,
             )
     constant = []
@@ -158,7 +160,7 @@ def _choose_roles(
 def _list_unshared(
     model: nn.Module, roles: Roles, saved_frozen: Mapping[str, Tensor]
 ) -> UnsharedTensors:
-    """Lists the frozen and personal tensors. `saved_frozen` has the names of the run's file."""
+    """Lists the frozen and personal tensors. `saved_frozen` is keyed by the saved tensor names."""
     saved_names = {id(tensor): name for name, tensor in saved_frozen.items()}
     stored = []
     for name, entry in roles.frozen.items():
@@ -181,7 +183,7 @@ def _list_unshared(
 
 
 def _assign_experts(modules: Mapping[str, ModuleId], experts: str) -> dict[str, ModuleId]:
-    """Moves the tensors below a module named `experts` from the dense module to their experts."""
+    """Reassigns tensors under the module named by `experts` from `DENSE` to their experts."""
     assigned = dict(modules)
     for name, module in modules.items():
         if module == DENSE:

@@ -1,4 +1,4 @@
-"""Finds the Parquet files below a URL, and says which entries it leaves out and why."""
+"""Lists the Parquet files under a URL, and records why any other entries were skipped."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from decentra.data.splits import find_evaluation_files
 from decentra.errors import ConfigError, DataError
 
 MAX_INDEX_BYTES = 4 << 20
-_BOOKKEEPING_FOLDERS = ("_temporary/", "_delta_log/")  # of Spark and of Delta Lake
+_BOOKKEEPING_FOLDERS = ("_temporary/", "_delta_log/")  # Created by Spark and Delta Lake.
 _HOW_TO_NAME = (
     "expected owner/name on the Hugging Face Hub, or the plain http(s) URL of a Parquet file or "
-    "of a folder with such files. Peers train on local files with 'decentra join --data'"
+    "of a folder of Parquet files. Peers train on local files with 'decentra join --data'"
 )
 
 
 @dataclass
 class UrlListing:
-    """The files of a dataset on a server.
+    """The files of a dataset that is hosted on a web server.
 
     Attributes:
-        folder_url: The folder that has them all.
-        names: Their paths in it, without escapes.
-        unread: The other entries, by reason.
+        folder_url: The URL of the folder that contains all files.
+        names: The file paths relative to `folder_url`, without percent-encoding.
+        unread: The skipped entries, grouped by reason.
     """
 
     folder_url: str
@@ -42,11 +42,11 @@ class UrlListing:
 
 
 def list_urls(patterns: Sequence[str], config: str | None, split: str | None) -> UrlListing:
-    """Returns the files that the arguments of `list_dataset` name.
+    """Returns the Parquet files that match the URL patterns. See `list_dataset` for the arguments.
 
     Raises:
-        ConfigError: A pattern is no plain URL, or the files are on several servers.
-        DataError: A named folder has no readable index page.
+        ConfigError: If a pattern is not a plain URL, or the files are on more than one server.
+        DataError: If a specified folder has no readable index page.
     """
     unread: dict[str, Tally] = {}
     urls: list[str] = []
@@ -62,8 +62,8 @@ def list_urls(patterns: Sequence[str], config: str | None, split: str | None) ->
             else:
                 urls.append(folder_url + quote_path(name))
 
-    urls = sorted(set(urls))  # the held-out rows do not depend on the order of the arguments
-    common_start = os.path.commonprefix(urls)  # noqa: RUF071  # it is cut at a slash
+    urls = sorted(set(urls))  # The held-out split must not depend on the argument order.
+    common_start = os.path.commonprefix(urls)  # noqa: RUF071  # Truncated at a slash below.
     folder_url = common_start.rpartition("/")[0] + "/"
     if urls and not is_folder_url(folder_url):
         raise ConfigError("--dataset: all files of a dataset have to be on one server")
@@ -71,12 +71,12 @@ def list_urls(patterns: Sequence[str], config: str | None, split: str | None) ->
 
 
 def _split_pattern(pattern: str, config: str | None) -> tuple[str, str | None]:
-    """Returns a folder's URL, and the name or pattern of its files. None stands for all."""
+    """Splits a pattern into a folder URL and a file name or glob, which is None for all files."""
     wanted = None
     if pattern.lower().endswith((".parquet", "*")):
         if config is not None:
             raise ConfigError(
-                "--dataset-config names a subfolder, so give --dataset a folder's URL"
+                "--dataset-config selects a subfolder, so --dataset must be a folder's URL"
             )
         folder, _, last_part = pattern.rpartition("/")
         wanted = unquote(last_part)
@@ -89,7 +89,7 @@ def _split_pattern(pattern: str, config: str | None) -> tuple[str, str | None]:
 
 
 def _matches(name: str, wanted: str | None) -> bool:
-    """Only `*` is special in a pattern."""
+    """Returns whether the name matches the glob pattern. The only wildcard is `*`."""
     parts = (wanted or "*").split("*")
     return re.fullmatch(".*".join(map(re.escape, parts)), name, re.DOTALL) is not None
 
@@ -110,7 +110,7 @@ def _why_unread(
 
 
 def _walk(root_url: str, wanted: str | None, unread: dict[str, Tally]) -> Iterator[str]:
-    """Yields the paths of all files below a folder. A pattern stands for that folder alone."""
+    """Yields the paths of all files under a folder. Subfolders are skipped if `wanted` is set."""
     folders = deque([""])
     for _ in range(MAX_FILES):
         if not folders:
@@ -126,20 +126,20 @@ def _walk(root_url: str, wanted: str | None, unread: dict[str, Tally]) -> Iterat
         for entry in entries:
             path = folder + entry
             if entry.startswith(".") or entry in _BOOKKEEPING_FOLDERS:
-                add_to_tally(unread, "hidden, or a tool's own", path)
+                add_to_tally(unread, "hidden, or internal to a tool", path)
             elif not entry.endswith("/"):
                 yield path
             elif wanted is not None:
-                add_to_tally(unread, f"a folder, which {wanted} does not enter", path)
+                add_to_tally(unread, f"a subfolder, which {wanted} does not match", path)
             elif is_parquet_name(f"{path}a.parquet"):
                 folders.append(path)
             else:
                 add_to_tally(unread, "a folder whose name is too long or unprintable", path)
-    raise ConfigError(f"--dataset {root_url}: it has more than {MAX_FILES} folders; name one")
+    raise ConfigError(f"--dataset {root_url}: it has more than {MAX_FILES} folders; specify one")
 
 
 def _entries_of(folder_url: str) -> list[str]:
-    """Returns the names to which an index page links. Those of folders end with a slash."""
+    """Returns the entry names that an index page links to. Folder names end with a slash."""
     try:
         with open_url(folder_url) as answer:
             page = answer.read(MAX_INDEX_BYTES + 1)
@@ -159,7 +159,7 @@ def _entries_of(folder_url: str) -> list[str]:
 
 
 class _LinkParser(HTMLParser):
-    """Collects the links of a page, without those that only sort it or move within it."""
+    """Collects the link targets of an HTML page, ignoring query strings and in-page anchors."""
 
     def __init__(self, page_url: str) -> None:
         super().__init__()
@@ -169,5 +169,5 @@ class _LinkParser(HTMLParser):
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         link = re.split(r"[?#]", dict(attrs).get("href") or "")[0]
         if tag == "a" and link:
-            with suppress(ValueError):  # it is no URL
+            with suppress(ValueError):  # Ignore links that are not valid URLs.
                 self.urls.append(urljoin(self._page_url, link))

@@ -1,7 +1,7 @@
-"""Turns what the organiser gives `init --dataset` into the manifest's list of Parquet files.
+"""Resolves the `init --dataset` arguments to the list of Parquet files stored in the manifest.
 
-The datasets library finds the files of a configuration and a split on the Hub. Peers get only the
-list, so nothing that a repository says about itself is interpreted on their machines.
+For Hub datasets, the `datasets` library finds the files of a configuration and split. Peers receive
+only the file list, so they never interpret a repository's metadata.
 """
 
 from __future__ import annotations
@@ -43,12 +43,14 @@ from decentra.hub.error_mapping import map_hub_errors
 from decentra.runs.creating.dataset_index import list_urls
 from decentra.runtime import activity
 
-# Short shards keep the end of a pass short, and long ones save messages and downloads.
+# Small shards shorten the wait for the last shards of an epoch. Large shards need fewer messages
+# and downloads.
 USUAL_NUM_SHARDS = 512
 MIN_NUM_SHARDS = 64
-MIN_SHARD_ROWS = 16  # a long document counts as one row for each of its pieces
+MIN_SHARD_ROWS = 16  # A long document counts as one row per `PIECE_BYTES` bytes.
 MAX_SHARD_ROWS = 8192
-FEW_HELD_OUT_PLACES = 8  # with fewer, whole topics of a sorted dataset are missing
+# With fewer held-out row ranges than this, entire topics of a sorted dataset may be missed.
+FEW_HELD_OUT_PLACES = 8
 NUM_DOWNLOADS = 8
 
 _HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(@[\w./-]+)?", re.ASCII)
@@ -56,7 +58,7 @@ _HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(@[\w./-]+)?", re.ASCII)
 
 @dataclass(frozen=True)
 class _Listing:
-    """The manifest's `source`, `config` and `split`, and the fields of a `UrlListing`."""
+    """The fields of a `UrlListing`, plus the manifest's `source`, `config` and `split`."""
 
     source: str
     config: str | None
@@ -68,11 +70,12 @@ class _Listing:
 
 @dataclass(frozen=True)
 class _Footer:
-    """The metadata of one file.
+    """Metadata read from the footer of one Parquet file.
 
     Attributes:
-        piece_rows: The most rows that can only be downloaded together.
-        decoded_bytes: The size of `columns` in memory.
+        piece_rows: The number of rows in the largest download unit. A unit is a row group, or the
+            whole file if the server does not support range requests.
+        decoded_bytes: The uncompressed size of `columns` in bytes.
     """
 
     name: str
@@ -94,19 +97,22 @@ def list_dataset(
     *,
     needs_text: bool,
 ) -> DatasetSpec:
-    """Pins a public dataset, and counts its rows. It sends no token, as peers will not.
+    """Returns the specification of a public dataset, with its pinned files and row counts.
+
+    Requests are sent without an access token, because peers also download the dataset anonymously.
 
     Args:
-        names: One `owner/name` on the Hub, with an optional `@revision`. Or http(s) URLs of
-            Parquet files, of folders with an index page and their subfolders, or with a `*` in
-            their last part.
-        config: The configuration; default: the dataset's own. Below a URL, it is a subfolder.
-        split: The split; default: "train". Below a URL, only files with this word in their paths.
-        columns: What its columns mean, unless they have a known format.
-        needs_text: The run pretrains, so it cannot use chats.
+        names: Either a single Hub dataset (`owner/name`, with an optional `@revision`) or a list
+            of http(s) URLs. A URL can be a Parquet file, a folder with an index page (searched
+            recursively), or a pattern with `*` in its last path component.
+        config: The dataset configuration, or None for the default. For URLs, this is a subfolder.
+        split: The split, which defaults to "train". For URLs, only files whose paths contain this
+            word are used.
+        columns: The column mapping. It is required only if the format is not recognised.
+        needs_text: Whether the run is a pretraining run, which requires plain text, not chats.
 
     Raises:
-        ConfigError: There is no such dataset, or peers could not train on it.
+        ConfigError: If the dataset does not exist, or peers could not train on it.
     """
     if needs_text and columns is not None and columns.text is None:
         raise ConfigError("--columns: a run from scratch reads documents; expected text=COLUMN")
@@ -148,9 +154,9 @@ def list_dataset(
     num_places = _num_held_out_places(footers, num_held_out_rows)
     if num_places < min(FEW_HELD_OUT_PLACES, num_held_out_rows):
         activity.print_line(
-            f"--dataset: the held-out rows come from few places ({num_places}), since each costs a "
-            "large download. If it is sorted, the held-out loss shows only those topics; publish "
-            "a shuffled copy, or one with smaller row groups"
+            f"--dataset: the held-out rows come from few places ({num_places}), since each needs a "
+            "large download. If the dataset is sorted, the held-out loss covers only a few topics; "
+            "publish a shuffled copy, or a copy with smaller row groups"
         )
     fields = {
         "source": listing.source,
@@ -175,7 +181,7 @@ def _list_hub(name_and_revision: str, config: str | None, split: str | None) -> 
     from huggingface_hub import HfApi
 
     name, _, revision = name_and_revision.partition("@")
-    with map_hub_errors(name_and_revision, "the Hugging Face Hub gives no such public dataset"):
+    with map_hub_errors(name_and_revision, "the Hugging Face Hub has no such public dataset"):
         api = HfApi(token=False)
         info = api.dataset_info(name, revision=revision or None, timeout=LISTING_TIMEOUT_S)
         builder = load_dataset_builder(info.id, config, revision=info.sha, token=False)
@@ -208,7 +214,7 @@ def _print_unread(unread: dict[str, Tally]) -> None:
 def _read_footers(
     listing: _Listing, chosen: ColumnMap | None, *, needs_text: bool
 ) -> list[_Footer]:
-    """Returns the footers of the files that have rows."""
+    """Reads the Parquet footers in parallel and returns the footers of the non-empty files."""
     pool = ThreadPoolExecutor(NUM_DOWNLOADS)
     try:
         jobs = [
@@ -266,7 +272,7 @@ def _read_footer(
 
 
 def _text_column(names: list[str], *, needs_text: bool) -> ColumnMap | None:
-    """Returns the column of plain text for a run from scratch, which ignores all other columns."""
+    """Returns the plain-text column mapping if `needs_text` is set, and None otherwise."""
     if not needs_text:
         return None
     is_code = "content" in names and "text" not in names
@@ -287,7 +293,7 @@ def _choose_columns(url: str, names: list[str], column_map: ColumnMap | None) ->
 
 
 def _feedback_columns(names: Sequence[str], column_map: ColumnMap | None) -> set[str]:
-    """Returns the columns that are not trained on, and may rate the answers."""
+    """Returns the columns that may contain ratings of the answers and are not trained on."""
     if column_map is None:
         is_text = find_format(names) == "text"
         trained: set[str | None] = set(preferences.find_pair(names) or ())
@@ -298,7 +304,7 @@ def _feedback_columns(names: Sequence[str], column_map: ColumnMap | None) -> set
 
 
 def _read_non_votes(folder_url: str, footer: _Footer) -> set[str]:
-    """Returns the feedback columns that hold classes or scores, judging by a file's first rows."""
+    """Returns the feedback columns whose first rows contain classes or scores, not votes."""
     from pyarrow import ArrowException
     from pyarrow.parquet import ParquetFile
 
@@ -329,7 +335,10 @@ def _fits_memory(footers: Sequence[_Footer]) -> bool:
 
 
 def _num_held_out_places(footers: Sequence[_Footer], num_held_out_rows: int) -> int:
-    """Returns from how many places rows are held out. In a large dataset each costs a download."""
+    """Returns the number of separate row ranges to hold out.
+
+    For a large dataset the number is limited, because each range requires a download.
+    """
     if _fits_memory(footers):
         return max(1, num_held_out_rows)
     piece_bytes = max(each.decoded_bytes * each.piece_rows / each.num_rows for each in footers)
@@ -341,7 +350,7 @@ def _num_shards(footers: Sequence[_Footer], num_rows: int) -> int:
     min_rows = math.ceil(MIN_SHARD_ROWS * PIECE_BYTES / max(PIECE_BYTES, row_bytes))
     shard_rows = min(MAX_SHARD_ROWS, max(min_rows, num_rows // USUAL_NUM_SHARDS))
     if not _fits_memory(footers):
-        # Otherwise a peer would download a large piece for each small shard.
+        # Enlarge the shards so that a peer does not download a large row group per small shard.
         piece_rows = max(footer.piece_rows for footer in footers)
         shard_rows = max(shard_rows, min(piece_rows, num_rows // MIN_NUM_SHARDS))
     return max(1, num_rows // shard_rows)

@@ -1,4 +1,4 @@
-"""Reads the few rows of a public dataset that the organiser needs before peers get it."""
+"""Downloads the held-out rows and validation samples of a public dataset for the organiser."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ def _open(dataset: DatasetSpec) -> closing[DatasetReader]:
 
 @activity.step("downloading the held-out rows")
 def read_held_out_file(dataset: DatasetSpec) -> bytes:
-    """Returns the file with the held-out rows of a run's first dataset.
+    """Downloads the held-out rows of a run's first dataset and returns them serialized.
 
     Raises:
-        DataError: The rows cannot be fetched.
+        DataError: If the rows cannot be downloaded.
     """
     if not dataset.held_out_rows:
         return encode_held_out([])
@@ -33,10 +33,10 @@ def read_held_out_file(dataset: DatasetSpec) -> bytes:
 
 @activity.step("checking some rows of the dataset")
 def prepare_later_dataset(listed: DatasetSpec) -> DatasetSpec:
-    """Returns a dataset for a later stage: in a new order, and without held-out rows of its own.
+    """Validates a dataset for a later stage, and returns it with a new seed and no held-out rows.
 
     Raises:
-        DataError: Its rows cannot be fetched, or none of a sample can be trained on.
+        DataError: If the rows cannot be downloaded, or no sampled row is usable for training.
     """
     changes = {"seed": secrets.randbelow(NUM_SEEDS), "num_held_out_rows": 0}
     dataset = DatasetSpec.model_validate(listed.model_dump() | changes)

@@ -1,6 +1,8 @@
-"""The default settings of a new run. tests/bench/LOG.md opens with their trials. No I/O.
+"""Default settings for new runs. This module performs no I/O.
 
-They are written into the run's manifest, so a change here affects no existing run.
+The defaults are copied into each run's manifest, so changing them does not affect existing runs.
+The supporting experiments are summarized at the top of tests/bench/LOG.md. Dates in the comments
+below refer to entries in that log.
 """
 
 from __future__ import annotations
@@ -14,23 +16,23 @@ LORA_RANK = 16
 WARMUP_STEPS = 10
 
 ALL_WEIGHTS_LR = 2e-5
-# An adapter's learning rate is its scale divided by the hidden size (26 and 27 December 2026).
+# An adapter's learning rate is this constant divided by the hidden size (26 and 27 December 2026).
 ADAPTER_LR_SCALE = 0.5
 MAX_LR_BOOST = 2.0
 DENSE_CODEC_BITS = {"int4": 4, "int2": 2}
-MAX_UPLOAD_S = 5.0  # of a dense delta of an adapter
+MAX_UPLOAD_S = 5.0  # Maximum upload time for an adapter delta with a dense codec.
 
 # ---------------------------------------------------------------- the budget
 
-EPOCHS = 3  # for a sync run
+EPOCHS = 3  # Default budget for a sync run.
 MEMORISING_EPOCHS = 10
-ROUNDS = 1000  # for an async run that fine-tunes
+ROUNDS = 1000  # Default budget for an async fine-tuning run.
 
 # ---------------------------------------------------------------- the inner loop
 
 
 def finetuning(learning_rate: float) -> Settings:
-    """Returns the arguments of `trl.SFTConfig` for a pretrained model."""
+    """Returns the default `trl.SFTConfig` arguments for fine-tuning."""
     return {"learning_rate": learning_rate, "warmup_steps": WARMUP_STEPS}
 
 
@@ -41,9 +43,10 @@ def adapter_lr(hidden_size: int, *, is_sync: bool = False) -> float:
 
 
 def expert_adapter_lr(hidden_size: int, share: float, rank: int, lr_scale: float) -> float:
-    """Returns the learning rate of adapters that see this share of a peer's tokens.
+    """Returns the learning rate for expert adapters that process a fraction `share` of the tokens.
 
-    Their scale is 1 at any rank, so the effect of a step grows with the rank.
+    Expert adapters use a LoRA scaling factor of 1 at any rank, so the effective step size grows
+    with the rank. The learning rate is divided by the rank to compensate.
     """
     boost: float = min(MAX_LR_BOOST, share**-0.5) * LORA_RANK / rank
     return float(f"{boost * lr_scale / hidden_size:.2g}")
@@ -53,7 +56,7 @@ def expert_adapter_lr(hidden_size: int, share: float, rank: int, lr_scale: float
 
 
 def outer_optimizer(draft: Manifest, *, is_dense_adapter: bool = False) -> Settings:
-    """Returns the default optimizer of a run, and its rate unless that is the optimizer's own."""
+    """Returns the default outer optimizer, and its learning rate if that is overridden."""
     if draft.kind is RunKind.CUSTOM:
         return {"optimizer": "whitened_mean"}
     if draft.is_pretraining and draft.is_sync:
@@ -63,21 +66,22 @@ def outer_optimizer(draft: Manifest, *, is_dense_adapter: bool = False) -> Setti
         return {"optimizer": "mean", "lr": SPARSE_OUTER_LR if is_sparse else DENSE_OUTER_LR}
     if draft.is_sync:
         return {"optimizer": "whitened_sum"}
-    # A rate of 2 adds up the progress of two peers. A dense adapter then learns a little faster,
-    # and forgets three times as much (27 December 2026).
+    # A learning rate of 2 sums the deltas of two peers. With that rate, an adapter on a dense model
+    # learns slightly faster but forgets three times as much (27 December 2026).
     return {"optimizer": "mean", "lr": 1 if is_dense_adapter else 2}
 
 
-# An async run from scratch, with 5 to 100 steps in a round, on any link (31 December 2026).
-# Experts get the same codec: a sparser one costs peers with different data 5 % (4 January 2027).
+# Tuned for async pretraining with 5 to 100 steps per round, at any bandwidth (31 December 2026).
+# Experts use the same codec, because a sparser codec gives 5 % worse results when the peers have
+# different data (4 January 2027).
 PRETRAINING_CODEC: Settings = {"name": "topk512", "error_decay": 0.2}
-# Sparse deltas seldom have the same values, so their mean is much shorter than that of dense ones.
+# Sparse deltas rarely overlap, so their mean has a much smaller norm than the mean of dense deltas.
 SPARSE_OUTER_LR = 3.5
 DENSE_OUTER_LR = 1.5
 
 
 def pretraining_codec(manifest: Manifest) -> Settings:
-    """Returns the defaults of the section `codec` for pretraining. Sync runs have none."""
+    """Returns the default `codec` settings for pretraining. The result is empty for sync runs."""
     is_sparse = manifest.codec.name is None or manifest.codec.name in SPARSE_CODECS
     return PRETRAINING_CODEC if is_sparse and not manifest.is_sync else {}
 
@@ -86,24 +90,26 @@ ALL_WEIGHTS: Settings = {
     "codec": {"name": "int4"},
     "rounds": {"inner_steps": 50},
 }
-# Later rounds repair the rounding of an update. With fewer than these, an own loop can end at
-# several times FedAvg's loss (1 January 2027).
+# Later rounds correct the quantization error of an update. With fewer rounds than this, a custom
+# training loop can finish with several times the loss of FedAvg (1 January 2027).
 MIN_ROUNDS_FOR_COARSE_UPDATES = 7
 
 
 def update_codec(manifest: Manifest, usual_codec: str) -> Settings:
-    """Returns the defaults of the section `codec` that follow from the length of a custom run.
+    """Returns `codec` settings that select int8 updates if a custom sync run has few rounds.
 
     Args:
-        manifest: What the organiser chose.
-        usual_codec: The run's default codec of deltas. Updates follow any other one.
+        manifest: A draft manifest with the organiser's settings.
+        usual_codec: The run's default delta codec. If the organiser chose a different codec, the
+            update codec is not overridden.
     """
     is_short = manifest.is_sync and manifest.stop.num_slices < MIN_ROUNDS_FOR_COARSE_UPDATES
     return {"updates": "int8"} if is_short and manifest.codec.name in (None, usual_codec) else {}
 
 
-# The codec is dense. What a sparse one holds back stays with an expert's owner, so the other peers
-# would train beside weights that the final model does not have (26 December 2026).
+# Use a dense codec. With a sparse codec, the unsent residual stays on the peer that owns an expert,
+# so the other peers would train with expert weights that differ from the final model
+# (26 December 2026).
 EXPERT_ADAPTERS: Settings = {
     "codec": {"name": "int2"},
     "rounds": {"inner_steps": 5},
@@ -111,10 +117,10 @@ EXPERT_ADAPTERS: Settings = {
 
 
 def adapter(num_parameters: int, manifest: Manifest) -> Settings:
-    """Returns the outer loop for an adapter of this size, which all peers train.
+    """Returns the codec and round settings for an adapter that all peers train.
 
-    Where the uplink has the time, deltas are dense. In a sync run they always are, see
-    `Manifest.codec_name`.
+    A dense codec is used if a delta can be uploaded within `MAX_UPLOAD_S`. Sync runs always use a
+    dense codec; see `Manifest.codec_name`.
     """
     common = {"rounds": {"inner_steps": 5}}
     for codec, bits in DENSE_CODEC_BITS.items():
@@ -125,8 +131,9 @@ def adapter(num_parameters: int, manifest: Manifest) -> Settings:
     return merge_settings(common, {"codec": {"name": "topk128", "updates": "topk256"}})
 
 
-# ---------------------------------------------------------------- an adapter in a sync run
-# Peers with different data need many rounds, so bits and rank are low (30 December 2026).
+# ---------------------------------------------------------------- adapters in sync runs
+# Peers with different data need many rounds, so a low bit width and a low rank are used to limit
+# the traffic (30 December 2026).
 
 SLICED_ADAPTER: Settings = {
     "codec": {"name": "int2"},
@@ -135,38 +142,41 @@ SLICED_ADAPTER: Settings = {
         "per_device_train_batch_size": 4,
         "lr_scheduler_type": "linear",
         "warmup_steps": 0.05,
-        # A sum of deltas tolerates little staleness, and ten steps may span more than ten rounds.
+        # Use low momentum, because summed deltas are sensitive to stale gradients and ten steps
+        # may span more than ten rounds.
         "adam_beta1": 0.5,
-        # This clips only the spikes that make long runs diverge. At the usual 1, peers with a low
-        # and with a high loss get gradients of equal norm, so the peer with most rows dominates.
+        # Clip only the gradient spikes that make long runs diverge. The usual threshold of 1 gives
+        # low-loss and high-loss peers equal gradient norms, so the peer with most rows dominates.
         "max_grad_norm": 10.0,
     },
 }
-SLICED_LR_SCALE = 0.75  # replaces `ADAPTER_LR_SCALE` where all peers train some of the adapter
+SLICED_LR_SCALE = 0.75  # Replaces `ADAPTER_LR_SCALE` if all peers train a shared adapter.
 SLICED_RANK = 8
-SLOW_LINK_RANK = 4  # on a dense model whose transfers would exceed the budget
-# A GPU with 5,000 rows and 3 steps a second trains for 1,250 s, so it idles a quarter of the time.
+SLOW_LINK_RANK = 4  # Used for a dense model if transfers would exceed `TRANSFER_BUDGET_S`.
+# A GPU that runs 3 steps per second on 5,000 rows trains for 1,250 s. With this transfer time, it
+# is idle for a quarter of the run.
 TRANSFER_BUDGET_S = 400.0
-USUAL_PEERS = 3  # for that budget, unless the organiser names a number
+USUAL_PEERS = 3  # Peer count assumed for the transfer time if the organiser does not set one.
 
 
 def sliced_transfer_s(num_parameters: int, manifest: Manifest) -> float:
-    """Returns the seconds for which the peers of a dense adapter wait for transfers, in all rounds.
+    """Returns the total seconds that peers wait for transfers when training a dense-model adapter.
 
-    In a round they upload at the same time, and then the host sends the update to each of them.
+    In each round, all peers upload concurrently, and then the host sends the update to each peer.
 
     Args:
-        num_parameters: The size of the adapter.
-        manifest: What the organiser chose; the rest is `SLICED_ADAPTER`.
+        num_parameters: The number of adapter parameters.
+        manifest: A draft manifest with the organiser's settings. Unset values are taken from
+            `SLICED_ADAPTER`.
     """
     num_transfers = 1 + (manifest.stop.peers or USUAL_PEERS)
     return num_transfers * sliced_upload_s(num_parameters, manifest)
 
 
 def sliced_upload_s(num_parameters: int, manifest: Manifest, codec: str | None = None) -> float:
-    """Returns the seconds that one peer's deltas take in all rounds, by default in the run's codec.
+    """Returns the total seconds that one peer spends uploading deltas over all rounds.
 
-    The other arguments are those of `sliced_transfer_s`.
+    `codec` defaults to the run's codec. See `sliced_transfer_s` for the other arguments.
     """
     codec = codec or manifest.codec.name or SLICED_ADAPTER["codec"]["name"]
     spans = ((0, num_parameters),)

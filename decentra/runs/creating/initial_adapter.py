@@ -1,7 +1,7 @@
-"""Checks a trained LoRA adapter of PEFT from which a new run goes on, and reads its weights.
+"""Validates and loads a trained PEFT LoRA adapter so that a new run can continue training it.
 
-The run keeps the adapter's base model, ranks, scales and targets. So before its first round it
-computes exactly what the adapter does. An adapter for which that cannot hold is refused.
+The run reuses the adapter's base model, ranks, scaling factors and target modules, so its initial
+outputs are identical to the adapter's. Adapters that cannot be reproduced exactly are rejected.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from decentra.models.hf.types import Model
 
-# The settings of plain LoRA, which the run takes over.
+# The standard LoRA settings, which are copied to the run.
 _KEPT_SETTINGS = (
     "r",
     "rank_pattern",
@@ -47,7 +47,8 @@ _KEPT_SETTINGS = (
     "layers_pattern",
     "fan_in_fan_out",
 )
-# These do not change what a trained adapter computes. All others must be off.
+# These settings do not affect a trained adapter's outputs. Settings that are in neither list must
+# be disabled or have their default value.
 _IGNORED_SETTINGS = (
     "base_model_name_or_path",
     "revision",
@@ -60,14 +61,14 @@ _IGNORED_SETTINGS = (
 
 @dataclass(frozen=True)
 class InitialAdapter:
-    """A trained adapter.
+    """A trained PEFT adapter that a run starts from.
 
     Attributes:
-        name: What the user called it.
-        folder: Its files.
-        saved_config: Its configuration of PEFT.
-        base: Its base model: a folder, or `name@commit` on the Hub.
-        base_folder: The small files of that model.
+        name: The path or Hub name that the user specified.
+        folder: The local folder that contains the adapter's files.
+        saved_config: The adapter's PEFT configuration.
+        base: The base model, as a local path or as `name@commit` on the Hub.
+        base_folder: The local folder with the base model's configuration and tokenizer files.
     """
 
     name: str
@@ -78,19 +79,19 @@ class InitialAdapter:
 
     @property
     def adapts_experts(self) -> bool:
-        """Whether it is on the experts of a mixture."""
+        """Whether the adapter targets the experts of an MoE model."""
         return bool(getattr(self.saved_config, "target_parameters", None))
 
     @property
     def relative_scale(self) -> float:
-        """The factor on `B @ A` in most layers, over that of a new adapter of this rank."""
+        """The default scaling factor of `B @ A`, relative to a new adapter of the same rank."""
         config = self.saved_config
         divisor = math.sqrt(config.r) if config.use_rslora else config.r
         usual_scale = 1.0 if self.adapts_experts else DENSE_ALPHA / config.r
         return float(config.lora_alpha / divisor / usual_scale)
 
     def refusal(self, reason: str) -> ConfigError:
-        """Returns an error with the command that makes a whole model of this adapter."""
+        """Returns an error that includes a command to merge the adapter into its base model."""
         loader = "AutoPeftModelForCausalLM" if self.saved_config.task_type else "AutoPeftModel"
         script = (
             "import sys, peft, transformers; adapter, tokenizer, out = sys.argv[1:]; "
@@ -109,7 +110,7 @@ class InitialAdapter:
         """Returns the run's `peft.LoraConfig`.
 
         Raises:
-            ConfigError: The adapter is not plain LoRA.
+            ConfigError: If the adapter is not plain LoRA.
         """
         from peft import LoraConfig
 
@@ -125,23 +126,23 @@ class InitialAdapter:
         return LoraConfig(task_type="CAUSAL_LM", **{key: saved[key] for key in _KEPT_SETTINGS})
 
     def chat_template(self) -> str | None:
-        """Returns the adapter's chat template, if it has another one than its base model.
+        """Returns the adapter's chat template, or None if it does not override the base model's.
 
         Raises:
-            ConfigError: Its tokenizer also has other tokens.
+            ConfigError: If the adapter's vocabulary or EOS token differs from the base model's.
         """
         if not self._has_tokenizer:
             return None
         own = load_tokenizer(self.folder)
         of_base = load_tokenizer(self.base_folder)
         if own.get_vocab() != of_base.get_vocab() or own.eos_token != of_base.eos_token:
-            raise self.refusal("its tokenizer has other tokens than that of its base model")
+            raise self.refusal("its tokenizer has different tokens from the base model's tokenizer")
         if not own.chat_template or own.chat_template == of_base.chat_template:
             return None
         return str(own.get_chat_template())
 
     def inherited_files(self, run_files: Mapping[str, Any]) -> dict[str, bytes]:
-        """Returns the files that add the adapter's licences and stop tokens to those of a run."""
+        """Returns the extra files that add the adapter's licences and stop tokens to the run."""
         sanitiser.check_links(self.folder)
         own = sanitiser.read_auxiliary_files(self.folder)
         files = missing_licence_files(run_files, [own])
@@ -150,14 +151,14 @@ class InitialAdapter:
         return files
 
     def read_weights(self, model_config: PreTrainedConfig) -> dict[str, Tensor]:
-        """Returns the tensors that peers go on to train, by their names in the run.
+        """Returns the adapter's trainable tensors, keyed by their names in the run.
 
         Args:
             model_config: The configuration of the base model.
 
         Raises:
-            ConfigError: Peers cannot train them, or they do not fit the base model.
-            IntegrityError: They are damaged, or the adapter exceeds the sanitiser's limits.
+            ConfigError: If peers cannot train the tensors, or they do not match the base model.
+            IntegrityError: If the tensors are corrupt, or exceed the sanitiser's limits.
         """
         config = self.lora_config()
         saved = self.read_saved(model_config)
@@ -166,11 +167,14 @@ class InitialAdapter:
             return saved
         b_matrices = read_b_matrices(saved, model_config, config)
         if b_matrices is None:
-            raise self.refusal("on experts, peers train only adapters that 'decentra pull' wrote")
+            raise self.refusal("peers can only train expert adapters that 'decentra pull' wrote")
         return b_matrices
 
     def read_saved(self, model_config: PreTrainedConfig) -> dict[str, Tensor]:
-        """Returns each A and B in fp32, by its name in the file. Raises as `read_weights` does."""
+        """Returns the LoRA A and B matrices in fp32, keyed by their names in the adapter file.
+
+        Raises the same exceptions as `read_weights`.
+        """
         with pretrained.adapter_view(self.folder, model_config) as view:
             with TensorFiles(Path(view), sanitiser.ADAPTER_WEIGHTS) as file:
                 saved = {name: file(name).float() for name in file}
@@ -178,7 +182,7 @@ class InitialAdapter:
             if not tensor.isfinite().all():
                 raise IntegrityError(
                     f"{self.name}: {name!r:.120} is not finite, so the adapter's training has "
-                    "diverged. Take an earlier checkpoint of it"
+                    "diverged. Use an earlier checkpoint"
                 )
             if not name.endswith((".lora_A.weight", ".lora_B.weight")):
                 raise self.refusal(f"expected LoRA on linear layers only, got {name!r:.120}")
@@ -187,9 +191,9 @@ class InitialAdapter:
     def _check_linear_layers(self, saved: dict[str, Tensor], adapted: Model) -> None:
         if hasattr(adapted.get_output_embeddings(), "lora_A"):
             raise self.refusal("it adapts the output layer, which TRL's loss does not allow")
-        # PEFT translates the names of transformers 4.
+        # PEFT converts transformers 4 module names for experts into `target_parameters`.
         if getattr(adapted.active_peft_config, "target_parameters", None):
-            raise self.refusal("it adapts each expert as a layer of its own")
+            raise self.refusal("it adapts each expert as a separate layer")
         shared = shared_tensors(adapted, may_be_empty=True)
         expected = {name: tensor.shape for name, tensor in shared.items()}
         found = {name: tuple(tensor.shape) for name, tensor in saved.items()}
@@ -201,17 +205,17 @@ class InitialAdapter:
 
 
 def open_adapter(model: str) -> InitialAdapter | None:
-    """Finds an adapter and its base model. It downloads no weights of the base model.
+    """Locates an adapter and its base model, without downloading the base model's weights.
 
     Args:
-        model: A folder, or a name on the Hugging Face Hub.
+        model: A local folder, or a name on the Hugging Face Hub.
 
     Returns:
-        None if that is not an adapter.
+        The adapter, or None if `model` is not an adapter.
 
     Raises:
-        ConfigError: The base model cannot be found, or the adapter is of no use to a run.
-        IntegrityError: Its configuration does not pass the sanitiser.
+        ConfigError: If the base model cannot be found, or the adapter type is not supported.
+        IntegrityError: If the sanitiser rejects the adapter's configuration.
     """
     folder = find_adapter(model)
     if folder is None:
@@ -224,7 +228,7 @@ def open_adapter(model: str) -> InitialAdapter | None:
     if depends_on_prompt or config.task_type not in (None, "CAUSAL_LM"):
         raise ConfigError(
             f"the adapter {model} is not a change to the weights of a causal language model, so "
-            f"it can be neither continued nor merged. Begin anew, with --model {base}"
+            f"it can be neither continued nor merged. Train a new adapter with --model {base}"
         )
     return InitialAdapter(model, folder, config, base, base_folder)
 
@@ -236,13 +240,13 @@ def _resolve_base(model: str, config: LoraConfig) -> tuple[Path, str | None]:
     )
     base = config.base_model_name_or_path
     if not isinstance(base, str) or not base:
-        raise ConfigError(f"the adapter {model} does not name its base model. {remedy}")
+        raise ConfigError(f"the adapter {model} does not specify its base model. {remedy}")
     try:
         pinned = f"{base}@{config.revision}" if config.revision else base
         folder, hub = resolve_model(pinned, with_weights=False)
     except ConfigError as error:
         raise ConfigError(f"the base model of {model} is missing: {error}. {remedy}") from None
-    # The run would send that folder to its peers.
+    # A Hub adapter must not refer to a local folder, because the run would send it to the peers.
     if hub is None and not Path(model).expanduser().is_dir():
-        raise ConfigError(f"{model} on the Hub names a folder of this machine, {base}. {remedy}")
+        raise ConfigError(f"{model} on the Hub refers to a local folder, {base}. {remedy}")
     return folder, hub

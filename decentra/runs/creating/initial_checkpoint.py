@@ -1,4 +1,4 @@
-"""Writes the folder of a new run: its initial weights, files, key and manifest. No network."""
+"""Writes a new run's initial weights, model files, key and manifest, without network access."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from decentra.runtime import activity
 from decentra.runtime.libraries import installed_versions
 from decentra.storage.files import BlobStore, Folder
 
-NONCE_BITS = 53  # a JSON number holds this many exactly
+NONCE_BITS = 53  # A JSON number represents integers of up to 53 bits exactly.
 
 
 # ---------------------------------------------------------------- the initial weights
@@ -46,16 +46,17 @@ NONCE_BITS = 53  # a JSON number holds this many exactly
 
 @dataclass(frozen=True)
 class InitialWeights:
-    """The tensors with which a run begins.
+    """The initial tensors of a run.
 
     Attributes:
-        shapes: The shape of each tensor in the log, by name.
-        modules: The module of each of these tensors.
-        vector: Returns the values of a fragment, fp32 [N].
-        frozen_samples: A few values of the base model, by which peers check that they have it.
-        others: Tensors that are not trained, and that peers get from the host.
-        meaning: The settings of the model in which peers have to agree.
-        unshared: For own loops, the roles of the model's other tensors.
+        shapes: The shape of each trainable tensor, keyed by name.
+        modules: The module ID of each trainable tensor, keyed by name.
+        vector: A function that returns a fragment's values as an fp32 [N] vector.
+        frozen_samples: Values sampled from the base model, which peers use to verify that they
+            loaded the same base model.
+        others: Frozen tensors that peers download from the host.
+        meaning: The model settings that must be identical on all peers.
+        unshared: The model's frozen and personal tensors. Only set for custom training loops.
     """
 
     shapes: Mapping[str, tuple[int, ...]]
@@ -68,15 +69,15 @@ class InitialWeights:
 
     @property
     def num_parameters(self) -> int:
-        """The number of values in the log."""
+        """The total number of elements in the trainable tensors."""
         return sum(prod(shape) for shape in self.shapes.values())
 
     @property
     def num_experts(self) -> int:
-        """The number of experts that are placed on peers, or 1 if there are none.
+        """The number of experts that are assigned to peers, or 1 if there are no such experts.
 
         Raises:
-            ConfigError: The experts are not numbered consecutively.
+            ConfigError: If the experts are not numbered consecutively.
         """
         experts: set[int] = set()
         for name, module in self.modules.items():
@@ -94,7 +95,7 @@ class InitialWeights:
 
 
 def read_fragment(read: Callable[[str], Tensor], fragment: Fragment) -> Tensor:
-    """Returns a fragment's values, fp32 [N]. `read` returns one complete tensor by name."""
+    """Returns a fragment's values as fp32 [N]. `read` must return a full tensor given its name."""
     flat_N = torch.empty(fragment.num_elements)
     for slot, values in slot_views(flat_N, fragment):
         values.copy_(rows_of_slot(read(slot.name), slot))
@@ -106,23 +107,25 @@ def add_layout(
     weights: InitialWeights,
     size: ModelSize,
 ) -> tuple[Manifest, Layout, bytes]:
-    """Adds the layout and the sizes of a model to a draft. It writes nothing.
+    """Adds the model's fragment layout and sizes to a draft manifest, without writing any files.
 
     Returns:
-        The manifest, its layout, and the contents of the layout's file.
+        A tuple of the updated manifest, the layout, and the serialized layout file.
 
     Raises:
-        ConfigError: The settings do not fit the model.
+        ConfigError: If the settings are incompatible with the model.
     """
     if not draft.is_from_scratch and draft.model.config:
-        raise ConfigError("init: model.config is for runs from scratch; this model has its shape")
+        raise ConfigError(
+            "init: model.config is for runs from scratch; it cannot modify this model"
+        )
     tensors = [(name, shape, weights.modules[name]) for name, shape in weights.shapes.items()]
     layout_file = pack_layout(tensors, weights.frozen_samples, weights.meaning, weights.unshared)
 
     raw = draft.model_dump()
     raw["model"]["layout"] = digest_of(layout_file)
     raw["model"]["num_experts"] = weights.num_experts
-    # All values count as dense until `with_log_sizes` separates those of the experts.
+    # Count all parameters as dense here. `with_log_sizes` separates out the expert parameters.
     raw["model"]["size"] = size.model_dump() | {"trainable_dense": weights.num_parameters}
     manifest = parse_config(Manifest, raw, "init")
     layout = unpack_layout(layout_file, manifest)
@@ -133,7 +136,7 @@ def add_layout(
 
 
 class _CheckpointWriter:
-    """Writes a run's initial checkpoint, and records the parts and the size of each named file."""
+    """Writes a run's initial checkpoint, and records each file's size and chunk digests."""
 
     def __init__(self, run: RunDir) -> None:
         self._run = run
@@ -155,7 +158,7 @@ class _CheckpointWriter:
         self.file_sizes |= {name: len(data) for name, data in files.items()}
 
     def add_large_file(self, name: str, path: Path) -> None:
-        """Reads one part at a time, since the file may be larger than memory."""
+        """Adds a file one chunk at a time, because the file may not fit in memory."""
         digests = []
         with path.open("rb") as file:
             while part := file.read(PART_BYTES):
@@ -182,21 +185,22 @@ def write_run(
     files: Mapping[str, bytes | Path],
     chosen: Settings,
 ) -> Manifest:
-    """Writes a run's run.toml, initial weights, files, key and manifest.
+    """Writes a run's run.toml, initial weights, model files, key and manifest.
 
     Args:
-        run: The run's folder, from `new_run`.
-        draft: Its manifest, which still lacks the digests and sizes.
-        weights: Its initial weights.
-        size: The size of its model.
-        files: The files that peers get with the model, by name: their contents or their path.
-        chosen: The organiser's settings, from `read_settings`.
+        run: The run's folder, as returned by `new_run`.
+        draft: The draft manifest, without digests and sizes.
+        weights: The initial weights.
+        size: The model size.
+        files: The files that peers download with the model. Maps each file name to its contents
+            or to a local path.
+        chosen: The organiser's settings, as returned by `read_settings`.
 
     Returns:
-        The frozen manifest.
+        The final manifest.
 
     Raises:
-        ConfigError: The settings do not fit the model. Nothing is written then.
+        ConfigError: If the settings are incompatible with the model. No files are written.
     """
     small_files = {}
     large_files = {}
@@ -214,7 +218,7 @@ def write_run(
     manifest, layout, layout_file = add_layout(draft, weights, size)
     if manifest.kind is RunKind.RECIPE:
         _print_problems(run, manifest, layout)
-        weights.vector(layout.fragments[0])  # if the weights cannot be made, nothing is written
+        weights.vector(layout.fragments[0])  # Fail before writing if the weights cannot be built.
 
     run.root.mkdir(parents=True, exist_ok=True)
     if not run.toml.exists():
@@ -240,19 +244,19 @@ def write_run(
     _hide_keys_from_git(run)
     if not run.run_key_file.exists():
         save_key(run.run_key_file, Keypair.generate())
-    # The manifest comes last, because it is what marks a folder as a run.
+    # Write the manifest last, because its presence marks the folder as a complete run.
     Folder(run.root).replace(MANIFEST_FILE, manifest.to_bytes())
     return manifest
 
 
 def as_planned(draft: Manifest, layout: Layout) -> Manifest:
-    """Returns a manifest for forecasts, with its fragments and the defaults of its rounds."""
+    """Returns a manifest for resource forecasts, with fragment IDs and default round settings."""
     fragments = {fragment.id: NO_DIGEST for fragment in layout.fragments}
     return with_round_defaults(draft.model_copy(update={"initial_checkpoint": fragments}), layout)
 
 
 def _print_problems(run: RunDir, draft: Manifest, layout: Layout) -> None:
-    """Prints what makes the run infeasible, early enough for the organiser to interrupt."""
+    """Prints a warning for each feasibility problem, so that the organiser can abort early."""
     for problem in find_problems(as_planned(draft, layout)):
         activity.print_line(f"warning: {with_folder(problem, run.root)}")
 
@@ -265,7 +269,10 @@ def _hide_keys_from_git(run: RunDir) -> None:
 
 
 def _complete_outer(draft: Manifest, *, is_dense_adapter: bool) -> Manifest:
-    """Writes out the outer optimizer's defaults, so that a later version of it changes no run."""
+    """Returns the draft with all outer optimizer defaults set explicitly.
+
+    This prevents later changes to the optimizer's defaults from affecting an existing run.
+    """
     usual = defaults.outer_optimizer(draft, is_dense_adapter=is_dense_adapter)
     outer = draft.outer.model_dump(exclude_unset=True)
     if outer.get("optimizer") in (None, usual["optimizer"]):

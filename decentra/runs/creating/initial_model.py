@@ -1,6 +1,6 @@
-"""Checks the model with which a recipe run begins, and collects the files that its peers get.
+"""Validates the initial model of a recipe run, and collects the model files that peers download.
 
-It holds no weights of a pretrained model. The only network access is to the Hugging Face Hub.
+This module does not load pretrained weights. Its only network access is to the Hugging Face Hub.
 """
 
 from __future__ import annotations
@@ -39,20 +39,20 @@ if TYPE_CHECKING:
         PreTrainedTokenizerBase,
     )
 
-# These keys of a config.json describe a checkpoint, and a run from scratch has none.
+# These config.json keys describe a saved checkpoint, so they do not apply to training from scratch.
 _CHECKPOINT_KEYS = ("architectures", "auto_map", "quantization_config", "dtype", "torch_dtype")
 
 
 @dataclass(frozen=True)
 class InitialModel:
-    """The model with which a recipe run begins.
+    """The initial model of a recipe run.
 
     Attributes:
-        config: Its configuration.
-        files: The files that peers get from the host, by name.
-        folder: Its checkpoint, or None for random weights. Below an adapter, the weights of a
-            model on the Hub may be missing there.
-        hub: `name@commit` if it is on the Hub.
+        config: The model's configuration.
+        files: The files that peers download from the host, keyed by file name.
+        folder: The checkpoint folder, or None for random initialization. For an adapter run on a
+            Hub model, the folder may not contain the weights.
+        hub: The model's `name@commit` on the Hub, or None for other models.
     """
 
     config: PreTrainedConfig
@@ -61,27 +61,27 @@ class InitialModel:
     hub: str | None = None
 
 
-# ---------------------------------------------------------------- a checkpoint
+# ---------------------------------------------------------------- pretrained models
 
 
 def open_pretrained(model: str, *, is_full: bool, chat_template: str | None) -> InitialModel:
-    """Checks a pretrained model, and collects the files that peers get from the host.
+    """Validates a pretrained model, and collects the files that peers download from the host.
 
-    It downloads no weights, so that a model is refused before that.
+    The weights are not downloaded, so an unsupported model is rejected before any large download.
 
     Args:
-        model: A folder, or a name on the Hugging Face Hub.
-        is_full: Peers are to train the weights themselves.
-        chat_template: A Jinja template that replaces the model's.
+        model: A local folder, or a name on the Hugging Face Hub.
+        is_full: Whether peers train the full weights instead of an adapter.
+        chat_template: A Jinja template that overrides the model's chat template.
 
     Raises:
-        ConfigError: The model cannot be trained in this way.
+        ConfigError: If the model cannot be trained with these options.
     """
     source, hub = resolve_model(model, with_weights=False)
     if hub is None and not any(source.glob("*.safetensors")):
         raise ConfigError(
             f"{source} has no weights in safetensors; "
-            "convert them, since other formats can hold code"
+            "convert them, since other formats can contain executable code"
         )
     config = pretrained.load_model_config(source)
     tokenizer = load_tokenizer(source)
@@ -97,7 +97,8 @@ def open_pretrained(model: str, *, is_full: bool, chat_template: str | None) -> 
     generation = pretrained.load_generation_config(source)
     files[GENERATION_CONFIG] = _generation_config_file(generation, config, tokenizer)
     if (source / TOKENIZER_CONFIG).is_file():
-        # Older tokenizers take their class from config.json, and an adapter has no such file.
+        # Store the class explicitly, because older tokenizers read it from config.json, which an
+        # adapter folder does not contain.
         with_class = {"tokenizer_class": type(tokenizer).__name__}
         with_class |= read_json(source / TOKENIZER_CONFIG)
         files[TOKENIZER_CONFIG] = json.dumps(with_class).encode()
@@ -106,7 +107,7 @@ def open_pretrained(model: str, *, is_full: bool, chat_template: str | None) -> 
     base = InitialModel(config, files, source, hub)
     _check_end_of_turn(base, meta_model, tokenizer, is_full=is_full)
     if hub is not None:
-        download_extras(source, hub, [README_FILE])  # for its licence
+        download_extras(source, hub, [README_FILE])  # The model card specifies the licence.
     return base
 
 
@@ -117,25 +118,25 @@ def _check_end_of_turn(
     *,
     is_full: bool,
 ) -> None:
-    """Checks that the model can learn to write the token that ends an answer."""
+    """Checks that the model can learn to generate the end-of-turn token."""
     token = _end_of_turn(tokenizer)
     if token is None:
         token = tokenizer.eos_token_id
     if token is None:
         return
     name = repr(tokenizer.convert_ids_to_tokens(token))[:80]
-    remedy = "give --chat-template FILE that ends answers with a token that the model knows"
+    remedy = "pass --chat-template FILE that ends answers with a token the model was trained on"
     vocab_size = len(meta_model.get_output_embeddings().weight)
     if token >= vocab_size:
         raise ConfigError(
             f"answers end with {name}, which is token {token}, but the model has only "
-            f"{vocab_size} tokens. Take the tokenizer that belongs to it, or {remedy}"
+            f"{vocab_size} tokens. Use the model's own tokenizer, or {remedy}"
         )
     assert base.folder is not None
     if not is_full and is_untrained(token, meta_model, base.folder, base.hub):
         warnings.warn(
             f"answers end with {name}, which is untrained in this model. An adapter cannot learn "
-            "it, so after training on chats the answers would not end. Take the model's "
+            "it, so after training on chats the answers would not end. Use the model's "
             f"instruction-tuned version, or --full, or {remedy}",
             stacklevel=4,
         )
@@ -156,7 +157,7 @@ def _set_chat_template(tokenizer: PreTrainedTokenizerBase, chat_template: str | 
     if chat_template is None:
         warnings.warn(
             "the model has no chat template: chats are written as 'User: ...' and "
-            "'Assistant: ...' (another one: --chat-template FILE)",
+            "'Assistant: ...' (override with --chat-template FILE)",
             stacklevel=4,
         )
 
@@ -166,9 +167,9 @@ def _generation_config_file(
     config: PreTrainedConfig,
     tokenizer: PreTrainedTokenizerBase,
 ) -> bytes:
-    """Returns generation_config.json, with the chat template's end of turn among the EOS tokens.
+    """Returns generation_config.json with the end-of-turn token added to the EOS tokens.
 
-    TRL teaches the model to end its answers with that token.
+    TRL trains the model to end each answer with the chat template's end-of-turn token.
     """
     from transformers import GenerationConfig
 
@@ -182,7 +183,7 @@ def _generation_config_file(
 
 
 def _weight_files(source: Path) -> dict[str, Path]:
-    """Returns the files that transformers would load. Some folders have the weights twice."""
+    """Returns only the weight files that transformers would load, ignoring duplicate copies."""
     with TensorFiles(source) as checkpoint:
         names = set(checkpoint.files)
     if (source / INDEX_FILE).is_file():
@@ -194,10 +195,10 @@ def _weight_files(source: Path) -> dict[str, Path]:
 
 
 def read_model_config(path: Path, changes: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the values in a config.json of transformers or its folder, with some changed.
+    """Reads a transformers config.json from a file or folder, and applies `changes` to it.
 
     Raises:
-        ConfigError: There is no such configuration, or it has no key of a change.
+        ConfigError: If the configuration is missing or invalid, or `changes` has an unknown key.
     """
     file = path / CONFIG_FILE if path.is_dir() else path
     if not file.is_file():
@@ -213,15 +214,17 @@ def read_model_config(path: Path, changes: Mapping[str, Any]) -> dict[str, Any]:
 def new_model(
     values: Mapping[str, Any], tokenizer_source: str | Path | None, chat_template: str | None
 ) -> InitialModel:
-    """Describes a model that is trained from scratch. It has the EOS token of its tokenizer.
+    """Returns the configuration and files for a model that is trained from scratch.
+
+    The model's EOS token is set to the tokenizer's EOS token.
 
     Args:
         values: The run's `model.config`.
-        tokenizer_source: As for `open_tokenizer`. Without one, bytes are the tokens.
-        chat_template: A Jinja template for the tokenizer.
+        tokenizer_source: The source to pass to `open_tokenizer`, or None for byte-level tokens.
+        chat_template: A Jinja chat template for the tokenizer.
 
     Raises:
-        ConfigError: The model could not be trained, or does not fit the tokenizer.
+        ConfigError: If the configuration is not trainable or does not match the tokenizer.
     """
     if tokenizer_source is None:
         tokenizer = make_byte_tokenizer()
@@ -234,7 +237,7 @@ def new_model(
     _announce_balancing_weight(values, config)
     check_vocabulary(tokenizer, config.vocab_size, reads_bytes=tokenizer_source is None)
 
-    # transformers builds some shapes that then fail, or do not learn.
+    # transformers accepts some configurations that later fail at runtime or do not train.
     _check_heads(config)
     _check_routing(config)
     check_has_plain_head(pretrained.build_meta_model(config))
@@ -249,7 +252,7 @@ def _announce_balancing_weight(values: Mapping[str, Any], config: PreTrainedConf
     if named is not None and named != getattr(config, "router_aux_loss_coef", named):
         activity.print_line(
             f"router_aux_loss_coef is raised from {named} to {config.router_aux_loss_coef}, as "
-            "experts of a new model starve with less; --sft router_aux_loss_coef overrides that"
+            "a new model underuses experts with less; --sft router_aux_loss_coef overrides this"
         )
 
 
@@ -258,7 +261,7 @@ def _check_heads(config: PreTrainedConfig) -> None:
     num_kv_heads = getattr(config, "num_key_value_heads", None)
     if num_heads and num_kv_heads and num_heads % num_kv_heads:
         raise ConfigError(
-            f"model.config: num_attention_heads {num_heads} is no multiple of "
+            f"model.config: num_attention_heads {num_heads} is not a multiple of "
             f"num_key_value_heads {num_kv_heads}"
         )
 

@@ -1,6 +1,7 @@
-"""Lists the tensors that a new recipe run trains, on the model as its peers will build it.
+"""Lists the trainable tensors of a new recipe run.
 
-That model is on the meta device. A checkpoint's values are read one fragment at a time.
+The model is built in the same way as on the peers, but on the meta device. Checkpoint values are
+read one fragment at a time.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 
     from decentra.models.hf.types import Model
 
-NUM_CHECKPOINT_SAMPLES = 16  # each may take a request to the Hub
+NUM_CHECKPOINT_SAMPLES = 16  # Each sampled matrix may require a request to the Hub.
 
 
 def full_weights(
@@ -41,8 +42,8 @@ def full_weights(
 
     Args:
         config: The model's configuration.
-        read: Returns each tensor of `tensor_shapes`.
-        trains_dense: Peers also train the parameters outside the experts.
+        read: A function that returns the tensor for a name listed by `tensor_shapes`.
+        trains_dense: Whether peers also train the non-expert parameters.
     """
     meta_model = build_meta_model(config)
     shared = shared_tensors(build_empty(config, device=META), may_be_empty=True)
@@ -52,7 +53,8 @@ def full_weights(
             modules[name] = module
         elif trains_dense:
             modules[name] = ROUTER if is_router(name) else shared[name].module
-    # The log names tied tensors after the first in the model, which may be the copy.
+    # The run identifies tied tensors by the first name in the model, which may be the tied alias.
+    # Map each name to the source tensor.
     originals = {name: meta_model.all_tied_weights_keys.get(name, name) for name in modules}
     untrained = tensor_shapes(meta_model).keys() - originals.values()
     return InitialWeights(
@@ -65,7 +67,10 @@ def full_weights(
 
 
 def adapter_weights(adapted: Model) -> InitialWeights:
-    """Returns the trained matrices of a new adapter, from `build_adapted_meta_model`. B is zero."""
+    """Returns a new adapter's initial weights, with the LoRA B matrices set to zero.
+
+    `adapted` must be the result of `build_adapted_meta_model`.
+    """
     shared = shared_tensors(adapted, may_be_empty=True)
     return InitialWeights(
         shapes={name: tensor.shape for name, tensor in shared.items()},
@@ -76,14 +81,14 @@ def adapter_weights(adapted: Model) -> InitialWeights:
 
 
 def sample_base_model(adapted: Model, folder: Path, hub: str | None) -> dict[str, str]:
-    """Reads the few values by which peers recognise an adapter's base model.
+    """Returns samples of the base weights, which peers use to verify an adapter's base model.
 
     Args:
-        adapted: From `build_adapted_meta_model`.
-        folder: The base model's folder. It need not have the weights if `hub` is given.
-        hub: Its `name@commit` on the Hub, or None.
+        adapted: The result of `build_adapted_meta_model`.
+        folder: The base model's folder. It does not need to contain the weights if `hub` is set.
+        hub: The base model's `name@commit` on the Hub, or None.
     """
-    adapted_names = {}  # by the name in the checkpoint
+    adapted_names = {}  # Maps checkpoint names to names in the adapted model.
     matrices = frozen_matrices(adapted, shared_tensors(adapted, may_be_empty=True))
     for name in list(matrices)[:NUM_CHECKPOINT_SAMPLES]:
         plain_name = name.removeprefix("base_model.model.").replace(".base_layer.", ".")

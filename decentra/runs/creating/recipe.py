@@ -1,15 +1,20 @@
-"""Creates a recipe run, which peers train with `decentra join`. Three choices describe it.
+"""Creates a recipe run, which peers train with the built-in trainer of `decentra join`.
 
-| choice | values | in the manifest |
+A recipe run is defined by three choices:
+
+| choice | values | manifest fields |
 |---|---|---|
 | initial weights | random, or a checkpoint | `model.is_pretrained` |
-| what is trained | a LoRA adapter, or the weights | `is_adapter` |
-| experts | none, owned for good, or movable | `has_experts`, `placement.has_fixed_shares` |
+| trainable parameters | a LoRA adapter, or the full weights | `is_adapter` |
+| expert placement | none, owned, or movable | `has_experts`, `placement.has_fixed_shares` |
 
-Weights that are random, or that train on a public dataset of plain text, get the defaults of
-pretraining (`is_pretraining`). All others get those of fine-tuning.
+Owned experts are assigned to a peer permanently. Movable experts are reassigned when a peer leaves.
 
-Each of these overrides the one before: `defaults`, a run.toml, the arguments, `settings`.
+The pretraining defaults (`is_pretraining`) apply to training from scratch, and to training the full
+weights on a public plain-text dataset. All other runs use the fine-tuning defaults.
+
+Settings are merged in this order, from lowest to highest priority: `defaults`, a run.toml file, the
+function arguments, and `settings`.
 """
 
 from __future__ import annotations
@@ -79,12 +84,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Lora:
-    """The shape of a new LoRA adapter.
+    """The configuration of a new LoRA adapter.
 
     Attributes:
-        rank: Its rank; default: see `default_rank`.
-        targets: The ends of the names of the layers that get it, such as "q_proj". Default: all
-            linear layers in the blocks of a dense model, or the experts of a mixture.
+        rank: The LoRA rank. Defaults to the result of `default_rank`.
+        targets: The name suffixes of the layers to adapt, such as "q_proj". Defaults to all linear
+            layers in the transformer blocks of a dense model, or to the experts of an MoE model.
     """
 
     rank: int | None = None
@@ -93,17 +98,21 @@ class Lora:
 
 @dataclass(frozen=True)
 class Sharing:
-    """How the work is divided among peers. All but `num_peers` is for a mixture of experts.
+    """Specifies how training is divided among peers.
+
+    All fields except `num_peers` apply only to MoE models.
 
     Attributes:
-        num_peers: The expected peers. Owned experts are split into this many shares.
-        num_experts: The number of experts of each peer. Default: in pretraining, and in a sync run
-            with an adapter on attention too, see `shares`; else an even share.
-        trains_dense: All peers also train an adapter on attention, or without adapters the routers
-            and all other dense parameters. They always do from scratch, and with movable experts.
-            Default: in pretraining, and in a sync run for a new adapter with the default targets.
-        placement: Whether a peer keeps its experts for good, or others take them over when it
-            leaves. Default: owned in fine-tuning, else movable.
+        num_peers: The expected number of peers. Owned experts are split into this many subsets.
+        num_experts: The number of experts that each peer trains. By default, the `shares` module
+            chooses it for pretraining, and for a sync run that also adapts the attention layers.
+            Other runs split the experts evenly.
+        trains_dense: Whether all peers also train the non-expert parameters: an attention adapter,
+            or in full training the routers and all other dense parameters. This is required when
+            training from scratch or with movable experts. It is enabled by default for
+            pretraining, and for a sync run that trains a new adapter with the default targets.
+        placement: "owned" assigns experts to a peer permanently, and "movable" reassigns them when
+            the peer leaves. Defaults to "owned" for fine-tuning and "movable" otherwise.
     """
 
     num_peers: int | None = None
@@ -126,28 +135,30 @@ def create_run(
     arguments: Mapping[str, Any] = {},
     settings: Settings | None = None,
 ) -> Manifest:
-    """Creates a run: its manifest, its key, its initial weights and the files of its model.
+    """Creates a run folder with the manifest, run key, initial weights and model files.
 
     Args:
         folder: The run's folder. An existing run is never overwritten.
-        model: A pretrained model's folder, or its name on the Hugging Face Hub. Without one, the
-            run trains from scratch. Given a LoRA adapter, the run goes on training that.
-        is_full: Train the weights of a pretrained model instead of an adapter.
-        lora: The adapter's rank and targets.
-        sharing: The expected peers, and their shares of a mixture.
-        config_file: From scratch: a config.json of transformers; default: a tiny Qwen3-MoE.
-        tokenizer: From scratch: a tokenizer.json, or a model to take it from; default: bytes.
-        chat_template: A Jinja template that replaces the tokenizer's.
-        rules: A run.toml; default: the one in `folder`, if there is one.
-        arguments: Arguments of `trl.SFTConfig` for all peers.
-        settings: Keys of the manifest, such as `{"codec": {"name": "int4"}}`.
+        model: A pretrained model's folder, or its name on the Hugging Face Hub. If None, the run
+            trains from scratch. If it is a LoRA adapter, the run continues training the adapter.
+        is_full: Whether to train the full weights of a pretrained model instead of an adapter.
+        lora: The adapter's rank and target layers.
+        sharing: The expected number of peers, and how MoE experts are divided among them.
+        config_file: A transformers config.json for training from scratch. Defaults to a tiny
+            Qwen3-MoE configuration.
+        tokenizer: For training from scratch, a tokenizer.json file or a model whose tokenizer is
+            reused. Defaults to a byte-level tokenizer.
+        chat_template: A Jinja template that overrides the tokenizer's chat template.
+        rules: A run.toml file. Defaults to the run.toml in `folder`, if it exists.
+        arguments: The `trl.SFTConfig` arguments for all peers.
+        settings: Overrides for manifest fields, such as `{"codec": {"name": "int4"}}`.
 
     Returns:
         The run's manifest.
 
     Raises:
-        ConfigError: The model cannot be trained with these arguments. Nothing is written then.
-        IntegrityError: The model's files are damaged.
+        ConfigError: If the model cannot be trained with these arguments. No files are written.
+        IntegrityError: If the model's files are corrupt.
     """
     libraries.check_supported()
     if arguments:
@@ -163,7 +174,7 @@ def create_run(
     run = new_run(folder)
     given = read_settings(run, rules, _sharing_settings(sharing), {"sft": arguments}, settings)
     chosen = dict(given)
-    if model is not None or config_file is not None:  # it replaces the shape in a run.toml
+    if model is not None or config_file is not None:  # Ignore the model config in run.toml.
         changes = settings.get("model", {}).get("config", {})
         chosen["model"] = {**chosen["model"], "config": changes}
     has_own_rows = model is not None and chosen.get("dataset") is None
@@ -189,7 +200,7 @@ def create_run(
         computed: Settings = {"model": {"config": values}}
     elif config_file is not None or tokenizer is not None:
         raise ConfigError(
-            f"{model} brings its own tokenizer and configuration: "
+            f"{model} already has its own tokenizer and configuration: "
             "leave out --tokenizer and --config"
         )
     else:
@@ -199,7 +210,8 @@ def create_run(
             "hub": initial.hub if is_adapter else None,
         }
     lora = lora or Lora()
-    # Without a common adapter, the peer with the most rows crowds out the topics of the others.
+    # Without a shared attention adapter, the peer with the most rows dominates the model and the
+    # other peers' topics are underfitted.
     prefers_dense = is_adapter and trained is None and not lora.targets and early.is_sync
     sharing = _complete_sharing(
         sharing, initial, trained, prefers_dense=prefers_dense, is_pretraining=is_pretraining
@@ -207,7 +219,7 @@ def create_run(
     if sharing.placement == "owned" and sharing.num_peers is not None:
         shares = {"placement": {"num_shares": sharing.num_peers}}
         chosen = merge_settings(chosen, shares, settings)
-    if sharing.placement is not None:  # a file or `--set` counts like the options
+    if sharing.placement is not None:  # Also apply placement settings from run.toml and `--set`.
         placement = parse_config(PlacementSpec, chosen["placement"], "init: placement")
         num_peers = placement.num_shares or early.stop.peers
         sharing = replace(sharing, num_peers=num_peers, num_experts=placement.experts_per_peer)
@@ -238,12 +250,12 @@ def create_run(
                     sharing, weights, size, merge_settings(chosen, computed)
                 )
             usual = _finetuning_defaults(weights, size, sharing, early, rank)
-        if initial.folder is not None:  # its licence binds what is made of the model
+        if initial.folder is not None:  # The base model's licence applies to derived models.
             parents = [initial.folder] if trained is None else [initial.folder, trained.folder]
             licence = read_licence(*parents) or UNKNOWN_LICENCE
             usual = merge_settings(usual, {"licence": licence})
         if sharing.placement is not None and (is_adapter or not sharing.trains_dense):
-            usual["sft"]["router_aux_loss_coef"] = 0.0  # a frozen router has nothing to balance
+            usual["sft"]["router_aux_loss_coef"] = 0.0  # A frozen router cannot be load-balanced.
         elif not is_adapter:
             announce_balancing(meta_model)
         if trained is not None:
@@ -270,10 +282,10 @@ def _check_bits(bits: int | None, size: ModelSize, *, is_adapter: bool) -> None:
         return
     if size.possible_bits or not (is_adapter or size.expert_parameters):
         raise ConfigError(
-            "--bits is for the frozen weights below an adapter, or for frozen experts, "
-            "of a model that is not quantised already; leave it out"
+            "--bits applies only to the frozen weights in an adapter run, or to frozen experts, "
+            "in a model that is not already quantised; leave it out"
         )
-    possible_bits(size, bits, has_accelerator=True)  # refuses 8 bits for a dense model
+    possible_bits(size, bits, has_accelerator=True)  # Raises for a dense model in 8 bits.
 
 
 # ---------------------------------------------------------------- experts
@@ -298,12 +310,12 @@ def _complete_sharing(
     prefers_dense: bool,
     is_pretraining: bool,
 ) -> Sharing:
-    """Fills in the defaults. The result lacks a placement only if there are no experts to place."""
+    """Returns `sharing` with defaults filled in. `placement` is None if no experts are split."""
     reason = why_experts_stay_fused(pretrained.build_meta_model(initial.config))
     if reason is None and trained is not None and not trained.adapts_experts:
         reason = f"the adapter {trained.name} is on other layers"
         if sharing.num_experts or sharing.placement:
-            raise trained.refusal("it is not on the experts, so they cannot be shared out")
+            raise trained.refusal("it does not adapt the experts, so peers cannot split them")
     if reason is None:
         is_pretrained = initial.folder is not None
         prefers_movable = is_pretraining and sharing.trains_dense is not False
@@ -320,13 +332,13 @@ def _complete_sharing(
 
     if sharing.num_experts or sharing.trains_dense or sharing.placement:
         raise ConfigError(
-            "--num-experts, --shared and --placement are for sharing out experts, and this model "
-            f"has none to share out: {reason or 'it is dense'}. Leave them out"
+            "--num-experts, --shared and --placement split experts among peers, but this model "
+            f"has no experts that can be split: {reason or 'it is dense'}. Leave them out"
         )
     if reason:
         warnings.warn(
-            f"the experts of this model are not shared out, since {reason}. "
-            "All peers train the same weights, and experts in fused tensors may stay as they are",
+            f"the experts of this model are not split among peers, since {reason}. "
+            "All peers train the same weights, and experts in fused tensors may remain frozen",
             stacklevel=3,
         )
     return replace(sharing, trains_dense=True)
@@ -335,7 +347,7 @@ def _complete_sharing(
 def _with_largest_share(
     sharing: Sharing, weights: InitialWeights, size: ModelSize, chosen: Settings
 ) -> Sharing:
-    """Returns the sharing with the share of `choose_adapter_share`, and prints the reason."""
+    """Returns `sharing` with the expert count from `choose_adapter_share`, and prints why."""
     even = merge_settings({"placement": _placement_defaults(sharing, weights)}, chosen)
     manifest, _, _ = add_layout(parse_config(Manifest, even, "init"), weights, size)
     num_experts, reason = choose_adapter_share(manifest)
@@ -348,8 +360,8 @@ def _warn_of_few_experts(draft: Manifest, num_experts: int, sharing: Sharing) ->
     num_shares = draft.placement.num_shares or 1
     if num_shares > num_experts:
         warnings.warn(
-            f"the model has {num_experts} experts for {num_shares} peers: some will share "
-            "an expert, and 'pull --without' cannot take out one of those alone",
+            f"the model has {num_experts} experts for {num_shares} peers: some peers will share "
+            "an expert, and 'pull --without' cannot remove those peers individually",
             stacklevel=3,
         )
     if (sharing.num_experts or 1) > num_experts:
@@ -360,16 +372,18 @@ def _warn_of_few_experts(draft: Manifest, num_experts: int, sharing: Sharing) ->
         )
 
 
-# ---------------------------------------------------------------- what is trained
+# ---------------------------------------------------------------- trainable parameters
 
 
 def default_rank(config: PreTrainedConfig, targets: tuple[str, ...], manifest: Manifest) -> int:
-    """Returns the rank of a new adapter. In a sync run, that of a dense model follows the uplink.
+    """Returns the default LoRA rank for a new adapter.
+
+    For a dense model in a sync run, the rank is reduced if the upload bandwidth is low.
 
     Args:
         config: The model's configuration.
-        targets: See `Lora`.
-        manifest: What the organiser chose.
+        targets: The layers to adapt. See `Lora`.
+        manifest: A draft manifest with the organiser's settings.
     """
     if not manifest.is_sync:
         return defaults.LORA_RANK
@@ -386,10 +400,10 @@ def default_rank(config: PreTrainedConfig, targets: tuple[str, ...], manifest: M
 
 def _check_keeps_shape(trained: InitialAdapter, sharing: Sharing, *, is_reshaped: bool) -> None:
     if is_reshaped:
-        raise trained.refusal("--full, --lora-rank and --lora-targets ask for other weights")
+        raise trained.refusal("--full, --lora-rank and --lora-targets require different weights")
     needs_dense = sharing.trains_dense or sharing.placement == "movable"
     if needs_dense and not trained.lora_config().target_modules:
-        raise trained.refusal("--shared and movable experts need it on attention too")
+        raise trained.refusal("--shared and movable experts require it to adapt attention too")
 
 
 def _add_trained_adapter(
@@ -410,7 +424,7 @@ def _add_new_adapter(
 
 
 def _add_adapter(initial: InitialModel, adapter: LoraConfig) -> tuple[InitialModel, InitialWeights]:
-    """Returns the model with the files of a `peft.LoraConfig`, and a new adapter's weights."""
+    """Returns the model with the adapter's configuration files added, and new adapter weights."""
     assert initial.folder is not None
     adapted = build_adapted_meta_model(initial.config, adapter)
     files = {**initial.files, ADAPTER: pretrained.serialize_adapter_config(adapter)}
@@ -423,7 +437,10 @@ def _add_adapter(initial: InitialModel, adapter: LoraConfig) -> tuple[InitialMod
 
 
 def _random_weights(config: PreTrainedConfig, manifest: Manifest) -> InitialWeights:
-    """Returns random weights. They are drawn and tried after the run's feasibility is checked."""
+    """Returns randomly initialized weights.
+
+    The model is built and checked lazily, so that the run's feasibility is checked first.
+    """
 
     @cache
     def model() -> nn.Module:
@@ -438,7 +455,7 @@ def _random_weights(config: PreTrainedConfig, manifest: Manifest) -> InitialWeig
 def _open_weights(
     initial: InitialModel, sharing: Sharing, open_files: ExitStack
 ) -> tuple[InitialModel, InitialWeights]:
-    """Returns the model with the files that describe its checkpoint's format, and its weights."""
+    """Returns the model with its checkpoint format metadata added, and the pretrained weights."""
     assert initial.folder is not None
     if initial.hub is not None:
         pretrained.download_weights_for(initial.hub, pretrained.build_meta_model(initial.config))
@@ -453,11 +470,11 @@ def _open_weights(
     return replace(initial, config=checkpoint.config, files=files), weights
 
 
-# ---------------------------------------------------------------- the defaults
+# ---------------------------------------------------------------- default settings
 
 
 def _placement_defaults(sharing: Sharing, weights: InitialWeights) -> Settings:
-    """Returns the named share, or else an even one."""
+    """Returns placement settings with the requested experts per peer, or with an even split."""
     num_peers = sharing.num_peers or USUAL_NUM_PEERS
     placement = {}
     if sharing.placement == "owned":
@@ -528,7 +545,7 @@ def _finetuning_defaults(
     else:
         outer_loop = defaults.EXPERT_ADAPTERS
         share = sharing.num_experts / weights.num_experts if sharing.num_experts else 1 / num_shares
-        # An adapter on attention sees every token.
+        # An attention adapter processes every token.
         seen_share = 1.0 if trains_dense else min(1.0, share)
         is_like_dense = trains_dense and manifest.is_sync
         scale = defaults.SLICED_LR_SCALE if is_like_dense else defaults.ADAPTER_LR_SCALE

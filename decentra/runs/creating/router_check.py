@@ -1,5 +1,4 @@
-"""Finds out by a backward pass whether the routers of a new model can learn, and says how
-they are balanced.
+"""Checks that the MoE routers of a new model receive gradients, and reports on load balancing.
 
 Shapes: T tokens, V vocabulary.
 """
@@ -20,32 +19,34 @@ if TYPE_CHECKING:
     from transformers import PreTrainedConfig, PreTrainedModel
 
 NUM_TOKENS = 16
-# Phi-MoE's router learns only from near ties, at one token in twenty. So a refusal takes more.
+# The Phi-MoE router only receives a gradient when the top scores are nearly tied, which happens for
+# about one token in twenty. The check is therefore repeated with more tokens before it fails.
 NUM_TOKENS_TO_REFUSE = 512
-# Where a gradient cancels out, rounding leaves 1e-8 of it. The others have 1e-4 or more.
+# A gradient that cancels out has a norm of about 1e-8 due to rounding error. Real gradients have a
+# norm of at least 1e-4.
 MIN_GRADIENT_NORM = 1e-6
 
 
 def announce_balancing(meta_model: PreTrainedModel) -> None:
-    """Tells the organiser if a mixture is not balanced in the way that its family expects."""
+    """Prints a notice if an MoE model cannot use the load balancing that its family expects."""
     if bias := find_balancing_bias(meta_model):
         activity.print_line(
-            f"this family steers its routers with {bias}. That bias stays as it is, and the "
-            "balancing loss takes its place (--sft router_aux_loss_coef)"
+            f"this model family balances its routers with {bias}. That bias stays frozen, and the "
+            "load-balancing loss is used instead (--sft router_aux_loss_coef)"
         )
     names_router = any("router" in name for name, _ in meta_model.named_modules())
     if names_router and not has_routers(meta_model):
         activity.print_line(
-            "warning: decentra cannot balance each layer of this family's routers, so a few "
-            "experts may get most tokens"
+            "warning: decentra cannot balance each layer's router in this model family, so a few "
+            "experts may receive most tokens"
         )
 
 
 def check_routers_learn(model: PreTrainedModel) -> None:
-    """Checks that the next-token loss reaches each router, and changes nothing in the model.
+    """Checks that the next-token loss has a gradient for each router, without modifying the model.
 
     Raises:
-        ConfigError: A router gets no gradient, or the model cannot run.
+        ConfigError: If a router receives no gradient, or the forward or backward pass fails.
     """
     if not has_routers(model):
         return
@@ -53,7 +54,7 @@ def check_routers_learn(model: PreTrainedModel) -> None:
         untrained = _find_untrained_router(model, NUM_TOKENS)
         if untrained is not None:
             untrained = _find_untrained_router(model, NUM_TOKENS_TO_REFUSE)
-    except Exception as error:  # a forward pass meets a wrong configuration in many ways
+    except Exception as error:  # An invalid configuration can raise many exception types.
         reason = str(error).partition("\n")[0]
         raise ConfigError(
             f"model.config: transformers builds this model, but cannot run it: {reason:.200}. "
@@ -70,7 +71,7 @@ def check_routers_learn(model: PreTrainedModel) -> None:
 def _find_untrained_router(model: PreTrainedModel, num_tokens: int) -> Routing | None:
     vocab_size = model.config.get_text_config().vocab_size
     with torch.random.fork_rng(devices=[]), record_routing(model) as calls:
-        torch.default_generator.manual_seed(0)  # some routers draw their experts
+        torch.default_generator.manual_seed(0)  # Some routers sample experts randomly.
         tokens_T = torch.randint(vocab_size, (num_tokens,))
         logits_TV = model(input_ids=tokens_T[None], use_cache=False).logits[0]
     loss = F.cross_entropy(logits_TV[:-1], tokens_T[1:])

@@ -1,7 +1,8 @@
-"""Reads the settings that an organiser chose for a new run, and writes the run's `run.toml`.
+"""Reads the organiser's settings for a new run, and writes the run's `run.toml`.
 
-That file has all settings. A comment at its end repeats those that `init` derived, so that a run
-which starts from the file can tell them from the organiser's, and derives them again.
+The file lists all settings. A trailing comment block repeats the settings that `init` derived
+automatically. When a new run is created from the file, this block distinguishes the derived values
+from the organiser's choices, so that the derived values can be recomputed.
 """
 
 from __future__ import annotations
@@ -22,14 +23,15 @@ from decentra.runs.run_dir import RunDir
 
 _TOML_HEADER = (
     "# The settings of this run, frozen by 'decentra init'. "
-    "To change them make another run: --from this file.\n\n"
+    "To change them, create a new run with --from and this file.\n\n"
 )
 _DERIVED_HEADER = (
-    "\n# 'decentra init' derived these. With --from it derives each again, "
+    "\n# 'decentra init' derived the values below. With --from, each is recomputed "
     "unless you change it above.\n"
 )
 _DERIVED_MARK = "#> "
-# These follow from options of `init` that are no settings, so they could not be derived again.
+# These values come from `init` options that are not saved in the file, so they cannot be derived
+# again.
 _KEPT_SETTINGS = {"model": True, "placement": {"num_shares": True}}
 _COMPUTED_KEYS = ("nonce", "kind", "initial_checkpoint", "files", "file_sizes", "hub", "libraries")
 _EARLY_KEYS = (
@@ -44,7 +46,8 @@ _EARLY_KEYS = (
     "rounds",
     "codec",
 )
-# The settings that a mode does not have, and that `Manifest` cannot tell from their defaults.
+# The settings that do not apply in each mode. They are checked here because `Manifest` cannot
+# distinguish an explicitly set value from the default.
 _UNUSED_KEYS = {
     "sync": (
         ("rounds", "inner_steps"),
@@ -63,11 +66,11 @@ def read_settings(run: RunDir, file: Path | None, *overrides: Settings) -> dict[
 
     Args:
         run: The new run's folder.
-        file: A run.toml; default: the one in that folder, if there is one.
-        *overrides: Settings over those of the file.
+        file: A run.toml file. Defaults to the run.toml in the run's folder, if it exists.
+        *overrides: Settings that take precedence over the file.
 
     Raises:
-        ConfigError: The file cannot be read, or a setting is one that `init` computes.
+        ConfigError: If the file cannot be read, or a field that `init` computes is set.
     """
     written: Settings = {}
     if file or run.toml.exists():
@@ -91,9 +94,10 @@ def read_settings(run: RunDir, file: Path | None, *overrides: Settings) -> dict[
 
 
 def _read_chosen(file: Path, overrides: Settings) -> dict[str, Any]:
-    """Returns the settings of a run.toml, without those that still have their derived value.
+    """Returns the settings in a run.toml, excluding derived values that have not been edited.
 
-    It also leaves out those of a codec or an outer optimizer that `overrides` replace.
+    If `overrides` selects a different codec or outer optimizer, the settings for the previous
+    codec or optimizer are also excluded.
     """
     text = read_toml_text(file)
     written = parse_toml(text, file)
@@ -110,24 +114,24 @@ def _read_chosen(file: Path, overrides: Settings) -> dict[str, Any]:
             match chosen:
                 case {"outer": {"lr": rate}} if "lr" not in overrides.get("outer", {}):
                     warnings.warn(
-                        f"{file} has outer.lr={rate} for the codec {old}, and that may not fit "
-                        f"{new}; delete it there to get the default",
+                        f"{file} has outer.lr={rate} for the codec {old}, which may not suit "
+                        f"{new}; delete it from the file to use the default",
                         stacklevel=1,
                     )
     return chosen
 
 
 def parse_early_manifest(chosen: Settings) -> Manifest:
-    """Returns a manifest with only those settings that are needed before the defaults are known."""
+    """Returns a partial manifest with only the settings needed to compute the defaults."""
     keys = chosen.keys() & _EARLY_KEYS
     return parse_config(Manifest, {key: chosen[key] for key in keys}, "init")
 
 
 def with_mode(chosen: Settings, default_mode: Mode, default_epochs: float) -> dict[str, Any]:
-    """Returns the organiser's settings with a mode, and with epochs if that mode is sync.
+    """Returns the settings with the default mode and, for a sync run, the default epochs added.
 
     Raises:
-        ConfigError: A setting does not fit the mode.
+        ConfigError: If a setting does not apply in the selected mode.
     """
     settings = merge_settings({"mode": default_mode}, chosen)
     if settings["mode"] == "sync":
@@ -143,8 +147,8 @@ def to_toml(manifest: Manifest, chosen: Settings) -> str:
     """Returns the contents of `run.toml`: the manifest without computed or unused keys.
 
     Args:
-        manifest: The run.
-        chosen: The organiser's settings. All others are marked as derived.
+        manifest: The run's manifest.
+        chosen: The organiser's settings. All other settings are marked as derived.
     """
     settings = manifest.model_dump(mode="json", exclude=set(_COMPUTED_KEYS))
     for key in _COMPUTED_MODEL_KEYS:
@@ -164,7 +168,7 @@ def to_toml(manifest: Manifest, chosen: Settings) -> str:
 
 
 def _without(table: Settings, other: Settings, matches: Callable[[Any, Any], bool]) -> Settings:
-    """Returns a table without the values that match those of another, and without empty tables."""
+    """Returns `table` without the values that match `other`, dropping emptied subtables."""
     rest = {}
     for key, value in table.items():
         if isinstance(value, Mapping) and isinstance(other.get(key), Mapping):

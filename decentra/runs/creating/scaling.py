@@ -1,20 +1,21 @@
-"""Derives the training settings of a pretraining run from its model and its peers. No I/O.
+"""Derives pretraining hyperparameters from the model size and peer count, using scaling laws.
 
-N is the number of parameters, D the tokens of the run, and C its floating-point operations.
+N is the number of parameters, D the number of training tokens, and C the training compute in FLOPs.
 
 | setting | rule | source |
 |---|---|---|
 | D | 20 N; on a public dataset, at least 100 rounds | Chinchilla, arXiv 2203.15556, table 3 |
-| C | 6 D for each parameter that a token uses | arXiv 2001.08361, section 2.1 |
-| best tokens of a step | 0.2920 C^0.3271 | DeepSeek LLM, arXiv 2401.02954, equation 1 |
-| best learning rate | 0.3118 C^-0.125 | the same |
-| a peer's learning rate | falls with the root of its part of those tokens | arXiv 2205.10287 |
-| that of a pretrained model | a tenth: where pretraining ends | Parmar et al., arXiv 2407.07263 |
+| C | 6 D per active parameter | arXiv 2001.08361, section 2.1 |
+| optimal batch size in tokens | 0.2920 C^0.3271 | DeepSeek LLM, arXiv 2401.02954, equation 1 |
+| optimal learning rate | 0.3118 C^-0.125 | DeepSeek LLM, equation 1 |
+| peer learning rate | scaled by sqrt(peer batch size / optimal batch size) | arXiv 2205.10287 |
+| continued pretraining | 0.1 times the learning rate | Parmar et al., arXiv 2407.07263 |
 | warm-up | 1 % of the steps | Pythia, arXiv 2304.01373 |
-| length | at most 2,048 tokens | GPT-3, arXiv 2005.14165, section 2.1 |
+| sequence length | at most 2,048 tokens | GPT-3, arXiv 2005.14165, section 2.1 |
 
-DeepSeek fitted dense models with C above 1e17. The constants of this module keep smaller runs and
-large crowds within what `tests/bench/pretraining.py` measures.
+The DeepSeek laws were fitted to dense models with C above 1e17. For smaller runs and for runs with
+many peers, the constants in this module restrict the settings to the range that
+`tests/bench/pretraining.py` benchmarks. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -34,31 +35,33 @@ from decentra.devices.forecast import (
 )
 
 TOKENS_PER_PARAMETER = 20
-# The compute of the default model. Below it, the fit extrapolates to learning rates that are too
-# high (tests/bench/LOG.md, "a second set of languages").
+# The training compute of the default model. For less compute, the scaling law extrapolates to
+# learning rates that are too high (tests/bench/LOG.md, "a second set of languages").
 MIN_FLOPS = 10**14
-USUAL_RUN_STEPS = 10_000  # at least; a small model needs steps more than it needs a large batch
-MIN_RUN_STEPS = 3000  # are left where a GPU's steps are made larger to fit into a round
-MIN_PEER_TOKENS = 512  # in a step
+# The target minimum step count. A small model benefits more from extra steps than a large batch.
+USUAL_RUN_STEPS = 10_000
+# The minimum step count when a GPU's batch size is increased to limit the steps per round.
+MIN_RUN_STEPS = 3000
+MIN_PEER_TOKENS = 512  # Minimum tokens per step on each peer.
 MIN_LENGTH = 128
 MAX_LENGTH = 2048
-MIN_WINDOWS = 16  # in a step of all peers, unless they would be shorter than `MIN_LENGTH`
+MIN_WINDOWS = 16  # Minimum sequences per global batch. `MIN_LENGTH` takes precedence.
 MAX_ROUND_STEPS = MEASURED_ROUND_STEPS[-1]
 WARMUP_FRACTION = 0.01
 MIN_WARMUP_STEPS = 20
-# Parmar et al. continue at the rate with which pretraining ended. A checkpoint does not name that
-# rate, and our own schedule ends at a tenth of its peak.
+# Parmar et al. continue pretraining at the final learning rate of the original run. A checkpoint
+# does not record that rate, so use a tenth of the peak, where decentra's own schedule ends.
 CONTINUED_LR_FACTOR = 0.1
 
 
 @dataclass(frozen=True)
 class ModelScale:
-    """The counts of a model that its training settings follow.
+    """The model dimensions that determine the pretraining hyperparameters.
 
     Attributes:
-        num_parameters: All of them.
-        num_active_parameters: Those that one token uses.
-        num_positions: The longest sequence that it is made for; None if it has no such limit.
+        num_parameters: The total number of parameters.
+        num_active_parameters: The number of parameters that are active per token.
+        num_positions: The maximum sequence length, or None if the model has no limit.
     """
 
     num_parameters: int
@@ -67,17 +70,18 @@ class ModelScale:
 
     @property
     def flops_per_token(self) -> int:
-        """The operations of the forward and the backward pass."""
+        """The FLOPs per token for the forward and backward passes."""
         return FLOPS_PER_TOKEN_AND_PARAMETER * self.num_active_parameters
 
 
 def pretraining_settings(model: ModelScale, manifest: Manifest, round_s: float) -> Settings:
-    """Returns defaults for the sections `sft` and `stop`. They adapt to what the organiser chose.
+    """Returns the default `sft` and `stop` settings, adapted to the organiser's explicit settings.
 
     Args:
-        model: The model.
-        manifest: What the organiser chose.
-        round_s: The seconds that the uplinks need for a round; 0 if steps do not fill that time.
+        model: The model dimensions.
+        manifest: A draft manifest with the organiser's settings.
+        round_s: The training time per round in seconds, or 0 if rounds end after a fixed number of
+            steps, as in a sync run.
     """
     chosen = manifest.sft or {}
     usual_tokens = TOKENS_PER_PARAMETER * model.num_parameters
@@ -85,11 +89,11 @@ def pretraining_settings(model: ModelScale, manifest: Manifest, round_s: float) 
     min_rounds = manifest.stop.min_rounds or budget.get("min_rounds", 0)
     num_peers = expected_peers(manifest)
     round_tokens = _gpu_round_tokens(model, round_s)
-    # With very short rounds, a GPU is limited by the number of its steps.
+    # In very short rounds, GPU throughput is limited by the minimum step time instead of FLOPs.
     peer_round_tokens = round_tokens or MIN_PEER_TOKENS * round_s / GPU_MIN_STEP_S
     min_tokens = round(min_rounds * num_peers * peer_round_tokens / num_turns(manifest))
     num_tokens = max(manifest.stop.tokens or usual_tokens, min_tokens)
-    flops = model.flops_per_token * max(num_tokens, usual_tokens)  # the fit has no shorter runs
+    flops = model.flops_per_token * max(num_tokens, usual_tokens)  # The fit excludes shorter runs.
     flops = max(flops, MIN_FLOPS)
     best_step_tokens = 0.2920 * flops**0.3271
     best_lr = 0.3118 * flops**-0.125
@@ -125,7 +129,11 @@ def pretraining_settings(model: ModelScale, manifest: Manifest, round_s: float) 
 
 
 def _default_budget(manifest: Manifest, num_tokens: int) -> dict[str, int]:
-    """Returns no minimum of rounds for the peers' own files, which it could make them repeat."""
+    """Returns the default `stop` budget, or an empty dict if the organiser has set a budget.
+
+    A minimum number of rounds is set only for a public dataset, because it could force peers with
+    local files to repeat their data.
+    """
     if manifest.stop.has_budget:
         return {}
     if manifest.dataset is None:
@@ -134,17 +142,20 @@ def _default_budget(manifest: Manifest, num_tokens: int) -> dict[str, int]:
 
 
 def gpu_round_steps(model: ModelScale, manifest: Manifest, round_s: float) -> float:
-    """Returns the steps that a gaming GPU makes in a round; 0 if rounds are too short to matter."""
+    """Returns a consumer GPU's steps per round, or 0 if rounds are too short to limit the batch."""
     return _gpu_round_tokens(model, round_s) / manifest.step_tokens
 
 
 def _gpu_round_tokens(model: ModelScale, round_s: float) -> float:
-    """Returns a GPU's tokens in a round; 0 if even the smallest steps would not be too many."""
+    """Returns the number of tokens that a GPU processes per round.
+
+    Returns 0 if a round is so short that even the fastest steps cannot exceed `MAX_ROUND_STEPS`.
+    """
     if round_s <= MAX_ROUND_STEPS * GPU_MIN_STEP_S:
         return 0.0
     return round_s * GPU_FLOPS_PER_S / model.flops_per_token
 
 
 def _power_of_two(value: float) -> int:
-    """Rounds down, but not below 1."""
+    """Returns `value` rounded down to a power of two, with a minimum of 1."""
     return 1 << max(0, math.floor(math.log2(value)))

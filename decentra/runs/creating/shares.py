@@ -1,7 +1,8 @@
-"""Chooses how many experts a peer trains: as many as memory and the uplink allow. No I/O.
+"""Chooses the default expert share, which is the number of MoE experts that each peer trains.
 
-A share exists so that a model may be larger than one peer could train. Every peer downloads all
-updates anyway, and a smaller share costs accuracy.
+Expert shares allow a model to be larger than a single peer could train. The default share is the
+largest that memory and upload bandwidth allow, because a smaller share reduces accuracy and every
+peer downloads all updates anyway. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from decentra.runs.creating import defaults, scaling
 from decentra.runtime.devices import Accelerator
 from decentra.runtime.units import format_bytes, format_duration, format_gib
 
-# Its main memory is no limit here: `feasibility` warns of that.
+# Main memory is treated as unlimited here, because `feasibility` warns about it separately.
 USUAL_MACHINE = Machine(
     free_bytes=1 << 60,
     accelerators=(Accelerator("cuda:0", "a gaming GPU", feasibility.USUAL_GPU_BYTES),),
@@ -29,18 +30,19 @@ USUAL_MACHINE = Machine(
 def choose_pretraining_share(
     model: scaling.ModelScale, with_share: Callable[[int | None], Manifest]
 ) -> tuple[int, str]:
-    """Returns the largest share that a usual GPU trains without offloading, on the run's uplink.
+    """Returns the largest expert share that fits a typical GPU and the run's upload bandwidth.
 
-    A larger share makes a round longer. The uplink allows that while a GPU's round has no more
-    steps than were measured, or than it has with an even share.
+    The share must be trainable without offloading. A larger share also increases the transfer
+    time, and therefore the number of local steps per round. That number must not exceed the
+    largest benchmarked value or the value for an even split of the experts, whichever is greater.
 
     Args:
-        model: The model.
-        with_share: Returns the run with this share, or with all experts, and with the batch and the
-            rounds that follow from it.
+        model: The model's parameter counts.
+        with_share: A function that returns the manifest for a given number of experts per peer
+            (None for all experts), including the resulting batch size and round settings.
 
     Returns:
-        Its size, and the reason for the organiser.
+        A tuple of the number of experts per peer and an explanation to show to the organiser.
     """
     whole = with_share(None)
     num_all = whole.model.num_experts
@@ -73,20 +75,20 @@ def choose_pretraining_share(
         )
     traffic = forecast.forecast_resources(with_share(share))
     reason += (
-        f". In a round it sends {format_bytes(traffic['up_bytes_per_round'])}, "
+        f". Per round, a peer sends {format_bytes(traffic['up_bytes_per_round'])}, "
         f"and receives {format_bytes(traffic['down_bytes_per_round'])}"
     )
     if share < num_even:
         num_peers = math.ceil(num_all / share)
-        reason += f". With fewer than {num_peers} such peers, some experts rest"
+        reason += f". With fewer than {num_peers} such peers, some experts are not trained"
     return share, reason
 
 
-# ---------------------------------------------------------------- an adapter in a sync run
+# ---------------------------------------------------------------- adapters in sync runs
 
 
 def upload_s(manifest: Manifest, num_experts: int) -> float:
-    """Returns the seconds for which a peer with this share uploads, in all rounds."""
+    """Returns the total upload time in seconds for a peer that trains `num_experts` experts."""
     size = manifest.model.size
     num_in_share = size.trainable_experts * num_experts // manifest.model.num_experts
     experts_s = defaults.sliced_upload_s(num_in_share, manifest, manifest.codec.experts)
@@ -94,14 +96,15 @@ def upload_s(manifest: Manifest, num_experts: int) -> float:
 
 
 def choose_adapter_share(manifest: Manifest) -> tuple[int | None, str]:
-    """Returns the largest share whose uploads take at most `defaults.TRANSFER_BUDGET_S`.
+    """Returns the largest expert share whose upload time is within `defaults.TRANSFER_BUDGET_S`.
 
     Args:
-        manifest: A sync run with an adapter, with its sizes. No share is smaller than its own.
+        manifest: The manifest of a sync adapter run, including the model sizes. Its
+            `experts_per_peer` is the minimum share.
 
     Returns:
-        Its size, or None if the experts are split evenly. And the reason for the organiser, which
-        is empty if there was no choice.
+        A tuple of the number of experts per peer (None for an even split) and an explanation to
+        show to the organiser. The explanation is empty if only one share size is possible.
     """
     num_all = manifest.model.num_experts
     num_least = manifest.experts_per_peer
@@ -112,7 +115,7 @@ def choose_adapter_share(manifest: Manifest) -> tuple[int | None, str]:
     share = max(fitting, default=None)
 
     duration = format_duration(max(1, upload_s(manifest, num_all)))
-    uploads = f"at {manifest.rounds.up}, a peer with all of them uploads for {duration} in the run"
+    uploads = f"at {manifest.rounds.up}, a peer with all experts uploads for {duration} in the run"
     if share == num_all:
         reason = f"each peer trains all {num_all} experts, which gives the best model: {uploads}"
     else:
@@ -122,7 +125,7 @@ def choose_adapter_share(manifest: Manifest) -> tuple[int | None, str]:
         )
     if share is not None and manifest.placement.has_fixed_shares:
         reason += (
-            ". The shares overlap, so 'pull --without' cannot take out one peer's experts alone; "
+            ". The shares overlap, so 'pull --without' cannot remove a single peer's experts; "
             "--no-shared gives each expert one owner"
         )
     return share, reason

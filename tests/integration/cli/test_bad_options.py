@@ -48,7 +48,7 @@ def test_an_unreadable_toml_is_named(content: bytes | None, words: str, tmp_path
         ("model.config.num_experts=0", ("num_experts 0",)),
         ("model.config.num_experts_per_tok=99", ("num_experts_per_tok 99",)),
         ("model.config.num_experts_per_tok=1", ("norm_topk_prob = false",)),
-        ("model.config.num_key_value_heads=3", ("no multiple of num_key_value_heads 3",)),
+        ("model.config.num_key_value_heads=3", ("not a multiple of num_key_value_heads 3",)),
         ("codec.name=gzip", ("codec.name", "gzip")),
         ("rounds.inner_steps", ("section.key=value",)),
         ("name.x=1", ("'name'", "string")),

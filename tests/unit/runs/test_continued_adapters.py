@@ -22,7 +22,7 @@ from tests.support.pretrained import TEMPLATE, pretrained
 from tests.support.trainers import TOKENS, trainer_alone
 from tests.support.without_host import export, fetch, finetuning_run, initial_state, random_state
 
-pytestmark = pytest.mark.filterwarnings("ignore:::peft", "ignore:.*not shared out")
+pytestmark = pytest.mark.filterwarnings("ignore:::peft", "ignore:.*not split among peers")
 
 
 def save_base(root: Path, family: str = "llama") -> Path:

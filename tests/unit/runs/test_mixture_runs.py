@@ -104,9 +104,11 @@ def test_a_mixture_of_bitsandbytes_is_fine_tuned_like_a_dense_model_with_a_warni
     quantization = {"quant_method": "bitsandbytes", "load_in_4bit": True}
     quantized = config | {"quantization_config": quantization}
     (base / "config.json").write_text(json.dumps(quantized))
-    with pytest.raises(ConfigError, match="none to share out: its checkpoint is quantised"):
+    with pytest.raises(
+        ConfigError, match="no experts that can be split: its checkpoint is quantised"
+    ):
         create_run(tmp_path / "run", str(base), sharing=Sharing(2, num_experts=2))
-    with pytest.warns(UserWarning, match="are not shared out"):
+    with pytest.warns(UserWarning, match="are not split among peers"):
         manifest = create_run(tmp_path / "run", str(base))
     assert not manifest.has_experts
     assert not manifest.placement.has_fixed_shares

@@ -58,7 +58,7 @@ def test_peers_train_all_experts_of_a_small_model_unless_a_share_is_named(
     ("settings", "reason"),
     [
         ({"rounds": {"up": "1gbit"}}, "of 32 experts, the most that fit a GPU of 12"),
-        ({"rounds": {"up": "1mbit"}, "stop": {"peers": 1}}, "some experts rest"),
+        ({"rounds": {"up": "1mbit"}, "stop": {"peers": 1}}, "some experts are not trained"),
     ],
 )
 def test_init_says_what_limits_the_share_of_a_large_model(
@@ -72,7 +72,7 @@ def test_init_says_what_limits_the_share_of_a_large_model(
     monkeypatch.setattr(psutil, "virtual_memory", lambda: little)
     printed = announced(tmp_path, capfd, LARGE, **settings)
     assert reason in printed
-    assert "In a round it sends" in printed
+    assert "Per round, a peer sends" in printed
 
 
 @pytest.mark.parametrize("free_gib", [6, 8, 12, 16, 48])
