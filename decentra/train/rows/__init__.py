@@ -1,1 +1,1 @@
-"""The way from a peer's rows to the sequences of tokens that a model trains on, and to prompts."""
+"""Converts a peer's data rows into token sequences for training, and builds matching prompts."""

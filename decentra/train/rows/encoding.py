@@ -1,6 +1,6 @@
-"""Turns one row into the tokens that the model reads, and the labels that it learns.
+"""Encodes a data row into input token IDs and labels.
 
-The tokenizer and its template may be hostile, so call `encode` only under `run_with_limits`.
+The tokenizer and chat template are untrusted, so call `encode` only under `run_with_limits`.
 """
 
 from __future__ import annotations
@@ -24,24 +24,25 @@ from decentra.train.rows.rendering import ChatRenderer, TrainingText, common_pre
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-IGNORED_LABEL = -100  # torch's cross-entropy skips it
-MAX_CHARACTERS_PER_TOKEN = 32  # on average over a text; real tokenizers have about 4
+IGNORED_LABEL = -100  # The default `ignore_index` of PyTorch's cross-entropy loss.
+MAX_CHARACTERS_PER_TOKEN = 32  # Upper bound on a text's average. Real tokenizers average about 4.
 
-# `input_ids` and `labels` of equal length. A packed one also has TRL's `seq_lengths`.
+# A dict with `input_ids` and `labels` of equal length. Packed sequences also have `seq_lengths`.
 TokenSequence = dict[str, Any]
 
 
 @dataclass
 class EncodedRow:
-    """The result for one row.
+    """The result of encoding one row.
 
     Attributes:
-        sequences: Most rows have one.
-        skip_reason: Why the row is left out, if it is.
-        cut_reason: Why the row is cut, if it is.
-        notes: What else is changed about the row.
-        is_text: It is plain text: one sequence of any length, which `pack` cuts into windows.
-        ends_document: As in `DataRow`.
+        sequences: The row's token sequences. Most rows produce exactly one sequence.
+        skip_reason: The reason why the row was skipped, or None.
+        cut_reason: The reason why the row was truncated, or None.
+        notes: Descriptions of any other changes made to the row.
+        is_text: Whether the row is plain text. Plain text is encoded as one sequence of any
+            length, which `pack` splits into windows.
+        ends_document: Whether the row is the last part of its document. See `DataRow`.
     """
 
     sequences: list[TokenSequence] = field(default_factory=list)
@@ -54,17 +55,18 @@ class EncodedRow:
 
 @dataclass(frozen=True)
 class RowEncoder:
-    """Encodes rows, and holds the settings for packing them.
+    """Encodes rows into token sequences, and stores the packing settings.
 
     Attributes:
-        tokenizer: A tokenizer of transformers, with its chat template.
+        tokenizer: A transformers tokenizer, including its chat template.
         stop_tokens: The tokens at which generation stops. The first is the tokenizer's EOS token.
-        is_answers_only: The loss counts only answers and completions. Plain text always counts.
-        max_length: Longer chats and completions are cut. None cuts nothing.
-        keeps_end: A sequence loses its start when it is cut, instead of its end.
-        vocab_size: The model's embeddings. A token beyond them would crash a GPU without a reason.
-        joins_documents: A window of plain text goes on with the next document.
-        is_packing: Short sequences are packed into one, without being cut.
+        is_answers_only: Whether prompts are masked from the loss. Plain text is never masked.
+        max_length: The length at which chats and completions are truncated, or None for no limit.
+        keeps_end: Whether truncation removes the start of a sequence instead of the end.
+        vocab_size: The number of embeddings in the model. Rows with out-of-range token IDs are
+            skipped, because they would cause an uninformative crash on a GPU.
+        joins_documents: Whether a plain-text window may continue into the next document.
+        is_packing: Whether short sequences are packed together, without being split.
     """
 
     tokenizer: PreTrainedTokenizerBase
@@ -77,10 +79,10 @@ class RowEncoder:
     is_packing: bool = False
 
     def encode(self, row: DataRow) -> EncodedRow:
-        """Returns the sequences of a row, or the reason why it has none.
+        """Returns the row's token sequences, or the reason why the row is skipped.
 
         Raises:
-            IntegrityError: The template or the tokenizer makes far too much of the row.
+            IntegrityError: If the template or tokenizer output is far larger than the row.
         """
         if row.skip_reason is not None:
             return EncodedRow(skip_reason=row.skip_reason)
@@ -105,7 +107,8 @@ class RowEncoder:
                 labels = labels[kept]
             if self.vocab_size is not None and max(tokens, default=0) >= self.vocab_size:
                 return EncodedRow(skip_reason="a token for which the model has no embedding")
-            if any(label != IGNORED_LABEL for label in labels[1:]):  # nothing predicts the first
+            # The first token is never predicted, so its label does not contribute to the loss.
+            if any(label != IGNORED_LABEL for label in labels[1:]):
                 encoded.sequences.append({"input_ids": tokens, "labels": labels})
 
         if encoded.sequences:
@@ -115,10 +118,10 @@ class RowEncoder:
         return EncodedRow(skip_reason="no tokens to learn")
 
     def encode_beginning(self, text: str, *, is_chat: bool) -> list[int]:
-        """Returns the first tokens of a row that begins with this text, or rendered chat.
+        """Returns the leading token IDs of a row that starts with this text or rendered chat.
 
-        Whitespace at its end gets the tokens that it has before a word. So a space is left out if
-        the tokenizer joins it with that word.
+        Trailing whitespace is tokenized as if more text followed it. A trailing space is therefore
+        omitted if the tokenizer would merge it into the next token.
         """
         continued = f"{text}the" if text[-1:].isspace() else text
         tokens, labels = self._tokenize(TrainingText(continued, [(len(text), len(continued))]))
@@ -127,11 +130,11 @@ class RowEncoder:
         return tokens if is_chat or has_bos else self._bos_ids + tokens
 
     def describe_limit(self) -> str:
-        """Returns the end of the reason for which a long row is cut or left out."""
+        """Returns the description of the length limit used in skip and truncation reasons."""
         return f"{self.max_length} tokens, which --sft max_length=N changes"
 
     def _encode_whole(self, row: DataRow) -> tuple[list[tuple[list[int], list[int]]], list[str]]:
-        """Returns the tokens and labels of each sequence, and the notes."""
+        """Returns the untruncated tokens and labels of each sequence, and the notes on the row."""
         if "messages" in row.values or isinstance(row.values.get("prompt"), list):
             texts, notes = self._render_chat(row.values)
             return [self._tokenize(text) for text in texts], notes
@@ -151,7 +154,7 @@ class RowEncoder:
         return texts, sorted(renderer.notes)
 
     def _without_eos(self, message: ChatMessage) -> ChatMessage:
-        """The renderer ends each answer, also one that brings its own EOS token."""
+        """Removes a trailing EOS token from an answer, because the renderer adds a stop token."""
         content = message.get("content", "").rstrip()
         eos_token = self.tokenizer.eos_token
         if message["role"] == "assistant" and eos_token and content.endswith(eos_token):
@@ -159,10 +162,10 @@ class RowEncoder:
         return message
 
     def _encode_document(self, row: DataRow) -> tuple[list[int], list[int]]:
-        """Encodes text, or a prompt with its completion, with the BOS and EOS that it lacks."""
+        """Encodes plain text or a prompt-completion pair, adding BOS and EOS tokens if missing."""
         prompt = row.values.get("prompt", "")
         text = prompt + (row.values.get("text") or row.values["completion"])
-        if text.rstrip().endswith(tuple(self.stop_tokens)):  # a chat that was rendered beforehand
+        if text.rstrip().endswith(tuple(self.stop_tokens)):  # The text is a pre-rendered chat.
             text = text.rstrip()
         tokens, labels = self._tokenize(TrainingText(text, [(len(prompt), len(text))]))
 
@@ -179,13 +182,16 @@ class RowEncoder:
 
     @cached_property
     def _bos_ids(self) -> list[int]:
-        """What the tokenizer puts before a text. Many have a BOS token, and never add it."""
+        """The token IDs that the tokenizer prepends to a text.
+
+        They are found by encoding a sample, because many tokenizers never add their BOS token.
+        """
         encoding = self.tokenizer("a", return_special_tokens_mask=True)
         num_added = len(list(takewhile(bool, encoding["special_tokens_mask"])))
         return list(encoding["input_ids"][:num_added])
 
     def _tokenize(self, text: TrainingText) -> tuple[list[int], list[int]]:
-        """Returns the tokens, and as labels those that overlap a span."""
+        """Returns the token IDs and labels. Tokens that do not overlap a span are masked."""
         has_offsets = getattr(self.tokenizer, "is_fast", False)
         options = {"add_special_tokens": False, "verbose": False}
         encoding = self.tokenizer(text.text, return_offsets_mapping=has_offsets, **options)
@@ -203,7 +209,8 @@ class RowEncoder:
             else:
                 span = slice(count_tokens_before(start), count_tokens_before(end))
             labels[span] = tokens[span]
-        if tokens[:2] == [self.tokenizer.bos_token_id] * 2:  # the template's and the row's own
+        # Drop the duplicate BOS token if both the template and the row contain one.
+        if tokens[:2] == [self.tokenizer.bos_token_id] * 2:
             return tokens[1:], labels[1:]
         return tokens, labels
 
@@ -211,16 +218,16 @@ class RowEncoder:
 def make_encoder(
     tokenizer: PreTrainedTokenizerBase, arguments: Mapping[str, Any], folder: Path, vocab_size: int
 ) -> RowEncoder:
-    """Returns the encoder that does what arguments of `trl.SFTConfig` say.
+    """Creates a row encoder from `trl.SFTConfig` arguments.
 
     Args:
-        tokenizer: The run's tokenizer. It gets the arguments' `eos_token`.
-        arguments: Those of the run and of the peer, without TRL's defaults.
-        folder: The model's small files.
-        vocab_size: The number of the model's embeddings.
+        tokenizer: The run's tokenizer. Its EOS token is replaced if the arguments set `eos_token`.
+        arguments: The merged run and peer arguments, without TRL's defaults.
+        folder: The folder with the model's configuration files.
+        vocab_size: The number of embeddings in the model.
 
     Raises:
-        ConfigError: The arguments name another template, or no usable length.
+        ConfigError: If the arguments set a chat template or text column, or an invalid length.
     """
     if arguments.get("chat_template_path"):
         raise ConfigError(
@@ -228,13 +235,13 @@ def make_encoder(
             "the organiser sets it with 'init --chat-template FILE'"
         )
     if "dataset_text_field" in arguments:
-        raise ConfigError("--sft dataset_text_field: name the column with --columns text=NAME")
+        raise ConfigError("--sft dataset_text_field: select the column with --columns text=NAME")
     max_length = arguments.get("max_length", SFT_MAX_LENGTH)
     if arguments.get("packing") and max_length is None:
         raise ConfigError("packing needs a length; give --sft max_length=N")
     if max_length is not None and max_length < 2:
         raise ConfigError(f"max_length: expected at least 2 tokens, got {max_length}")
-    if arguments.get("eos_token") in tokenizer.get_vocab():  # TRL refuses any other
+    if arguments.get("eos_token") in tokenizer.get_vocab():  # TRL rejects unknown tokens.
         tokenizer.eos_token = arguments["eos_token"]
     trains_prompts = arguments.get("completion_only_loss") is False
     is_wrapped = arguments.get("packing_strategy") == "wrapped"
@@ -251,7 +258,7 @@ def make_encoder(
 
 
 def _find_stop_tokens(tokenizer: PreTrainedTokenizerBase, folder: Path) -> list[str]:
-    """Returns the tokens at which the model stops, the tokenizer's EOS token first."""
+    """Returns the tokens at which generation stops, starting with the tokenizer's EOS token."""
     configured = getattr(load_generation_config(folder), "eos_token_id", None)
     stop_ids = configured if isinstance(configured, list) else [configured]
     tokens = [tokenizer.eos_token]
@@ -262,7 +269,7 @@ def _find_stop_tokens(tokenizer: PreTrainedTokenizerBase, folder: Path) -> list[
 
 
 def _find_tokens(offsets: list[tuple[int, int]], start: int, end: int) -> slice:
-    """Returns the tokens that overlap the characters from `start` to `end`."""
+    """Returns the slice of tokens that overlap the character range from `start` to `end`."""
     first = bisect_right(offsets, start, key=lambda offset: offset[1])
     last = bisect_left(offsets, end, key=lambda offset: offset[0])
     return slice(first, last)

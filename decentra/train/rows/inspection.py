@@ -1,4 +1,4 @@
-"""Inspects prepared rows."""
+"""Utilities for inspecting tokenized datasets, such as those returned by `Run.prepare_rows`."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ if TYPE_CHECKING:
 
 
 def is_prepared(rows: Dataset) -> bool:
-    """Returns whether the rows have tokens and labels, as those of `Run.prepare_rows` do."""
+    """Returns whether the dataset has `input_ids` and `labels` columns."""
     return rows is not None and {"input_ids", "labels"} <= set(rows.column_names)
 
 
 def count_max_tokens(rows: Dataset) -> int:
-    """Returns the length of the longest prepared row. Held-out rows count as well."""
+    """Returns the token count of the longest prepared row, including held-out rows."""
     chunks = rows.data.column("input_ids").chunks
     return max(max(chunk.value_lengths().to_pylist(), default=0) for chunk in chunks)
 
 
 @dataclass(frozen=True)
 class RowPart:
-    """A stretch of a prepared row, which the loss either counts or skips."""
+    """A contiguous span of a prepared row that is either included in or masked from the loss."""
 
     text: str
     is_trained: bool
@@ -37,14 +37,14 @@ class RowPart:
 def decode_parts(
     tokenizer: PreTrainedTokenizerBase, row: dict[str, Any], max_tokens: int
 ) -> list[RowPart]:
-    """Returns the text of a prepared row's first `max_tokens`, with its special tokens."""
+    """Decodes a row's first `max_tokens` tokens into spans, including special tokens."""
     parts = []
     num_tokens = 0
     earlier_text = ""
     labels = row["labels"][:max_tokens]
     for is_trained, group in groupby(labels, key=lambda label: label != IGNORED_LABEL):
         num_tokens += len(list(group))
-        # Decoded on its own, a part would lose its first space with some tokenizers.
+        # Decode the whole prefix, because some tokenizers drop the leading space of a lone span.
         text = decode(tokenizer, row["input_ids"][:num_tokens])
         parts.append(RowPart(text[common_prefix_length(earlier_text, text) :], is_trained))
         earlier_text = text

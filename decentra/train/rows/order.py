@@ -1,11 +1,11 @@
-"""The order of a peer's rows in each epoch. No I/O.
+"""Computes the shuffled order of a peer's rows for each epoch. This module performs no I/O.
 
-A row's place follows from its *key*, a hash of its contents, and not from its place in the file. So
-a peer that adds, removes or reorders rows between two starts finds the others nearly where they
-were.
+A row's position is derived from its *key*, which is a hash of its contents, and not from its
+position in the file. If rows are added, removed or reordered before a peer restarts, the remaining
+rows therefore stay at nearly the same positions.
 
-A peer that changes between an invite with a name and one without gets another order. In the open
-epoch, some rows then come twice and others never.
+The order changes if a peer switches between a named and an unnamed invite. In that case, some rows
+are repeated and other rows are skipped in the current epoch.
 
 Shapes: R rows.
 """
@@ -29,18 +29,18 @@ Keys = NDArray[np.uint64]
 
 
 def key_of(contents: Any) -> int:
-    """Returns a hash of values that JSON can hold, from 0 to 2**63."""
+    """Returns a hash of a JSON-serializable value, as an integer in [0, 2**63)."""
     digest = digest_of(json.dumps(contents, sort_keys=True).encode())
     return int(digest[:16], base=16) >> 1
 
 
 def read_column(rows: Dataset, name: str) -> NDArray[Any]:
-    """Returns a column of numbers or booleans, without reading the tokens."""
+    """Returns a numeric or boolean column as an array, without reading the token columns."""
     return np.asarray(rows.select_columns(name).with_format("arrow")[:].column(name))
 
 
 def spread_copies(keys_R: NDArray[Any]) -> Keys:
-    """Returns new keys that differ among the copies of a row, so that these do not share a step."""
+    """Returns keys that are distinct for duplicate rows, so that shuffling separates duplicates."""
     order_R = np.argsort(keys_R, kind="stable")
     sorted_R = keys_R[order_R]
     copy_numbers_R = np.empty(len(keys_R), dtype=np.uint64)
@@ -51,17 +51,19 @@ def spread_copies(keys_R: NDArray[Any]) -> Keys:
 def shuffled_rows(
     rows: Dataset, seed: int, first_row: int, rows_per_epoch: int | None = None
 ) -> Iterator[dict[str, Any]]:
-    """Yields the rows of a dataset without end, in a new order in each pass.
+    """Yields the rows of a dataset indefinitely, in a different order on each pass.
 
-    Packed sequences keep their neighbours, and each pass begins at another one. One more row moves
-    text from each of them to the next, and that text has to keep its place.
+    Packed sequences are rotated instead of shuffled, so each pass starts at a different sequence.
+    Adding a row shifts text from each packed sequence into the next, and preserving the relative
+    order keeps that text at nearly the same position in the epoch.
 
     Args:
-        rows: A dataset from `prepare_rows`, or any other with `input_ids`.
-        seed: Decides the orders.
-        first_row: How many rows of the endless sequence to skip.
-        rows_per_epoch: The rows that the steps of an epoch take. Where the dataset has fewer,
-            further passes fill the epoch, so each epoch has every row. Default: one pass.
+        rows: A dataset from `prepare_rows`, or any dataset with an `input_ids` column.
+        seed: The shuffle seed.
+        first_row: The number of rows to skip at the start of the stream.
+        rows_per_epoch: The number of rows consumed per epoch. Defaults to the dataset size. If the
+            dataset is smaller, the epoch is filled with additional passes, so every epoch contains
+            every row.
     """
     rows_per_epoch = rows_per_epoch or len(rows)
     keys_R, is_packed_R = _read_keys(rows)
@@ -69,7 +71,7 @@ def shuffled_rows(
 
     def order_of_pass(epoch: int, start: int) -> NDArray[np.intp]:
         salt = np.uint64(2 * key_of([seed, epoch, start // len(rows)]))
-        rotated_R = keys_R * np.uint64(2) + salt  # it wraps around at 2**64
+        rotated_R = keys_R * np.uint64(2) + salt  # Wraps around modulo 2**64.
         places_R = np.where(is_packed_R, rotated_R, _mix(spread_keys_R + salt))
         return np.argsort(places_R, kind="stable")
 

@@ -1,7 +1,8 @@
-"""Packs encoded rows into the sequences that a model trains on. No I/O.
+"""Packs encoded rows into training sequences. This module performs no I/O.
 
-`pack` takes a stream as it comes. A peer's own rows must keep their places when its data changes,
-so they are cut into *pieces* that depend on one row alone, and these are packed in a fixed order.
+`pack` packs a stream of rows in arrival order. Local data is handled differently, because its rows
+must stay at stable positions when the dataset is edited. `cut_into_pieces` splits each row into
+*pieces* independently of all other rows, and `pack_pieces` packs those pieces in a fixed order.
 """
 
 from __future__ import annotations
@@ -14,14 +15,15 @@ from decentra.train.rows.encoding import EncodedRow, RowEncoder, TokenSequence
 
 _Item = TypeVar("_Item")
 
-PACKED_ROWS_PER_BATCH = 16  # more would fill them better, but read further ahead in a shard
+# A larger value would pack sequences more densely, but would read further ahead in a shard.
+PACKED_ROWS_PER_BATCH = 16
 
 
 def pack(rows: Iterable[EncodedRow], encoder: RowEncoder) -> Iterator[TokenSequence]:
-    """Yields sequences of at most `max_length` tokens, with bounded memory.
+    """Yields sequences of at most `max_length` tokens, using bounded memory.
 
-    Plain text is cut into windows. Chats and completions stay whole; with `packing`, TRL puts
-    several into one sequence, in which they do not attend to each other.
+    Plain text is split into windows. Chats and completions are never split. If `packing` is
+    enabled, TRL packs several examples into one sequence, with no attention between the examples.
     """
     if encoder.max_length is None:
         return (sequence for row in rows for sequence in row.sequences)
@@ -30,9 +32,10 @@ def pack(rows: Iterable[EncodedRow], encoder: RowEncoder) -> Iterator[TokenSeque
 
 
 def cut_into_pieces(rows: Iterable[EncodedRow], encoder: RowEncoder) -> Iterator[TokenSequence]:
-    """Yields chats and completions whole, and each document in windows of its own.
+    """Yields chats and completions unsplit, and splits each document into separate windows.
 
-    `is_packed` marks the pieces for `pack_pieces`, and `is_joined` those that it may cut again.
+    The `is_packed` flag marks the pieces to pass to `pack_pieces`. The `is_joined` flag marks the
+    short text windows that `pack_pieces` may concatenate and split again.
     """
     length = encoder.max_length
     if length is None:
@@ -45,7 +48,7 @@ def cut_into_pieces(rows: Iterable[EncodedRow], encoder: RowEncoder) -> Iterator
 
 
 def pack_pieces(pieces: Iterable[TokenSequence], encoder: RowEncoder) -> Iterator[TokenSequence]:
-    """Packs pieces without changing their order. A sequence has the `key` of one of its pieces."""
+    """Packs pieces in order. Each resulting sequence inherits the `key` of one of its pieces."""
     assert encoder.max_length is not None
     sequences = _join_pieces(pieces, encoder.max_length)
     if encoder.is_packing:
@@ -70,7 +73,10 @@ def _join_pieces(pieces: Iterable[TokenSequence], length: int) -> Iterator[Token
 
 
 def _pack_next_fit(pieces: Iterable[TokenSequence], length: int) -> Iterator[TokenSequence]:
-    """Best fit would reorder the pieces. TRL does not pad packed sequences, so gaps are free."""
+    """Packs pieces with the next-fit algorithm, which preserves their order, unlike best-fit.
+
+    Unused space costs no compute, because TRL does not pad packed sequences.
+    """
     together: list[TokenSequence] = []
     num_tokens = 0
     for piece in pieces:
@@ -96,7 +102,10 @@ def _concatenate(pieces: list[TokenSequence]) -> TokenSequence:
 def _cut_text(
     rows: Iterable[EncodedRow], length: int, *, joins_documents: bool
 ) -> Iterator[TokenSequence]:
-    """TRL's strategy "wrapped" would leave a short window after each batch of a stream."""
+    """Splits plain text into windows of `length` tokens, and yields other rows unchanged.
+
+    TRL's "wrapped" strategy is not used, because it leaves a short window after each batch.
+    """
     tokens: list[int] = []
     for row in rows:
         if not row.is_text:
@@ -112,7 +121,7 @@ def _cut_text(
 
 
 def _make_windows(tokens: list[int], length: int) -> Iterator[TokenSequence]:
-    for start in range(0, len(tokens) - 1, length):  # a single token has nothing to predict
+    for start in range(0, len(tokens) - 1, length):  # A one-token window has no prediction target.
         window = tokens[start : start + length]
         yield {"input_ids": window, "labels": window}
 
@@ -124,14 +133,14 @@ def _pack_best_fit(sequences: Iterable[TokenSequence], length: int) -> Iterator[
     max_tokens = PACKED_ROWS_PER_BATCH * length
     for batch in make_batches(sequences, lambda row: len(row["input_ids"]), max_tokens):
         rows = Dataset.from_list(batch).select_columns(["input_ids", "labels"])
-        # An iterable dataset shows no progress bar.
+        # Use an iterable dataset to suppress the progress bar.
         yield from pack_dataset(rows.to_iterable_dataset(), length, "bfd")
 
 
 def make_batches(
     items: Iterable[_Item], size_of: Callable[[_Item], int], batch_size: int
 ) -> Iterator[list[_Item]]:
-    """Yields lists of items, each as soon as its sizes add up to `batch_size`."""
+    """Groups items into lists, yielding each list once its total size reaches `batch_size`."""
     batch = []
     total_size = 0
     for item in items:

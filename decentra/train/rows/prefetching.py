@@ -1,9 +1,10 @@
-"""Downloads and tokenises the next rows of a peer's shards while it trains on earlier ones.
+"""Downloads and tokenizes upcoming rows of a peer's shards in the background during training.
 
-    DatasetReader's worker -> a thread of the trainer -> EncoderProcess -> the thread -> a queue
+    DatasetReader worker -> prefetch thread -> EncoderProcess -> prefetch thread -> queue
 
-The thread only passes bytes on, so it hardly competes with a step for the GIL. It never forks,
-because a step may hold a lock of torch at any time. A block has one line of JSON for each piece.
+The prefetch thread runs in the trainer process. It only forwards bytes, so it causes little GIL
+contention with training steps. It never forks, because a training step may hold a PyTorch lock at
+any time. Encoded rows are queued in *blocks*, which contain one line of JSON per `EncodedPiece`.
 """
 
 from __future__ import annotations
@@ -29,13 +30,13 @@ from decentra.errors import DataError, IntegrityError, describe_error
 from decentra.train.rows.encoding import EncodedRow, RowEncoder
 from decentra.train.rows.preparation import encode_rows
 
-MAX_QUEUED_BYTES = 16 << 20  # about three million tokens
-_BLOCK, _HOSTILE, _FAILED = b"b", b"h", b"f"  # the first byte of an answer of `EncoderProcess`
+MAX_QUEUED_BYTES = 16 << 20  # This is about three million tokens.
+_BLOCK, _HOSTILE, _FAILED = b"b", b"h", b"f"  # Status byte that starts an `EncoderProcess` reply.
 
 
 @dataclass(frozen=True)
 class EncodedPiece:
-    """A row, or a part of a long document. `ends_row` says that no further part follows."""
+    """An encoded row, or one chunk of a long document. `ends_row` is True for the last chunk."""
 
     origin: str
     encoded: EncodedRow
@@ -43,7 +44,7 @@ class EncodedPiece:
 
 
 def pieces_of(block: bytes) -> Iterator[EncodedPiece]:
-    """Yields the pieces of a block from `ShardPrefetcher.take`, and parses each only then."""
+    """Lazily parses and yields the pieces of a block returned by `ShardPrefetcher.take`."""
     for line in block.splitlines():
         origin, ends_row, fields = json.loads(line)
         encoded = EncodedRow(**fields)
@@ -53,27 +54,28 @@ def pieces_of(block: bytes) -> Iterator[EncodedPiece]:
 
 
 def _line_of(row: DataRow, encoded: EncodedRow) -> bytes:
-    if encoded.is_text:  # its labels are its tokens
+    if encoded.is_text:  # Omit the labels, which equal the input IDs for plain text.
         encoded.sequences = [{"input_ids": each["input_ids"]} for each in encoded.sequences]
     line = json.dumps([row.origin, row.ends_document, vars(encoded)], separators=(",", ":"))
     return line.encode()
 
 
 class EncoderProcess:
-    """A fork of this process that runs `encode_rows`. Create it before the model is loaded.
+    """A forked subprocess that runs `encode_rows`. Create it before the model is loaded.
 
-    It ends with this object, or when this process does.
+    The subprocess terminates when this object is garbage-collected or the parent process exits.
 
     Args:
-        encoder: Has the run's tokenizer and settings.
-        folder: As for `encode_rows`.
+        encoder: The row encoder with the run's tokenizer and settings.
+        folder: The folder for temporary files. See `encode_rows`.
     """
 
     def __init__(self, encoder: RowEncoder, folder: Path) -> None:
         self._pipe, other_end = Pipe()
-        self._in_use = threading.Lock()  # the thread of a closed prefetcher may still encode
+        self._in_use = threading.Lock()  # A closed prefetcher's thread may still be encoding.
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)  # the child uses no other thread
+            # Forking is safe here because the child does not depend on any other thread.
+            warnings.simplefilter("ignore", DeprecationWarning)
             pid = os.fork()
         if pid == 0:
             _serve(other_end, encoder, folder)
@@ -81,11 +83,11 @@ class EncoderProcess:
         self.close = weakref.finalize(self, _end_process, pid)
 
     def encode(self, rows: Sequence[DataRow]) -> bytes:
-        """Returns a block with these rows.
+        """Encodes the rows in the subprocess and returns them as a serialized block.
 
         Raises:
-            IntegrityError: The template or the tokenizer exceeds the limits.
-            DataError: The rows cannot be encoded for another reason.
+            IntegrityError: If the template or the tokenizer exceeds its resource limits.
+            DataError: If the rows cannot be encoded for any other reason.
         """
         try:
             with self._in_use:
@@ -101,17 +103,17 @@ class EncoderProcess:
 
 def _serve(pipe: Connection, encoder: RowEncoder, folder: Path) -> NoReturn:
     try:
-        os.setsid()  # Ctrl-C is for the trainer, which may still need rows
+        os.setsid()  # Do not receive Ctrl-C, because the trainer may still need rows.
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        gc.freeze()  # a collection would copy all pages of the parent
+        gc.freeze()  # Garbage collection would trigger copy-on-write of the parent's pages.
         _keep_only(pipe.fileno())
         while True:
             rows = [DataRow(**fields) for fields in json.loads(pipe.recv_bytes())]
             try:
                 lines = [_line_of(*pair) for pair in encode_rows(rows, encoder, folder)]
                 answer = _BLOCK + b"\n".join(lines)
-            except Exception as error:  # the trainer raises it
+            except Exception as error:  # The error is re-raised in the trainer process.
                 kind = _HOSTILE if isinstance(error, IntegrityError) else _FAILED
                 answer = kind + describe_error(error).encode(errors="replace")
             pipe.send_bytes(answer)
@@ -120,7 +122,11 @@ def _serve(pipe: Connection, encoder: RowEncoder, folder: Path) -> NoReturn:
 
 
 def _keep_only(descriptor: int) -> None:
-    """Lets go of the parent's sockets and pipes, by whose end others notice that of the parent."""
+    """Redirects all inherited file descriptors except `descriptor` to /dev/null.
+
+    Other processes detect the parent's exit when its sockets and pipes close, so the child must
+    not hold them open.
+    """
     devnull = os.open(os.devnull, os.O_RDWR)
     for other in map(int, os.listdir("/dev/fd")):
         if other not in (descriptor, devnull):
@@ -129,7 +135,7 @@ def _keep_only(descriptor: int) -> None:
 
 def _end_process(pid: int) -> None:
     with suppress(ProcessLookupError):
-        os.killpg(pid, signal.SIGKILL)  # with the child of `run_with_limits`
+        os.killpg(pid, signal.SIGKILL)  # This also kills the `run_with_limits` subprocess.
     with suppress(ProcessLookupError, ChildProcessError):
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
@@ -137,13 +143,14 @@ def _end_process(pid: int) -> None:
 
 @dataclass(eq=False)
 class _ShardQueue:
-    """The blocks of one shard.
+    """The queue of prefetched blocks for one shard.
 
     Attributes:
-        next_row: The row with which the trainer goes on after the blocks that it has taken.
-        rest: The rows that no block has finished.
-        offset_bytes: What the blocks have of the first of these.
-        blocks: Each with the `next_row` after it. An error takes the place of the last.
+        next_row: The index of the next row for the trainer, after the blocks it has dequeued.
+        rest: The rows that have not been completely prefetched yet.
+        offset_bytes: The number of bytes already prefetched from the first row in `rest`.
+        blocks: Pairs of a block and the value of `next_row` after that block. If prefetching
+            fails, the last pair contains the exception instead of a block.
     """
 
     next_row: int
@@ -153,11 +160,11 @@ class _ShardQueue:
 
 
 class ShardPrefetcher:
-    """Keeps blocks of encoded rows ready, for the shards in the order of reading.
+    """Prefetches blocks of encoded rows in a background thread, in shard reading order.
 
     Args:
-        reader: From the first call of `follow` on, only this object may use it.
-        encoder: Tokenises its rows.
+        reader: The dataset reader. No other code may use it after the first call to `follow`.
+        encoder: The subprocess that tokenizes the rows.
     """
 
     def __init__(self, reader: DatasetReader, encoder: EncoderProcess) -> None:
@@ -169,7 +176,7 @@ class ShardPrefetcher:
         threading.Thread(target=self._fill, name="rows", daemon=True).start()
 
     def follow(self, unread: Mapping[int, range]) -> None:
-        """Takes the unread rows of the trainer's shards, by their numbers."""
+        """Sets the shards to prefetch. `unread` maps each shard number to its unread rows."""
         if list(unread) != list(self._queues):
             with self._changed:
                 self._queues = {
@@ -179,18 +186,18 @@ class ShardPrefetcher:
                 self._changed.notify_all()
 
     def is_ready(self, number: int, rows: range, wait_s: float = 0.0) -> bool:
-        """Returns whether `take` has a block that begins with the first of these unread rows."""
+        """Returns whether a block starting at `rows.start` is ready, waiting up to `wait_s`."""
         with self._changed:
-            if self._queues[number].next_row != rows.start:  # another reader has come further
+            if self._queues[number].next_row != rows.start:  # Another reader advanced the shard.
                 self._queues[number] = _ShardQueue(rows.start, rows)
                 self._changed.notify_all()
             return bool(self._changed.wait_for(lambda: self._queues[number].blocks, wait_s))
 
     def take(self, number: int) -> bytes:
-        """Returns the next block of a shard, once `is_ready` has said so.
+        """Dequeues and returns the shard's next block. Call this only after `is_ready` is True.
 
         Raises:
-            DecentraError: Its rows could not be fetched or encoded.
+            DecentraError: If the block's rows could not be downloaded or encoded.
         """
         with self._changed:
             queue = self._queues[number]
@@ -201,7 +208,7 @@ class ShardPrefetcher:
         return block
 
     def close(self) -> None:
-        """Ends the thread and the reader's process. Another prefetcher may use the encoder."""
+        """Stops the thread and the reader subprocess. The encoder stays open for reuse."""
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()
@@ -220,7 +227,7 @@ class ShardPrefetcher:
                 block = self._encoder.encode(read.rows)
                 rest = queue.rest[read.num_finished :]
                 queue.offset_bytes = read.next_offset_bytes
-            except Exception as error:  # `take` raises it, if the trainer gets so far
+            except Exception as error:  # `take` re-raises it if the trainer reaches this block.
                 block = error
                 rest = range(0)
             with self._changed:

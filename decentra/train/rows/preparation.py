@@ -1,8 +1,8 @@
-"""Turns a peer's data into datasets of tokens: read, encode, hold out, pack.
+"""Converts a peer's data into tokenized datasets by reading, encoding, splitting and packing it.
 
-The rows go in batches to child processes with limits of time and memory, so the trainer's process
-never runs a template on them. The tokens go to a file without a name. Other users cannot open it,
-and it vanishes with this process, even with a killed one.
+Rows are encoded in batches in subprocesses with CPU time and memory limits, so the trainer process
+never runs an untrusted chat template on them. The tokens are stored in an anonymous temporary file,
+which other users cannot open and which is deleted when the process exits or is killed.
 """
 
 from __future__ import annotations
@@ -37,14 +37,15 @@ from decentra.train.rows.order import key_of, read_column, spread_copies
 from decentra.train.rows.packing import cut_into_pieces, make_batches, pack, pack_pieces
 from decentra.train.rows.prompts import count_formats
 
-MIN_TOKENS_TO_HOLD_OUT = 8192  # stands for `MIN_ROWS_TO_HOLD_OUT` where rows are packed
-MAX_VALIDATION_ROWS = 256  # the other peers wait while one validates
+MIN_TOKENS_TO_HOLD_OUT = 8192  # Replaces `MIN_ROWS_TO_HOLD_OUT` when rows are packed.
+MAX_VALIDATION_ROWS = 256  # Kept small because the other peers wait during validation.
 BOOKKEEPING_COLUMNS = ["key", "is_packed", "is_joined"]
 PROGRESS_INTERVAL_S = 5.0
 BATCH_TOKENS = 250_000
 BATCH_CHARACTERS = 500_000
-MIN_ROW_CHARACTERS = 1000  # a shorter row takes a template as long
-# A batch gets time and memory by its size. Real templates and tokenizers need a tenth of it.
+MIN_ROW_CHARACTERS = 1000  # Rendering a shorter row takes about as long as a row of this length.
+# The CPU and memory limits scale with the batch size. Real templates and tokenizers use about a
+# tenth of these limits.
 CHARACTERS_PER_CPU_S = 10_000
 MEMORY_BYTES_PER_CHARACTER = 2000
 
@@ -54,14 +55,15 @@ class PreparedRows:
     """The result of `Run.prepare_rows`.
 
     Attributes:
-        train: A `datasets.Dataset` with `input_ids` and `labels`, for a `trl.SFTTrainer` with
-            `skip_prepare_dataset`. With `packing` it also has `seq_lengths`. `key` and
-            `is_packed` are for `order.shuffled_rows`.
-        held_out: The same for validation. None if there are no such rows.
-        report: What was read, left out and cut.
-        example: The first usable row before packing.
-        prompt_format: The format of most usable rows, for `Swarm`.
-        held_out_notice: Says which rows validate the model, and how many it will not learn.
+        train: A `datasets.Dataset` with `input_ids` and `labels` columns, for a `trl.SFTTrainer`
+            with `skip_prepare_dataset`. With `packing`, it also has a `seq_lengths` column. The
+            `key` and `is_packed` columns are used by `order.shuffled_rows`.
+        held_out: The validation dataset, or None if no rows are held out.
+        report: Statistics on the rows that were read, skipped and truncated.
+        example: The first usable row, before it is packed with other rows.
+        prompt_format: The most common format among the usable rows, to pass to `Swarm`.
+        held_out_notice: A message for the user that describes the validation rows, including how
+            many rows are excluded from training.
     """
 
     train: Any
@@ -81,19 +83,19 @@ def prepare_rows(
     *,
     holds_out: bool = True,
 ) -> PreparedRows:
-    """Prepares a peer's data, and shows the progress on stderr.
+    """Tokenizes, splits and packs a peer's data, and reports progress on stderr.
 
     Args:
-        data: As for `read_rows`.
-        encoder: Has the run's tokenizer and settings.
-        folder: Any folder on the disk that is to hold the tokens.
-        columns: As for `read_rows`.
-        on_example: Is called with the first usable row, before the rest of the data is read.
-        holds_out: With False, all rows are for training.
+        data: The data locations. See `read_rows`.
+        encoder: The row encoder with the run's tokenizer and settings.
+        folder: A folder on the disk where the temporary token files should be stored.
+        columns: The column mapping. See `read_rows`.
+        on_example: A callback that receives the first usable row before all data has been read.
+        holds_out: Whether to hold out validation rows. If False, all rows are used for training.
 
     Raises:
-        DataError: The data cannot be read, or no row is usable.
-        IntegrityError: The template or the tokenizer exceeds the limits.
+        DataError: If the data cannot be read, or no row is usable.
+        IntegrityError: If the template or the tokenizer exceeds its resource limits.
     """
     report = RowReport()
     rows = read_rows(data, report, columns, needs_text=not encoder.tokenizer.chat_template)
@@ -120,14 +122,14 @@ def prepare_rows(
     if held_out is not None:
         notice = (
             f"{len(held_out)} rows are held out to validate the model, so it will not learn them. "
-            "--eval-data gives other rows instead, or none"
+            "Use --eval-data to choose other rows instead, or none"
         )
         held_out = _pack_by_key(held_out, encoder, folder).remove_columns(BOOKKEEPING_COLUMNS)
     return PreparedRows(train, held_out, report, example, usual_format(formats), notice)
 
 
 def check_most_rows_fit(report: RowReport, encoder: RowEncoder) -> None:
-    """Raises DataError if most rows are too long. It is for the default length."""
+    """Raises DataError if most rows exceed `max_length`. Call this only for the default length."""
     limit = encoder.describe_limit()
     dropped = [tally for reason, tally in report.left_out.items() if reason.endswith(limit)]
     num_dropped = sum(tally.num_rows for tally in dropped)
@@ -143,7 +145,7 @@ def check_most_rows_fit(report: RowReport, encoder: RowEncoder) -> None:
 
 
 def with_validation_rows(prepared: PreparedRows, validation: PreparedRows) -> PreparedRows:
-    """Returns the training rows of the first, which the rows of the second validate."""
+    """Returns `prepared` with its held-out rows replaced by the rows of `validation`."""
     rows = validation.train
     notice = f"{len(rows)} rows of --eval-data validate the model"
     if len(rows) > MAX_VALIDATION_ROWS:
@@ -160,7 +162,10 @@ def with_validation_rows(prepared: PreparedRows, validation: PreparedRows) -> Pr
 def keep_usable(
     rows: Iterable[tuple[DataRow, EncodedRow]], report: RowReport
 ) -> Iterator[EncodedRow]:
-    """Counts all rows, and yields the usable ones. All sequences of a row get the same `key`."""
+    """Records each row in the report and yields the usable rows.
+
+    All sequences from the same row are assigned the same `key`.
+    """
     printed_at = time.monotonic()
     for row, encoded in rows:
         add_to_report(report, row.origin, encoded)
@@ -168,18 +173,23 @@ def keep_usable(
             activity.print_line(f"preparing rows: {report.num_read} so far")
             printed_at = time.monotonic()
         for sequence in encoded.sequences:
-            sequence["key"] = key_of(row.values)  # some templates put today's date in the tokens
+            # Hash the raw row, because some templates insert the current date into the tokens.
+            sequence["key"] = key_of(row.values)
         if encoded.sequences:
             yield encoded
 
 
 def add_to_report(report: RowReport, origin: str, row: EncodedRow) -> None:
-    """Counts a row, and what became of it."""
+    """Records a row in the report, including whether it was skipped, truncated or modified."""
     report.add(origin, skip_reason=row.skip_reason, cut_reason=row.cut_reason, notes=row.notes)
 
 
 def _hold_out(pieces: Any, min_rows: int, length: int | None) -> tuple[Any, Any]:
-    """Holds out the lowest keys, which one more row hardly changes, and trains on no copy."""
+    """Splits the data into training and held-out sets. The held-out set is None if it is empty.
+
+    The rows with the lowest keys are held out, so adding a row barely changes the split.
+    Duplicates of held-out rows are removed from the training set.
+    """
     import pyarrow.compute
 
     keys = read_column(pieces, "key")
@@ -196,7 +206,7 @@ def _hold_out(pieces: Any, min_rows: int, length: int | None) -> tuple[Any, Any]
 
 
 def _pack_by_key(pieces: Any, encoder: RowEncoder, folder: Path) -> Any:
-    """Packs in the order of the keys, so that the order of the files does not matter."""
+    """Packs the pieces in key order, so that the result does not depend on the file order."""
     from datasets import concatenate_datasets
 
     is_packed = read_column(pieces, "is_packed")
@@ -212,7 +222,7 @@ def _pack_by_key(pieces: Any, encoder: RowEncoder, folder: Path) -> Any:
 
 
 def store_sequences(sequences: Iterable[TokenSequence], folder: Path) -> Any:
-    """Returns a memory-mapped `datasets.Dataset`, whose column `key` is equal for copies."""
+    """Stores sequences in a memory-mapped `datasets.Dataset`. Duplicates share the same `key`."""
     import pyarrow as pa
     from datasets import Dataset
 
@@ -238,7 +248,8 @@ def store_sequences(sequences: Iterable[TokenSequence], folder: Path) -> Any:
     table = pa.ipc.open_stream(pa.py_buffer(contents)).read_all()
     if table.column("seq_lengths").null_count:
         table = table.drop_columns("seq_lengths")
-    return Dataset(table, fingerprint=uuid4().hex)  # or else the library copies it to hash it
+    # Without an explicit fingerprint, `datasets` would copy the table in order to hash it.
+    return Dataset(table, fingerprint=uuid4().hex)
 
 
 def encode_rows(
@@ -259,7 +270,7 @@ def encode_rows(
 
 def _encode_with_limits(batch: list[DataRow], encoder: RowEncoder, results: IO[str]) -> None:
     def write_results() -> tuple[int, str]:
-        """Returns the number of an OSError, and the message of any expected error."""
+        """Writes the encoded rows and returns (errno, message), which is (0, "") on success."""
         try:
             for row in batch:
                 print(json.dumps(vars(encoder.encode(row))), file=results)

@@ -1,4 +1,4 @@
-"""Finds the format of rows, and makes prompts that begin exactly as rows of a format did."""
+"""Detects the prompt format of training rows, and builds inference prompts in the same format."""
 
 from __future__ import annotations
 
@@ -46,12 +46,12 @@ def count_formats(
 
 
 def render_prompt(encoder: RowEncoder, prompt_format: PromptFormat, chat: Chat) -> str:
-    """Returns the text after which a model of this format writes the next answer of a chat.
+    """Returns the generation prompt for the chat's next answer in the given format.
 
-    The template may be hostile, so call it under `run_if_affordable`.
+    The chat template is untrusted, so call this function under `run_if_affordable`.
 
     Raises:
-        ConfigError: The template rejects the chat, or drops a part of it.
+        ConfigError: If the template rejects the chat or drops part of it.
     """
     variables = {}
     if prompt_format.enable_thinking is not None:
@@ -66,17 +66,17 @@ def render_prompt(encoder: RowEncoder, prompt_format: PromptFormat, chat: Chat) 
 def encode_prompt(
     encoder: RowEncoder, prompt_format: PromptFormat, prompt: str, system: str | None = None
 ) -> list[int]:
-    """Returns the tokens that a row with this prompt has before its answer.
+    """Returns the prompt's token IDs, encoded as they would be in a training row.
 
     Args:
-        encoder: Has the model's tokenizer.
-        prompt_format: The format of the row.
+        encoder: The row encoder with the model's tokenizer.
+        prompt_format: The format of the training rows.
         prompt: A question, or the beginning of a text.
-        system: The system prompt of a chat.
+        system: The system prompt. Only valid for the chat format.
 
     Raises:
-        ConfigError: The format or the template has no place for this prompt.
-        IntegrityError: The template or the tokenizer exceeds the limits.
+        ConfigError: If the prompt has no tokens, or the format or template does not support it.
+        IntegrityError: If the template or the tokenizer exceeds its resource limits.
     """
     is_chat = prompt_format.kind == "chat"
     if system and not is_chat:
@@ -91,12 +91,15 @@ def encode_prompt(
         text = run_if_affordable(lambda: render_prompt(encoder, prompt_format, chat))
     tokens = run_if_affordable(lambda: encoder.encode_beginning(text, is_chat=is_chat))
     if not tokens:
-        raise ConfigError("the prompt gives no tokens; give at least one word")
+        raise ConfigError("the prompt has no tokens; give at least one word")
     return tokens
 
 
 def run_if_affordable(job: Callable[[], T]) -> T:
-    """Tries a job under limits first. Its result may be too large for the child to return."""
+    """Runs a job in a resource-limited subprocess, then reruns it locally and returns the result.
+
+    The job runs twice because its result may be too large to return from the subprocess.
+    """
     run_with_limits(
         "the chat template or the tokenizer",
         lambda: bool(job()),

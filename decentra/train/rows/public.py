@@ -1,7 +1,7 @@
-"""Streams the shards of a run's public dataset that the service deals to this peer.
+"""Streams the shards of a run's public dataset that the averaging service assigns to this peer.
 
-In a distributed job the first rank downloads and tokenises. All ranks then go through the same rows
-in step, and each trains on its part of a batch.
+In a distributed job, the first rank downloads and tokenizes the rows. All ranks then iterate over
+the same rows in lockstep, and each rank trains on its own part of every batch.
 """
 
 from __future__ import annotations
@@ -39,28 +39,29 @@ from decentra.train.rows.preparation import (
 from decentra.train.rows.prompts import count_formats
 from decentra.train.run import Run
 
-PAUSED = "paused until this peer joins again with the present dataset"
-READY_POLL_S = 0.05  # between two such waits for rows, the trainer serves its sidecar
+PAUSED = "paused until this peer joins again with the current dataset"
+READY_POLL_S = 0.05  # Poll timeout for rows. The trainer handles sidecar requests between polls.
 
 
 class PublicRows:
-    """The rows of a peer without data of its own, encoded and packed as by `Run.prepare_rows`.
+    """Provides training rows from the run's public dataset for a peer that has no local data.
 
-    Create it before the model, since it forks.
+    The rows are encoded and packed as in `Run.prepare_rows`. Create this object before loading the
+    model, because the constructor forks the process.
 
     Args:
         run: A run with a public dataset.
         overrides: This peer's arguments for `trl.SFTConfig`.
-        location: Where to read the dataset, as for `decentra join --dataset`.
+        location: Where to read the dataset from, as for `decentra join --dataset`.
 
     Attributes:
-        sample: A few prepared rows. TRL looks at rows before the peer has joined and has shards.
-        held_out: The prepared rows that no peer trains on; None in a very small dataset.
-        prompt_format: The format of most of these rows.
+        sample: A few prepared rows. TRL inspects the dataset before any shards are assigned.
+        held_out: The prepared held-out rows, or None if the dataset is too small to have any.
+        prompt_format: The most common format among the held-out or sampled rows.
 
     Raises:
-        ConfigError: The run has no dataset.
-        IntegrityError: Its held-out rows are missing or malformed.
+        ConfigError: If the run has no public dataset.
+        IntegrityError: If the run's held-out rows are missing or malformed.
     """
 
     def __init__(self, run: Run, overrides: Mapping[str, Any], location: str | None = None) -> None:
@@ -74,7 +75,7 @@ class PublicRows:
         self._folder = run.folder
         self._formats: Counter[PromptFormat] = Counter()
         if HELD_OUT_FILE not in run.manifest.files:
-            raise IntegrityError("the run lacks its held-out rows; tell its organiser")
+            raise IntegrityError("the run is missing its held-out rows; tell its organiser")
         self._held_out_rows = decode_held_out((run.folder / HELD_OUT_FILE).read_bytes())
         if self._ranks.is_first:
             self._encoder_process = EncoderProcess(self._encoder, self._folder)
@@ -84,19 +85,19 @@ class PublicRows:
         self.prompt_format = usual_format(self._formats)
 
     def stream(self, swarm: TrainerSwarm) -> Iterator[TokenSequence]:
-        """Yields the sequences of this peer's shards until the training is over.
+        """Yields token sequences from this peer's shards until training ends.
 
         Args:
-            swarm: It has joined the run.
+            swarm: A swarm that has already joined the run.
 
         Raises:
-            DataError: The rows cannot be fetched, or none of them can be used.
+            DataError: If the rows cannot be downloaded, or no row is usable.
         """
         return pack(self._read_stages(swarm), self._encoder)
 
     def _read_stages(self, swarm: TrainerSwarm) -> Iterator[EncodedRow]:
-        """Yields the rows of the present dataset, and follows each switch to another one."""
-        with activity.step("waiting for the host to name the run's present dataset"):
+        """Yields rows from the current dataset, switching whenever the run changes datasets."""
+        with activity.step("waiting for the host to report the run's current dataset"):
             if not swarm.wait_until(lambda: swarm.stage_plans is not None):
                 return
         chosen_for = self._datasets(swarm)[-1]
@@ -120,7 +121,7 @@ class PublicRows:
     def _start_reading(
         self, datasets: Sequence[DatasetSpec], chosen_for: DatasetSpec, stack: ExitStack
     ) -> bool:
-        """Starts the downloads of the last dataset. Returns False if they need the user."""
+        """Starts prefetching the latest dataset. Returns False if the user must rejoin first."""
         can_read = False
         if self._ranks.is_first:
             try:
@@ -134,7 +135,7 @@ class PublicRows:
         return self._ranks.is_true_on_any(can_read)
 
     def _make_prefetcher(self, datasets: Sequence[DatasetSpec], location: str) -> ShardPrefetcher:
-        is_first = len(datasets) == 1  # its shards have no held-out rows
+        is_first = len(datasets) == 1  # The first dataset's shards already exclude held-out rows.
         if not is_first:
             activity.print_line(f"this peer now reads {datasets[-1].describe()}")
         held_out = HeldOutFilter(() if is_first else self._held_out_rows)
@@ -142,13 +143,14 @@ class PublicRows:
         return ShardPrefetcher(reader, self._encoder_process)
 
     def _read_shards(self, swarm: TrainerSwarm, dataset: DatasetSpec) -> Iterator[EncodedPiece]:
-        """Yields the pieces of all rows, until the run ends or switches to another dataset.
+        """Yields the encoded rows of the assigned shards until the run ends or changes datasets.
 
-        A row counts as read once its last piece is taken.
+        Long documents are yielded in several pieces. A row is marked as read when its last piece
+        is yielded.
         """
         cursor = ShardCursor(dataset)
         pieces: Iterator[EncodedPiece] = iter(())
-        place = None  # the shard and the row with which `pieces` go on
+        place = None  # The shard number and row index of the next item in `pieces`.
         has_switched = partial(self._has_switched, swarm, dataset)
         while not has_switched() and (unread := swarm.wait_for_shard(cursor, has_switched)):
             if self._ranks.is_first:
@@ -161,7 +163,7 @@ class PublicRows:
                     swarm.wait_until(lambda: has_switched() or is_ready())  # noqa: B023
                     if has_switched() or not is_ready():
                         return
-                # The shard may go to another peer meanwhile, which the next pass sees.
+                # The shard may be reassigned in the meantime. The next iteration detects this.
                 pieces = pieces_of(self._from_first_rank(partial(self._take, number)))
                 place = (number, rows.start)
                 continue
@@ -178,14 +180,14 @@ class PublicRows:
         return self._prefetcher.take(number)
 
     def _from_first_rank(self, job: Callable[[], bytes]) -> bytes:
-        """Returns on all ranks what a job returns on the first. Its error ends them all."""
+        """Runs a job on the first rank and broadcasts the result. If it fails, all ranks raise."""
         try:
             result = job() if self._ranks.is_first else b""
         except DecentraError:
             self._ranks.broadcast_bytes(b"")
             raise
         if not (result := self._ranks.broadcast_bytes(result)):
-            raise DataError("the first rank cannot read the run's dataset; its output says why")
+            raise DataError("the first rank cannot read the run's dataset; see its output")
         return result
 
     def _prepare_held_out(self) -> Any:
@@ -220,7 +222,10 @@ class PublicRows:
         return [DataRow(**fields) for fields in json.loads(self._from_first_rank(read))]
 
     def _prepare(self, raw_rows: Sequence[DataRow], report: RowReport) -> Any:
-        """Returns None if no row is usable. Of long texts it keeps a few windows."""
+        """Encodes and packs rows, and returns at most `MAX_HELD_OUT_ROWS` evenly spaced sequences.
+
+        Returns None if no row is usable.
+        """
         rows = encode_rows(raw_rows, self._encoder, self._folder)
         rows = count_formats(rows, self._formats)
         sequences = store_sequences(pack(keep_usable(rows, report), self._encoder), self._folder)
@@ -235,12 +240,15 @@ class PublicRows:
 def _report_rows(
     pieces: Iterable[EncodedPiece], num_rows: int, swarm: TrainerSwarm
 ) -> Iterator[EncodedRow]:
-    """Counts the rows for `status`, and reports all changes on stderr, less and less often."""
+    """Yields the encoded rows while recording row statistics for `status`.
+
+    A report is printed to stderr after 1, 10, 100, ... rows have been skipped or modified.
+    """
     report = swarm.figures.public_rows = RowReport()
     num_affected = 0
     next_report_at = 1
-    num_unusable = 0  # in a row
-    skip_reason = None  # of any piece of the present row
+    num_unusable = 0  # The number of consecutive unusable rows.
+    skip_reason = None  # The first skip reason among the pieces of the current row.
     for piece in pieces:
         row = piece.encoded
         skip_reason = skip_reason or row.skip_reason
@@ -256,6 +264,6 @@ def _report_rows(
         if num_affected >= next_report_at:
             activity.print_line(str(report))
             next_report_at *= 10
-        if num_unusable >= 2 * num_rows:  # these include a whole pass
+        if num_unusable >= 2 * num_rows:  # This many rows always include one complete pass.
             raise DataError(f"the run's dataset has nothing to learn from; {report}")
         yield row

@@ -1,14 +1,14 @@
-"""Renders a chat with a model's template, and finds the assistant's answers in the text.
+"""Renders a chat with a model's chat template, and locates the assistant's answers in the text.
 
-Each answer is learnt as the model writes it: after the prompt that the template makes of the turns
-before it, and up to the token at which generation stops. That needs no generation markers, which
-TRL has only for the templates that it knows by their exact text.
+Each answer is trained in the form in which the model generates it: it follows the generation prompt
+for the preceding turns, and ends with a stop token. This approach does not need generation markers
+in the template, which TRL only provides for templates that it recognises by their exact text.
 
-Most templates only append to a chat, so one text holds all answers. Others rewrite earlier turns,
-for example to remove their reasoning. Such a chat becomes several texts, and each answer is trained
-in one of them.
+Most templates only append text for each new turn, so a single text contains all answers. Some
+templates rewrite earlier turns, for example to remove reasoning. In that case the chat is rendered
+as several texts, and each answer is trained in exactly one of those texts.
 
-A template may be hostile, so run this module only under `run_with_limits`.
+Chat templates are untrusted, so call this module only under `run_with_limits`.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ THINK_START = "<think>"
 THINK_END = "</think>"
 
 _QUESTION = {"role": "user", "content": "?"}
-_PROBE = "~probe~"  # stands for a text whose place we look for
+_PROBE = "~probe~"  # Placeholder content that is used to locate a message in the rendered text.
 
 
 @dataclass(frozen=True)
 class TrainingText:
-    """A text for the model.
+    """A rendered text and the spans that the loss is computed on.
 
     Attributes:
-        text: All that the model reads.
-        spans: The start and end of each part that it learns to write, in characters.
+        text: The complete model input.
+        spans: The start and end character offsets of each span that is included in the loss.
     """
 
     text: str
@@ -52,14 +52,15 @@ class TrainingText:
 
 @dataclass
 class ChatRenderer:
-    """Renders one row.
+    """Renders one chat row into training texts.
 
     Attributes:
-        tokenizer: A tokenizer of transformers, with its chat template.
+        tokenizer: A transformers tokenizer with a chat template.
         stop_tokens: The tokens at which generation stops. The first is the tokenizer's EOS token.
-        variables: What the template gets beside the messages, such as `tools`.
-        max_characters: Answers after a text of this length are not rendered. None renders all.
-        notes: Is filled with what the template changes about the row.
+        variables: Additional template variables, such as `tools`.
+        max_characters: The text length after which further answers are not rendered, or None to
+            render all answers.
+        notes: Collects descriptions of the changes that the template makes to the row.
     """
 
     tokenizer: PreTrainedTokenizerBase
@@ -69,19 +70,19 @@ class ChatRenderer:
     notes: set[str] = field(default_factory=set)
 
     def render(self, chat: Chat, num_prompt_messages: int = 0) -> list[TrainingText]:
-        """Returns the texts that teach the answers of a chat, the longest first.
+        """Returns the training texts for the chat's answers, with the longest text first.
 
         Args:
-            chat: Messages from `normalize_row`.
-            num_prompt_messages: So many messages at the start are only context.
+            chat: The messages, as returned by `normalize_row`.
+            num_prompt_messages: The number of leading messages that are excluded from the loss.
 
         Raises:
-            UnusableRow: The chat has no answer, or the template rejects it or drops a turn.
-            IntegrityError: The template makes a text far longer than the chat.
+            UnusableRow: If the chat has no answer, or the template rejects it or drops a turn.
+            IntegrityError: If the rendered text is far longer than the chat.
         """
         answers = [index for index in _find_answers(chat) if index >= num_prompt_messages]
         if not answers:
-            raise UnusableRow("no answer of the assistant")
+            raise UnusableRow("no answer from the assistant")
         chat = [self._with_reasoning_field(message) for message in chat]
 
         errors = []
@@ -94,12 +95,13 @@ class ChatRenderer:
         raise errors[0]
 
     def render_prompt(self, chat: Chat, *, may_reason: bool) -> str:
-        """Returns the text before the next answer of a chat, and raises as `render` does.
+        """Returns the prompt for the chat's next answer. Raises the same exceptions as `render`.
 
         Args:
-            chat: It ends with a question.
-            may_reason: If False, the text goes up to the answer's first word. It then includes the
-                empty reasoning that some templates put before an answer.
+            chat: The messages. The last message must be a question.
+            may_reason: Whether the model may reason before answering. If False, the prompt extends
+                to the first word of the answer, including the empty reasoning block that some
+                templates insert.
         """
         text = self.render([*chat, {"role": "assistant", "content": _PROBE}], len(chat))[0].text
         if may_reason:
@@ -131,7 +133,7 @@ class ChatRenderer:
             text = self.tokenizer.apply_chat_template(
                 chat, tokenize=False, add_generation_prompt=is_prompt, **variables
             )
-        except Exception as error:  # a template can raise anything
+        except Exception as error:  # A template can raise any exception.
             if is_out_of_memory(error):
                 raise
             reason = " ".join(str(error)[:MAX_REASON_CHARACTERS].split())
@@ -140,13 +142,14 @@ class ChatRenderer:
         check_growth("the chat template", len(str([chat, variables])), len(text))
         return text
 
-    # ------------------------------------------------------------ what the template drops
+    # ------------------------------------------------------------ detecting dropped content
 
     def _check_turns(self, chat: Chat, num_checked: int) -> None:
-        """Checks an answer, which is the last message, and the unchecked turns before it.
+        """Raises UnusableRow if the template drops the final answer or an unchecked earlier turn.
 
-        Templates trim and escape contents, and a short one may be in the text by chance. So each
-        content gets a tag, and we look for the tags.
+        Searching for the message text is unreliable, because templates trim and escape it, and a
+        short message may match by chance. Instead, a unique tag is appended to each message, and
+        the rendered text is searched for the tags.
         """
         tagged = [_add_tags(message, index) for index, message in enumerate(chat)]
         prompt = self._apply(tagged[:-1], is_prompt=True)
@@ -162,10 +165,10 @@ class ChatRenderer:
 
         checks_tools = num_checked == 0 and self.variables.get("tools")
         if checks_tools and prompt == self._apply(tagged[:-1], is_prompt=True, tools=None):
-            self.notes.add("the tools are left out, since the template has no place for them")
+            self.notes.add("the tools are left out, since the template does not support them")
 
     def _with_reasoning_field(self, message: ChatMessage) -> ChatMessage:
-        """Moves reasoning in think tags to its own field, if the template reads that."""
+        """Moves reasoning from think tags to `reasoning_content` if the template supports it."""
         reasoning, content = _split_reasoning(message)
         if message["role"] != "assistant" or not reasoning or "reasoning_content" in message:
             return message
@@ -174,7 +177,7 @@ class ChatRenderer:
             return message
         return message | {"reasoning_content": reasoning, "content": content}
 
-    # ------------------------------------------------------------ where an answer is
+    # ------------------------------------------------------------ locating answers
 
     def _render_answer(self, history: Chat, answer: ChatMessage) -> TrainingText:
         prompt = self._apply(history, is_prompt=True)
@@ -188,11 +191,12 @@ class ChatRenderer:
 
         reasoning, _ = _split_reasoning(answer)
         if reasoning not in written:
-            if prompt.rstrip().endswith(THINK_START):  # DeepSeek-R1 reasons, but never reads it
+            # DeepSeek-R1 generates reasoning, but its template strips reasoning from messages.
+            if prompt.rstrip().endswith(THINK_START):
                 context = prompt
                 written = f"{reasoning}\n{THINK_END}\n\n{written.split(THINK_END)[-1].lstrip()}"
             else:
-                self.notes.add("the reasoning is left out, since the template has no place for it")
+                self.notes.add("the reasoning is left out, since the template does not support it")
 
         end = self._find_stop(written, answer)
         if end is None:
@@ -201,18 +205,19 @@ class ChatRenderer:
         return TrainingText(context + written, [(len(context), len(context) + end)])
 
     def _split_at_answer(self, history: Chat, prompt: str, text: str) -> tuple[str, str]:
-        """Returns the context and the answer of a text that does not begin with its prompt."""
+        """Splits a text into context and answer when it does not start with the prompt."""
         other_text = self._apply([*history, {"role": "assistant", "content": _PROBE}])
         context = text[: common_prefix_length(text, other_text)].rstrip(" ")
         written = text[len(context) :]
         for message in history:
             content = message.get("content") or ""
             if content in prompt and content not in context:
-                return prompt, written  # Mistral has the system prompt only while it generates
+                # Mistral includes the system prompt only in the generation prompt.
+                return prompt, written
         return context, written
 
     def _find_stop(self, written: str, answer: ChatMessage) -> int | None:
-        """Returns the end of the first stop token after the answer's own words."""
+        """Returns the end offset of the first stop token after the answer's content, or None."""
         reasoning, content = _split_reasoning(answer)
         names = [call["function"]["name"] for call in answer.get("tool_calls", [])]
         position = 0
@@ -224,7 +229,11 @@ class ChatRenderer:
         return match.end() if match and match.group() else None
 
     def _add_stop(self, written: str, chat: Chat, text: str) -> str:
-        """Ends an answer that the template leaves open. GLM stops at the next turn's role."""
+        """Appends a stop token to an answer that the template does not terminate.
+
+        If the next turn starts with a stop token, such as a role marker in GLM, that token is used.
+        Otherwise, the EOS token is used.
+        """
         try:
             if chat[-1].get("tool_calls"):
                 with_result = self._apply([*chat, {"role": "tool", "content": "!"}])
@@ -241,7 +250,7 @@ class ChatRenderer:
 
 
 def common_prefix_length(first: Sequence[Any], second: Sequence[Any]) -> int:
-    """Returns the number of items with which both sequences begin."""
+    """Returns the length of the longest common prefix of two sequences."""
     for index, (left, right) in enumerate(zip(first, second, strict=False)):
         if left != right:
             return index
@@ -249,18 +258,18 @@ def common_prefix_length(first: Sequence[Any], second: Sequence[Any]) -> int:
 
 
 def has_reasoning(message: ChatMessage) -> bool:
-    """Returns whether a message has reasoning, in its own field or in think tags."""
+    """Returns whether a message contains reasoning, in `reasoning_content` or in think tags."""
     reasoning, _ = _split_reasoning(message)
     return bool(reasoning)
 
 
 def _find_answers(chat: Chat) -> Iterator[int]:
-    """Yields the turns to learn. A greeting before the first question is only context."""
+    """Yields the indices of assistant turns to train on, skipping any before the first question."""
     roles = [message["role"] for message in chat]
     first_question = roles.index("user") if "user" in roles else 0
     for index in range(first_question + 1, len(chat)):
         message = chat[index]
-        is_wanted = message.get("weight") != 0  # OpenAI's way to exclude a turn
+        is_wanted = message.get("weight") != 0  # In OpenAI's format, weight 0 excludes a turn.
         has_words = any(message.get(key) for key in ("content", "tool_calls", "reasoning_content"))
         if message["role"] == "assistant" and is_wanted and has_words:
             yield index
@@ -272,7 +281,7 @@ def _continues(later: TrainingText, earlier: TrainingText) -> bool:
 
 
 def _split_reasoning(message: ChatMessage) -> tuple[str, str]:
-    """Returns the reasoning of a message, from its field or from think tags, and the rest."""
+    """Returns a message's reasoning (from `reasoning_content` or think tags) and other content."""
     content = (message.get("content") or "").strip()
     if "reasoning_content" in message:
         return message["reasoning_content"].strip(), content
@@ -303,7 +312,7 @@ def _add_tags(message: ChatMessage, index: int) -> ChatMessage:
 
 
 def _spellings(chat: Chat) -> Iterator[Chat]:
-    """Yields the forms in which templates expect tool calls, the most common first."""
+    """Yields the chat in each tool-call format that templates may expect, most common first."""
     if not any("tool_calls" in message for message in chat):
         yield chat
         return
@@ -313,9 +322,9 @@ def _spellings(chat: Chat) -> Iterator[Chat]:
 
 
 def _number_calls(chat: Chat) -> Chat:
-    """Gives each call and its result an id. Mistral's templates demand nine letters or digits."""
+    """Assigns an ID to each tool call and result. Mistral requires nine alphanumeric characters."""
     numbered = []
-    unanswered: dict[str, str] = {}  # the new id by the old one
+    unanswered: dict[str, str] = {}  # Maps original call IDs to new IDs.
     for index, original in enumerate(chat):
         message = dict(original)
         if "tool_calls" in message:
@@ -347,7 +356,7 @@ def _spell_calls(message: ChatMessage, no_content: str | None, *, is_text: bool)
 
 
 def _check_arguments_are_json(answer: ChatMessage, text: str) -> None:
-    """Refuses arguments that a template prints as Python does, or quotes a second time."""
+    """Raises UnusableRow if tool arguments are rendered as a Python repr or JSON-encoded twice."""
     for call in answer.get("tool_calls", []):
         arguments = call["function"]["arguments"]
         is_text = isinstance(arguments, str)
