@@ -1,1 +1,1 @@
-"""Keys, invites and signed credentials, which admit peers to a run and fix their roles."""
+"""Keys, invites and signed credentials that authenticate peers and define their roles in a run."""

@@ -1,11 +1,12 @@
-"""Signed statements, and the chain of trust that leads from them to the run key. No I/O, no clock.
+"""Defines signed statements, and verifies their chain of trust back to the run key.
 
     run key (may stay offline)  signs  manifest, `Certificate`, `Token`, `Command`
-    service key                 signs  `Admission`; the certificate names this key
-    a peer's key                signs  `Join`, its hello, `Ownership`
+    service key                 signs  `Admission` (the certificate contains the public service key)
+    peer key                    signs  `Join`, the peer's hello message, `Ownership`
 
-A peer's credentials are the certificate and its admission. With them, any peer can verify any
-other without asking the service.
+A peer's credentials consist of the service's certificate and the peer's admission. They allow any
+peer to authenticate any other peer without contacting the averaging service. This module performs
+no I/O and does not read the clock.
 """
 
 from __future__ import annotations
@@ -33,15 +34,15 @@ from decentra.runtime.transport import limits
 from decentra.runtime.transport.protobuf import dump, parse
 
 T = TypeVar("T", bound=serialization.Tagged)
-Signer = bytes | PeerId | None  # the expected signer's public key or peer id; None accepts any
+Signer = bytes | PeerId | None  # The expected signer's public key or peer ID, or None for any.
 Bytes32 = Annotated[bytes, Field(min_length=32, max_length=32)]
 
 MAX_CREDENTIALS_BYTES = 4096
-NUM_CACHED_ADMISSIONS = 1024  # credentials are checked with every request
+NUM_CACHED_ADMISSIONS = 1024  # Admissions are cached because every request is authenticated.
 MANIFEST_KIND = "manifest"
 TOKEN_KIND = "token"
 LOAN_KIND = "loan"
-LOAN_PREFIX = b"lent:"  # no serialised `Credentials` begin like this
+LOAN_PREFIX = b"lent:"  # A serialized `Credentials` message never starts with this prefix.
 
 
 # ---------------------------------------------------------------- statements
@@ -49,12 +50,13 @@ LOAN_PREFIX = b"lent:"  # no serialised `Credentials` begin like this
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """The run key's statement that a service is the run's own. It is valid as long as the run.
+    """A statement signed by the run key that authorises an averaging service. It does not expire.
 
     Attributes:
-        service_public: The key with which the service signs admissions and the log.
-        tls_fingerprint: The SHA-256 of the service's TLS certificate.
-        generation: See `Term`. A certificate with a higher one replaces this service.
+        service_public: The public key that verifies the service's admissions and log entries.
+        tls_fingerprint: The SHA-256 digest of the service's TLS certificate.
+        generation: The host generation (see `Term`). A certificate with a higher generation
+            supersedes this certificate.
     """
 
     TAG: ClassVar[str] = "certificate"
@@ -65,18 +67,20 @@ class Certificate:
 
     @property
     def host(self) -> tuple[int, str]:
-        """See `Term.host`."""
+        """The host's generation and hex-encoded service key, as in `Term.host`."""
         return self.generation, self.service_public.hex()
 
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """The service's statement that a peer may take part, until it or its invite is revoked.
+    """A statement signed by the service that admits a peer to the run.
+
+    It is valid until the peer or its invite is revoked.
 
     Attributes:
-        peer: The admitted peer.
-        role: What the peer may do.
-        rights: What the invite allows that the peer joined with.
+        peer: The ID of the admitted peer.
+        role: The peer's role in the run.
+        rights: The permissions granted by the invite that the peer joined with.
     """
 
     TAG: ClassVar[str] = "admission"
@@ -87,7 +91,7 @@ class Admission:
 
     @property
     def party(self) -> Party:
-        """The admitted peer as a caller."""
+        """The admitted peer's identity as the caller of a request."""
         return Party(self.peer, self.rights.invite, is_observer=self.role is Role.OBSERVER)
 
 
@@ -96,11 +100,12 @@ class Join:
     """A peer's request to be admitted.
 
     Attributes:
-        role: The role that it asks for.
-        process: An id that differs each time the peer starts.
-        name: The display name that it asks for.
-        token: The token of its invite. Empty if admission is open.
-        is_dry_run: It only asks whether it would be admitted, which does not use up the invite.
+        role: The requested role.
+        process: An ID that changes each time the peer starts.
+        name: The requested display name.
+        token: The token from the peer's invite. Empty if anyone may join the run.
+        is_dry_run: Whether to only check that the peer would be admitted, without consuming the
+            invite.
     """
 
     TAG: ClassVar[str] = "join"
@@ -114,10 +119,10 @@ class Join:
 
 @dataclass(frozen=True, slots=True)
 class Ownership:
-    """A peer's proof that it has the key that its credentials name.
+    """A signed proof that a peer holds the private key for the peer ID in its credentials.
 
-    Credentials alone do not prove that, because every peer sees them. This statement is only shown
-    to the service.
+    Credentials alone do not prove key ownership, because they are visible to all peers. This
+    statement is sent only to the service.
     """
 
     TAG: ClassVar[str] = "ownership"
@@ -135,17 +140,18 @@ class Command:
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """The run key's permission to join, which an invite carries.
+    """The permission to join a run, signed by the run key and embedded in an invite.
 
     Attributes:
-        uses: How many peers may join with it.
-        expires_at_s: The Unix time at which it expires, or 0 for never.
-        role: The only role that it admits, or None for any.
-        id: Identifies the invite in admissions and revocations.
-        name: The name of the peer that joins with it. If it is empty, the peer chooses one.
+        uses: The maximum number of peers that may join with the token.
+        expires_at_s: The expiry time as a Unix timestamp, or 0 if the token does not expire.
+        role: The only role that the token allows, or None to allow any role.
+        id: The ID that identifies the invite in admissions and revocations.
+        name: The name assigned to the joining peer. If empty, the peer chooses its own name.
         is_trusted: See `Rights`.
         max_experts: See `Rights`.
-        is_replacement: The peer takes the place of the one that has `name`, which is revoked.
+        is_replacement: Whether the joining peer replaces the existing peer called `name`. The
+            existing peer is then revoked.
     """
 
     uses: Count
@@ -159,7 +165,7 @@ class Token:
 
     @property
     def rights(self) -> Rights:
-        """What a peer that joins with this token may do."""
+        """The permissions of a peer that joins with this token."""
         return Rights(self.id, self.uses == 1, self.is_trusted, self.max_experts)
 
 
@@ -167,7 +173,7 @@ class Token:
 
 
 def purpose_of(kind: str, run: RunId) -> str:
-    """Returns the purpose that ties a signature to one kind of statement in one run."""
+    """Returns the domain separator that binds a signature to one statement type and one run."""
     return f"{kind}/{run}"
 
 
@@ -178,14 +184,14 @@ def _signed_content(expires_at_s: int, body: bytes) -> bytes:
 def sign_bytes(
     key: Keypair, kind: str, run: RunId, body: bytes, *, not_after_s: float = 0
 ) -> bytes:
-    """Returns a serialised `SignedStatement` over arbitrary bytes.
+    """Signs arbitrary bytes and returns a serialized `SignedStatement`.
 
     Args:
-        key: The signer.
-        kind: The kind of statement, which the verifier has to expect.
-        run: The only run in which it is valid.
-        body: The content.
-        not_after_s: The Unix time at which it expires, or 0 for never.
+        key: The signing key.
+        kind: The statement type. The verifier must specify the same type.
+        run: The ID of the run in which the statement is valid.
+        body: The bytes to sign.
+        not_after_s: The expiry time as a Unix timestamp, or 0 if the statement does not expire.
     """
     purpose = purpose_of(kind, run)
     expires_at_s = int(not_after_s)
@@ -203,13 +209,13 @@ def verify_bytes(data: bytes, kind: str, run: RunId, signer: Signer) -> pb.Signe
     """Verifies the result of `sign_bytes`, without checking its expiry.
 
     Args:
-        data: The serialised statement.
-        kind: The kind of statement that is expected.
-        run: The run for which it has to be signed.
+        data: The serialized statement.
+        kind: The expected statement type.
+        run: The expected run ID.
         signer: The expected signer.
 
     Raises:
-        Refused: It is malformed or forged, or has another purpose or signer.
+        Refused: If the statement is malformed or forged, or has the wrong type, run or signer.
     """
     try:
         statement = parse(pb.SignedStatement, data)
@@ -229,7 +235,8 @@ def verify_bytes(data: bytes, kind: str, run: RunId, signer: Signer) -> pb.Signe
     actual = peer_id_of(statement.signer)
     expected = peer_id_of(signer) if isinstance(signer, bytes) else signer
     if expected is not None and expected != actual:
-        # A full id contains the public key, and strangers must not learn that of the run.
+        # Truncate the ID, because it contains the public key and unauthenticated callers must not
+        # obtain the run's public key.
         raise Refused(f"expected a {kind} signed by {short(expected)}, it is signed by {actual}")
     content = _signed_content(statement.not_after_s, statement.body)
     if not is_signed(statement.signer, statement.purpose, content, statement.signature):
@@ -238,13 +245,13 @@ def verify_bytes(data: bytes, kind: str, run: RunId, signer: Signer) -> pb.Signe
 
 
 def sign_statement(key: Keypair, run: RunId, statement: Any, expires_at_s: float = 0) -> bytes:
-    """Signs a tagged dataclass.
+    """Serializes and signs a statement dataclass.
 
     Args:
-        key: The signer.
-        run: The only run in which the statement is valid.
-        statement: A dataclass with a `TAG`.
-        expires_at_s: The Unix time at which it expires, or 0 for never.
+        key: The signing key.
+        run: The ID of the run in which the statement is valid.
+        statement: A dataclass instance with a `TAG` class attribute.
+        expires_at_s: The expiry time as a Unix timestamp, or 0 if the statement does not expire.
     """
     body = serialization.to_bytes(statement)
     return sign_bytes(key, statement.TAG, run, body, not_after_s=expires_at_s)
@@ -256,18 +263,18 @@ def verify_statement(
     """Verifies and parses the result of `sign_statement`.
 
     Args:
-        cls: The kind of statement that is expected.
+        cls: The expected statement class.
         signed: The signed statement.
-        run: The run for which it has to be signed.
+        run: The expected run ID.
         signer: The expected signer.
-        now_s: The Unix time. Pass it for a statement that proves its signer's presence, and
-            therefore has to expire soon.
+        now_s: The current Unix time. If given, the statement must be unexpired and must expire
+            within `limits.MAX_FRESH_S`. Use this for statements that prove the signer's liveness.
 
     Returns:
-        The statement, and the peer that signed it.
+        A tuple of the statement and the signer's peer ID.
 
     Raises:
-        Refused: It is malformed, forged, from another signer or expired.
+        Refused: If the statement is malformed, forged or expired, or has the wrong signer.
     """
     kind = cls.TAG
     statement = verify_bytes(signed, kind, run, signer)
@@ -276,7 +283,8 @@ def verify_statement(
             f"a {kind} has to expire within {limits.MAX_FRESH_S:.0f} s, "
             "this one expired or lasts longer; check the clocks"
         )
-    extra: serialization.Extra = "forbid" if now_s is None else "ignore"  # a request is passing
+    # Unknown fields are tolerated only in short-lived requests.
+    extra: serialization.Extra = "forbid" if now_s is None else "ignore"
     try:
         return serialization.from_bytes(cls, statement.body, extra=extra), peer_id_of(
             statement.signer
@@ -286,12 +294,12 @@ def verify_statement(
 
 
 def sign_manifest(run_key: Keypair, manifest: Manifest) -> bytes:
-    """Returns the manifest as a statement that the run key has signed."""
+    """Signs the manifest with the run key and returns the serialized statement."""
     return sign_bytes(run_key, MANIFEST_KIND, manifest.run_id(), manifest.to_bytes())
 
 
 def sign_token(run_key: Keypair, run: RunId, token: Token) -> bytes:
-    """Returns a signature followed by the token in msgpack, which keeps an invite short."""
+    """Returns the signature followed by the msgpack-encoded token, a compact form for invites."""
     body: bytes = msgpack.packb(astuple(token))
     return run_key.sign(purpose_of(TOKEN_KIND, run), body) + body
 
@@ -311,7 +319,10 @@ def pack_credentials(certificate: bytes, admission: bytes) -> bytes:
 
 
 def lend_credentials(key: Keypair, run: RunId, credentials: bytes, reader: PeerId) -> bytes:
-    """Returns credentials with which a temporary identity reads from peers in the name of `key`."""
+    """Returns delegated credentials that let `reader` read from peers on behalf of `key`.
+
+    `reader` is a temporary peer identity.
+    """
     return LOAN_PREFIX + sign_bytes(key, LOAN_KIND, run, f"{reader} ".encode() + credentials)
 
 
@@ -319,7 +330,7 @@ def token_of(invite: Invite) -> Token:
     """Returns the token of an invite, even if it has expired.
 
     Raises:
-        Refused: The token is forged.
+        Refused: If the token is forged.
     """
     return TrustChain(invite.run_id, invite.run_public).check_token(invite.token, now_s=0.0)
 
@@ -327,12 +338,12 @@ def token_of(invite: Invite) -> Token:
 class TrustChain:
     """Verifies the statements of one run against the run id and the run key from its invite.
 
-    Every check raises `Refused`, or one of its subclasses, with the reason.
+    When verification fails, the `check_*` methods raise `Refused` or a subclass with the reason.
 
     Attributes:
         run_id: The digest of the run's manifest.
-        run_public: The public run key.
-        revoked: The ids of revoked peers and invites. The chain's owner keeps it up to date.
+        run_public: The run's public key.
+        revoked: The IDs of revoked peers and invites. The caller must keep this set up to date.
     """
 
     def __init__(self, run_id: RunId, run_public: bytes) -> None:
@@ -348,31 +359,32 @@ class TrustChain:
         return verify_statement(cls, signed, self.run_id, signer, now_s)
 
     def check_certificate(self, signed: bytes) -> Certificate:
-        """Returns a service's certificate if the run key has signed it."""
+        """Verifies that the run key signed a service certificate, and returns the certificate."""
         certificate, _ = self.verify(Certificate, signed, self.run_public)
         return certificate
 
     def check_credentials(self, credentials: bytes, peer: PeerId | None = None) -> Admission:
-        """Returns the admission in valid credentials that are not revoked.
+        """Verifies that credentials are valid and not revoked, and returns their admission.
 
         Args:
             credentials: The result of `pack_credentials`.
-            peer: The authenticated peer that showed them. Without it, the caller still has to
-                check that they came from their owner.
+            peer: The authenticated peer that presented the credentials. If None, the caller must
+                check separately that the sender owns the credentials.
         """
         admission = self._cached_admission(credentials)
         if admission.peer in self.revoked:
             raise Revoked(f"the organiser revoked {admission.peer}")
         if admission.rights.invite in self.revoked:
-            raise Revoked("the organiser revoked the invite that this peer came with")
+            raise Revoked("the organiser revoked the invite that this peer joined with")
         if peer not in (None, admission.peer):
             raise Refused(f"these credentials belong to {admission.peer}, but {peer} showed them")
         return admission
 
     def check_caller(self, credentials: bytes, caller: PeerId) -> Party:
-        """Like `check_credentials`, but also accepts those that their owner has lent to `caller`.
+        """Verifies a caller's own or delegated credentials, and returns the caller's identity.
 
-        A borrower is an observer of the lender's invite.
+        A caller with delegated credentials (see `lend_credentials`) is treated as an observer
+        that joined with the same invite as the delegating peer.
         """
         if not credentials.startswith(LOAN_PREFIX):
             return self.check_credentials(credentials, caller).party
@@ -388,12 +400,13 @@ class TrustChain:
     def earlier_admission(
         self, credentials: bytes, peer: PeerId, service_public: bytes | None = None
     ) -> Admission | None:
-        """Returns the admission of `peer` in the credentials, even if it is revoked, or None.
+        """Returns the peer's admission, even if revoked, or None if the credentials are invalid.
 
         Args:
             credentials: The result of `pack_credentials`.
-            peer: The peer that showed them.
-            service_public: The key that has to have signed it; by default that of any host.
+            peer: The peer that presented the credentials.
+            service_public: The public key of the service that must have signed the admission. By
+                default, any certified service is accepted.
         """
         try:
             admission = self._verify_admission(credentials, service_public)
@@ -413,7 +426,7 @@ class TrustChain:
         return admission
 
     def check_token(self, signed: bytes, now_s: float) -> Token:
-        """Returns an invite's token if it is genuine, not revoked, and valid at this Unix time."""
+        """Verifies an invite token's signature, expiry and revocation status, and returns it."""
         signature = signed[:SIGNATURE_BYTES]
         body = signed[SIGNATURE_BYTES:]
         if not is_signed(self.run_public, purpose_of(TOKEN_KIND, self.run_id), body, signature):

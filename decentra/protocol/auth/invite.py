@@ -1,10 +1,11 @@
-"""The invite: a line of text with which a peer finds a run and is admitted. No network.
+"""Encodes and parses invites. An invite is a string that lets a peer locate and join a run.
 
     invite    "decentra2_" + base64url(payload + checksum), without padding
     payload   msgpack of run id, run public key, bootstrap addresses, service addresses and token
     checksum  the first 6 bytes of SHA-256 over prefix and payload
 
-The token is opaque here; `credentials` signs and verifies it.
+This module treats the token as opaque bytes; `credentials` signs and verifies it. No function here
+accesses the network.
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ from decentra.runtime.transport.hostnames import LOOPBACK, split_address
 
 PREFIX = "decentra2_"
 MAX_INVITE_CHARS = 4096
-MAX_TEXT_CHARS = 1 << 14  # an invite with the line breaks and quoting of a mail
+MAX_TEXT_CHARS = 1 << 14  # Maximum length of an invite including email line breaks and quoting.
 MAX_BOOTSTRAP_ADDRESSES = 8
 MAX_SERVICE_ADDRESSES = 4
 MAX_ADDRESS_CHARS = 255
 
 _RUN_KEY_BYTES = 32
 _CHECKSUM_BYTES = 6
-_NOT_BASE64 = re.compile(r"[^A-Za-z0-9_-]+")  # line breaks and quoting that mail programs add
+_NOT_BASE64 = re.compile(r"[^A-Za-z0-9_-]+")  # Matches line breaks and quoting from email clients.
 _WRAPPED_PREFIX = re.compile(r"\s*".join(PREFIX))
 _PREFIX_OF_ANY_FORMAT = re.compile(r"decentra([0-9]{1,4})_")
 
@@ -43,10 +44,10 @@ class Invite:
 
     Attributes:
         run_id: The digest of the run's manifest.
-        run_public: The public run key, from which all trust follows.
+        run_public: The run's public key, which is the root of trust.
         bootstrap: The libp2p multiaddresses of the bootstrap nodes.
-        services: The addresses of the averaging service: `host:port`, or relayed ones.
-        token: The secret permission to join. Empty if admission is open.
+        services: The addresses of the averaging service, as `host:port` or as relay addresses.
+        token: The secret token that authorises joining. Empty if anyone may join the run.
     """
 
     run_id: RunId
@@ -57,11 +58,11 @@ class Invite:
 
     @property
     def relays(self) -> tuple[str, ...]:
-        """The bootstrap nodes that relay for this run: those that lead to its service."""
+        """The bootstrap nodes that act as relays in the run's service addresses."""
         return relays_in(self.services)
 
     def for_others(self) -> Invite:
-        """Returns the invite to hand out: without loopback addresses, if it has other ones."""
+        """Returns a copy for other peers, omitting loopback addresses if there are alternatives."""
         relayed_services = tuple(filter(is_relayed, self.services))
         return replace(
             self,
@@ -70,10 +71,10 @@ class Invite:
         )
 
     def encode(self) -> str:
-        """Returns the invite as text, from which `parse_invite` returns an equal one.
+        """Serializes the invite to a string. This is the inverse of `parse_invite`.
 
         Raises:
-            InviteError: A field is malformed.
+            InviteError: If a field is malformed.
         """
         _validate(self)
         fields = (
@@ -88,15 +89,15 @@ class Invite:
 
 
 def parse_invite(text: str) -> Invite:
-    """Returns the first of `parse_invites`, and raises as it does."""
+    """Returns the first valid invite in the text. Raises InviteError if there is none."""
     return parse_invites(text)[0]
 
 
 def parse_invites(text: str) -> list[Invite]:
-    """Returns the different complete invites in a text, such as a mail, wrapped or quoted.
+    """Returns all distinct valid invites in a text, tolerating email line wrapping and quoting.
 
     Raises:
-        InviteError: The text has no valid invite. The message says what is wrong.
+        InviteError: If the text contains no valid invite. The message describes the problem.
     """
     # Chat and mail programs insert invisible formatting characters.
     text = "".join(char for char in text if unicodedata.category(char) != "Cf")
@@ -142,7 +143,7 @@ def _decode_payload(text: str) -> bytes | None:
     padding = "A" * (-len(encoded) % 4)
     decoded = base64.urlsafe_b64decode(encoded + padding)
 
-    # Other words may follow the invite, so msgpack has to find where the payload ends.
+    # Other text may follow the invite, so use msgpack to find the end of the payload.
     unpacker = msgpack.Unpacker()
     unpacker.feed(decoded)
     try:
@@ -153,7 +154,7 @@ def _decode_payload(text: str) -> bytes | None:
     payload = content[:-_CHECKSUM_BYTES]
     checksum = content[-_CHECKSUM_BYTES:]
 
-    # The last character may have unused bits. A typo in those would pass the checksum.
+    # The last base64 character may have unused bits, in which the checksum cannot detect a typo.
     is_canonical = encoded.startswith(_to_base64(content))
     if not is_canonical or checksum != _checksum(payload):
         return None
@@ -185,7 +186,7 @@ def _explain_missing_invite(text: str) -> str:
 
 
 def _unpack(payload: bytes) -> Invite:
-    # The checksum matched, so an error from here on is the writer's, and not a copying mistake.
+    # The checksum matched, so any error below comes from the invite's creator, not from copying.
     try:
         run_id, run_public, bootstrap, services, token = msgpack.unpackb(payload)
         invite = Invite(

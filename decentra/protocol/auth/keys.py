@@ -1,7 +1,7 @@
-"""Ed25519 keys: peer identities, the run key and the service key.
+"""Ed25519 key pairs for peer identities, the run key and the service key.
 
-A peer's libp2p id contains its public key. Every signature covers a purpose, so that it cannot be
-reused for another one.
+A peer's libp2p ID contains its public key. Every signature covers a *purpose* string for domain
+separation, so a signature cannot be reused for a different purpose.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from decentra.errors import ConfigError
 from decentra.ids import PEER_ID_PREFIX, PeerId
 from decentra.runtime.system import create_private_dir
 
-KEY_BYTES = 32  # a seed and a public key have the same length
+KEY_BYTES = 32  # Size of both a private seed and a public key.
 SIGNATURE_BYTES = 64
 
 # A libp2p identity file is the protobuf `PrivateKey{type: Ed25519, data: seed + public key}`.
@@ -45,7 +45,7 @@ class Keypair:
 
     @staticmethod
     def from_seed(seed: bytes) -> Keypair:
-        """Returns the key pair that a private key of 32 bytes determines."""
+        """Derives the key pair from a 32-byte private seed."""
         private_key = Ed25519PrivateKey.from_private_bytes(seed)
         return Keypair(seed, private_key.public_key().public_bytes_raw())
 
@@ -54,13 +54,13 @@ class Keypair:
         return peer_id_of(self.public)
 
     def sign(self, purpose: str, body: bytes) -> bytes:
-        """Returns a signature of 64 bytes over `body` that is valid for this purpose only."""
+        """Returns a 64-byte signature of `body` that is valid only for the given purpose."""
         private_key = Ed25519PrivateKey.from_private_bytes(self.seed)
         return private_key.sign(_with_purpose(purpose, body))
 
 
 def is_signed(public: bytes, purpose: str, body: bytes, signature: bytes) -> bool:
-    """Returns whether the owner of `public` made `signature` over this purpose and body."""
+    """Returns whether `signature` is valid for the given public key, purpose and body."""
     try:
         Ed25519PublicKey.from_public_bytes(public).verify(signature, _with_purpose(purpose, body))
     except (InvalidSignature, ValueError):
@@ -82,7 +82,7 @@ def load_key(path: Path) -> Keypair:
     """Reads a key file in libp2p's identity format.
 
     Raises:
-        ConfigError: The file is missing, unreadable or damaged.
+        ConfigError: If the file is missing, unreadable or corrupt.
     """
     try:
         content = path.read_bytes()
@@ -107,7 +107,7 @@ def save_key(path: Path, pair: Keypair) -> None:
     """Writes a key file that only its owner can read.
 
     Raises:
-        ConfigError: The file exists already.
+        ConfigError: If the file already exists.
     """
     create_private_dir(path.parent)
     try:
@@ -124,7 +124,7 @@ def _open_private(path: str, flags: int) -> int:
 
 
 def load_or_create_key(path: Path) -> Keypair:
-    """Reads a key file, after creating it with a new key if it is missing."""
+    """Loads a key file, first creating it with a new key if it does not exist."""
     if not path.exists():
         save_key(path, Keypair.generate())
     return load_key(path)

@@ -1,13 +1,16 @@
-"""A verified copy of a run's log, and the one way to catch up. No I/O, no clock.
+"""Maintains a verified replica of a run's log, and synchronises it with other replicas.
 
-The service, every peer and every reader have a `SignedLog`. Each shows another its `position`, gets
-that one's `entries_after`, and takes them with `extend`. It does not matter who sends them:
+The averaging service, each peer and each observer hold a `SignedLog`. To catch up, a replica sends
+its `position` to any other replica, which replies with `entries_after(position)`. The first replica
+passes the reply to `extend`, which applies these rules:
 
-1. Entries that continue the hash chain are taken.
-2. Otherwise a snapshot is taken with the entries after it, if they lead to a later position.
+1. Entries that continue the local hash chain are appended.
+2. Otherwise, a snapshot and the entries after it are accepted if they reach a later position.
 
-The service key of its term signs each entry. A snapshot carries the run key's certificate of that
-key, so it needs nothing but the invite to be verified.
+Each entry is signed with the service key of its *term*, which is the period in which one host
+process writes the log. A snapshot includes the certificate for that key, signed by the run key, so
+the invite alone is sufficient to verify a snapshot. This module performs no I/O and does not read
+the clock.
 """
 
 from __future__ import annotations
@@ -28,18 +31,19 @@ from decentra.protocol.run_state import FragmentStates, RunState
 from decentra.protocol.stages import STAGE_KIND
 
 LOG_KIND = "log"
-# The entries of so many rounds before the newest snapshot are kept, within so many bytes. No peer
-# stores older updates, so one that has missed more gets weights.
+# Entries before the latest snapshot are retained up to these round and size limits. No peer stores
+# older updates, so a peer that is further behind downloads the full weights instead.
 MAX_MISSED_ROUNDS = 128
 MAX_MISSED_BYTES = 64 << 20
-MAX_BATCH_BYTES = 4 * log.MAX_ENTRY_BYTES  # of the entries that another party sends at once
-# A snapshot is due when the entries after the last one are twice as large as it, and this large.
+MAX_BATCH_BYTES = 4 * log.MAX_ENTRY_BYTES  # Maximum total size of the entries in one message.
+# A new snapshot is due when the entries after the latest snapshot reach both this size and twice
+# the size of that snapshot.
 MIN_BYTES_PER_SNAPSHOT = 64 << 10
 
 
 @dataclass(frozen=True, slots=True)
 class VerifiedEntry:
-    """An entry with its signed bytes as they were received, and the position that it leads to."""
+    """A verified log entry, with its original signed bytes and its log position."""
 
     signed: bytes
     entry: log.Entry
@@ -48,11 +52,12 @@ class VerifiedEntry:
 
 @dataclass(frozen=True, slots=True)
 class Continuation:
-    """The new entries among those that another party has sent.
+    """The received entries that are new to the local replica.
 
     Attributes:
-        entries: Consecutive entries; none if nothing is new.
-        is_jump: They begin with a snapshot that does not follow the receiver's newest entry.
+        entries: The new entries, in order. Empty if no entries are new.
+        is_jump: Whether the entries start with a snapshot that does not directly follow the
+            receiver's latest entry.
     """
 
     entries: Sequence[VerifiedEntry] = ()
@@ -61,7 +66,7 @@ class Continuation:
 
 @dataclass(frozen=True, slots=True)
 class _Segment:
-    """The entries from one snapshot up to the next, their size, and the run's round after them."""
+    """The entries from one snapshot up to the next, with their total size and final round count."""
 
     entries: Sequence[bytes]
     num_bytes: int
@@ -69,41 +74,46 @@ class _Segment:
 
 
 class SignedLog:
-    """The recent entries of a log, and the state that they lead to.
+    """Stores the recent entries of a run's log and the run state that results from applying them.
 
     Attributes:
-        state: The run after the newest entry.
-        position: That entry.
+        state: The run state after the latest entry.
+        position: The position of the latest entry.
     """
 
     def __init__(self, manifest: Manifest, trust: TrustChain) -> None:
         self.state = RunState(manifest)
         self.position = LogPosition()
         self._trust = trust
-        self._earlier = deque[_Segment]()  # before the newest snapshot, oldest first
+        self._earlier = deque[_Segment]()  # Segments before the latest snapshot, oldest first.
         self._tail: list[bytes] = []
 
     @property
     def tail(self) -> tuple[bytes, ...]:
-        """The newest snapshot and the entries after it, from which the whole state follows."""
+        """The latest snapshot and all later entries, which suffice to reconstruct the state."""
         return tuple(self._tail)
 
     @property
     def snapshot_bytes(self) -> int:
-        """The size of the newest snapshot."""
+        """The size of the latest snapshot in bytes."""
         return len(self._tail[0]) if self._tail else 0
 
     @property
     def is_snapshot_due(self) -> bool:
-        """Whether the service should write a snapshot. So they take a third of the log at most."""
+        """Whether the service should write a snapshot.
+
+        The threshold limits snapshots to at most a third of the log's size.
+        """
         later_bytes = sum(map(len, self._tail[1:]))
         return later_bytes >= max(MIN_BYTES_PER_SNAPSHOT, 2 * self.snapshot_bytes)
 
     def entries_after(self, position: LogPosition | None) -> list[bytes]:
-        """Returns what leads from another party's position to this one; nothing if that is later.
+        """Returns the entries that a replica at `position` needs in order to catch up.
+
+        The result is empty if that replica is up to date or ahead of this replica.
 
         Args:
-            position: If it is not known, the answer has all entries that may be of use.
+            position: The other replica's position. If None, all retained entries are returned.
         """
         is_ahead = position is not None and position > self.position
         if is_ahead or (position is not None and position.digest == self.position.digest):
@@ -119,19 +129,19 @@ class SignedLog:
         return list(self._tail)
 
     def extend(self, signed_entries: Sequence[bytes]) -> Continuation:
-        """Takes what is new in another party's entries, and returns that. Raises like `verify`."""
+        """Verifies, appends and returns the new entries. Raises the same exceptions as `verify`."""
         continuation = self.verify(signed_entries)
         for verified in continuation.entries:
             self.append(verified)
         return continuation
 
     def verify(self, signed_entries: Sequence[bytes]) -> Continuation:
-        """Returns what is new in some consecutive entries. It changes nothing.
+        """Verifies consecutive entries and returns the new entries, without modifying the log.
 
         Raises:
-            LogForked: They are of this log's term, and contradict it.
-            IntegrityError: They are forged or out of order.
-            RejectedPayload: One of them is malformed.
+            LogForked: If an entry conflicts with the local log within the same term.
+            IntegrityError: If the entries are forged or out of order.
+            RejectedPayload: If an entry is malformed.
         """
         next_link = (self.position.number + 1, self.position.digest)
         snapshot_index = None
@@ -155,7 +165,7 @@ class SignedLog:
         return Continuation(entries, is_jump=True) if is_later else Continuation()
 
     def append(self, verified: VerifiedEntry) -> FragmentStates:
-        """Takes the next entry of a `Continuation`, and returns what `RunState.apply` does."""
+        """Appends the next entry of a `Continuation` and returns the `RunState.apply` result."""
         if isinstance(verified.entry, log.Snapshot):
             self._close_segment(verified.signed)
         self._tail.append(verified.signed)
@@ -163,7 +173,7 @@ class SignedLog:
         return self.state.apply(verified.position.number, verified.entry)
 
     def keep_earlier(self, newest_first: Iterable[bytes]) -> None:
-        """Keeps the stored entries that lead to the only snapshot, for peers that are behind."""
+        """Restores stored entries that precede the log's only snapshot, to serve lagging peers."""
         _, expected_hash = log.link_of(log.without_signature(self._tail[0]))
         num_rounds = self.state.num_rounds
         entries = []
@@ -202,7 +212,8 @@ class SignedLog:
         term = start.term
         verified = []
         for signed in entries:
-            self._check_signature(signed, term)  # first, because parsing a large entry takes long
+            # Check the signature first, because parsing a large entry is expensive.
+            self._check_signature(signed, term)
             accepted = chain.accept(log.without_signature(signed), may_skip=not chain.number)
             if isinstance(accepted.entry, log.Snapshot):
                 term = self._term_of(accepted.entry, log.certificate_in(signed), after=term)
@@ -216,7 +227,11 @@ class SignedLog:
         return verified
 
     def _check_signature(self, signed: bytes, term: Term) -> None:
-        """A snapshot's certificate names the key. Any other entry has the key of its term."""
+        """Raises IntegrityError unless the entry is signed with the correct service key.
+
+        A snapshot is verified with the key in its certificate. All other entries are verified with
+        the key of the current term.
+        """
         key = bytes.fromhex(term.service_key)
         if log.is_snapshot(signed):
             key = self._certified(log.certificate_in(signed)).service_public
@@ -229,24 +244,27 @@ class SignedLog:
     def _term_of(self, snapshot: log.Snapshot, certificate: bytes, after: Term) -> Term:
         is_certified = snapshot.term.host == self._certified(certificate).host
         if not is_certified or snapshot.certificate != certificate or snapshot.term < after:
-            raise IntegrityError("a snapshot names a term that its certificate does not allow")
+            raise IntegrityError("a snapshot has a term that its certificate does not allow")
         return snapshot.term
 
     def _certified(self, certificate: bytes) -> Certificate:
         try:
             return self._trust.check_certificate(certificate)
         except Refused as error:
-            raise IntegrityError(f"a snapshot is not of this run: {error}") from None
+            raise IntegrityError(f"a snapshot does not belong to this run: {error}") from None
 
 
 def sign_stage(run_key: Keypair, run: RunId, stage: StageSpec) -> log.Staged:
-    """Returns the entry for a stage. The service adds its start. Raises like `StageSpec.encode`."""
+    """Signs a training stage with the run key and returns its log entry.
+
+    The service sets the entry's `start` later. Raises the same exceptions as `StageSpec.encode`.
+    """
     plan = stage.encode()
     return log.Staged(plan, run_key.sign(purpose_of(STAGE_KIND, run), plan))
 
 
 def is_signed_stage(trust: TrustChain, staged: log.Staged) -> bool:
-    """Returns whether the organiser of this run has signed a stage."""
+    """Returns whether the stage entry is signed with this run's key."""
     purpose = purpose_of(STAGE_KIND, trust.run_id)
     return is_signed(trust.run_public, purpose, staged.plan, staged.signature)
 
@@ -254,7 +272,7 @@ def is_signed_stage(trust: TrustChain, staged: log.Staged) -> bool:
 def sign_entries(
     key: Keypair, run: RunId, after: LogPosition, entries: Sequence[log.Entry]
 ) -> list[bytes]:
-    """Returns new entries that follow a position, each preceded by the service's signature."""
+    """Chains new entries to the position `after` and returns each prefixed with its signature."""
     chain = log.HashChain(after.number, after.digest)
     signed_entries = []
     for entry in entries:
