@@ -41,7 +41,10 @@ check: .venv/.dev ## check style, types, imports, dependencies and proto/; build
 docs: .venv/.dev ## write the generated documents
 	$(BIN)/python -m tests.documents.generate
 
-report: .venv/.locked .venv-torchft/.ready .venv-flower/.ready ## run the benchmarks, for days; ARGS names some
+# Only the benchmark `round` needs torchft.
+REPORT_TORCHFT := $(if $(filter round,$(or $(ARGS),round)),.venv-torchft/.ready)
+
+report: .venv/.locked $(REPORT_TORCHFT) ## measure the published results (75 minutes); ARGS names some
 	$(BIN)/python -m tests.bench.report $(ARGS)
 
 wheel: .venv/bin/python ## build the wheel in dist/

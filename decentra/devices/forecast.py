@@ -1,6 +1,6 @@
 """The memory, disk, traffic and time that a run takes, and how far apart its rounds have to be.
 
-Arithmetic on the manifest only. `docs/measurements.md` compares it with measurements.
+Arithmetic on the manifest only. `tests/bench/LOG.md` compares it with measurements.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
     python -m tests.bench.capacity [--json] [--keep DIR] [--only lengths,real] [--jobs 2]
 
-    lengths  simulates three arms in runs of three lengths, with the defaults of `init`
+    lengths  simulates three arms in runs of three lengths, with the defaults of `init`. With
+             `--steps`, it simulates those lengths instead, with one seed and without the ceiling
     real     trains the shares with real processes, and kills one peer
 
     control  every peer trains all experts of a model that needs no less memory than the shares
@@ -161,9 +162,12 @@ def main() -> None:
     parser.add_argument("--only", default="lengths,real")
     parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
     parser.add_argument("--jobs", type=int, default=2, help="trainings at a time, a core each")
+    parser.add_argument("--steps", help="the steps of each peer in each run, such as 1500,6000")
     args = parser.parse_args()
     parts = args.only.split(",")
     lengths = [Length(ROUND_STEPS)] if args.quick else LENGTHS
+    if args.steps:
+        lengths = [Length(int(steps), ceiling_seeds=()) for steps in args.steps.split(",")]
     figures: Result = {}
     with scratch_folder("capacity") as folder:
         if "lengths" in parts:

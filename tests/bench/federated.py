@@ -4,7 +4,8 @@
 
     cells        LeNet on 10,000 images of Fashion-MNIST; see `federated_trial.py`
     hostile      one of four such loops sends a reversed delta, 100 times as long
-    published    NIID-Bench's own setting, with all images and 50 rounds of 10 epochs
+    published    NIID-Bench's own setting, with all images and 50 rounds of 10 epochs. With
+                 other `--local-epochs` no published figure applies, so it also trains FedAvg
     flower       one round of our FedAvg beside Flower's aggregation of the same models
     desks        the recipe at ten help desks; see `federated_desks.py`
     whole        the same with all rows of Banking77, beside pooled training
@@ -59,6 +60,7 @@ RULES = {"default": {}, "FedAvg": FEDAVG}
 PUBLISHED = Cell(
     10, "Dirichlet", "SGD", 0.01, num_epochs=500, num_rounds=50, num_images=60_000, batch_size=64
 )
+PUBLISHED_LOCAL_EPOCHS = PUBLISHED.num_epochs // PUBLISHED.num_rounds
 FLOWER_PYTHON = REPOSITORY / ".venv-flower/bin/python"
 FLOWER_AGGREGATION = Path(__file__).with_name("flower_app") / "aggregate.py"
 DESK_ARMS = {"short": ARMS, "long": ARMS, "full": ("default", "FedAvg")}
@@ -104,9 +106,21 @@ def measure_hostile(keep: Path) -> Result:
     return figures
 
 
-def measure_published(keep: Path) -> Result:
-    """After an interruption, the peers have new optimizers, and repeat their first row order."""
-    checkpoint = keep / "published.safetensors"
+def measure_published(keep: Path, local_epochs: int = PUBLISHED_LOCAL_EPOCHS) -> Result:
+    cell = replace(PUBLISHED, num_epochs=local_epochs * PUBLISHED.num_rounds)
+    figures = train_resumably(cell, "default", keep)
+    fedavg_accuracy = None
+    if cell != PUBLISHED:
+        fedavg_accuracy = train_resumably(cell, "FedAvg", keep)["accuracy"]
+    return figures | {"local_epochs": local_epochs, "fedavg_accuracy": fedavg_accuracy}
+
+
+def train_resumably(cell: Cell, rule: str, keep: Path) -> Result:
+    """Trains one seed with a checkpoint after each round, and returns its accuracy and traffic.
+
+    After an interruption, the peers have new optimizers, and repeat their first row order.
+    """
+    checkpoint = keep / f"published-{cell.num_epochs}-{rule}.safetensors"
     torch.manual_seed(0)
     model = fashion.make_lenet()
     progress = [0, 0]
@@ -114,7 +128,7 @@ def measure_published(keep: Path) -> Result:
         tensors = safetensors.torch.load_file(checkpoint)
         progress = tensors.pop("progress").tolist()
         model.load_state_dict(tensors)
-    swarm = make_swarm(PUBLISHED, model, {}, seed=0)
+    swarm = make_swarm(cell, model, RULES[rule], seed=0)
     swarm.num_rounds, swarm.costs.num_bytes = progress
     while not swarm.is_over:
         swarm.run_round()
@@ -122,10 +136,10 @@ def measure_published(keep: Path) -> Result:
         progress = [swarm.num_rounds, swarm.costs.num_bytes]
         tensors = {**model.state_dict(), "progress": torch.tensor(progress)}
         Folder(keep).replace(checkpoint.name, safetensors.torch.save(tensors))
-        report_progress(f"round {swarm.num_rounds} of {PUBLISHED.num_rounds}")
+        report_progress(f"{rule}: round {swarm.num_rounds} of {cell.num_rounds}")
 
     model_bytes = sum(parameter.nbytes for parameter in model.parameters())
-    num_transfers = 2 * PUBLISHED.num_peers * PUBLISHED.num_rounds
+    num_transfers = 2 * cell.num_peers * cell.num_rounds
     return {
         "accuracy": fashion.accuracy(model, fashion.read_images("test")),
         "bytes_over_fp32": swarm.costs.num_bytes / (num_transfers * model_bytes),
@@ -225,7 +239,11 @@ def main() -> None:
     parser = make_parser(__doc__, quick_help="measure only the first cell")
     parser.add_argument("--only", default=",".join(PARTS))
     parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
+    parser.add_argument(
+        "--local-epochs", type=int, default=PUBLISHED_LOCAL_EPOCHS, help="per round of `published`"
+    )
     args = parser.parse_args()
+    parts = PARTS | {"published": partial(measure_published, local_epochs=args.local_epochs)}
     torch.set_num_threads(1)
     with scratch_folder("federated") as folder:
         keep = args.keep or folder
@@ -233,7 +251,7 @@ def main() -> None:
         if args.quick:
             figures = {"cells": [measure_cell(CELLS[0], keep)]}
         else:
-            figures = {name: PARTS[name](keep) for name in args.only.split(",")}
+            figures = {name: parts[name](keep) for name in args.only.split(",")}
     print_result(figures | {"machine": describe_machine()}, args.json)
 
 

@@ -213,7 +213,7 @@ def main() -> None:
     if reason := lab_unavailable_reason():
         leave_out(reason)
     if "flower" in args.only and not FLOWER_BIN.exists():
-        leave_out(".venv-flower is missing; 'make report' makes it")
+        leave_out("Flower is not installed: make .venv-flower/.ready")
     with scratch_folder("flower") as folder:
         figures = measure(args, folder)
     print_result(figures | {"machine": describe_machine()}, args.json)

@@ -163,10 +163,10 @@ def count_bytes(trial: Trial, codecs: tuple[str, str], config: Mapping[str, int]
     return num_bytes
 
 
-def compare_rounds(inner_steps: int, keep: Path) -> dict[str, Any]:
+def compare_rounds(inner_steps: int, seeds: Sequence[int], keep: Path) -> dict[str, Any]:
     """Returns the row in which DiLoCo has rounds of this many steps."""
     trial = Trial(inner_steps)
-    swarms = [result_of(Trial(ROUND_STEPS[inner_steps], seed=seed), keep) for seed in SEEDS]
+    swarms = [result_of(Trial(ROUND_STEPS[inner_steps], seed=seed), keep) for seed in seeds]
     diloco = DILOCO.best_result(trial)
     one_machine = ONE_MACHINE.best_result(Trial(min(ROUND_STEPS)))
     loss = fmean(swarm["loss"] for swarm in swarms)
@@ -175,7 +175,7 @@ def compare_rounds(inner_steps: int, keep: Path) -> dict[str, Any]:
     return {
         "diloco_inner_steps": inner_steps,
         "inner_steps": ROUND_STEPS[inner_steps],
-        "seeds": len(SEEDS),
+        "seeds": len(seeds),
         "loss_over_diloco": loss / diloco["loss"],
         "bytes_over_topk256": num_bytes / count_bytes(trial, ("topk256", "topk256")),
         "times_fewer_steps": trial.num_steps / needed_steps,
@@ -299,19 +299,23 @@ def main() -> None:
     parser = make_parser(__doc__)
     parser.add_argument("--only", default="rounds,apart,scaling,long,large")
     parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
+    parser.add_argument(
+        "--seeds", type=int, choices=(1, 2), default=len(SEEDS), help="of `rounds` and `long`"
+    )
     args = parser.parse_args()
+    seeds = SEEDS[: args.seeds]
     parts = args.only.split(",")
     figures: dict[str, Any] = {}
     with scratch_folder("pretraining") as folder:
         keep = args.keep or folder
         if "rounds" in parts:
-            figures["rows"] = [compare_rounds(30, keep)]
+            figures["rows"] = [compare_rounds(30, seeds, keep)]
         if "apart" in parts:
             figures["apart"] = [compare_apart(text, keep) for text in languages.SETS]
         if "scaling" in parts:
             figures["scaling"] = compare_scaling(keep)
         if "long" in parts:
-            figures["long"] = compare_rounds(100, keep)
+            figures["long"] = compare_rounds(100, seeds, keep)
         if "large" in parts:
             figures["large"] = compare_once(Trial(30, LARGE_MODEL, num_steps=1000), keep)
     print_result(figures | {"machine": describe_machine()}, args.json)

@@ -1,30 +1,27 @@
-"""Runs the benchmarks that the documents cite, and writes the documents.
+"""Measures the current results, and regenerates the documents that show them.
 
     python -m tests.bench.report [NAME ...]     (make report ARGS="NAME ...")
 
-The benchmarks run one after the other, for days in all. Each result goes to
-`docs/benchmarks/NAME.json`, with the commit, the defaults, the machine and its load. A benchmark
-that has a result for the present code runs again only if it is named, and long ones keep their
-finished parts in `.report`. So the same command goes on after an interruption.
+The benchmarks run one after the other, for about 75 minutes in all. Each uses one core, except for
+`round`, which times several processes and needs an idle machine. A result is stored in
+`docs/benchmarks`, with its commit, the defaults, the machine and its load.
 
-`make docs` names the results whose defaults have changed. Measure those again, or move them to
-LOG.md. If a change cannot touch the figures, add it to the result's "unaffected_by", with why.
+Without names, it skips the benchmarks that have a result for the present code. Finished training
+runs are cached by commit in `.report`, so the same command resumes after an interruption.
 
-NAME.PART, such as `real_size.cpu`, measures one part of a result and keeps the other parts.
-Several such commands may run at the same time.
+The other benchmarks in this folder, and larger variants of these, run as modules of their own.
+Their results belong in LOG.md.
 """
 
 from __future__ import annotations
 
 import argparse
-import fcntl
 import json
+import os
 import shlex
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import date
 from pathlib import Path
@@ -32,75 +29,38 @@ from typing import Any
 
 import psutil
 
-from decentra.config import merge_settings
 from tests.bench.measure import describe_machine, report_progress
-from tests.bench.settings import present_settings
+from tests.bench.settings import defaults_of
 from tests.documents.generate import RESULTS, read_measurements, write_documents
 from tests.support.command_line import REPOSITORY
 
 
 @dataclass(frozen=True)
 class Benchmark:
-    """One result, or a part of one.
+    """The command that measures one result.
 
     Attributes:
-        command: Its module and options. KEEP stands for the folder of its finished trainings.
-        kinds: The `settings.KINDS` whose defaults it uses.
+        command: A module of this package, and its options.
+        kind: The one of `settings.KINDS` whose defaults it uses.
+        is_resumable: The module takes `--keep`, a folder in which it caches finished training runs.
     """
 
     command: str
-    kinds: tuple[str, ...] = ()
+    kind: str
+    is_resumable: bool = True
 
 
-def _part(name: str, *kinds: str, keeps: bool = True) -> dict[str, Benchmark]:
-    command = name.replace(".", " --only ")
-    return {name: Benchmark(f"{command} --keep KEEP" if keeps else command, kinds)}
-
-
+# A name is FILE or FILE.PART. The sizes are chosen so that each takes under half an hour.
 BENCHMARKS = {
-    **_part("results.trades", "adapter"),
-    **_part("results.banking", "adapter"),
-    **_part("results.whole", "adapter"),
-    **_part("results.ten", "adapter"),
-    **_part("results.hostile", "adapter"),
-    **_part("capacity.lengths", "pretraining"),
-    **_part("capacity.real", "pretraining"),
-    **_part("pretraining.rounds", "pretraining"),
-    **_part("pretraining.apart", "pretraining"),
-    **_part("pretraining.scaling", "pretraining"),
-    **_part("pretraining.long", "pretraining"),
-    **_part("pretraining.large", "pretraining"),
-    **_part("shares.costs", "MoE adapter"),
-    **_part("shares.forecast", "pretraining"),
-    **_part("federated.cells", "own loop", "async own loop"),
-    **_part("federated.hostile", "own loop", "async own loop"),
-    **_part("federated.published", "own loop"),
-    **_part("federated.flower"),
-    **_part("federated.whole", "adapter"),
-    **_part("federated.pretrained", "short own loop"),
-    **_part("flower.decentra", "adapter"),
-    **_part("flower.flower"),
-    **_part("real_size.cpu", "pretraining", keeps=False),
-    **_part("real_size.writes", "pretraining", keeps=False),
-    **_part("real_size.run", "pretraining", keeps=False),
-    **_part("real_size.finetune", "adapter", keeps=False),
-    "parts": Benchmark("parts --keep KEEP", ("adapter", "pretraining")),
-    "facts": Benchmark("experts --only facts,step,whole", ("async MoE adapter",)),
-    "counts": Benchmark("experts --only counts,needs", ("MoE adapter",)),
-    "pretraining_real": Benchmark(
-        "pretraining_real --init '--set model.config.num_hidden_layers=1'", ("pretraining",)
+    "results.banking": Benchmark("results --only banking --seeds 1 --no-forgetting", "adapter"),
+    "federated.published": Benchmark("federated --only published --local-epochs 1", "own loop"),
+    "pretraining.rounds": Benchmark("pretraining --only rounds --seeds 1", "pretraining"),
+    "pretraining.apart": Benchmark("pretraining --only apart", "pretraining"),
+    "pretraining.scaling": Benchmark("pretraining --only scaling", "pretraining"),
+    "capacity.lengths": Benchmark(
+        "capacity --only lengths --steps 1500,6000 --jobs 1", "pretraining"
     ),
-    "own_loops": Benchmark("own_loops", ("own loop",)),
-    "crowd": Benchmark("crowd", ("async own loop",)),
-    "round": Benchmark("round", ("sync pretraining",)),
-    "round_slow": Benchmark("round --rate-mbit 50 --rtt-ms 50", ("sync pretraining",)),
-    "network": Benchmark("network"),
-    "ages": Benchmark("ages"),
-    "hostile": Benchmark("hostile", ("pretraining",)),
-    "leakage": Benchmark("leakage", ("pretraining", "async own loop")),
-    "machines": Benchmark(
-        "machines --only memory,pause,rows", ("short own loop", "async own loop", "pretraining")
-    ),
+    "round": Benchmark("round", "sync pretraining", is_resumable=False),
 }
 PRODUCT_FILES = "decentra/*.py"  # git's asterisk also matches folders
 LOAD_SAMPLE_S = 5.0
@@ -133,19 +93,23 @@ def run_benchmark(name: str, commit: str) -> dict[str, Any] | None:
     if busy_cores > MAX_BUSY_CORES:
         report_progress(f"other programs use {busy_cores:.1f} cores; the report will say so")
     benchmark = BENCHMARKS[name]
-    settings = present_settings(benchmark.kinds)
-    keep = f".report/{commit}/{name.partition('.')[0]}"  # parts may need the same trainings
-    module, *options = shlex.split(benchmark.command.replace("KEEP", keep))
+    settings = {benchmark.kind: defaults_of(benchmark.kind)}
+    module, *options = shlex.split(benchmark.command)
+    if benchmark.is_resumable:
+        options += ["--keep", f".report/{commit}/{module}"]
     command = [sys.executable, "-m", f"tests.bench.{module}", "--json", *options]
+    environment = os.environ | {"OMP_NUM_THREADS": "1"}
     start_s = time.monotonic()
-    process = subprocess.run(command, cwd=REPOSITORY, stdout=subprocess.PIPE, text=True)
+    process = subprocess.run(
+        command, cwd=REPOSITORY, env=environment, stdout=subprocess.PIPE, text=True
+    )
     last_line = process.stdout.strip().rpartition("\n")[2]
     if process.returncode != 0:
         report_progress(f"{name} ended with {process.returncode}: {last_line}")
         return None
     figures = json.loads(last_line)
     return {
-        "command": "python -m tests.bench." + benchmark.command.removesuffix(" --keep KEEP"),
+        "command": f"python -m tests.bench.{benchmark.command}",
         "commit": commit,
         "date": date.today().isoformat(),
         "machine": f"{psutil.cpu_count()} cores, {figures.pop('machine', describe_machine())}",
@@ -157,7 +121,7 @@ def run_benchmark(name: str, commit: str) -> dict[str, Any] | None:
 
 
 def record(name: str, result: dict[str, Any], folder: Path = RESULTS) -> None:
-    """Stores a result. The figures of a part are merged with those of the other parts."""
+    """Stores a result. A part replaces its earlier figures, and keeps those of other parts."""
     benchmark, _, part = name.partition(".")
     path = folder / f"{benchmark}.json"
     if part:
@@ -165,17 +129,9 @@ def record(name: str, result: dict[str, Any], folder: Path = RESULTS) -> None:
         origin = {key: value for key, value in result.items() if key != "figures"}
         result = {
             "parts": stored.get("parts", {}) | {part: origin},
-            "figures": merge_settings(stored.get("figures", {}), result["figures"]),
+            "figures": stored.get("figures", {}) | result["figures"],
         }
     path.write_text(json.dumps(result, indent=1) + "\n")
-
-
-@contextmanager
-def locked_results() -> Iterator[None]:
-    """Keeps other processes of this command from the results and the documents."""
-    with Path(__file__).open() as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        yield
 
 
 def parts_of(name: str) -> list[str]:
@@ -194,8 +150,7 @@ def main() -> int:
 
     commit = product_commit()
     RESULTS.mkdir(exist_ok=True)
-    with locked_results():
-        measurements = read_measurements()
+    measurements = read_measurements()
     finished = {name for name, result in measurements.items() if result["commit"] == commit}
     named = [part for name in names for part in parts_of(name)]
     failed = []
@@ -205,10 +160,8 @@ def main() -> int:
         if result is None:
             failed.append(name)
         else:
-            with locked_results():
-                record(name, result)
-    with locked_results():
-        write_documents()
+            record(name, result)
+    write_documents()
     if failed:
         report_progress(f"without a result: {', '.join(failed)}")
     return 1 if failed else 0

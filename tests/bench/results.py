@@ -5,7 +5,8 @@
     trades    free answers. The loss gained over the base model, as a fraction of what plain TRL
               gains on the pooled rows, at the best of two learning rates and of 1 and 3 epochs
     banking   labels. The accuracy below pooled training, in points; the rise of the loss on prose;
-              the general questions that get a label or a stub; and the time that replay adds
+              the general questions that get a label or a stub; and the time that replay adds.
+              With `--no-forgetting`, it measures only the accuracy
     whole     all 10,003 rows of Banking77 at three real desks by topic, beside `decentra train` on
               all of them; one seed. Each takes hours, and with `--keep` goes on where it was ended
     ten       the rows of `banking` at ten desks with three intents each; one seed
@@ -190,31 +191,38 @@ def measure_trades(keep: Path, num_seeds: int) -> Result:
     }
 
 
-def measure_banking(keep: Path, num_seeds: int) -> Result:
-    base = result_of(Trial("banking", "base", with_forgetting=True), keep)
+def measure_banking(keep: Path, num_seeds: int, *, with_forgetting: bool = True) -> Result:
     trials = [Trial("banking", seed=seed) for seed in range(num_seeds)]
-    swarms = [result_of(replace(trial, with_forgetting=True), keep) for trial in trials]
+    swarms = [result_of(replace(trial, with_forgetting=with_forgetting), keep) for trial in trials]
     pooled = [result_of(replace(trial, arm="pooled"), keep) for trial in trials]
-    without_replay = result_of(WITHOUT_REPLAY, keep)
     points = {
         rows: 100 * (mean_of(pooled, rows, "exact_match") - mean_of(swarms, rows, "exact_match"))
-        for rows in base["metrics"]
+        for rows in swarms[0]["metrics"]
     }
-    swarm_cpu_s = fmean(swarm["cpu_s"] for swarm in swarms)
-    forgotten = [forgetting_of(swarm, base) for swarm in swarms]
     return {
         "seeds": num_seeds,
         "accuracy": mean_of(swarms, EVERYBODY, "exact_match"),
         "pooled_accuracy": mean_of(pooled, EVERYBODY, "exact_match"),
         "points_below_pooled": points.pop(EVERYBODY),
         "worst_peer_points_below_pooled": max(points.values()),
+        **(measure_forgetting(swarms, keep) if with_forgetting else {}),
+        **summarise_runs(swarms),
+    }
+
+
+def measure_forgetting(swarms: Sequence[Result], keep: Path) -> Result:
+    """Compares these Banking77 runs with the base model, and with a run without replay."""
+    base = result_of(Trial("banking", "base", with_forgetting=True), keep)
+    without_replay = result_of(WITHOUT_REPLAY, keep)
+    swarm_cpu_s = fmean(swarm["cpu_s"] for swarm in swarms)
+    forgotten = [forgetting_of(swarm, base) for swarm in swarms]
+    return {
         **{name: fmean(each[name] for each in forgotten) for name in forgotten[0]},
         "without_replay": {
             **forgetting_of(without_replay, base),
             "accuracy": mean_of([without_replay], EVERYBODY, "exact_match"),
         },
         "added_time": swarm_cpu_s / without_replay["cpu_s"] - 1,
-        **summarise_runs(swarms),
     }
 
 
@@ -332,7 +340,11 @@ def main() -> None:
     parser.add_argument("--only", default=",".join(PARTS))
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--keep", type=Path, help="a folder for finished trainings")
+    parser.add_argument(
+        "--no-forgetting", action="store_true", help="in `banking`, measure only the accuracy"
+    )
     args = parser.parse_args()
+    parts = PARTS | {"banking": partial(measure_banking, with_forgetting=not args.no_forgetting)}
     with scratch_folder("results") as folder:
         keep = args.keep or folder
         keep.mkdir(parents=True, exist_ok=True)
@@ -340,7 +352,7 @@ def main() -> None:
             tiny = pretrained(keep / "tiny", max_position_embeddings=1024)
             figures = {"whole": measure_whole(keep, 1, QUICK_STRIDE, str(tiny))}
         else:
-            figures = {part: PARTS[part](keep, args.seeds) for part in args.only.split(",")}
+            figures = {part: parts[part](keep, args.seeds) for part in args.only.split(",")}
     print_result(figures | {"machine": describe_machine()}, args.json)
 
 

@@ -55,7 +55,7 @@ from tests.support.runs import scratch_run
 
 BENCH_FOLDER = Path(__file__).parent
 TORCHFT_PYTHON = REPOSITORY / ".venv-torchft" / "bin" / "python"
-NO_TORCHFT = ".venv-torchft is missing; 'make report' makes it"
+NO_TORCHFT = "torchft is not installed: make .venv-torchft/.ready"
 LIGHTHOUSE_PORT = 29510
 LIGHTHOUSE_START_S = 2.0
 NUM_ROUNDS = 7

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import tomllib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -49,7 +49,6 @@ KINDS: dict[str, Callable[[Path], object]] = {
     "sync pretraining": partial(create_run, settings={"mode": "sync"}),
     "own loop": partial(_own_loop, mode="sync"),
     "short own loop": partial(_own_loop, mode="sync", rounds=5),
-    "async own loop": partial(_own_loop, mode="async"),
 }
 
 
@@ -67,11 +66,6 @@ def defaults_of(kind: str) -> FlatSettings:
             rules["lora"] = {"rank": adapter["r"], "alpha": adapter["lora_alpha"]}
             rules["lora"]["is_on_dense_layers"] = bool(adapter["target_modules"])
     return _flatten(rules)
-
-
-def present_settings(kinds: Iterable[str]) -> dict[str, FlatSettings]:
-    """Returns what a result records."""
-    return {kind: defaults_of(kind) for kind in kinds}
 
 
 def changes_since(recorded: Mapping[str, FlatSettings]) -> list[str]:

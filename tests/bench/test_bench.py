@@ -11,10 +11,11 @@ import pytest
 
 from tests.bench import settings
 from tests.bench.measure import EXIT_LEFT_OUT
-from tests.bench.report import record
+from tests.bench.report import BENCHMARKS, record
+from tests.documents.generate import describe_difference, read_measurements
 from tests.support.command_line import REPOSITORY
 
-# The quick modes of the others take many minutes, and `make report` runs them in full.
+# The quick modes of the others take many minutes.
 QUICK_BENCHMARKS = (
     "ages",
     "capacity",
@@ -45,14 +46,26 @@ def test_a_benchmark_runs_in_quick_mode(name: str) -> None:
         pytest.skip(result["left_out"])
 
 
-def test_recording_a_part_keeps_the_other_parts(tmp_path: Path) -> None:
-    record("size.cpu", {"note": "about an earlier measurement", "figures": {}}, tmp_path)
-    for part, commit, value in (("cpu", "a", 1), ("run", "b", 2), ("cpu", "c", 3)):
-        record(f"size.{part}", {"commit": commit, "figures": {"both": {part: value}}}, tmp_path)
+def test_recording_a_part_replaces_its_figures_and_keeps_other_parts(tmp_path: Path) -> None:
+    record("size.cpu", {"commit": "a", "figures": {"cpu": {"time": 1, "dropped": 1}}}, tmp_path)
+    record("size.run", {"commit": "b", "figures": {"run": {"time": 2}}}, tmp_path)
+    record("size.cpu", {"commit": "c", "figures": {"cpu": {"time": 3}}}, tmp_path)
     assert json.loads((tmp_path / "size.json").read_text()) == {
         "parts": {"cpu": {"commit": "c"}, "run": {"commit": "b"}},
-        "figures": {"both": {"cpu": 3, "run": 2}},
+        "figures": {"cpu": {"time": 3}, "run": {"time": 2}},
     }
+
+
+def test_the_stored_results_are_those_that_the_report_measures() -> None:
+    assert read_measurements().keys() == BENCHMARKS.keys()
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [(2.1, "5.0 % higher than"), (1.9, "5.0 % lower than"), (2.0001, "the same as")],
+)
+def test_a_comparison_is_worded_by_its_sign(value: float, text: str) -> None:
+    assert describe_difference(value, baseline=2.0) == text
 
 
 def test_changed_new_and_removed_defaults_are_named() -> None:

@@ -3,7 +3,7 @@
     python -m tests.documents.generate     (make docs)
 
 `docs/benchmarks.md`, `docs/measurements.md`, the plots and the README's table come from the results
-of `make report`. It names the results that were measured with other defaults than the present ones.
+of `make report`. The command also lists the results whose defaults have changed since.
 `docs/reference.md` comes from the commands and settings in the code.
 """
 
@@ -25,6 +25,15 @@ RESULTS = DOCS / "benchmarks"
 TABLE_START = "<!-- 'make docs' writes this table -->\n"
 TABLE_END = "<!-- end of the table -->\n"
 
+
+def describe_difference(value: float, baseline: float = 1.0) -> str:
+    """Returns words such as "0.4 % higher than", so that a sentence holds for any result."""
+    percentage = round(100 * (value / baseline - 1), 1)
+    if percentage == 0:
+        return "the same as"
+    return f"{abs(percentage)} % {'higher' if percentage > 0 else 'lower'} than"
+
+
 _TEMPLATES = jinja2.Environment(
     loader=jinja2.FileSystemLoader(Path(__file__).parent),
     undefined=jinja2.StrictUndefined,
@@ -35,9 +44,8 @@ _TEMPLATES.filters |= {
     "fixed": lambda value, digits=2: f"{value:,.{digits}f}",
     "percent": lambda value, digits=1: f"{100 * value:z.{digits}f} %",
     "mb": lambda num_bytes, digits=0: f"{num_bytes / 1e6:,.{digits}f} MB",
-    "billions": lambda count: f"{count / 1e9:.2f} B",
-    "gb": lambda num_bytes: f"{num_bytes / 1e9:.1f} GB",
-    "yes": lambda is_true: "yes" if is_true else "**no**",
+    "versus": describe_difference,
+    "counted": lambda count, noun: f"{count} {noun}{'' if count == 1 else 's'}",
 }
 
 
@@ -58,22 +66,10 @@ def read_measurements() -> dict[str, dict[str, Any]]:
 
 
 def find_outdated() -> dict[str, list[str]]:
-    """Returns by result the changes of its defaults, without those that it says cannot touch it."""
-    outdated = {}
-    for name, result in read_measurements().items():
-        changes = set(changes_since(result["settings"])) - result.get("unaffected_by", {}).keys()
-        if changes:
-            outdated[name] = sorted(changes)
-    return outdated
-
-
-def _harmless_changes() -> dict[tuple[str, str], list[str]]:
-    """Returns the names of the results by a change, and by why it does not touch them."""
-    names: dict[tuple[str, str], list[str]] = {}
-    for name, result in read_measurements().items():
-        for change_and_reason in result.get("unaffected_by", {}).items():
-            names.setdefault(change_and_reason, []).append(name)
-    return names
+    """Returns the results that were measured with other defaults, each with the changes."""
+    measurements = read_measurements()
+    changes = {name: changes_since(result["settings"]) for name, result in measurements.items()}
+    return {name: each for name, each in changes.items() if each}
 
 
 def render_documents() -> dict[Path, str]:
@@ -84,14 +80,7 @@ def render_documents() -> dict[Path, str]:
     def render(template: str, **values: Any) -> str:
         return _TEMPLATES.get_template(f"{template}.md.jinja").render(**values)
 
-    stored = read_measurements()
-    outdated = find_outdated()
-    evidence = figures | {
-        "stored": stored,
-        "outdated": outdated,
-        "annotated": {name for name in stored if "note" in stored[name] or name in outdated},
-        "harmless": _harmless_changes(),
-    }
+    evidence = figures | {"stored": read_measurements(), "outdated": find_outdated()}
     before, _, rest = README.read_text().partition(TABLE_START)
     _, _, after = rest.partition(TABLE_END)
     return {

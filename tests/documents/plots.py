@@ -11,14 +11,14 @@ MAX_SHOWN_LOSS = 1.9
 
 
 def plot_pretraining(figures: dict[str, Any]) -> Figure:
-    """Plots the losses of the swarm and its rivals by their steps."""
+    """Plots the losses of decentra and its baselines by their steps."""
     figure = Figure(SIZE_INCHES, layout="constrained")
     axes = figure.subplots()
     row = figures["rows"][0]
     axes.plot(*zip(*row["curve"], strict=True), label="decentra")
     for name, rival in row["rivals"].items():
         axes.plot(*zip(*rival["curve"], strict=True), "--", label=name)
-    axes.set(xlabel="steps of each machine", ylabel="held-out loss, nats per byte")
+    axes.set(xlabel="steps per machine", ylabel="held-out loss, nats per byte")
     axes.set_ylim(top=MAX_SHOWN_LOSS)
     axes.legend(frameon=False)
     return figure
@@ -47,41 +47,24 @@ def plot_scaling(figures: dict[str, Any]) -> Figure:
 
 
 def plot_capacity(figures: dict[str, Any]) -> Figure:
-    """Plots the final loss of each arm by the length of its run."""
+    """Plots the final loss with expert subsets and with the smaller model, by the tokens."""
     figure = Figure(SIZE_INCHES, layout="constrained")
     axes = figure.subplots()
     model = figures["model"]
     num_experts = model["num_experts"]
+    num_control_experts = model["num_control_experts"]
     labels = {
-        "control_loss": f"a smaller model: each peer trains all {model['num_control_experts']}",
-        "loss": f"shares: each peer trains {model['num_own']} of {num_experts}",
-        "ceiling_loss": f"with more memory: each peer trains all {num_experts}",
+        "control_loss": f"smaller model: each peer trains all {num_control_experts} experts",
+        "loss": f"expert subsets: each peer trains {model['num_own']} of {num_experts} experts",
     }
-    by_tokens = {row["num_tokens"] / model["num_parameters"]: row for row in figures["lengths"]}
+    runs = figures["lengths"]
+    million_tokens = [run["num_tokens"] / 1e6 for run in runs]
     for key, label in labels.items():
-        losses = {tokens: row[key] for tokens, row in by_tokens.items() if row[key] is not None}
-        axes.plot(list(losses), list(losses.values()), "o-", label=label)
-    axes.set(xscale="log", ylabel="held-out loss, nats per byte")
-    axes.set(xlabel=f"tokens of the run for each parameter of the model with {num_experts} experts")
-    axes.set_xticks(list(by_tokens), [f"{tokens:.0f}" for tokens in by_tokens])
+        axes.plot(million_tokens, [run[key] for run in runs], "o-", label=label)
+    axes.set(xscale="log", xlabel="training tokens", ylabel="held-out loss, nats per byte")
+    axes.set_xticks(million_tokens, [f"{tokens:.0f} M" for tokens in million_tokens])
     axes.minorticks_off()
     axes.legend(frameon=False)
-    return figure
-
-
-def plot_federated(figures: dict[str, Any]) -> Figure:
-    """Plots each loop's lead over FedAvg, with its standard error."""
-    figure = Figure(SIZE_INCHES, layout="constrained")
-    axes = figure.subplots()
-    cells = figures["cells"]
-    names = [f"{cell['name']} ({cell['steps_per_round']:.0f})" for cell in cells]
-    leads = [100 * (cell["accuracy"] - cell["fedavg_accuracy"]) for cell in cells]
-    errors = [100 * cell["standard_error"] for cell in cells]
-    axes.axvline(0, color="grey")
-    axes.errorbar(leads, names, xerr=errors, fmt="o")
-    axes.invert_yaxis()
-    axes.tick_params(axis="y", labelsize=8)
-    axes.set(xlabel="points of accuracy above FedAvg", ylabel="loop (steps in a round)")
     return figure
 
 
@@ -90,5 +73,4 @@ PLOTS = {
     "pretraining": ("pretraining", plot_pretraining),
     "scaling": ("pretraining", plot_scaling),
     "capacity": ("capacity", plot_capacity),
-    "federated": ("federated", plot_federated),
 }

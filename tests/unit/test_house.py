@@ -116,6 +116,19 @@ def test_an_environment_is_made_again_only_for_new_dependencies(checkout: Path) 
 
 
 @needs_make
+@pytest.mark.parametrize(
+    ("names", "needs_torchft"),
+    [("", True), ("capacity round", True), ("pretraining.rounds", False)],
+)
+def test_the_report_installs_torchft_only_for_the_round_benchmark(
+    checkout: Path, names: str, needs_torchft: bool
+) -> None:
+    (checkout / "deploy").mkdir()
+    (checkout / "deploy/requirements.lock").touch()
+    assert ("torchft" in dry_run(checkout, "report", f"ARGS={names}")) == needs_torchft
+
+
+@needs_make
 def test_a_python_without_venv_is_told_what_to_install(checkout: Path) -> None:
     python = checkout / "bare-python"
     python.write_text(
