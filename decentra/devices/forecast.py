@@ -1,6 +1,6 @@
 """Estimates a run's memory, disk, network traffic and time, and derives its round interval.
 
-All estimates are computed from the manifest. `docs/measurements.md` compares them with
+All estimates are computed from the manifest. `tests/bench/LOG.md` compares them with
 measurements. A peer's expert share is the set of MoE experts that it trains. Its sidecar is the
 process that handles networking for the trainer.
 """
