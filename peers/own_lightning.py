@@ -93,7 +93,11 @@ class SwarmLoader:
 
     def __iter__(self) -> Iterator[Any]:
         callback = self.callback
-        yield from callback.swarm.batches(self.loader, batches_per_step=callback.batches_per_step)
+        yield from callback.swarm.batches(
+            self.loader,
+            batches_per_step=callback.batches_per_step,
+            steps_per_epoch=math.ceil(len(self.loader) / callback.batches_per_step),
+        )
 
 
 class Adder(lightning.LightningModule):

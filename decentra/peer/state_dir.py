@@ -13,6 +13,7 @@ from decentra.runs.peer_state import (
     FILES_DIR,
     LAYOUT_FILE,
     OPTIMIZER_FILE,
+    POSITIONS_DIR,
     RUN_KEY_FILE,
     SHARE_FILE,
     WORK_FILE,
@@ -53,6 +54,7 @@ def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
         return
     delete_weights(root)
     shutil.rmtree(root / FILES_DIR, ignore_errors=True)
+    shutil.rmtree(root / POSITIONS_DIR, ignore_errors=True)
     for name in (LAYOUT_FILE, SHARE_FILE, WORK_FILE, CONTACTS_FILE):
         folder.delete(name)
     folder.replace(RUN_FILE, invite.run_id.encode())

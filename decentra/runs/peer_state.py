@@ -18,6 +18,7 @@ CREDENTIALS_FILE = "credentials"
 RUN_KEY_FILE = "run-public-key"
 BLOBS_DIR = "blobs"
 FILES_DIR = "files"  # the small files of the run by their digests, for others that pull
+POSITIONS_DIR = "positions"  # the batches that each step of an own loop has consumed
 SHARE_FILE = "share"  # the number of experts that the peer owns
 WORK_FILE = "work"  # its steps, tokens and traffic so far
 OPTIMIZER_FILE = "optimizer.safetensors"

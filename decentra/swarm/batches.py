@@ -6,12 +6,9 @@ seeded or restored for it: with differential privacy, noise that is used twice c
 
 from __future__ import annotations
 
-import math
-import threading
 import warnings
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
 from itertools import chain, islice
 from typing import Any, TypeVar
 
@@ -83,20 +80,6 @@ def shuffling_seed(loader: object, peer_seed: int, rank: int) -> int:
     return hash((peer_seed, rank))
 
 
-def batches_before(step: int, total_steps: int, loader: object, batches_per_step: int) -> int:
-    """Returns the batches that a loop with a call for each epoch takes before a step.
-
-    Its total shows what it does with the rest of each epoch: it makes a step on it, makes none,
-    or else completes that step in the next epoch.
-    """
-    num_batches = length_of(loader) or batches_per_step
-    for epoch_steps in (math.ceil(num_batches / batches_per_step), num_batches // batches_per_step):
-        if epoch_steps and total_steps % epoch_steps == 0:
-            num_epochs, num_steps = divmod(step, epoch_steps)
-            return num_epochs * num_batches + num_steps * batches_per_step
-    return step * batches_per_step
-
-
 class BatchCursor:
     """A place in the passes of a loop, each of which may have a loader of its own.
 
@@ -115,6 +98,11 @@ class BatchCursor:
         self._loader: Iterable[Any] = ()
         self._num_loaders = 0
         self._num_read = 0  # in the present pass
+
+    @property
+    def position(self) -> int:
+        """The number of batches from the start of the first pass to the place."""
+        return self.num_earlier + self.index
 
     @property
     def pass_batches(self) -> int | None:
@@ -182,78 +170,50 @@ class BatchCursor:
         self._num_read = 0
 
 
-class OpenBatch:
-    """The batch that a loop over `Swarm.batches` is working on.
+class StepWatch:
+    """Compares the batches that a loop draws for each step with the number that it has declared.
 
-    Attributes:
-        has_stepped: The loop has made its step for this batch.
+    Args:
+        batches_per_step: The declared number.
+        num_pending: The batches that an earlier call has yielded since the last step.
     """
 
-    def __init__(self) -> None:
-        self.has_stepped = False
-        self._thread: int | None = None
-
-    @property
-    def is_open(self) -> bool:
-        """Whether this thread has a batch. One that only fetches them for another has no steps."""
-        return self._thread == threading.get_ident()
-
-    @contextmanager
-    def opened(self) -> Iterator[None]:
-        """Surrounds the `yield` of a batch."""
-        self.has_stepped = False
-        self._thread = threading.get_ident()
-        try:
-            yield
-        finally:
-            self._thread = None
-
-
-class StepWatch:
-    """Compares the batches that a loop takes for its steps with the number that it has declared."""
-
-    def __init__(self, batches_per_step: int) -> None:
-        self._declared = batches_per_step
-        self._num_batches = 0  # since the last step
+    def __init__(self, batches_per_step: int, num_pending: int) -> None:
+        self.batches_per_step = batches_per_step
+        self.num_pending = num_pending
         self._recent_counts: deque[int] = deque(maxlen=NUM_COMPARED_STEPS)
 
-    @property
-    def is_step_due(self) -> bool:
-        """Whether the loop has taken the batches that it has declared for a step, without one."""
-        return self._num_batches >= self._declared
-
-    def count_batch(self, *, has_stepped: bool) -> None:
-        """Notes a batch, and whether the loop has made an optimizer step after it."""
-        self._num_batches += 1
-        if has_stepped:
-            self._recent_counts.append(self._num_batches)
-            self._num_batches = 0
+    def end_step(self, *, is_sync: bool) -> None:
+        """Resets `num_pending`, and warns if the step contradicts the declaration."""
+        counts = self._recent_counts
+        counts.append(self.num_pending)
+        self.num_pending = 0
+        is_steady = counts.count(counts[-1]) == NUM_COMPARED_STEPS
+        if not counts[-1]:
+            warnings.warn(
+                "the loop has made a step without a new batch from swarm.batches, and each step "
+                "counts. For several updates on a batch, write Swarm(invite, model, [optimizer]) "
+                "and call swarm.step() after the last. To prefetch, do so inside the loader",
+                stacklevel=2,
+            )
+        elif is_sync and is_steady and counts[-1] != self.batches_per_step:
+            warnings.warn(
+                f"this loop takes {counts[-1]} batches for a step. To find its rows after missed "
+                f"rounds it needs swarm.batches(..., batches_per_step={counts[-1]})",
+                stacklevel=2,
+            )
 
     def check_progress(self, pass_batches: int | None) -> None:
         """Raises TrainingError if a whole pass has no step. Warns if its length is unknown."""
-        limit = self._declared + MAX_BATCHES_PER_STEP
-        if pass_batches is None and self._num_batches == limit:
+        limit = self.batches_per_step + MAX_BATCHES_PER_STEP
+        if pass_batches is None and self.num_pending == limit:
             warnings.warn(
                 f"{limit} batches have led to no optimizer step. In a warm-up that is normal. "
                 + NO_STEP_ADVICE,
                 stacklevel=3,
             )
-        if pass_batches and self._num_batches > max(pass_batches, limit):
+        if pass_batches and self.num_pending > max(pass_batches, limit):
             raise TrainingError(
-                f"{self._num_batches} batches, more than a whole pass, led to no optimizer step. "
+                f"{self.num_pending} batches, more than a whole pass, led to no optimizer step. "
                 f"Move such a warm-up before the loop. {NO_STEP_ADVICE}"
             )
-
-    def check_accumulation(self, *, has_skipped_batches: bool) -> None:
-        """Warns of a wrong declaration, and raises ConfigError if batches were skipped by it."""
-        counts = self._recent_counts
-        is_steady = len(counts) == NUM_COMPARED_STEPS and len(set(counts)) == 1
-        if not is_steady or counts[0] == self._declared:
-            return
-        message = (
-            f"this loop takes {counts[0]} batches for a step. To find its rows after an "
-            f"interruption it needs swarm.batches(..., batches_per_step={counts[0]})"
-        )
-        if has_skipped_batches:
-            raise ConfigError(message)
-        warnings.warn(message, stacklevel=3)

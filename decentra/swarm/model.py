@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 from torch import nn
-from torch.optim import LBFGS
+from torch.optim import LBFGS, Optimizer
 
 from decentra.deltas.fragments.layout import Layout, Transfer
 from decentra.ids import FragmentId
@@ -15,9 +15,8 @@ from decentra.models.sharing.layer_settings import settings_of_layers, warn_of_o
 from decentra.models.sharing.roles import Roles
 from decentra.models.sharing.shared import SharedModel
 from decentra.runtime.ranks import Ranks
-from decentra.swarm.checkpoints import CheckpointGuard
-from decentra.swarm.optimizers import OptimizerWatch
 from decentra.swarm.tensors import RunTensors
+from decentra.swarm.writes import WriteWatch
 
 
 class TrainerModel(SharedModel):
@@ -26,20 +25,19 @@ class TrainerModel(SharedModel):
     Args:
         model: The user's model.
         roles: The roles that it proposes.
-        optimizers: Its optimizers.
+        optimizers: The optimizers that were passed to `Swarm`.
         is_private: See `RunTensors`.
 
     Attributes:
-        checkpoints: Undoes checkpoints that the loop loads.
+        writes: Detects loads and writes between steps, from `join` on.
     """
 
     def __init__(
-        self, model: nn.Module, roles: Roles, optimizers: OptimizerWatch, *, is_private: bool
+        self, model: nn.Module, roles: Roles, optimizers: Sequence[Optimizer], *, is_private: bool
     ) -> None:
         super().__init__(model, roles.shared, optimizers)
-        self.checkpoints = CheckpointGuard(model, roles.shared, optimizers.is_trained)
+        self.writes = WriteWatch({})
         self._roles = roles
-        self._is_trained = optimizers.is_trained
         self._is_private = is_private
         self._tensors: RunTensors | None = None
         self._description: ModelDescription | None = None
@@ -70,7 +68,7 @@ class TrainerModel(SharedModel):
             return
         self._tensors = RunTensors(self.model, self._roles, layout, is_private=self._is_private)
         self.shared = self._tensors.shared
-        self.checkpoints = CheckpointGuard(self.model, self._tensors.roles.shared, self._is_trained)
+        self.writes = WriteWatch(self._tensors.roles.shared)
         if ranks.is_first:
             self._tensors.announce_buffers()
             self._tensors.warn_of_unsaved_buffers()
@@ -90,13 +88,14 @@ class TrainerModel(SharedModel):
         """Makes transfers, without what the loop must not share.
 
         Raises:
-            ConfigError: See `RunTensors.check_shared`. No transfer is made then.
+            ConfigError: See `RunTensors.check_shared` and `WriteWatch.check_loads`. No transfer
+                is made then.
         """
         if not transfers:
             return
-        self.checkpoints.undo_checkpoints()
         self.tensors.check_shared()
         if "snapshot" in transfers.values():
+            self.writes.check_loads()
             self.tensors.warn_of_unshared_changes()
         self._transfer_all(transfers, ranks)
         if not {"shift", "load"}.isdisjoint(transfers.values()):
@@ -115,6 +114,5 @@ class TrainerModel(SharedModel):
     def _transfer_all(self, transfers: Mapping[FragmentId, Transfer], ranks: Ranks) -> None:
         for fragment, transfer in transfers.items():
             self.transfer(transfer, fragment, ranks)
-        self.checkpoints.forget_loads()
-        self.checkpoints.remember_weights()
+        self.writes.sample.remember()
         self.tensors.remember_buffers()

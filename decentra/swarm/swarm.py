@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, SupportsFloat, TypeVar
@@ -26,14 +25,14 @@ from decentra.models.optimizer import has_overflowed
 from decentra.models.sharing.roles import Personal, assign_roles
 from decentra.models.sharing.sharding import is_sharded
 from decentra.runtime import activity
-from decentra.swarm.batches import BatchCursor, OpenBatch, StepWatch, batches_before, shuffling_seed
+from decentra.swarm.batches import BatchCursor, StepWatch, shuffling_seed
 from decentra.swarm.counting import StepCounter, length_of
 from decentra.swarm.evaluation import HeldOutLosses
 from decentra.swarm.figures import PeerFigures
 from decentra.swarm.hooks import hidden_hooks
-from decentra.swarm.last_step import TOTAL_ADVICE, LastStepWatch
 from decentra.swarm.model import TrainerModel
-from decentra.swarm.optimizers import OptimizerWatch
+from decentra.swarm.optimizers import calling_after_steps, unwrap_optimizer
+from decentra.swarm.positions import PositionFile, declared_position
 from decentra.swarm.session import SidecarSession
 from decentra.swarm.weight_copies import WeightCopyWatch
 
@@ -43,22 +42,21 @@ if TYPE_CHECKING:
 Batch = TypeVar("Batch")
 
 DEFAULT_STOP_REASON = "it was asked to stop"
-UNCOUNTED_STEPS = (
-    "the loop has changed the weights, but Swarm has counted no step. Write "
-    "Swarm(invite, model, optimizer), or call swarm.step() once all weights of a step are updated"
+STEP_ADVICE = (
+    "With a single optimizer, write Swarm(invite, model, optimizer). With several, with a new one "
+    "in each epoch, or with writes after optimizer.step(), pass a list of optimizers or none, and "
+    "call swarm.step() once all weights of a step are updated"
+)
+UNCOUNTED_STEPS = f"the loop has changed the weights, but Swarm has counted no step. {STEP_ADVICE}"
+TOTAL_ADVICE = (
+    "total_steps counts each optimizer.step(), or each swarm.step() if the loop calls that. "
+    "With a step on the rest of each epoch: epochs * math.ceil(len(loader) / batches_per_step)"
 )
 EPOCHS_ADVICE = (
     "swarm.batches skips the epochs that the run has already. So count them from 0, also after "
     "loading a checkpoint: for epoch in range(EPOCHS)"
 )
 NO_BATCHES_ADVICE = "If its loader is empty, give it rows, or a smaller batch, or drop_last=False"
-
-
-@dataclass
-class _OpenStep:
-    """A step that the loop has made, and that is not counted yet. See `Swarm.step`."""
-
-    num_tokens: int | None = None
 
 
 class Swarm:
@@ -71,25 +69,29 @@ class Swarm:
             optimizer.step()
     ```
 
-    On entry the model gets the run's weights, also the frozen ones. A sidecar process then
-    exchanges deltas, and the model takes in their updates between two steps. In an async run the
-    loop goes on meanwhile; in a sync run it waits for each round. At the end of the block all peers
-    have the same model, apart from its personal tensors. After an exception the peer leaves at
-    once, and the weights stay as they are.
+    The contract:
 
-    In a sync run, the run says where this peer is in its data. `batches` follows that, and any
-    other loop reads `next_step`. Skipped steps are announced, as are those that the loop owes at
-    its end or makes after the run's.
+    1. If you pass one optimizer, each `optimizer.step()` is a step.
+    2. If you pass a list of optimizers or none, call `swarm.step()` after a step's last update.
+    3. `Swarm` changes weights only in a step, in its own methods, and on entry and exit.
+    4. It inspects and resets the state of only the optimizers that you pass.
+    5. Any write to a shared tensor is training, and belongs to the next step that ends.
+    6. `load_state_dict` into trainable shared parameters inside the block is an error.
+    7. A sync run needs the number of steps: `total_steps`, or one call of `swarm.batches`.
+    8. It resumes at `swarm.next_step`; `swarm.batches` skips what earlier steps drew from it.
+    9. An async run weights a step by the model's input tokens or rows, or by `step(num_tokens)`.
+    10. On exit, the model holds the run's last weights, or a warning says why it does not.
 
-    Whatever the loop writes into a shared tensor is its training. Only a checkpoint that it loads
-    with `load_state_dict` is taken back. With DDP or FSDP2, make a `Swarm` on every rank and call
-    its methods on all of them; together they are one peer.
+    On entry the model gets the run's weights, and a sidecar process then exchanges deltas. In an
+    async run the loop continues meanwhile; in a sync run it waits for each round. After an
+    exception the peer leaves at once, and the weights stay as they are. With DDP or FSDP2, make a
+    `Swarm` on every rank and call its methods on all of them; together they are one peer.
 
     Args:
         invite: The invite that `decentra host` printed, or a file with it.
         model: The model that your loop calls.
-        optimizer: Its steps are counted, and those of a later one that has some of its parameters.
-            A loop over `batches` needs none; any other loop without it calls `step`.
+        optimizer: The optimizer whose `step` ends a step. With a list of optimizers, even of one,
+            or with None, the loop calls `Swarm.step` instead.
         parameters: The parameters to share. Default: all that have `requires_grad`. One that has it
             and is left out is personal.
         personal: Buffers or frozen tensors that this peer keeps, besides those that the run
@@ -110,7 +112,7 @@ class Swarm:
         self,
         invite: str | Path,
         model: nn.Module,
-        optimizer: Optimizer | None = None,
+        optimizer: Optimizer | Sequence[Optimizer] | None = None,
         *,
         parameters: Iterable[Tensor] | None = None,
         personal: Personal = (),
@@ -130,19 +132,15 @@ class Swarm:
         self._max_held_experts: int | None = None
         self._figures = PeerFigures()
 
-        # The wrappers of accelerate and of Opacus call no step hooks.
-        optimizer = getattr(optimizer, "optimizer", optimizer)
-        expected_batch_size = getattr(optimizer, "expected_batch_size", None)
-        optimizer = getattr(optimizer, "original_optimizer", optimizer)
-        self._optimizers = OptimizerWatch(
-            model,
-            optimizer,
-            self._before_optimizer_step,
-            self._after_optimizer_step,
-            self._check_masters,
-        )
+        is_single = not isinstance(optimizer, Sequence | None)
+        passed: Any = [optimizer] if is_single else optimizer or []
+        unwrapped = [unwrap_optimizer(each) for each in passed]
+        optimizers = [inner for inner, _ in unwrapped]
+        self._stepping_optimizer = optimizers[0] if is_single else None
+        expected_batch_size = next((size for _, size in unwrapped if size is not None), None)
         is_private = expected_batch_size is not None
-        if optimizer is None and any(hasattr(each, "grad_sample") for each in model.parameters()):
+        has_private_gradients = any(hasattr(each, "grad_sample") for each in model.parameters())
+        if has_private_gradients and not is_private:
             raise ConfigError(
                 "this model is Opacus', so the sizes of its batches are private: give Swarm the "
                 "optimizer that make_private returned, also if the loop has others"
@@ -150,11 +148,9 @@ class Swarm:
 
         keep_differentiable(model)
         roles = assign_roles(model, parameters, personal)
-        self._model = TrainerModel(model, roles, self._optimizers, is_private=is_private)
-        self._copies = WeightCopyWatch(roles.shared)
+        self._model = TrainerModel(model, roles, optimizers, is_private=is_private)
+        self._copies = WeightCopyWatch(roles.shared, optimizers)
         self._counter = StepCounter(expected_batch_size)
-        self._open_step: _OpenStep | None = None
-        self._batch = OpenBatch()
         if not isinstance(sidecar, SidecarOptions | None):
             raise ConfigError(f"sidecar: expected decentra.SidecarOptions(...), got {sidecar!r}")
         launch = partial(
@@ -165,7 +161,9 @@ class Swarm:
         self._evaluations = HeldOutLosses(self._session, self._figures, self._wait_for_slice)
         self._hooks = ExitStack()
         self._batch_cursor = BatchCursor()
-        self._last_step = LastStepWatch({}, channel.ranks)
+        self._step_watch: StepWatch | None = None  # from the first call of `batches` on
+        self._positions: PositionFile | None = None  # likewise, in a sync run
+        self._has_warned_of_end = False
         self._first_round = 0
         self._followed_offset: int | None = 0  # the newest that the loop knows; see `batches`
         self._epoch_steps: int | None = None  # if the loop calls `batches` in each epoch
@@ -266,7 +264,7 @@ class Swarm:
     @property
     def num_steps(self) -> int:
         """The steps that the loop has made with this object. Skipped steps are not among them."""
-        return self._counter.num_steps + (self._open_step is not None)
+        return self._counter.num_steps
 
     @property
     def next_step(self) -> int:
@@ -369,10 +367,8 @@ class Swarm:
             error = self._session.make_error()
             self.leave()
             raise error
-        self._last_step = LastStepWatch(
-            self._model.tensors.roles.shared, self._session.channel.ranks
-        )
         self._first_round = self.num_rounds
+        self._copies.before_step()
         self._register_hooks()
         self._hooks.enter_context(activity.step("training"))
         return self
@@ -391,31 +387,21 @@ class Swarm:
         The model then holds the run's last weights. If it does not, a warning says why.
 
         Raises:
-            ConfigError: The loop has made no step, or has skipped its epochs twice after a restart.
-                A sync run then waits for this peer.
+            ConfigError: The loop has made no step, has loaded a checkpoint, or has skipped its
+                epochs twice after a restart. A sync run then waits for this peer.
         """
         session = self._session
         if not session.channel.is_open:
             return
         try:
-            self._complete_step()
-            self._check_has_trained()
+            self._check_last_writes()
             self._check_owed_steps()
-            self._model.checkpoints.undo_checkpoints()
-            self._last_step.warn_of_lost_writes()
-            has_missed_steps = (
-                not self._counter.num_skipped_steps and self._has_uncounted_training()
-            )
-            if has_missed_steps:
-                self._note_step()
             if session.ending is None:
                 self._exchange_last_steps()
             session.load_final_weights()
         finally:
             self._close(timeout_s=None)
 
-        if has_missed_steps:
-            warnings.warn(f"there was only one exchange, now: {UNCOUNTED_STEPS}", stacklevel=2)
         if self._counter.num_skipped_steps and not self.num_steps:
             warnings.warn("this peer trained nothing: all its steps overflowed", stacklevel=2)
         leaves_early = session.stop is not None or not self._waits_for_others
@@ -443,19 +429,27 @@ class Swarm:
     # Training.
 
     def batches(
-        self, loader: Iterable[Batch], num_steps: int | None = None, *, batches_per_step: int = 1
+        self,
+        loader: Iterable[Batch],
+        num_steps: int | None = None,
+        *,
+        batches_per_step: int = 1,
+        steps_per_epoch: int | None = None,
     ) -> Iterator[Batch]:
         """Yields the batches of `loader`, epoch after epoch.
 
-        Each batch after which any optimizer has stepped is one step, however many have. Weights are
-        exchanged between two batches, or in `evaluate`. Batches without a step, as in a warm-up,
-        are made up for in a further pass. In a sync run, the last step ends at once, so the model
-        has the last round's weights after it; unless the loop writes to them after its steps.
+        It does not end steps: the optimizer or `step` does. Batches without a step, as in a
+        warm-up, are made up for in a further pass.
 
-        In a synchronous run they are those of `next_step`, also after a restart, an excuse or a
-        rollback. For that, a shuffling `DataLoader` takes its orders from `seed`, or from the seed
-        of its own generator. Any other loader has to repeat its orders by itself. With a call for
-        each epoch, count the epochs from 0 after a restart: those that the run has yield nothing.
+        In a sync run, each step records in the peer's state directory how many batches have been
+        yielded. After a restart or a rollback, iteration resumes at the position of `next_step`.
+        For a step without a record, as after missed rounds, the position is computed from
+        `batches_per_step` and `steps_per_epoch`. With a call for each epoch, count the epochs from
+        0 after a restart: completed epochs yield nothing.
+
+        A shuffling `DataLoader` takes its order from `seed`, or from the seed of its own
+        generator. Any other loader has to repeat its order by itself. Prefetch inside the loader,
+        because a batch counts as consumed when it is yielded.
 
         Args:
             loader: Any iterable. `set_epoch` of a `DistributedSampler` is called for you.
@@ -463,13 +457,14 @@ class Swarm:
                 the epochs of a synchronous run, or after one if `Swarm` was given `total_steps`
                 or the run is asynchronous.
             batches_per_step: The batches whose gradients the loop accumulates for a step.
+            steps_per_epoch: The steps that the loop makes in each call, if it makes one call for
+                each epoch. An error asks for it when a position cannot be computed without it.
 
         Raises:
             ConfigError: The loader is empty, an earlier call has used up the run's rounds, or the
                 batches that the run asks for cannot be found.
             TrainingError: The loop makes no steps, so it would never end.
         """
-        self._complete_step()
         self._check_loader(loader, num_steps, batches_per_step)
         self._declare_loader(loader, num_steps, batches_per_step)
         self._wait_for_step()
@@ -482,58 +477,56 @@ class Swarm:
         self._followed_offset = None  # from now on, this method follows the run for the loop
         self._epoch_steps = None if repeats else (length_of(loader) or 0) // batches_per_step
 
-        watch = StepWatch(batches_per_step)
+        num_pending = self._step_watch.num_pending if self._step_watch else 0
+        watch = self._step_watch = StepWatch(batches_per_step, num_pending)
         cursor = self._batch_cursor if self._session.is_sync else BatchCursor()
-        batches = self._follow_run(cursor, loader, batches_per_step, repeats=repeats)
+        if self._sliced_steps is not None and not self.is_over:
+            # A script with other sizes must not read these records.
+            name = f"{self._sliced_steps}-steps-of-{batches_per_step}"
+            state_dir = Path(self._session.state_dir)
+            self._positions = PositionFile(state_dir, name, self._session.channel.ranks)
+        batches = self._follow_run(cursor, loader, watch, steps_per_epoch, repeats=repeats)
         for batch in self._session.time_sheet.waiting_for(batches):
-            steps_before = self.num_steps
-            with self._batch.opened():
-                yield batch
-            self._complete_step()
+            watch.num_pending += 1
+            yield batch
             if self.num_steps >= max_steps or self._next_step >= end_of_budget:
                 return
-            watch.count_batch(has_stepped=self.num_steps > steps_before)
-            if watch.is_step_due:
-                self._check_no_updates_by_hand()
+            if watch.num_pending >= batches_per_step and not self.is_over:
+                self._check_uncounted_writes()
             if repeats:
                 watch.check_progress(cursor.pass_batches)
-            if self._session.is_sync and not self.is_over:
-                watch.check_accumulation(has_skipped_batches=self._next_step != self.num_steps)
 
     def step(self, num_tokens: int | None = None) -> None:
-        """Counts a step and exchanges weights, if `Swarm` was given no optimizer.
+        """Ends a step and exchanges weights, if `Swarm` was given a list of optimizers or none.
 
-        Call it on every rank, once all weights of a step are updated. Inside `batches`, only a loop
-        without an optimizer of torch needs it, and the exchange waits for the end of the batch.
+        Call it on every rank, once all weights of a step are updated.
 
         Args:
             num_tokens: The weight of this step beside those of other peers. Default: the tokens,
                 or else the examples, that the model was given since the last step.
 
         Raises:
-            ConfigError: `Swarm` was given an optimizer, so the step would count twice.
+            ConfigError: `Swarm` was given a single optimizer, so the step would count twice; or
+                the loop has called `load_state_dict`.
         """
-        if self._optimizers.given is not None:
+        if self._stepping_optimizer is not None:
             raise ConfigError(
                 "Swarm already counts the steps of the optimizer that it was given: "
-                "leave out swarm.step(), or that optimizer"
+                "leave out swarm.step(), or write Swarm(invite, model, [optimizer])"
             )
-        self._model.checkpoints.undo_checkpoints()
-        self._note_step(num_tokens)
+        self._end_step(num_tokens)
 
     def skip_step(self) -> None:
         """Notes a step that a `GradScaler` has skipped. It does not count as trained.
 
-        Call it instead of `step`, on every rank. `Swarm` calls it for a fused optimizer that it
-        was given, and `SwarmCallback` for any.
+        Call it instead of `step`, on every rank. `Swarm` calls it for a single optimizer that
+        is fused, and `SwarmCallback` for any.
 
         Raises:
             TrainingError: Too many steps in a row were skipped.
         """
-        if self._session.ending is not None or self._open_step is not None:
-            return
-        self._counter.skip_step()
-        if not self._batch.is_open:
+        if self._session.ending is None:
+            self._counter.skip_step()
             self._wait_for_step()
 
     def evaluate(self, evaluate: Callable[[], float]) -> None:
@@ -548,7 +541,6 @@ class Swarm:
             evaluate: Returns the model's loss on held-out data. While it runs, the model holds the
                 run's weights.
         """
-        self._complete_step()
         self._evaluations.evaluate(evaluate)
 
     # Internals.
@@ -598,7 +590,7 @@ class Swarm:
                 "call of swarm.batches. For a loop over epochs, write "
                 "Swarm(..., total_steps=epochs * len(loader)), and create the run again"
             )
-        if not self._last_step.has_warned:
+        if not self._has_warned_of_end:
             warnings.warn(f"no further batches are trained on: {self.reason}", stacklevel=3)
 
     def _declare_loader(self, loader: object, num_steps: int | None, batches_per_step: int) -> None:
@@ -610,7 +602,13 @@ class Swarm:
         self._figures.update(num_rows=self._figures.stats.num_rows or num_rows)
 
     def _follow_run(
-        self, cursor: BatchCursor, loader: Iterable[Batch], batches_per_step: int, *, repeats: bool
+        self,
+        cursor: BatchCursor,
+        loader: Iterable[Batch],
+        watch: StepWatch,
+        steps_per_epoch: int | None,
+        *,
+        repeats: bool,
     ) -> Iterator[Batch]:
         """Yields the batches of `next_step` until the training is over, or else for one pass."""
         cursor.open(loader)
@@ -619,23 +617,31 @@ class Swarm:
         if self._session.is_sync and not is_private:
             seed = shuffling_seed(loader, self.seed, self._session.channel.ranks.rank)
         num_batches = length_of(loader)
+        num_used = num_batches or 0
+        if steps_per_epoch is not None:  # the loop may drop the remainder
+            num_used = min(num_used, steps_per_epoch * watch.batches_per_step)
 
         while not self.is_over:
             if cursor.step_offset != self._session.pace.step_offset:
                 cursor.step_offset = self._session.pace.step_offset
-                self._seek(cursor, loader, batches_per_step, repeats=repeats)
+                self._seek(loader, watch, steps_per_epoch, repeats=repeats)
             self._announce_further_pass(cursor)
             epoch = cursor.epoch
             for batch in cursor.rest_of_pass(seed):
                 if num_batches and self._session.is_sync:
-                    num_trained = (self._num_trained_steps + 1) * batches_per_step
+                    num_trained = (self._num_trained_steps + 1) * watch.batches_per_step
                     self._figures.update(epochs=num_trained / num_batches)
                 elif num_batches:
                     self._figures.update(epochs=cursor.epoch + cursor.index / num_batches)
                 yield batch
-                num_left = (num_batches or 0) - cursor.index
+                num_left = num_used - cursor.index
                 if self.is_over and self._has_made_all_steps and num_left > 0 and not repeats:
-                    self._last_step.warn_of_lost_batches(num_left, self._sliced_steps or 0)
+                    self._warn_of_end(
+                        f"the last {num_left} batches of this pass are left out, because the loop "
+                        f"has made the {self._sliced_steps} steps that it has declared. "
+                        f"{TOTAL_ADVICE}. If you mean to end here, give swarm.batches num_steps; "
+                        "if the loop drops the rest of each epoch, give it steps_per_epoch"
+                    )
                 if self.is_over or cursor.step_offset != self._session.pace.step_offset:
                     break
             else:
@@ -646,18 +652,33 @@ class Swarm:
                     return
 
     def _seek(
-        self, cursor: BatchCursor, loader: object, batches_per_step: int, *, repeats: bool
+        self, loader: object, watch: StepWatch, steps_per_epoch: int | None, *, repeats: bool
     ) -> None:
-        total = self._sliced_steps
-        num_batches = self._next_step * batches_per_step
-        advice = ""
-        if total and not repeats:  # its own passes make up one budget
-            num_batches = batches_before(self._next_step % total, total, loader, batches_per_step)
-            advice = f". {EPOCHS_ADVICE}"
-        cursor.seek(num_batches)
+        """Moves the cursor to the recorded position of `next_step`, or else to the declared one."""
+        step = self._next_step
+        notice = ""
+        if self._sliced_steps and not repeats:  # the loop's epochs make up one budget
+            step %= self._sliced_steps
+            notice = f". {EPOCHS_ADVICE}"
+        position = self._positions.read(self._next_step) if self._positions and step else None
+        declared = step * watch.batches_per_step
+        if position is None and not repeats:
+            epoch_batches = length_of(loader)
+            position = declared_position(
+                step, epoch_batches, watch.batches_per_step, steps_per_epoch
+            )
+        elif position is None:
+            position = declared
+        elif position > declared:
+            notice += (
+                f". {position - declared} of the skipped batches had no step. That is normal after "
+                "a warm-up, overflows or dropped remainders. To prefetch, do so inside the loader"
+            )
+        self._batch_cursor.seek(position)
+        watch.num_pending = 0
         self._tell(
             f"the run goes on at this peer's step {self._next_step}, "
-            f"so the loop skips to its batch {num_batches}{advice}"
+            f"so the loop skips to its batch {position}{notice}"
         )
 
     def _announce_further_pass(self, cursor: BatchCursor) -> None:
@@ -688,104 +709,112 @@ class Swarm:
         model = self._model.model
         handle = model.register_forward_pre_hook(self._counter.hook, with_kwargs=True)
         self._hooks.enter_context(hidden_hooks(model, [handle]))
-        self._hooks.enter_context(self._optimizers.watching())
-        self._model.checkpoints.register(self._hooks)
-
-    def _check_masters(self, optimizer: Optimizer) -> None:
-        if self._copies.is_watching:
-            self._copies.check_masters(optimizer, is_named=optimizer is self._optimizers.given)
-
-    def _before_optimizer_step(self) -> None:
-        self._model.checkpoints.undo_checkpoints()
-        self._copies.before_step()
-        if not self._batch.is_open and self._open_step is None:
-            self._last_step.look_for_writes()
+        self._hooks.enter_context(self._model.writes.recording_loads(model))
+        if optimizer := self._stepping_optimizer:
+            self._hooks.enter_context(calling_after_steps(optimizer, self._after_optimizer_step))
 
     def _after_optimizer_step(self, optimizer: Optimizer) -> None:
-        self._copies.after_step(self._optimizers)
-        if not self._batch.is_open and not self._optimizers.is_given_or_successor(optimizer):
-            self._model.checkpoints.remember_weights()
-        elif has_overflowed(optimizer):
+        if has_overflowed(optimizer):
             self.skip_step()
         else:
-            self.log({"learning_rate": optimizer.param_groups[0].get("lr") or 0.0})
-            self._note_step()
+            self._end_step()
 
-    def _note_step(self, num_tokens: int | None = None) -> None:
-        """Inside a batch, the step is complete only when the loop asks for the next one.
-
-        Until then another optimizer may follow, whose backward pass needs the weights as they are.
-        """
-        self._model.checkpoints.remember_weights()
+    def _end_step(self, num_tokens: int | None = None) -> None:
+        """Counts a step, records its position in the data, and serves the sidecar."""
         session = self._session
-        if session.stop is None and (session.ending is not None or session.end_reason):
-            declared_steps = self._sliced_steps if self._has_made_all_steps else None
-            self._last_step.warn_of_lost_step(self.reason, declared_steps)
+        if session.stop is None and self.is_over:
+            self._warn_of_lost_step()
         if session.ending is not None:
             return
+        self._model.writes.check_loads()
+        if self._lacks_total:
+            raise ConfigError(
+                "this run cuts each peer's steps into slices, so it needs their number: write "
+                "Swarm(..., total_steps=N), or loop over swarm.batches(loader, num_steps=N)"
+            )
         if self._followed_offset not in (None, session.pace.step_offset):
             self._followed_offset = session.pace.step_offset
             self._tell(
                 f"the run goes on at this peer's step {self._next_step} of {self._sliced_steps}. "
                 "If the loop counts its own steps, begin at swarm.next_step, with that step's rows"
             )
-        if not (self._batch.is_open and self._batch.has_stepped):
-            self._complete_step()  # that of a batch which the loop has left with `break`
-            self._open_step = _OpenStep()
-            self._batch.has_stepped = True
-        if self._open_step is not None and num_tokens is not None:
-            self._open_step.num_tokens = num_tokens
-        self._last_step.note_update()
-        if not self._batch.is_open:
-            self._complete_step(has_had_time_to_write=False)
-        elif self._has_made_all_steps and self._last_step.is_step_whole:
-            self._complete_step()
-
-    def _complete_step(self, *, has_had_time_to_write: bool = True) -> None:
-        """Counts the open step, if there is one, and serves the sidecar."""
-        step = self._open_step
-        self._open_step = None
-        if step is None or self._session.ending is not None:
-            return
-        if self._lacks_total:
-            raise ConfigError(
-                "this run cuts each peer's steps into slices, so it needs their number: write "
-                "Swarm(..., total_steps=N), or loop over swarm.batches(loader, num_steps=N)"
-            )
-        if has_had_time_to_write:
-            self._last_step.look_for_writes()
-        self._counter.count_step(self._session.channel.ranks.num_ranks, step.num_tokens)
+        if optimizer := next(iter(self._model.optimizers), None):
+            self.log({"learning_rate": optimizer.param_groups[0].get("lr") or 0.0})
+        self._copies.after_step()
+        self._counter.count_step(session.channel.ranks.num_ranks, num_tokens)
+        if self._step_watch is not None:
+            self._record_position(self._step_watch)  # before the step can be delivered
+            self._step_watch.end_step(is_sync=session.is_sync)
         if self._steps_per_epoch is not None:
             self._figures.update(epochs=self._num_trained_steps / self._steps_per_epoch)
-        if self._session.channel.is_open:
+        if session.channel.is_open:
             with activity.step("waiting for the round"):
-                self._session.after_step(self._counter.num_steps)
+                session.after_step(self._counter.num_steps)
         self._copies.is_watching &= self.num_rounds == self._first_round
-        self._last_step.end_step(has_run_ended=self._session.ending is not None)
+        self._copies.before_step()
+        self._model.writes.sample_after_step(is_last=self.is_over)
 
-    def _has_uncounted_training(self) -> bool:
-        """Returns whether the loop has changed the weights, although no step was ever counted."""
-        if self.num_steps or self.is_over:
-            return False
-        self._model.checkpoints.undo_checkpoints()
-        has_trained = self._optimizers.has_stepped or self._model.checkpoints.is_written()
-        return self._session.channel.ranks.is_true_on_any(has_trained)
-
-    def _check_no_updates_by_hand(self) -> None:
-        """Raises ConfigError after the first batch of a loop that lacks its `swarm.step()`."""
-        if self.num_steps or any(self._optimizers):
+    def _record_position(self, watch: StepWatch) -> None:
+        cursor = self._batch_cursor
+        if self._positions is None or cursor.step_offset != self._session.pace.step_offset:
             return
-        if self._session.channel.ranks.is_true_on_any(self._model.checkpoints.is_written_by_hand()):
-            raise ConfigError(UNCOUNTED_STEPS)
+        self._positions.write(self._next_step, cursor.position)
+        # A step on the first batches of an epoch has left out the remainder of the epoch before.
+        num_surplus = watch.num_pending - watch.batches_per_step
+        if cursor.index == watch.batches_per_step and 0 < num_surplus < watch.batches_per_step:
+            self._positions.write(self._next_step - 1, cursor.num_earlier)
 
-    def _check_has_trained(self) -> None:
-        """A sync run would spend all its rounds on the empty slices of a loop without steps."""
-        is_awaited = self._session.is_sync and self._waits_for_others and not self.is_over
-        if not is_awaited or self.num_steps or self._counter.num_skipped_steps:
-            return
-        if self._has_uncounted_training():
+    def _warn_of_lost_step(self) -> None:
+        advice = "End the loop when swarm.is_over is true, or loop over swarm.batches"
+        if self._has_made_all_steps:
+            advice = (
+                f"This loop makes more than the {self._sliced_steps} steps that it has declared. "
+                f"{TOTAL_ADVICE}"
+            )
+        self._warn_of_end(
+            f"the run is over ({self.reason}), so this step and all further ones are lost. {advice}"
+        )
+
+    def _warn_of_end(self, message: str) -> None:
+        """Warns once that the loop has outlasted the run."""
+        if not self._has_warned_of_end:
+            self._has_warned_of_end = True
+            warnings.warn(message, stacklevel=4)
+
+    def _has_uncounted_writes(self) -> bool:
+        """Returns whether this rank's weights have changed since the last step or exchange."""
+        return bool(self._model.writes.sample.find_changed())
+
+    def _check_uncounted_writes(self) -> None:
+        """Reports batches that change the weights without a step.
+
+        Raises:
+            ConfigError: The loop has no single optimizer, and has never called `step`.
+        """
+        self._model.writes.check_loads()
+        has_written = self._has_uncounted_writes()
+        lacks_step_call = not self.num_steps and self._stepping_optimizer is None
+        if lacks_step_call and self._session.channel.ranks.is_true_on_any(has_written):
             raise ConfigError(UNCOUNTED_STEPS)
-        if not self._next_step and self._sliced_steps is not None:
+        if has_written:
+            warnings.warn(UNCOUNTED_STEPS, stacklevel=3)
+
+    def _check_last_writes(self) -> None:
+        """Reports writes after the last step, and a loop that has ended without any step."""
+        if self._session.ending is None:
+            self._model.writes.check_loads()
+        lacks_steps = not (self.num_steps or self._counter.num_skipped_steps or self.is_over)
+        if self._session.channel.ranks.is_true_on_any(self._has_uncounted_writes()):
+            if lacks_steps:
+                raise ConfigError(UNCOUNTED_STEPS)
+            self._warn_of_end(
+                "the loop has changed the weights after the last step that Swarm has counted, and "
+                f"the run's last weights replace them. {STEP_ADVICE}. Make other changes after "
+                "the block"
+            )
+        # A sync run would spend all its rounds on the empty slices of a loop without steps.
+        is_awaited = self._waits_for_others and self._sliced_steps is not None
+        if lacks_steps and is_awaited and not self._next_step:
             raise ConfigError(f"the loop has ended without a step. {NO_BATCHES_ADVICE}")
 
     def _check_owed_steps(self) -> None:
@@ -826,7 +855,6 @@ class Swarm:
 
     def _close(self, timeout_s: float | None) -> None:
         self._hooks.close()
-        self._open_step = None
         with activity.step("leaving the run"):
             self._session.close(timeout_s)
 

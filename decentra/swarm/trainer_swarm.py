@@ -134,4 +134,4 @@ class TrainerSwarm(Swarm):
 
     def begin_step(self) -> None:
         """A `Trainer` cannot be stopped between two steps, so it may lose one without a warning."""
-        self._last_step.has_warned |= self.is_over
+        self._has_warned_of_end |= self.is_over

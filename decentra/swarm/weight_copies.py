@@ -10,7 +10,7 @@ Shapes: K sampled values.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import ceil
 
 import torch
@@ -28,16 +28,18 @@ MAX_WATCHED_STEPS = 32  # of the first round; Lookahead makes its copy after fiv
 
 
 class WeightCopyWatch:
-    """Compares optimizers with the weights before and after their first steps.
+    """Compares the optimizers' tensors with the weights during the first steps.
 
     Args:
         shared: The model's shared tensors, before it gets the run's values.
+        optimizers: The optimizers that were passed to `Swarm`.
 
     Attributes:
         is_watching: Clear it at the end of the first round.
     """
 
-    def __init__(self, shared: Mapping[str, SharedTensor]) -> None:
+    def __init__(self, shared: Mapping[str, SharedTensor], optimizers: Sequence[Optimizer]) -> None:
+        self._optimizers = optimizers
         self.is_watching = True
         self._own_ids = {id(entry.tensor) for entry in shared.values()}
         trained = [
@@ -48,40 +50,27 @@ class WeightCopyWatch:
         self._at_creation = self._sample_all()
         self._before_step = self._at_creation
         self._num_steps = 0
-        self._has_warned = False
 
     def before_step(self) -> None:
-        """Call it before each step of an optimizer of the model."""
+        """Samples the weights that the next step begins with."""
         if self.is_watching:
             self._before_step = self._sample_all()
 
-    def after_step(self, optimizers: Iterable[Optimizer]) -> None:
-        """Looks at the state of the model's optimizers."""
-        if not self.is_watching:
-            return
+    def after_step(self) -> None:
+        """Warns if an optimizer's state or master weights equal the model's weights."""
         self._num_steps += 1
-        self.is_watching = self._num_steps < MAX_WATCHED_STEPS
-        for optimizer in optimizers:
-            if isinstance(optimizer, ASGD):  # it only keeps an average, which no step reads
-                continue
+        self.is_watching &= self._num_steps <= MAX_WATCHED_STEPS
+        for optimizer in self._optimizers if self.is_watching else ():
+            trained = list(_tensors_in(optimizer.param_groups))
+            others = [each for each in trained if id(each) not in self._own_ids]
+            has_own = len(others) < len(trained)  # then the others may be a second model
             for index, entry in enumerate(self._sampled):
-                self._compare(optimizer, index, _tensors_in(optimizer.state.get(entry.tensor)))
-
-    def check_masters(self, optimizer: Optimizer, *, is_named: bool) -> None:
-        """Looks at what an optimizer trains beside the model, before its first step.
-
-        Args:
-            optimizer: Any optimizer of this process.
-            is_named: It was given to `Swarm`. Any other may train a model of its own, which began
-                as a copy; so there, only a copy in another dtype counts.
-        """
-        trained = list(_tensors_in(optimizer.param_groups))
-        others = [each for each in trained if id(each) not in self._own_ids]
-        has_own = len(others) < len(trained)
-        for index, entry in enumerate(self._sampled):
-            dtype = entry.tensor.dtype
-            masters = [each for each in others if (is_named and not has_own) or each.dtype != dtype]
-            self._compare(optimizer, index, masters)
+                copies = [
+                    each for each in others if not has_own or each.dtype != entry.tensor.dtype
+                ]
+                if not isinstance(optimizer, ASGD):  # it only keeps an average, which no step reads
+                    copies += _tensors_in(optimizer.state.get(entry.tensor))
+                self._compare(optimizer, index, copies)
 
     def _compare(self, optimizer: Optimizer, index: int, candidates: Iterable[Tensor]) -> None:
         parameter = self._sampled[index].tensor
@@ -91,20 +80,16 @@ class WeightCopyWatch:
             copy_K = _sample(candidate).to(parameter.dtype)
             known = (self._at_creation[index], self._before_step[index], _sample(parameter))
             is_copy = any(torch.equal(copy_K, weights_K.to(copy_K)) for weights_K in known)
-            if is_copy and copy_K.diff().any():  # zeros, or a count of steps, match by chance
-                self._warn(optimizer)
-
-    def _warn(self, optimizer: Optimizer) -> None:
-        if not self._has_warned:
-            warnings.warn(
-                f"{type(optimizer).__name__} keeps its own copy of the weights, which the run does "
-                "not move. If it computes the weights from that copy, its steps undo each round. "
-                "Use an optimizer that updates the model's weights in place, such as AdamW or SGD; "
-                "for 16 bits, keep the weights in fp32 and use torch.autocast",
-                stacklevel=2,
-            )
-        self.is_watching = False
-        self._has_warned = True
+            is_constant = not copy_K.diff().any()  # zeros, or a count of steps, match by chance
+            if is_copy and not is_constant and self.is_watching:
+                self.is_watching = False
+                warnings.warn(
+                    f"{type(optimizer).__name__} keeps its own copy of the weights, which the run "
+                    "does not move. If it computes the weights from that copy, its steps undo each "
+                    "round. Use an optimizer that updates the model's weights in place, such as "
+                    "AdamW or SGD; for 16 bits, keep the weights in fp32 and use torch.autocast",
+                    stacklevel=2,
+                )
 
     def _sample_all(self) -> list[Tensor]:
         return [_sample(entry.tensor) for entry in self._sampled]

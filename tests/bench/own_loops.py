@@ -227,9 +227,8 @@ def time_steps(
 ) -> float:
     """Returns the time of a step, in forward and backward passes of `reference`.
 
-    Such a pass follows each step, so a drift of the machine's speed cancels out. It has no
-    optimizer, because torch's global step hooks would slow that down too. The result is the
-    median over blocks of steps, which includes work that only some steps do.
+    Such a pass follows each step, so a drift of the machine's speed cancels out. The result is
+    the median over blocks of steps, which includes work that only some steps do.
     """
     iterator = iter(batches)
     ratios = []

@@ -50,7 +50,7 @@ class LoopPlan:
         update: How it changes the weights; one of `UPDATES`.
         source: How it gets its batches; one of `SOURCES`. The last is without `swarm.batches`.
         batches_per_step: The batches whose gradients it accumulates.
-        names_optimizer: It gives `Swarm` its optimizer, where the guide allows that.
+        names_optimizer: It gives `Swarm` its optimizers, unless it replaces them.
         evaluates: It calls `swarm.evaluate` before the loop and after each step.
         prunes: It sets weights to zero after each step.
     """
@@ -63,15 +63,8 @@ class LoopPlan:
     prunes: bool = False
 
     @property
-    def gives_optimizer(self) -> bool:
-        is_outside = self.source == "plain_loader"
-        needs_own_count = self.update == "by_hand" or (is_outside and self.update == "gan")
-        return self.names_optimizer and not needs_own_count
-
-    @property
-    def calls_step(self) -> bool:
-        is_outside = self.source == "plain_loader"
-        return self.update == "by_hand" or (is_outside and not self.gives_optimizer)
+    def gives_optimizers(self) -> bool:
+        return self.names_optimizer and self.update not in ("by_hand", "new_optimizer_each_epoch")
 
     @property
     def updates_per_step(self) -> int:
@@ -79,9 +72,7 @@ class LoopPlan:
 
     @property
     def total_steps(self) -> int:
-        num_steps = NUM_EPOCHS * NUM_BATCHES // self.batches_per_step
-        counts_each_update = self.source == "plain_loader" and self.gives_optimizer
-        return num_steps * self.updates_per_step if counts_each_update else num_steps
+        return NUM_EPOCHS * NUM_BATCHES // self.batches_per_step
 
 
 class DrawnLoop:
@@ -99,10 +90,14 @@ class DrawnLoop:
         self.model = model
         self.peer = peer
         self._make_optimizers()
+        has_teacher = any(isinstance(module, Teacher) for module in model.modules())
+        is_plain = plan.update == "one_optimizer" and not plan.prunes and not has_teacher
+        self._calls_step = not (is_plain and plan.gives_optimizers)
+        optimizers = self.optimizers if self._calls_step else self.optimizers[0]
         self.swarm = swarm_class(
             invite,
             model,
-            self.optimizers[0] if plan.gives_optimizer else None,
+            optimizers if plan.gives_optimizers else None,
             parameters=model.parameters_to_share(),
             name=f"peer{peer}",
             total_steps=None if plan.source == "one_call" else plan.total_steps,
@@ -173,7 +168,7 @@ class DrawnLoop:
                     module.weight.lerp_(self.model.stem.weight, 0.1)
             if self.plan.prunes:
                 self.model.stem.weight[0] = 0.0
-        if self.plan.calls_step:
+        if self._calls_step:
             self.swarm.step()
         self._evaluate()
 

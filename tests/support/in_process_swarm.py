@@ -120,12 +120,16 @@ async def connect(loop: InProcessSwarm) -> TrainerProxy:
 async def start_training(
     proxy: TrainerProxy, layout: Layout, weights: Mapping[FragmentId, Tensor] | None = None
 ) -> None:
-    """Lets the loop train all fragments, from these weights or else from those that it has."""
+    """Lets the loop train all fragments, from these weights or else from those that it has.
+
+    The folder of the run serves as the peer's state directory.
+    """
 
     async def fetch_frozen() -> Path:
         return _frozen_files[layout.unshared]
 
-    proxy.start(layout, seed=1)
+    run_folder = _frozen_files[layout.unshared].parent
+    proxy.start(layout, seed=1, state_dir=str(run_folder))
     await proxy.provide_frozen(fetch_frozen)
     await proxy.set_trained(frozenset(fragment.id for fragment in layout.fragments))
     for fragment, values_N in (weights or {}).items():

@@ -43,9 +43,6 @@ class ChangeWatch:
         self._count_values = count_values
         self.remember()
 
-    def __len__(self) -> int:
-        return len(self._tensors)
-
     def remember(self) -> None:
         """Takes new samples. They stay on their device, so this does not wait for a GPU."""
         self._samples = {name: self._sample(entry) for name, entry in self._tensors.items()}

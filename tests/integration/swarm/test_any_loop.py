@@ -152,17 +152,23 @@ async def test_a_second_epoch_after_the_last_round_gets_the_line_to_write(tmp_pa
         await run_alone(tmp_path, model, swarm, train, num_steps=3)
 
 
+@pytest.mark.parametrize("uses_optimizer", [True, False])
 @pytest.mark.parametrize("uses_batches", [True, False])
 @in_event_loop
 async def test_a_loop_whose_steps_nobody_counts_gets_the_line_to_write(
-    tmp_path: Path, uses_batches: bool
+    tmp_path: Path, uses_batches: bool, uses_optimizer: bool
 ) -> None:
     model = one_weight()
     swarm = InProcessSwarm("", model, total_steps=3)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    model.weight.grad = -torch.ones(1, 1)
 
     def train() -> None:
         for _ in swarm.batches(range(3)) if uses_batches else range(3):
-            model.weight.data += 1
+            if uses_optimizer:
+                optimizer.step()
+            else:
+                model.weight.data += 1
 
     with pytest.raises(ConfigError, match=r"counted no step.*swarm\.step\(\)"):
         await run_alone(tmp_path, model, swarm, train)

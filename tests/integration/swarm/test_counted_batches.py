@@ -27,7 +27,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from decentra.errors import ConfigError
-from decentra.swarm.batches import batches_before
+from decentra.swarm.positions import declared_position
 from tests.support.in_process_swarm import (
     DENSE,
     InProcessSwarm,
@@ -225,8 +225,7 @@ def test_each_batch_counts_once_or_a_message_names_it(plan: CountingPlan) -> Non
     if has_right_total and (plan.kind in FOLLOWING_KINDS or not plan.has_crash):
         assert is_exact
         assert not played.complaints
-        is_only_step = plan.declared_steps == played.num_skipped_steps + 1  # see `LastStepWatch`
-        assert played.has_last_weights or is_only_step
+        assert played.has_last_weights
     elif not played.num_skipped_steps:
         assert is_exact or played.complaints
     else:
@@ -258,12 +257,15 @@ def test_a_wrong_total_gets_one_warning(kind: str, miscount: int, message: str) 
 
 
 async def warnings_of(
-    folder: Path, train: Callable[[InProcessSwarm, nn.Module, Callable[[], None]], None]
+    folder: Path,
+    train: Callable[[InProcessSwarm, nn.Module, Callable[[], None]], None],
+    *,
+    calls_step: bool = False,
 ) -> list[str]:
     """Runs a loop of three steps."""
     model = one_weight()
     optimizer = torch.optim.SGD(model.parameters())
-    swarm = InProcessSwarm("", model, optimizer, total_steps=3)
+    swarm = InProcessSwarm("", model, [optimizer] if calls_step else optimizer, total_steps=3)
     step = partial(idle_step, model, optimizer)
     with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
         await run_alone(folder, model, swarm, partial(train, swarm, model, step), num_steps=3)
@@ -308,14 +310,37 @@ async def test_the_last_batch_may_have_more_updates_than_the_one_before(tmp_path
             if number % 2 == 0:  # as for the generator of a WGAN
                 assert not swarm.is_over
                 step()
+            swarm.step()
         assert swarm.is_over
+
+    assert not await warnings_of(tmp_path, train, calls_step=True)
+
+
+@in_event_loop
+async def test_a_second_step_on_a_batch_gets_the_line_to_write(tmp_path: Path) -> None:
+    def train(swarm: InProcessSwarm, _model: nn.Module, step: Callable[[], None]) -> None:
+        for number in swarm.batches(range(2)):
+            step()
+            if number == 0:
+                step()
+
+    (message,) = await warnings_of(tmp_path, train)
+    assert "Swarm(invite, model, [optimizer])" in message
+
+
+@in_event_loop
+async def test_a_declared_remainder_is_dropped_without_a_warning(tmp_path: Path) -> None:
+    def train(swarm: InProcessSwarm, _model: nn.Module, step: Callable[[], None]) -> None:
+        for number in swarm.batches(range(7), batches_per_step=2, steps_per_epoch=3):
+            if number % 2:
+                step()
 
     assert not await warnings_of(tmp_path, train)
 
 
-@pytest.mark.parametrize(("total_steps", "num_batches"), [(33, 23), (30, 25), (31, 24)])
-def test_the_total_shows_where_an_epoch_ends(total_steps: int, num_batches: int) -> None:
-    assert batches_before(12, total_steps, range(21), batches_per_step=2) == num_batches
+@pytest.mark.parametrize(("steps_per_epoch", "num_batches"), [(11, 23), (10, 25)])
+def test_a_declaration_shows_where_an_epoch_ends(steps_per_epoch: int, num_batches: int) -> None:
+    assert declared_position(12, 21, 2, steps_per_epoch) == num_batches
 
 
 @in_event_loop
@@ -326,4 +351,20 @@ async def test_a_write_after_the_end_is_named(tmp_path: Path) -> None:
         model.weight.data += 1
 
     (message,) = await warnings_of(tmp_path, train)
-    assert "changed the weights after the run's end" in message
+    assert "changed the weights after the last step" in message
+
+
+@pytest.mark.parametrize("calls_step", [False, True])
+@in_event_loop
+async def test_writes_after_each_update_need_a_call_of_step(
+    tmp_path: Path, calls_step: bool
+) -> None:
+    def train(swarm: InProcessSwarm, model: nn.Module, step: Callable[[], None]) -> None:
+        for _ in swarm.batches(range(3)):
+            step()
+            model.weight.data += 1
+            if calls_step:
+                swarm.step()
+
+    messages = await warnings_of(tmp_path, train, calls_step=calls_step)
+    assert ["call swarm.step()" in each for each in messages] == ([] if calls_step else [True])

@@ -74,9 +74,10 @@ async def test_a_copy_in_the_state_gets_one_warning(
 async def test_master_weights_get_one_warning(tmp_path: Path) -> None:
     model = make_model()
     masters: list[Tensor] = [each.detach().double().requires_grad_() for each in model.parameters()]
+    optimizer = torch.optim.SGD(masters)
     with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
-        async with paired(model, layout_of(model, tmp_path)):
-            await in_thread(torch.optim.SGD(masters).step)
+        async with paired(model, layout_of(model, tmp_path), optimizer):
+            await in_thread(optimizer.step)
     assert ["its own copy" in str(each.message) for each in caught] == [True]
 
 

@@ -161,7 +161,7 @@ async def test_a_loop_without_a_total_is_refused_in_a_run_with_epochs(tmp_path: 
             await in_thread(pair.step)
 
 
-@pytest.mark.filterwarnings("ignore:.*(are lost|is lost)")
+@pytest.mark.filterwarnings("ignore:.*(are lost|replace them)")
 @in_event_loop
 async def test_a_loop_that_trains_past_the_end_still_gets_the_last_weights(tmp_path: Path) -> None:
     model = one_weight()
@@ -206,25 +206,15 @@ def test_finish_without_join_returns() -> None:
 
 
 @in_event_loop
-async def test_training_without_counted_steps_is_exchanged_at_the_end(tmp_path: Path) -> None:
+async def test_training_without_counted_steps_is_an_error_at_the_end(tmp_path: Path) -> None:
     model = one_weight()
     loop = InProcessSwarm("", model)
-    async with joined(loop, layout_of(model, tmp_path)) as proxy:
+    async with joined(loop, layout_of(model, tmp_path)):
         (-model(torch.ones(3, 1)).sum()).backward()
         torch.optim.SGD(model.parameters(), lr=1.0).step()
-        trained_weight = model.weight.item()
-
-        async def finish() -> None:
-            finishing = in_thread(loop.finish)
-            snapshot = await snapshot_of(proxy, DENSE)
-            assert snapshot.num_tokens == 3
-            assert snapshot.live_N.item() == trained_weight
-            await proxy.stop({DENSE: torch.tensor([7.0])}, {"reason": "it was long enough"})
-            await finishing
-
-        with pytest.warns(UserWarning, match=r"call swarm\.step"):
-            await finish()
-        assert model.weight.item() == 7.0
+        with pytest.raises(ConfigError, match=r"call swarm\.step"):
+            await in_thread(loop.finish)
+        assert model.weight.item() == 4.0, "the script still has its training"
 
 
 @pytest.mark.filterwarnings("ignore:.*further ones are lost")

@@ -15,7 +15,12 @@ from torch.utils.data import DataLoader
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from decentra.errors import ConfigError
+from decentra.ids import RunId
 from decentra.ipc.messages import Pace
+from decentra.peer.state_dir import bind_to_run
+from decentra.protocol.auth.invite import Invite
+from decentra.runtime.ranks import Ranks
+from decentra.swarm.positions import PositionFile
 from decentra.swarm.resuming import resume_rows, resume_schedule
 from tests.support.in_process_swarm import (
     Pair,
@@ -27,6 +32,7 @@ from tests.support.in_process_swarm import (
 )
 
 NUM_ROWS = 10
+EPOCH = range(75)
 
 
 class Stream:
@@ -85,8 +91,105 @@ async def test_batches_that_cannot_be_found_are_refused(tmp_path: Path) -> None:
         await move_to(pair, 2)
         with pytest.raises(ConfigError, match="an iterator cannot"):
             await train(pair, batches, 1)
-        with pytest.raises(ConfigError, match="batches_per_step=2"):
+        with pytest.warns(match="batches_per_step=2"):
             await train(pair, pair.loop.batches(range(30), 15), 5)
+
+
+async def rows_of_epochs(
+    pair: Pair, num_steps: int, remainder: str = "drop", **declarations: int
+) -> list[int]:
+    """Makes steps of 8 batches in 10 epochs of 75, and returns the number of each batch drawn."""
+    drawn = []
+    last_step = pair.loop.num_steps + num_steps
+
+    def run() -> None:
+        num_pending = 0
+        for epoch in range(10):
+            for row in pair.loop.batches(EPOCH, batches_per_step=8, **declarations):
+                drawn.append(epoch * len(EPOCH) + row)
+                num_pending += 1
+                if num_pending == 8 or (remainder == "step" and row == EPOCH[-1]):
+                    pair.step()
+                    num_pending = 0
+                if pair.loop.num_steps == last_step:
+                    return
+            if remainder == "drop":
+                num_pending = 0
+
+    await in_thread(run)
+    return drawn
+
+
+# 90 steps are also 9 epochs of 10, so the total does not show what happens to the remainder.
+@pytest.mark.parametrize(
+    ("remainder", "num_made", "first_batch"),
+    [
+        ("drop", 47, 375),
+        ("drop", 45, 372),  # it ended before it drew the three batches that it drops
+        ("step", 47, 340),
+        ("carry", 47, 360),
+    ],
+)
+@in_event_loop
+async def test_a_restart_resumes_at_the_recorded_batch(
+    tmp_path: Path, remainder: str, num_made: int, first_batch: int
+) -> None:
+    layout = layout_of(one_weight(), tmp_path)
+    async with paired(one_weight(), layout, total_steps=90) as pair:
+        await move_to(pair, 0)
+        await rows_of_epochs(pair, num_made, remainder)
+    async with paired(one_weight(), layout, total_steps=90) as pair:
+        await move_to(pair, 45)
+        drawn = await rows_of_epochs(pair, 1, remainder)
+    assert drawn[0] == first_batch
+    assert remainder != "drop" or drawn[-8:] == list(range(375, 383))
+
+
+@in_event_loop
+async def test_a_step_without_a_record_needs_the_steps_of_an_epoch(tmp_path: Path) -> None:
+    layout = layout_of(one_weight(), tmp_path)
+    async with paired(one_weight(), layout, total_steps=90) as pair:
+        await move_to(pair, 45)
+        with pytest.raises(ConfigError, match=r"steps_per_epoch=10\) .* steps_per_epoch=9 "):
+            await rows_of_epochs(pair, 1)
+    async with paired(one_weight(), layout, total_steps=90) as pair:
+        await move_to(pair, 45)
+        assert await rows_of_epochs(pair, 1, steps_per_epoch=9) == list(range(375, 383))
+
+
+@pytest.mark.parametrize(("next_run", "position"), [("a", 375), ("b", None)])
+def test_a_state_directory_keeps_only_the_positions_of_its_run(
+    tmp_path: Path, next_run: str, position: int | None
+) -> None:
+    bind_to_run(tmp_path, Invite(RunId("a" * 64), bytes(32)), is_chosen_by_user=True)
+    PositionFile(tmp_path, "name", Ranks()).write(45, 375)
+    bind_to_run(tmp_path, Invite(RunId(next_run * 64), bytes(32)), is_chosen_by_user=True)
+    assert PositionFile(tmp_path, "name", Ranks()).read(45) == position
+
+
+@in_event_loop
+async def test_an_async_loop_skips_no_batch_after_a_restart(tmp_path: Path) -> None:
+    layout = layout_of(one_weight(), tmp_path)
+    for _ in range(2):
+        async with paired(one_weight(), layout, total_steps=90) as pair:
+            assert await rows_of_epochs(pair, 46) == list(range(383))
+
+
+@in_event_loop
+async def test_a_restart_skips_a_warm_up_and_says_so(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    layout = layout_of(one_weight(), tmp_path)
+    async with paired(one_weight(), layout) as pair:
+        await move_to(pair, 0)
+        batches = pair.loop.batches(range(99), 15, batches_per_step=2)
+        await in_thread(list, islice(batches, 20))
+        await train(pair, batches, 4)
+    async with paired(one_weight(), layout) as pair:
+        await move_to(pair, 3)
+        batches = pair.loop.batches(range(99), 15, batches_per_step=2)
+        assert await train(pair, batches, 1) == [26, 27]
+    assert "20 of the skipped batches had no step" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("wrap", [list, iter])

@@ -1,7 +1,8 @@
-"""What a loop writes into its weights is its training. Only a loaded checkpoint is taken back."""
+"""What a loop writes into its weights is its training. A loaded checkpoint is an error."""
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import io
 import warnings
@@ -14,14 +15,17 @@ import torch
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
+from decentra.errors import ConfigError
 from tests.support.in_process_swarm import (
+    DENSE,
     InProcessSwarm,
-    idle_step,
     in_event_loop,
     in_thread,
     joined,
     layout_of,
+    one_weight,
     paired,
+    snapshot_of,
     step_until,
 )
 
@@ -47,64 +51,67 @@ def copy_other(module: nn.Module) -> None:
 
 @pytest.mark.parametrize("part", ["", "online", "online.0"])
 @in_event_loop
-async def test_a_checkpoint_is_taken_back_and_no_training_with_it(
-    part: str, tmp_path: Path
+async def test_a_checkpoint_is_an_error_at_the_next_step(part: str, tmp_path: Path) -> None:
+    model = make_agent()
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        load_other(model.get_submodule(part))
+        with pytest.raises(ConfigError, match=r"loaded other weights into .*online\.0\.weight"):
+            pair.step()
+        assert pair.loop.num_steps == 0
+
+
+@pytest.mark.parametrize("is_finishing", [False, True])
+@in_event_loop
+async def test_a_checkpoint_after_the_last_step_is_not_sent(
+    is_finishing: bool, tmp_path: Path
 ) -> None:
     model = make_agent()
     async with paired(model, layout_of(model, tmp_path)) as pair:
-        copy_other(model)
-        trained = copy.deepcopy(model.state_dict())
-        load_other(model.get_submodule(part))
-        load_other(model.get_submodule(part))
-        with pytest.warns(match=r"loaded other weights into .*online\.0\.weight"):
-            await pair.snapshot()
-        torch.testing.assert_close(model.state_dict()["online.1.running_mean"], torch.zeros(4))
-        for name, parameter in model.named_parameters():
-            assert torch.equal(parameter, trained[name])
-
-
-@in_event_loop
-async def test_a_checkpoint_after_the_last_step_is_not_sent(tmp_path: Path) -> None:
-    model = make_agent()
-    loop = InProcessSwarm("", model)
-    async with joined(loop, layout_of(model, tmp_path)) as proxy:
-        before = weights_of(model)
+        sent_N = (await pair.snapshot()).live_N
         load_other(model)
-        pending = in_thread(loop.wait_until, lambda: before == weights_of(model))
-        with pytest.warns(match="loaded other weights"):
-            await proxy.read(proxy.trained, lambda: in_thread(int))
-        assert await pending
+        reading = asyncio.create_task(snapshot_of(pair.proxy, DENSE))
+        serve = pair.loop.finish if is_finishing else partial(pair.loop.wait_until, reading.done)
+        with pytest.raises(ConfigError, match="loaded other weights"):
+            await in_thread(serve)
+        assert torch.equal(pair.proxy.memory.live(DENSE), sent_N)
+        reading.cancel()
 
 
 @pytest.mark.parametrize("swap_in", [load_other, copy_other])
-@pytest.mark.parametrize("swaps_out_by_load", [False, True])
 @in_event_loop
-async def test_an_average_can_be_swapped_in_for_an_evaluation(
-    swap_in: Callable[[nn.Module], None], swaps_out_by_load: bool, tmp_path: Path
+async def test_an_average_that_is_swapped_by_a_load_gets_the_line_to_write(
+    swap_in: Callable[[nn.Module], None], tmp_path: Path
 ) -> None:
     model = make_agent()
     async with paired(model, layout_of(model, tmp_path)) as pair:
-        await pair.snapshot()
-        copy_other(model.target)  # as an average inside the model is updated after the step
+        own = copy.deepcopy(model.state_dict())
+        swap_in(model)
+        model.load_state_dict(own)
+        with pytest.raises(ConfigError, match=r"copy\.deepcopy\(model\)"):
+            pair.step()
+
+
+@in_event_loop
+async def test_an_average_can_be_evaluated_in_a_copy_or_swapped_in_place(tmp_path: Path) -> None:
+    model = make_agent()
+    async with paired(model, layout_of(model, tmp_path)) as pair:
         own = copy.deepcopy(model.state_dict())
         before = weights_of(model)
-        swap_in(model)
-        if swaps_out_by_load:
-            model.load_state_dict(own)
-        else:
-            for name, value in model.state_dict().items():
-                value.copy_(own[name])
+        load_other(copy.deepcopy(model))
+        copy_other(model)
+        for name, value in model.state_dict().items():
+            value.copy_(own[name])
         with warnings.catch_warnings(action="error"):
             await pair.snapshot()
         assert weights_of(model) == before
 
 
 @in_event_loop
-async def test_a_load_into_a_target_network_is_training(tmp_path: Path) -> None:
+async def test_a_load_into_a_target_network_without_gradients_is_training(tmp_path: Path) -> None:
     model = make_agent()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    async with paired(model, layout_of(model, tmp_path), optimizer) as pair:
-        pair.step = partial(idle_step, model.online, optimizer)
+    model.target.requires_grad_(False)
+    layout = layout_of(model, tmp_path, parameters=model.parameters())
+    async with paired(model, layout, parameters=model.parameters()) as pair:
         model.target[0].load_state_dict(model.online[0].state_dict())
         with warnings.catch_warnings(action="error"):
             await pair.snapshot()
@@ -112,15 +119,57 @@ async def test_a_load_into_a_target_network_is_training(tmp_path: Path) -> None:
 
 
 @in_event_loop
-async def test_a_later_optimizer_with_more_parameters_takes_over(tmp_path: Path) -> None:
+async def test_a_load_into_a_trainable_target_gets_the_line_to_write(tmp_path: Path) -> None:
     model = make_agent()
-    first = torch.optim.SGD(model.online.parameters(), lr=0.1)
-    async with paired(model, layout_of(model, tmp_path), first) as pair:
-        idle_step(model, first)
-        idle_step(model, torch.optim.SGD(model.target.parameters(), lr=0.1))
-        assert pair.loop.num_steps == 1, "the second optimizer of a GAN makes no step of its own"
-        idle_step(model, torch.optim.SGD(model.parameters(), lr=0.1))
-        assert pair.loop.num_steps == 2
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+        model.target[0].load_state_dict(model.online[0].state_dict())
+        with pytest.raises(ConfigError, match=r"into target\..*copy_"):
+            pair.step()
+
+
+@in_event_loop
+async def test_personal_layers_can_be_loaded_in_the_block(tmp_path: Path) -> None:
+    model = make_agent()
+    async with paired(model, layout_of(model, tmp_path, personal=model.target)) as pair:
+        model.load_state_dict(model.target.state_dict(prefix="target."), strict=False)
+        pair.step()
+        assert pair.loop.num_steps == 1
+
+
+@pytest.mark.parametrize("uses_batches", [False, True])
+@in_event_loop
+async def test_a_later_optimizer_gets_the_line_to_write(uses_batches: bool, tmp_path: Path) -> None:
+    model = one_weight()
+    later = torch.optim.SGD(model.parameters(), lr=0.1)
+    async with paired(model, layout_of(model, tmp_path)) as pair:
+
+        def train() -> None:
+            pair.step()
+            for _ in pair.loop.batches(range(2)) if uses_batches else range(2):
+                model(torch.ones(1)).backward()
+                later.step()
+            assert not uses_batches, "`batches` warns at once"
+            pair.loop.finish()
+
+        with (
+            warnings.catch_warnings(action="error", category=UserWarning),
+            pytest.raises(UserWarning, match=r"a new one in each epoch.*swarm\.step\(\)"),
+        ):
+            await in_thread(train)
+        assert pair.loop.num_steps == 1
+
+
+@in_event_loop
+async def test_a_step_that_calls_the_step_of_its_base_class_counts_once(tmp_path: Path) -> None:
+    class Derived(torch.optim.SGD):
+        def step(self) -> None:
+            super().step()
+
+    model = one_weight()
+    torch.optim.SGD(model.parameters())  # torch adds the hooks to a class with its first instance
+    async with paired(model, layout_of(model, tmp_path), Derived(model.parameters())) as pair:
+        pair.step()
+        assert pair.loop.num_steps == 1
 
 
 @in_event_loop
@@ -157,7 +206,7 @@ async def test_sparse_moments_and_lbfgs_survive_an_exchange(tmp_path: Path) -> N
         value.backward()
         return value
 
-    loop = InProcessSwarm("", model)
+    loop = InProcessSwarm("", model, [sparse, lbfgs])
     layout = layout_of(model, tmp_path)
     async with joined(loop, layout) as proxy:
         lbfgs.step(loss)

@@ -1,0 +1,75 @@
+"""Records how many batches each step has consumed, so that a sync run can resume at that step."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from pathlib import Path
+
+from decentra.errors import ConfigError
+from decentra.runs.peer_state import POSITIONS_DIR
+from decentra.runtime.ranks import Ranks
+
+ENTRY_BYTES = 8
+
+
+class PositionFile:
+    """A file that holds, at index `step`, the number of batches consumed before that step.
+
+    Zero means that there is no record. Only rank 0 uses the file.
+
+    Args:
+        state_dir: The peer's state directory.
+        name: The file's name.
+        ranks: They all make the same calls.
+    """
+
+    def __init__(self, state_dir: Path, name: str, ranks: Ranks) -> None:
+        self._path = state_dir / POSITIONS_DIR / name
+        self._ranks = ranks
+        if ranks.is_first:
+            self._path.parent.mkdir(exist_ok=True)
+            self._path.touch()
+
+    def write(self, step: int, num_batches: int) -> None:
+        """Records a position. It replaces one from before a rollback."""
+        if self._ranks.is_first:
+            with self._path.open("r+b", buffering=0) as file:
+                os.pwrite(file.fileno(), num_batches.to_bytes(ENTRY_BYTES), step * ENTRY_BYTES)
+
+    def read(self, step: int) -> int | None:
+        """Returns the recorded position, or None if this machine has not reached that step."""
+        entry = b""
+        if self._ranks.is_first:
+            with self._path.open("rb") as file:
+                entry = os.pread(file.fileno(), ENTRY_BYTES, step * ENTRY_BYTES)
+        return int.from_bytes(self._ranks.broadcast_bytes(entry)) or None
+
+
+def declared_position(
+    step: int, epoch_batches: int | None, batches_per_step: int, steps_per_epoch: int | None
+) -> int:
+    """Returns the batches before a step that has no record, in a loop with a call for each epoch.
+
+    Raises:
+        ConfigError: The position depends on what the loop does with the remainder of an epoch.
+    """
+    if epoch_batches and steps_per_epoch:
+        num_epochs, num_steps = divmod(step, steps_per_epoch)
+        return num_epochs * epoch_batches + num_steps * batches_per_step
+    problem = f"the run goes on at this peer's step {step}, of which this machine has no record"
+    if epoch_batches is None and batches_per_step > 1:
+        warnings.warn(
+            f"{problem}. The position is only right if each epoch has a multiple of "
+            f"{batches_per_step} batches",
+            stacklevel=6,
+        )
+    full_steps, remainder = divmod(epoch_batches or 0, batches_per_step)
+    if remainder and step > full_steps:
+        raise ConfigError(
+            f"{problem}. Write swarm.batches(..., steps_per_epoch={full_steps + 1}) if the loop "
+            f"steps on the last {remainder} batches of an epoch, or steps_per_epoch={full_steps} "
+            "if it drops them. If it accumulates across epochs, call swarm.batches once, with "
+            "num_steps"
+        )
+    return step * batches_per_step

@@ -1,0 +1,93 @@
+"""Detects writes to the weights that no step accounts for. It never changes a weight."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from functools import partial
+from math import ceil
+from typing import Any
+
+import torch
+from torch import nn
+
+from decentra.deltas.fragments.unshared import describe_names
+from decentra.errors import ConfigError
+from decentra.ids import BUFFERS, DENSE
+from decentra.models.sharing.changes import ChangeWatch, some_of_each_row
+from decentra.models.sharing.shared import SharedTensor
+from decentra.swarm.hooks import hidden_hooks
+
+# This sample is taken after every step.
+NUM_SAMPLED_PARAMETERS = 4
+NUM_SAMPLED_VALUES = 64
+
+
+class WriteWatch:
+    """Records calls of `load_state_dict`, and compares samples of the weights between steps.
+
+    A sample that differs proves a write. One that is equal proves nothing.
+
+    Args:
+        shared: The model's shared tensors.
+
+    Attributes:
+        sample: The weights after the last step or exchange.
+    """
+
+    def __init__(self, shared: Mapping[str, SharedTensor]) -> None:
+        self._shared = shared
+        self._loaded: set[str] = set()
+        dense = {name: entry for name, entry in shared.items() if entry.module == DENSE}
+        trained = {name: entry for name, entry in dense.items() if entry.tensor.requires_grad}
+        self._trained = trained or dense
+        stride = ceil(len(self._trained) / NUM_SAMPLED_PARAMETERS) or 1
+        self._few = dict(list(self._trained.items())[::-stride])
+        self.sample = ChangeWatch(self._trained, some_of_each_row)
+
+    def recording_loads(self, model: nn.Module) -> AbstractContextManager[None]:
+        """Returns a context in which loads into trainable shared parameters are recorded."""
+        handles = []
+        for name, entry in self._shared.items():
+            owner: Any = entry.owner
+            if entry.tensor.requires_grad and not isinstance(owner, torch.jit.ScriptModule):
+                hook = partial(_record_load, self._loaded, name, entry.key)
+                handles.append(owner.register_load_state_dict_pre_hook(hook))
+        return hidden_hooks(model, handles)
+
+    def check_loads(self) -> None:
+        """Raises ConfigError if `load_state_dict` has overwritten trainable shared parameters.
+
+        The hook itself does not raise, because a `Trainer` loads its best checkpoint before it
+        tells its callbacks that training has ended.
+        """
+        if self._loaded:
+            names = describe_names(sorted(self._loaded), self._shared)
+            raise ConfigError(
+                f"the loop has loaded other weights into {names}. Sending them would undo the "
+                "other peers' work. Load a checkpoint before or after the block, and evaluate "
+                "averaged weights in copy.deepcopy(model). If the values are this peer's training, "
+                "as in a target network, write them with parameter.data.copy_(values)"
+            )
+
+    def sample_after_step(self, *, is_last: bool) -> None:
+        """Samples a few parameters, or every tensor if later writes would be lost."""
+        if is_last:
+            modules = (DENSE, BUFFERS)
+            tensors = {name: each for name, each in self._shared.items() if each.module in modules}
+            self.sample = ChangeWatch(tensors, some_of_each_row)
+        else:
+            self.sample = ChangeWatch(self._few, lambda _tensor: NUM_SAMPLED_VALUES)
+
+
+def _record_load(
+    loaded: set[str],
+    name: str,
+    key: str,
+    _module: nn.Module,
+    state: Mapping[str, object],
+    prefix: str,
+    *_: object,
+) -> None:
+    if prefix + key in state:
+        loaded.add(name)
