@@ -15,6 +15,7 @@ from decentra.runs.peer_state import (
     LAYOUT_FILE,
     MANIFEST_FILE,
     OPTIMIZER_FILE,
+    POSITIONS_DIR,
     RUN_KEY_FILE,
     SHARE_FILE,
     WORK_FILE,
@@ -55,7 +56,7 @@ def bind_to_run(root: Path, invite: Invite, *, is_chosen_by_user: bool) -> None:
     if is_same_run:
         return
     delete_weights(root)
-    for name in (FILES_DIR, RESCUED_DIR):
+    for name in (FILES_DIR, POSITIONS_DIR, RESCUED_DIR):
         shutil.rmtree(root / name, ignore_errors=True)
     for name in (LAYOUT_FILE, SHARE_FILE, WORK_FILE, CONTACTS_FILE):
         folder.delete(name)

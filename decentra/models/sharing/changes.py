@@ -43,9 +43,6 @@ class ChangeWatch:
         self._count_values = count_values
         self.remember()
 
-    def __len__(self) -> int:
-        return len(self._tensors)
-
     def remember(self) -> None:
         """Records new reference samples. They stay on their device to avoid a GPU sync."""
         self._samples = {name: self._sample(entry) for name, entry in self._tensors.items()}
