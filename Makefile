@@ -9,7 +9,8 @@ INSTALL := python -m pip install $(PIP_OPTIONS)
 PYTEST := $(BIN)/python -m pytest
 PARALLEL := -n 2 --dist worksteal
 LOCK := deploy/requirements.lock
-TORCH := 'torch>=2.10,<2.14'
+# The package accepts newer releases. These verbs install the locked one, unless TORCH is set.
+TORCH ?= $(shell grep -s '^torch==' $(LOCK))
 
 .PHONY: help demo test test-gpu trials check docs report wheel proto lock
 
@@ -64,11 +65,11 @@ lock: .venv-tools/.ready ## pin all dependencies; ARGS=--upgrade takes newer one
 # ---- environments: made once; .venv is installed again when its list of packages changes
 
 .venv/.run: pyproject.toml | .venv/bin/python
-	$(BIN)/$(INSTALL) -e .
+	$(BIN)/$(INSTALL) -e . $(TORCH)
 	touch $@
 
 .venv/.dev: pyproject.toml | .venv/bin/python
-	$(BIN)/$(INSTALL) -e '.[dev]'
+	$(BIN)/$(INSTALL) -e '.[dev]' $(TORCH)
 	touch $@ .venv/.run
 
 .venv/.trials: .venv/.dev

@@ -24,6 +24,20 @@ jobs:
       - run: make trials PYTHON=python
         env:
           PIP_ARGS: --extra-index-url https://download.pytorch.org/whl/cpu
+  # The newest torch and transformers that pyproject.toml allows, which new users get from pip.
+  newest-releases:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.13"
+      - run: make test PYTHON=python TORCH=torch ARGS="-m 'not trial and not gpu'"
+        env:
+          PIP_ARGS: --extra-index-url https://download.pytorch.org/whl/cpu
+      - run: .venv/bin/python -m pip list | grep -E '^(torch|transformers) '
+        if: always()
   # The oldest Python, and the oldest version of each dependency, that pyproject.toml allows.
   lower-bounds:
     runs-on: ubuntu-24.04

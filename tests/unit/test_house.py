@@ -129,6 +129,15 @@ def test_the_report_installs_torchft_only_for_the_round_benchmark(
 
 
 @needs_make
+def test_a_new_environment_gets_the_locked_torch(checkout: Path) -> None:
+    (checkout / "deploy").mkdir()
+    shutil.copy(ROOT / "deploy/requirements.lock", checkout / "deploy")
+    for verb in ("demo", "test"):
+        assert "torch==" in dry_run(checkout, verb), verb
+        assert "torch==" not in dry_run(checkout, verb, "TORCH=torch"), verb
+
+
+@needs_make
 def test_a_python_without_venv_is_told_what_to_install(checkout: Path) -> None:
     python = checkout / "bare-python"
     python.write_text(
