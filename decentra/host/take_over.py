@@ -75,6 +75,10 @@ def take_over(run: RunDir, source: Path) -> None:
             news = host_log.verify(state.entries).entries
             # A restored host has a later term than the peer, although it lacks the peer's rounds.
             is_fork = not news and not host_log.state.includes_commit(peer_log.state.last_commit)
+            if is_fork:  # Running peers have left that history, so they cannot supply updates.
+                state = state.without_unapplied_entries()
+                peer_log = SignedLog(manifest, trust)
+                peer_log.extend(state.entries)
             if news or is_fork or not (run.host / STATE_FILE).is_file():
                 _copy_state(peer, state, run, manifest)
             if (news or is_fork) and not peer_log.state.includes_commit(host_log.state.last_commit):

@@ -73,6 +73,23 @@ class ReplicaState:
         recent_rounds = self.recent_rounds if is_sync else ()
         return ReplicaState(self.entries, self.files, recent_rounds=recent_rounds)
 
+    def without_unapplied_entries(self) -> ReplicaState:
+        """Returns the state as of the last entry whose weights are all in `files`.
+
+        The snapshot is always retained, even if its weights are missing.
+        """
+        newest = {each.fragment: each.newest_entry for each in self.files if each.checkpoints}
+        for index, signed in enumerate(self.entries):
+            number, _, entry = log.parse_entry(log.without_signature(signed))
+            moved = [update.fragment for update, _ in log.updates_in(entry)]
+            if isinstance(entry, log.Rollback):
+                moved = [fragment for fragment, _ in entry.weights]
+            if any(newest.get(fragment, 0) < number for fragment in moved):
+                files = tuple(each.until(number - 1) or each for each in self.files)
+                points = tuple(point for point in self.recent_rounds if point.entry < number)
+                return ReplicaState(self.entries[:index], files, recent_rounds=points)
+        return self
+
     def to_bytes(self) -> bytes:
         """Returns the file. Its first line has the format, whatever follows in a later one."""
         return f"decentra state {STATE_FORMAT}\n".encode() + serialization.to_bytes(self)

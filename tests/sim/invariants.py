@@ -216,7 +216,8 @@ class SavedLog:
         num_complete = sum(disk.has(files.checkpoints[-1][1]) for files in stored)
         entries = []
         if num_complete == len(world.layout.fragments):
-            entries = world.history_until(digest_of(log.without_signature(state.entries[-1])))
+            newest = state.without_unapplied_entries().entries[-1]
+            entries = world.history_until(digest_of(log.without_signature(newest)))
         commits = [
             signed
             for signed in entries

@@ -81,6 +81,23 @@ async def test_a_copy_is_kept_even_if_the_restored_run_has_overtaken_the_peer() 
 
 
 @on_virtual_time
+async def test_the_log_of_a_copy_ends_at_its_weights() -> None:
+    """Otherwise a host that takes over would wait for updates that no peer has."""
+    world = await start_run(ANNA, BEN)
+    backup = world.backup()
+    await world.until_rounds(3)
+    anna = world.agent(ANNA)
+    await world.until(lambda: anna.replica.is_up_to_date)
+    num_applied = anna.view.state.num_rounds
+    anna.replica.fetcher.collect = lambda _fetches: []
+    await world.until(lambda: anna.view.state.num_rounds > num_applied)
+    world.crash(BEN)
+    await restore_without_anna(world, backup)
+    await bring_anna_back(world)
+    assert kept_rounds(world) == [num_applied]
+
+
+@on_virtual_time
 async def test_a_shorter_copy_never_evicts_a_longer_one() -> None:
     world = await start_run(ANNA)
     backup = world.backup()

@@ -43,7 +43,6 @@ from decentra.storage.replica_state import (
     ReplicaState,
     read_replica_state,
 )
-from decentra.storage.rescued import RescuedCopy
 
 REQUEST_COST_BYTES = 16 << 10  # what could be sent in the time that one request takes
 MAX_SAVED_BYTES_PER_S = 50e3  # the state of a large model lists many files, and is saved less often
@@ -82,7 +81,7 @@ class Replica:
         self.backlog = Backlog(session.view)
         self.fetcher = Fetcher(session.view, self.backlog, weights, links, ports.events)
         self.earlier_rounds = EarlierRounds(session.view.state, weights, ports)
-        self.rescue = Rescue(weights, ports)
+        self.rescue = Rescue(session.view.state, weights, ports)
         self.has_weights = False
         self.progressed = Signal()
         self.changed = Signal(session.changed, self.fetcher.changed, self.progressed)
@@ -241,9 +240,8 @@ class Replica:
         is_take_over = snapshot.term.host != state.term.host
         is_superseded = is_take_over and snapshot.num_commits >= state.num_commits
         if self.has_weights and not (is_superseded or self._view.is_host):
-            copy = RescuedCopy(state.num_rounds, state.last_commit)
             entries = self._view.signed_log.tail
-            self.rescue.schedule(copy, ReplicaState(entries, (), (), self.earlier_rounds.recent))
+            self.rescue.schedule(ReplicaState(entries, (), (), self.earlier_rounds.recent))
         return True
 
     def _is_stale(self, fragment: FragmentId) -> bool:
@@ -307,7 +305,7 @@ class Replica:
             await self._start_training_if_complete()
             self._end_rewind_if_complete()
             if self.is_up_to_date:
-                await self.rescue.delete_recovered(self._state)
+                await self.rescue.delete_recovered()
             if self._view.is_host:
                 await self.earlier_rounds.take_due_checkpoints(self.position)
             if self._is_save_due():

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 
 from decentra.peer.ports import Ports
 from decentra.peer.weights.weight_table import WeightTable
+from decentra.protocol import log
 from decentra.protocol.run_state import RunState
 from decentra.runtime.system import shell_command
 from decentra.storage.replica_state import STATE_FILE, ReplicaState
@@ -25,27 +26,29 @@ class Rescue:
     """Writes, bounds and deletes the copies of one peer.
 
     Attributes:
+        state: The state of the log that this peer follows.
         weights: The committed weights.
         ports: The disk, the worker and the events.
         copies: The copies on disk.
     """
 
+    state: RunState
     weights: WeightTable
     ports: Ports
     copies: Sequence[RescuedCopy] = ()
-    _pending: tuple[RescuedCopy, ReplicaState] | None = field(default=None, init=False)
+    _pending: ReplicaState | None = field(default=None, init=False)
 
     @property
     def newest_round(self) -> int | None:
         """The highest round of any copy, or None if there is no copy."""
         return max((copy.num_rounds for copy in self.copies), default=None)
 
-    def schedule(self, copy: RescuedCopy, state: ReplicaState) -> None:
+    def schedule(self, saved: ReplicaState) -> None:
         """Requests a copy of the current weights, with the log that they belong to.
 
         If a copy is already pending, the weights have not changed since, so that request remains.
         """
-        self._pending = self._pending or (copy, state)
+        self._pending = self._pending or saved
 
     async def write_pending(self) -> None:
         """Writes the requested copy. Call it before the weights or the state file change.
@@ -55,20 +58,32 @@ class Rescue:
         """
         if self._pending is None:
             return
-        copy, state = self._pending
-        self.copies = await self.ports.compute(self.ports.rescued.find)
-        others = [other for other in self.copies if other.num_rounds != copy.num_rounds]
+        files = tuple(store.files for store in self.weights.values())
+        saved = replace(self._pending, files=files).without_unapplied_entries()
+        copy = self._describe(saved)
+        if not self.state.includes_commit(copy.commit):
+            await self._keep(copy, saved)
+        self._pending = None
+
+    def _describe(self, saved: ReplicaState) -> RescuedCopy:
+        state = RunState(self.state.manifest)
+        for signed in saved.entries:
+            number, _, entry = log.parse_entry(log.without_signature(signed))
+            state.apply(number, entry)
+        return RescuedCopy(state.num_rounds, state.last_commit)
+
+    async def _keep(self, copy: RescuedCopy, saved: ReplicaState) -> None:
+        """Writes a copy if it is among those with the most rounds, and deletes any others."""
+        found = await self.ports.compute(self.ports.rescued.find)
+        others = [other for other in found if other.num_rounds != copy.num_rounds]
         ranked = sorted([copy, *others], key=lambda each: each.num_rounds, reverse=True)
         if copy in ranked[:MAX_COPIES]:
-            files = tuple(store.files for store in self.weights.values())
-            await self.ports.compute(_write_copy, self.ports, copy, replace(state, files=files))
+            await self.ports.compute(_write_copy, self.ports, copy, saved)
+            self._report(copy)
         for evicted in ranked[MAX_COPIES:]:
             await self.ports.compute(self.ports.rescued.delete, evicted)
             self._report_eviction(evicted)
         self.copies = ranked[:MAX_COPIES]
-        self._pending = None
-        if copy in self.copies:
-            self._report(copy)
 
     async def load(self) -> None:
         """Finds the copies of earlier processes, and reminds the user of them."""
@@ -76,9 +91,9 @@ class Rescue:
         for copy in self.copies:
             self._report(copy)
 
-    async def delete_recovered(self, state: RunState) -> None:
+    async def delete_recovered(self) -> None:
         """Deletes the copies that the run has continued from. The weights must be up to date."""
-        for copy in [each for each in self.copies if state.includes_commit(each.commit)]:
+        for copy in [each for each in self.copies if self.state.includes_commit(each.commit)]:
             await self.ports.compute(self.ports.rescued.delete, copy)
             self.copies = [other for other in self.copies if other != copy]
 
