@@ -17,9 +17,9 @@ from tests.support.cli_lines import commands_in_markdown, find_problem, read
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = (
     "README.md",
-    "decentra/ARCHITECTURE.md",
     "peers/README.md",
     ".github/SECURITY.md",
+    *(str(path.relative_to(ROOT)) for path in sorted((ROOT / "decentra").rglob("*.md"))),
     *(str(path.relative_to(ROOT)) for path in sorted((ROOT / "docs").rglob("*.md"))),
 )
 LINKED_DOCUMENTS = (*DOCUMENTS, ".github/CONTRIBUTING.md", "proto/README.md", "tests/bench/LOG.md")
@@ -64,6 +64,15 @@ def test_the_messages_of_the_troubleshooting_page_exist() -> None:
     messages = re.findall(r'^\| "(.*?)" \|', read(ROOT / "docs/troubleshooting.md"), re.MULTILINE)
     assert len(messages) > 20
     assert [message for message in messages if not any(message in text for text in texts)] == []
+
+
+def test_the_contributing_guide_has_a_test_command_for_each_package() -> None:
+    guide = read(ROOT / ".github/CONTRIBUTING.md")
+    commands = dict(re.findall(r'^\| `(\w+)` \| `make test ARGS="(.*)"` \|$', guide, re.MULTILINE))
+    packages = {path.parent.name for path in ROOT.glob("decentra/*/__init__.py")}
+    assert commands.keys() == packages - {"pb"}
+    for path in " ".join(commands.values()).split():
+        assert (ROOT / path).exists(), path
 
 
 # ---------------------------------------------------------------- links
