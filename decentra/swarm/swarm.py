@@ -750,8 +750,10 @@ class Swarm:
             self.log({"learning_rate": optimizer.param_groups[0].get("lr") or 0.0})
         self._copies.after_step()
         self._counter.count_step(session.channel.ranks.num_ranks, num_tokens)
+        cursor = self._batch_cursor
+        if self._positions is not None and cursor.step_offset == session.pace.step_offset:
+            self._positions.write(self._next_step, cursor.position)  # before the step is delivered
         if self._step_watch is not None:
-            self._record_position(self._step_watch)  # before the step can be delivered
             self._step_watch.end_step(is_sync=session.is_sync)
         if self._steps_per_epoch is not None:
             self._figures.update(epochs=self._num_trained_steps / self._steps_per_epoch)
@@ -761,16 +763,6 @@ class Swarm:
         self._copies.is_watching &= self.num_rounds == self._first_round
         self._copies.before_step()
         self._model.writes.sample_after_step(is_last=self.is_over)
-
-    def _record_position(self, watch: StepWatch) -> None:
-        cursor = self._batch_cursor
-        if self._positions is None or cursor.step_offset != self._session.pace.step_offset:
-            return
-        self._positions.write(self._next_step, cursor.position)
-        # A step on the first batches of an epoch has left out the remainder of the epoch before.
-        num_surplus = watch.num_pending - watch.batches_per_step
-        if cursor.index == watch.batches_per_step and 0 < num_surplus < watch.batches_per_step:
-            self._positions.write(self._next_step - 1, cursor.num_earlier)
 
     def _warn_of_lost_step(self) -> None:
         advice = "End the loop when swarm.is_over is true, or loop over swarm.batches"

@@ -122,17 +122,17 @@ async def rows_of_epochs(
 
 # 90 steps are also 9 epochs of 10, so the total does not show what happens to the remainder.
 @pytest.mark.parametrize(
-    ("remainder", "num_made", "first_batch"),
+    ("remainder", "num_made", "expected"),
     [
-        ("drop", 47, 375),
-        ("drop", 45, 372),  # it ended before it drew the three batches that it drops
-        ("step", 47, 340),
-        ("carry", 47, 360),
+        ("drop", 47, range(372, 383)),  # It drops three batches again, and trains from 375 on.
+        ("drop", 45, range(372, 383)),
+        ("step", 47, range(340, 348)),
+        ("carry", 47, range(360, 368)),
     ],
 )
 @in_event_loop
 async def test_a_restart_resumes_at_the_recorded_batch(
-    tmp_path: Path, remainder: str, num_made: int, first_batch: int
+    tmp_path: Path, remainder: str, num_made: int, expected: range
 ) -> None:
     layout = layout_of(one_weight(), tmp_path)
     async with paired(one_weight(), layout, total_steps=90) as pair:
@@ -141,8 +141,7 @@ async def test_a_restart_resumes_at_the_recorded_batch(
     async with paired(one_weight(), layout, total_steps=90) as pair:
         await move_to(pair, 45)
         drawn = await rows_of_epochs(pair, 1, remainder)
-    assert drawn[0] == first_batch
-    assert remainder != "drop" or drawn[-8:] == list(range(375, 383))
+    assert drawn == list(expected)
 
 
 @in_event_loop
