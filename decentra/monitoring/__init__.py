@@ -1,1 +1,1 @@
-"""The state and history of a run, for the terminal, the page and Prometheus. It only reads."""
+"""Read-only views of a run's state and history, for the terminal, the web page and Prometheus."""

@@ -1,7 +1,8 @@
-"""Records the losses that trainers report, in bounded space however long a run lasts.
+"""Records the losses that trainers report, using bounded space regardless of the run's length.
 
-The records are for people, and the log does not need them. In a sync run they only give the curves:
-the held-out losses of the result and of the headline are those of the log.
+These records are only for monitoring, and the run's signed log does not depend on them. In a
+synchronous run they are used only for the curves: the held-out losses in the result and in the
+status headline come from the signed log.
 """
 
 from __future__ import annotations
@@ -22,18 +23,18 @@ from decentra.storage.evaluations import EVALUATIONS_FILE, encode_evaluations, r
 from decentra.storage.files import Folder
 
 SAMPLE_INTERVAL_S = 0.5  # trainers evaluate at most once a second
-MAX_PEERS = 64  # the first trainers are recorded, and later ones in the place of those that left
+MAX_PEERS = 64  # beyond this, a new trainer is recorded only by replacing a disconnected one
 MAX_POINTS_PER_PEER = 256
-TRAINING_GAP = 0.02  # between evaluations, records are this fraction of the rounds so far apart
+TRAINING_GAP = 0.02  # minimum gap between training records, as a fraction of the rounds so far
 
 
 class EvaluationLog:
     """Keeps the trainers' evaluations in memory and in a file.
 
     Args:
-        coordinator: Has the trainers' newest counters.
-        folder: Where the file is.
-        events: Gets a failure to write.
+        coordinator: The source of the trainers' latest counters.
+        folder: The folder that contains the evaluations file.
+        events: Receives an event if writing the file fails.
         wall: Returns the Unix time.
     """
 
@@ -49,17 +50,17 @@ class EvaluationLog:
         self._events = events
         self._wall = wall
         self._curves: dict[PeerId, list[PeerEvaluation]] = {}
-        self._branch = 0  # at the last sample
+        self._branch = 0  # the run's rollback branch at the last sample
         self._must_rewrite = False
         self._last_write_failed = False
 
     def load(self) -> None:
-        """Reads the file of earlier processes. Blocks."""
+        """Loads the evaluations saved by earlier host processes. This call blocks on disk I/O."""
         for evaluation in read_evaluations(self._folder):
             self._add(evaluation)
 
     def read(self) -> list[PeerEvaluation]:
-        """Returns the evaluations of all peers that are not revoked, each peer's oldest first."""
+        """Returns the evaluations of all non-revoked peers, in chronological order per peer."""
         self._follow_rollbacks()
         evaluations = []
         for curve in self._valid_curves():
@@ -72,13 +73,13 @@ class EvaluationLog:
         return tuple(curve[-1] for curve in self._valid_curves())
 
     async def run(self) -> None:
-        """Samples until it is cancelled. A failing disk is reported once and stops nothing."""
+        """Samples periodically until cancelled. A write failure is reported once, not raised."""
         while True:
             await asyncio.sleep(SAMPLE_INTERVAL_S)
             self.sample()
 
     def sample(self) -> None:
-        """Records the evaluations that are new."""
+        """Records any new evaluations from the trainers' counters."""
         trainers = self._coordinator.admitted_trainers()
         present = {trainer.peer for trainer in trainers if trainer.is_live}
         self._follow_rollbacks()
@@ -114,7 +115,7 @@ class EvaluationLog:
             peer=trainer.peer,
             name=trainer.name,
             time_s=round(self._wall(), 1),
-            round=min(counters.held_out_round, num_rounds),  # the peer may lie
+            round=min(counters.held_out_round, num_rounds),  # the reported round is untrusted
             held_out_loss=counters.held_out_loss,
             initial_held_out_loss=counters.initial_held_out_loss,
             stats=counters.stats,
@@ -127,11 +128,15 @@ class EvaluationLog:
         if _is_new(reported, curve):
             return replace(reported, stats=self._with_base_loss(counters.stats))
         if curve and not trainer.is_live and counters.num_steps > curve[-1].work.num_steps:
-            return replace(curve[-1], work=counters.work)  # the counters that it has left with
+            return replace(curve[-1], work=counters.work)  # record the peer's final counters
         return None
 
     def _with_base_loss(self, stats: TrainingStats) -> TrainingStats:
-        """A late peer may never have had the base model. All peers have the same general text."""
+        """Fills in a missing base-model loss on general text with the median over the peers.
+
+        A peer that joined late may never have evaluated the base model. Other peers' values apply
+        because all peers evaluate the same general text.
+        """
         reported = [curve[-1].stats.initial_general_loss for curve in self._valid_curves()]
         known = [loss for loss in reported if loss is not None]
         if stats.initial_general_loss is not None or not known:
@@ -139,7 +144,7 @@ class EvaluationLog:
         return replace(stats, initial_general_loss=median(known))
 
     def _make_room(self, peer: PeerId, present: set[PeerId]) -> bool:
-        """Returns whether the peer may have a curve. It may displace that of an absent peer."""
+        """Returns whether the peer can be recorded, evicting an absent peer's curve if needed."""
         if peer in self._curves or len(self._curves) < MAX_PEERS:
             return True
         absent = self._curves.keys() - present
@@ -174,7 +179,11 @@ class EvaluationLog:
 
 
 def _is_new(reported: PeerEvaluation, curve: Sequence[PeerEvaluation]) -> bool:
-    """Returns whether a report has a new evaluation, or metrics of the training that are due."""
+    """Returns whether a report should be recorded.
+
+    New evaluations and changes in `loss_rise` are always recorded. New training metrics are
+    recorded only if enough rounds have passed since the last record (see `TRAINING_GAP`).
+    """
     losses = (reported.held_out_loss, reported.stats.general_loss)
     is_evaluated = losses != (None, None)
     if not curve:
@@ -192,7 +201,7 @@ def _is_new(reported: PeerEvaluation, curve: Sequence[PeerEvaluation]) -> bool:
 
 
 def _thin(curve: Sequence[PeerEvaluation]) -> list[PeerEvaluation]:
-    """Returns at most about half of the points, evenly spread, with the first and the newest."""
+    """Downsamples a curve evenly to at most about half the limit, keeping both endpoints."""
     first, *middle, newest = curve
     min_gap = max(1.0, 2 * (newest.training_round - first.training_round) / MAX_POINTS_PER_PEER)
     kept = [first]

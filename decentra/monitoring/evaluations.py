@@ -1,4 +1,4 @@
-"""Turns the peers' evaluations into the figures and sentences of `status`, page and `history`.
+"""Summarises the peers' evaluations for `decentra status`, `decentra history` and the web page.
 
 No I/O.
 """
@@ -16,18 +16,20 @@ from decentra.protocol.run_state import RunState
 from decentra.runs.losses import current_evaluations, newest_of_each, warn_of_divergence
 from decentra.runtime.units import format_some
 
-MAX_NAMED_PEERS = 6  # in one sentence
+MAX_NAMED_PEERS = 6  # maximum number of peers listed in one sentence
 
 
 @dataclass(frozen=True)
 class EvaluationSummary:
-    """The state of the shared model. Figures are medians, so that no single peer decides them.
+    """The evaluation results of the shared model.
+
+    The figures are medians over the peers, so that no single peer determines them.
 
     Attributes:
-        held_out_loss: Its loss on the peers' held-out data.
+        held_out_loss: The model's loss on the peers' held-out data.
         initial_held_out_loss: The loss of the initial weights on the same data.
         forgetting: See `TrainingStats.forgetting`.
-        description: These figures, and whose data they cover. Empty without any.
+        description: The figures as text, including whose data they cover. Empty if there are none.
         divergence: See `warn_of_divergence`.
     """
 
@@ -39,12 +41,15 @@ class EvaluationSummary:
 
 
 def loss_unit(manifest: Manifest) -> str:
-    """Returns the unit of a run's losses. It is empty if the peers' own scripts define the loss."""
+    """Returns the unit of a run's losses, or "" if custom training loops define the loss."""
     return "" if manifest.kind is RunKind.CUSTOM else "nats per token"
 
 
 def count_unit(manifest: Manifest) -> str:
-    """Returns what a run counts. The inputs of an own model are examples, or tokens of a text."""
+    """Returns the unit of training data: "tokens", or "inputs" for custom training loops.
+
+    An input is an example, or a token if the model reads text.
+    """
     return "inputs" if manifest.kind is RunKind.CUSTOM else "tokens"
 
 
@@ -53,12 +58,12 @@ def summarise_evaluations(
     state: RunState,
     trainers: Iterable[str] = (),
 ) -> EvaluationSummary:
-    """Summarises the `current_evaluations`.
+    """Summarises the evaluations that `current_evaluations` selects.
 
     Args:
-        evaluations: Each peer's oldest first.
-        state: The run.
-        trainers: The names of further peers that have trained, whether they evaluate or not.
+        evaluations: All recorded evaluations, in chronological order per peer.
+        state: The run's state.
+        trainers: The names of any other peers that have trained, with or without an evaluation.
     """
     newest = newest_of_each(evaluations)
     current = current_evaluations(newest, state)
@@ -71,14 +76,14 @@ def summarise_evaluations(
     if loss is not None:
         figures = f"{loss:.3f} {loss_unit(state.manifest)}".strip()
         if initial_loss is not None:
-            figures += f", at first {initial_loss:.3f}"
+            figures += f", initially {initial_loss:.3f}"
         sentences.append(f"Held-out loss: {figures} ({_describe_coverage(covered)}).")
         uncovered = {*trainers, *(item.name for item in newest)} - {item.name for item in covered}
         if uncovered:
             names = format_some(sorted(uncovered), MAX_NAMED_PEERS)
             sentences.append(f"It does not cover the data of {names}.")
     if forgetting is not None:
-        sentences.append(f"Loss on general text: {forgetting:+.3f} against the base model.")
+        sentences.append(f"Loss on general text: {forgetting:+.3f} relative to the base model.")
     return EvaluationSummary(
         held_out_loss=loss,
         initial_held_out_loss=initial_loss,
@@ -89,7 +94,7 @@ def summarise_evaluations(
 
 
 def describe_evaluation(evaluation: PeerEvaluation) -> str:
-    """Returns a line with the rows and the metrics of one record."""
+    """Returns a line with the row count and the metrics of one evaluation."""
     known = [f"{name} {format_metric(value)}" for name, value in evaluation.metrics.items()]
     if evaluation.stats.num_rows is not None:
         known.insert(0, f"{evaluation.stats.num_rows} rows")

@@ -21,12 +21,12 @@ class CommitRecord:
     """The totals of one log entry that updated weights.
 
     Attributes:
-        number: Its position among the commits, from 1.
-        num_fragments: How many fragments it updated.
-        num_tokens: The tokens that trained the dense parameters. In a commit without them, the
-            tokens that it credits to the run.
-        num_bytes: The size of its updates.
-        num_peers: How many peers have a delta in it.
+        number: The commit's position among all commits, starting at 1.
+        num_fragments: The number of fragments that the commit updated.
+        num_tokens: The number of tokens that the dense parameters were trained on. If the commit
+            does not update them, the number of tokens that it credits to the run.
+        num_bytes: The total size of the commit's updates.
+        num_peers: The number of peers that contributed a delta.
     """
 
     number: int
@@ -52,7 +52,7 @@ def commit_records(entries: Iterable[log.Entry]) -> list[CommitRecord]:
 
 def tokens_per_peer(entries: Iterable[log.Entry]) -> dict[PeerId, int]:
     """Returns the number of tokens that each peer contributed."""
-    # The fragments of one delta can be in several commits, and the delta counts once.
+    # The fragments of one delta can be spread over several commits. Count each delta only once.
     tokens_per_delta: Counter[tuple[PeerId, str, int]] = Counter()
     for commit in _commits(entries):
         for sender in commit.senders:
@@ -70,7 +70,7 @@ def tokens_per_expert(entries: Iterable[log.Entry], num_experts: int) -> list[in
     """Returns the number of committed tokens that were routed to each expert."""
     totals = [0] * num_experts
     for commit in _commits(entries):
-        # One expert can be split over several fragments, and its tokens count once.
+        # One expert can be split over several fragments. Count its tokens only once.
         in_commit: Counter[int] = Counter()
         for update in commit.updates:
             experts = experts_of(module_of_fragment(update.fragment))
@@ -101,9 +101,9 @@ class RollbackRecord:
 
     Attributes:
         entry: The number of the entry.
-        num_rounds: The rounds that were done before it.
+        num_rounds: The number of rounds completed before the rollback.
         oldest: The earliest round from which a fragment's weights were restored.
-        newest: The latest such round.
+        newest: The latest round from which a fragment's weights were restored.
         reason: Why the run was rolled back.
     """
 
@@ -136,7 +136,7 @@ def _replay(entries: Iterable[log.NumberedEntry]) -> Iterator[_ReplayStep]:
     for logged in entries:
         changed = log.fragment_states_after(states, logged.number, logged.entry)
         if isinstance(logged.entry, log.Snapshot):
-            # A restored log may lack the entries before its snapshot.
+            # A restored log may be missing the entries before its snapshot.
             changed = {state.fragment: state for state in logged.entry.fragment_states}
         states |= changed
         num_rounds = log.num_rounds(states.values())
@@ -150,7 +150,7 @@ def count_rounds(entries: Iterable[log.NumberedEntry]) -> int:
 
 
 def without_undone_rounds(entries: Iterable[log.NumberedEntry]) -> list[log.NumberedEntry]:
-    """Leaves out the rounds of slices that a rollback or a new term has taken back."""
+    """Returns the entries without synchronous rounds that a rollback or a host restart undid."""
     kept = []
     newest_valid = math.inf
     for logged in reversed(list(entries)):
@@ -166,20 +166,22 @@ def without_undone_rounds(entries: Iterable[log.NumberedEntry]) -> list[log.Numb
 
 
 def last_before(entries: Sequence[log.NumberedEntry], peer: str) -> int:
-    """Returns the last round of a sync run, or else the last entry, before a peer's first delta.
+    """Returns the last point in the log before a peer's first delta.
+
+    The result is a round number in a synchronous run, and an entry number otherwise.
 
     Args:
         entries: The run's log.
-        peer: NAME or id:ID.
+        peer: The peer, as NAME or id:ID.
 
     Raises:
-        ConfigError: The log has no delta of this peer.
+        ConfigError: The log contains no delta from this peer.
     """
     is_sync = any(map(_has_closed_round, entries))
     keys = _keys_of(entries, peer)
     last = _round_before(entries, keys) if is_sync else _entry_before(entries, keys)
     if last is None:
-        raise ConfigError(f"no delta of {peer!r} is in the log; 'decentra status' shows names")
+        raise ConfigError(f"no delta of {peer!r} is in the log; 'decentra status' lists the peers")
     return last
 
 
@@ -190,7 +192,7 @@ def _has_closed_round(logged: log.NumberedEntry) -> bool:
 
 
 def _keys_of(entries: Sequence[log.NumberedEntry], name_or_id: str) -> set[str]:
-    """Returns the ids of a peer. After `invite --replace`, a name has had several."""
+    """Returns the ids of a peer. After `invite --replace`, one name can have several ids."""
     names: dict[PeerId, str] = {}
     for logged in entries:
         if isinstance(logged.entry, log.Snapshot):
@@ -200,11 +202,11 @@ def _keys_of(entries: Sequence[log.NumberedEntry], name_or_id: str) -> set[str]:
     subject = Subject.parse(name_or_id)
     if subject.kind is SubjectKind.NAME:
         return {peer for peer, name in names.items() if name == subject.value}
-    return {subject.find(names) or subject.value}  # a restored log may lack the admission
+    return {subject.find(names) or subject.value}  # a restored log may be missing the admission
 
 
 def _round_before(entries: Sequence[log.NumberedEntry], keys: Collection[str]) -> int | None:
-    """Returns the last round of a sync run before the first slice of a peer, if it has any."""
+    """Returns the last synchronous round before a peer's first delta, or None if it has none."""
     has_slice: list[bool] = []  # for each closed round
     for logged in entries:
         match logged.entry:
@@ -221,13 +223,13 @@ def _round_before(entries: Sequence[log.NumberedEntry], keys: Collection[str]) -
 
 
 def _entry_before(entries: Sequence[log.NumberedEntry], keys: Collection[str]) -> int | None:
-    """Returns the last entry that is certainly before the first delta of a peer, if it has any."""
+    """Returns the last entry known to precede a peer's first delta, or None if it has no delta."""
     previous = 1
     for logged in entries:
         senders = []
         if isinstance(logged.entry, log.Commit):
             senders = [sender.peer for sender in logged.entry.senders]
-        if isinstance(logged.entry, log.Snapshot):  # it may follow a gap, as after a take-over
+        if isinstance(logged.entry, log.Snapshot):  # earlier entries may be missing
             senders = [member.peer for member in logged.entry.members if member.contributed]
         if any(sender in keys for sender in senders):
             return previous
@@ -238,8 +240,8 @@ def _entry_before(entries: Sequence[log.NumberedEntry], keys: Collection[str]) -
 def rollback_records(entries: Iterable[log.NumberedEntry]) -> list[RollbackRecord]:
     """Returns a record for each rollback, oldest first.
 
-    Weights that the log never named, as after a host was restored, count as those of the newest
-    round.
+    Weights that do not appear earlier in the log, for example after a host was restored from a
+    backup, are attributed to the latest round.
     """
     records = []
     rounds_before = 0

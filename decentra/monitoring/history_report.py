@@ -33,7 +33,7 @@ MAX_LISTED_ROLLBACKS = 5
 
 
 def summarise_history(history: History, csv_file: Path | None) -> dict[str, Any]:
-    """Returns what `decentra history --json` prints, and writes the losses to `csv_file` if set."""
+    """Returns the output of `decentra history --json`, and writes the metrics to any `csv_file`."""
     if csv_file is not None:
         csv_file.write_text(to_csv(history.evaluations))
     entries = [logged.entry for logged in without_undone_rounds(history.entries)]
@@ -61,7 +61,7 @@ def summarise_history(history: History, csv_file: Path | None) -> dict[str, Any]
 
 
 def describe_history(history: History, totals: Mapping[str, Any]) -> str:
-    """Returns what `decentra history` prints: plots of the losses, and the run's totals."""
+    """Returns the text output of `decentra history`: loss plots and the run's totals."""
     unit = count_unit(history.manifest)
     lines = [
         plot_curves(history.manifest, run_curves(history.evaluations)),

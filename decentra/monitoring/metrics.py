@@ -1,4 +1,4 @@
-"""Turns the metrics that peers reported into curves and CSV, whatever their names are. No I/O."""
+"""Converts the metrics reported by peers, with arbitrary names, to curves and CSV. No I/O."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from decentra.ids import PeerId, short
 from decentra.protocol.bounds import MAX_METRICS
 from decentra.protocol.evaluation import EVALUATED_METRICS, PeerEvaluation
 
-MAX_SHOWN_METRICS = 2 * MAX_METRICS  # each peer may log other names
+MAX_SHOWN_METRICS = 2 * MAX_METRICS  # different peers may log different metrics
 RECORD_COLUMNS = ("time", "peer", "name", "round", "held_out_round")
 
 Curve = Sequence[tuple[float, float]]  # points of (round, value)
@@ -20,7 +20,10 @@ RunCurves = Mapping[str, Mapping[str, Curve]]  # by metric, and then by the peer
 
 
 def metric_names(names_by_peer: Iterable[Collection[str]]) -> list[str]:
-    """Returns the names that views show. Of too many, the losses stay, and what most peers have."""
+    """Returns the names of the metrics to display.
+
+    If there are too many, keeps the losses and the metrics that the most peers report.
+    """
     counts = Counter(name for names in names_by_peer for name in names)
     shown = {"loss", *EVALUATED_METRICS, *dict(counts.most_common(MAX_SHOWN_METRICS))}
     return [name for name in counts if name in shown]
@@ -30,11 +33,12 @@ def _recorded_names(evaluations: Iterable[PeerEvaluation]) -> list[str]:
     by_peer: dict[PeerId, dict[str, float]] = {}
     for evaluation in evaluations:
         by_peer.setdefault(evaluation.peer, {}).update(evaluation.metrics)
-    return metric_names(sorted(by_peer.values(), key=len))  # the peer with most names loses ties
+    # Ties in frequency are resolved in favour of peers that report fewer metrics.
+    return metric_names(sorted(by_peer.values(), key=len))
 
 
 def format_metric(value: float | None) -> str:
-    """Returns four significant digits, or "" for an unknown value."""
+    """Formats a value with four significant digits. Returns "" for None."""
     return "" if value is None else f"{value:.4g}"
 
 
@@ -56,19 +60,19 @@ def run_curves(evaluations: Sequence[PeerEvaluation]) -> RunCurves:
     curves: dict[str, dict[str, list[tuple[float, float]]]] = {name: {} for name in names}
     for peer, label in peer_labels(evaluations).items():
         own = [evaluation for evaluation in evaluations if evaluation.peer == peer]
-        # Records repeat an evaluation until the next one.
+        # Consecutive records repeat the last evaluation, so remove duplicate points.
         for name, at_round, value in dict.fromkeys(_points(own)):
             if name in curves:
                 curves[name].setdefault(label, []).append((at_round, value))
-    curves.pop("initial_held_out_loss", None)  # it is the first point of another curve
+    curves.pop("initial_held_out_loss", None)  # already the first point of `held_out_loss`
     return curves
 
 
 def _points(own: Sequence[PeerEvaluation]) -> Iterator[tuple[str, int, float]]:
-    """Yields the name, the round and the value of all that one peer has reported."""
+    """Yields (metric name, round, value) for every value that one peer has reported."""
     first = next((item for item in own if item.held_out_loss is not None), None)
     initial_loss = first and first.initial_held_out_loss
-    # A peer that could not evaluate the initial weights gives its first loss in their place.
+    # A peer that could not evaluate the initial weights reports its first loss as the initial loss.
     if first and initial_loss and initial_loss != first.held_out_loss:
         yield "held_out_loss", 0, initial_loss
     if any(item.stats.forgetting is not None for item in own):
@@ -94,5 +98,5 @@ def to_csv(evaluations: Sequence[PeerEvaluation]) -> str:
 
 
 def _escape_formula(text: str) -> str:
-    """Keeps a spreadsheet from evaluating a name that begins like a formula."""
+    """Escapes text that a spreadsheet would otherwise evaluate as a formula."""
     return f"'{text}" if text.startswith(("=", "+", "-", "@")) else text

@@ -1,8 +1,8 @@
-"""Serves a read-only web page about a run, from its host.
+"""Serves the host's read-only web page, which shows the status of a run.
 
-Every path begins with a secret, and without one the server answers "not found". There are two
-secrets: one to share, and one for the organiser, whose page also shows the invite, on
-the host's own machine only.
+Every URL path must begin with a secret. Otherwise the server responds with 404. There are two
+secrets: one to share with peers, and one for the organiser. The organiser's page also shows the
+invite, but only to a browser on the host's machine.
 """
 
 from __future__ import annotations
@@ -48,14 +48,14 @@ from decentra.runtime.transport.reach import Scope, scope_of
 from decentra.storage.files import Folder
 
 SECRETS_FILE = "page"
-PORT = 7412  # if it is in use, any free port is taken
+PORT = 7412  # falls back to any free port if this one is in use
 REFRESH_INTERVAL_S = 2.0
-MAX_TIME_FRACTION = 0.01  # status reports for browsers take at most this part of the host's time
+MAX_TIME_FRACTION = 0.01  # maximum fraction of the host's time spent building a cached response
 MAX_CURVES = 20
 MAX_POINTS_PER_CURVE = 300
 MAX_PEERS = 200
 MAX_BROWSERS = 50
-MAX_STRANGERS = 64  # connections that have shown no secret
+MAX_STRANGERS = 64  # maximum number of unauthenticated connections
 
 _STATIC_DIR = Path(__file__).parent / "static"
 _MEDIA_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}
@@ -120,8 +120,8 @@ async def serve_host_page(
 
     Args:
         service: The run's averaging service.
-        evaluations: The losses of its peers.
-        folder: Keeps the secrets, so that the URLs survive a restart.
+        evaluations: The losses reported by the run's peers.
+        folder: Stores the secrets, so that the URLs survive a restart.
         get_invite: Returns the invite for the organiser's page.
         listen_host: The IP address to listen on.
         public_host: The name or address to put in the URLs.
@@ -129,10 +129,10 @@ async def serve_host_page(
         run_dir: See `build_status`.
 
     Yields:
-        The URL to share, and the organiser's URL on loopback. Each is empty if it does not exist.
+        The URL to share, and the organiser's loopback URL. Each is empty if it is unavailable.
 
     Raises:
-        PortTaken: The page cannot listen on the port that was asked for.
+        PortTaken: The page cannot listen on the explicitly requested port.
     """
 
     async def get_status() -> RunReport:
@@ -156,7 +156,7 @@ async def serve_host_page(
             if port:
                 raise PortTaken(
                     f"the page cannot listen on port {port} ({error.strerror}); "
-                    "give another one with --page-port (0: any)"
+                    "choose another one with --page-port (0: any)"
                 ) from None
             service.events.emit("operation-failed", what="the web page", reason=str(error))
             url = ""
@@ -179,7 +179,7 @@ async def serve_page(
     get_invite: Callable[[], str] = lambda: "",
     port: int | None = None,
 ) -> AsyncIterator[str]:
-    """Serves a page until the context ends, and yields its URL.
+    """Serves the page until the context exits, and yields its URL.
 
     Args:
         get_status: Returns the run's current state.
@@ -187,9 +187,9 @@ async def serve_page(
         secret: The first segment of every path.
         listen_host: The IP address to listen on.
         public_host: The name or address to put in the URL.
-        organiser_secret: With this in place of `secret`, the page also shows the invite.
-        get_invite: Returns that invite.
-        port: The port to listen on. 0 takes any free one, and None prefers `PORT`.
+        organiser_secret: An alternative to `secret` with which the page also shows the invite.
+        get_invite: Returns the invite for the organiser's page.
+        port: The port to listen on. 0 selects any free port, and None tries `PORT` first.
 
     Raises:
         OSError: The server cannot listen.
@@ -213,9 +213,9 @@ async def serve_page(
     config = uvicorn.Config(
         Starlette(routes=endpoints.routes()),
         log_config=None,
-        log_level="critical",  # otherwise every browser that leaves is logged as an error
+        log_level="critical",  # otherwise every browser disconnect is logged as an error
         lifespan="off",
-        proxy_headers=False,  # every request comes from loopback, but its headers are a stranger's
+        proxy_headers=False,  # requests arrive via loopback, but their headers are untrusted
         timeout_graceful_shutdown=2,
     )
     server = _ServerWithoutSignals(config)
@@ -232,7 +232,7 @@ async def serve_page(
 
 
 def public_status(status: RunReport) -> dict[str, Any]:
-    """Returns the part of a status that browsers get. It has no addresses and no peer ids."""
+    """Returns the part of the status that is sent to browsers, without addresses or peer ids."""
     live_first = sorted(status["peers"], key=lambda peer: not peer["is_live"])
     peers = []
     for peer in live_first[:MAX_PEERS]:
@@ -275,12 +275,12 @@ def _public_result(result: ResultReport) -> dict[str, Any]:
 class _ServerWithoutSignals(uvicorn.Server):
     @contextmanager
     def capture_signals(self) -> Iterator[None]:
-        """Leaves Ctrl-C to the host, which then ends this server."""
+        """Installs no signal handlers. The host handles Ctrl-C and then stops this server."""
         yield
 
 
 class _JsonCache:
-    """Builds one answer for all browsers, and does so less often if it is slow."""
+    """Caches a JSON response for all browsers. Responses that are slow to build expire later."""
 
     def __init__(self, build: Callable[[], Awaitable[object]]) -> None:
         self._build = build
@@ -345,7 +345,7 @@ class _PageEndpoints:
             secret = request.path_params["secret"]
             if not _is_one_of(secret.encode(), (self._secret, self._organiser_secret)):
                 return Response("not found", 404)
-            # From now on the connection does not count as a stranger's.
+            # Mark the connection as authenticated, so that `MAX_STRANGERS` no longer applies to it.
             client_port = request.client.port if request.client else 0
             connection = self._listener.connection_from(client_port)
             if connection is not None:
@@ -395,7 +395,7 @@ class _PageEndpoints:
         return StreamingResponse(self._stream(), media_type="text/event-stream", headers=_NO_STORE)
 
     async def _stream(self) -> AsyncIterator[str]:
-        """Yields the status, again and again, as server-sent events."""
+        """Periodically yields the status as a server-sent event."""
         self._num_streams += 1
         try:
             while not self._closed.is_set():

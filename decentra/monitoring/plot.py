@@ -13,7 +13,7 @@ from decentra.monitoring.metrics import Curve, RunCurves
 
 WIDTH = 78  # in characters
 HEIGHT = 16  # in lines
-MIN_LOSS_CAP = 25.0  # twice the loss of guessing among 250,000 tokens
+MIN_LOSS_CAP = 25.0  # twice the loss of a uniform distribution over 250,000 tokens
 _MARKERS = "ox+*#@%&"
 
 
@@ -37,9 +37,12 @@ def plot_curves(manifest: Manifest, curves: RunCurves) -> str:
 
 
 def _max_loss(manifest: Manifest, curves: Mapping[str, Curve]) -> float:
-    """Returns where losses are cut off. A peer that diverges or lies must not flatten the rest."""
+    """Returns the value at which plotted losses are clipped.
+
+    Without clipping, one diverging or dishonest peer would flatten all other curves.
+    """
     if manifest.is_from_scratch:
-        return 2 * math.log(manifest.model.size.vocab_size)  # twice the loss of guessing
+        return 2 * math.log(manifest.model.size.vocab_size)  # twice the loss of uniform guessing
     first_losses = [abs(curve[0][1]) for curve in curves.values()]
     return max(MIN_LOSS_CAP, 4 * median_low(first_losses or [0.0]))
 

@@ -1,4 +1,4 @@
-"""Formats a run's progress and its time left for people. No I/O."""
+"""Formats a run's progress and remaining time for display. No I/O."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ BAR_WIDTH = 20
 
 
 def format_bar(progress: float | None, time_left_s: float | None) -> str:
-    """Returns a line such as "[#####---------------] 25%, 3 min left"; "" without a budget."""
+    """Returns a line like "[#####---------------] 25%, 3 min left", or "" if progress is None."""
     if progress is None:
         return ""
     bar = "#" * int(progress * BAR_WIDTH)
@@ -16,7 +16,7 @@ def format_bar(progress: float | None, time_left_s: float | None) -> str:
 
 
 def format_progress(progress: float | None, time_left_s: float | None) -> str:
-    """Returns the text beside the bar."""
+    """Returns the percentage and the remaining time, which are shown beside the bar."""
     if progress is None:
         return ""
     if time_left_s is None:

@@ -1,4 +1,4 @@
-"""Formats a snapshot for Prometheus, in its text format 0.0.4.
+"""Formats a run's status report in the Prometheus text format, version 0.0.4.
 
 `deploy/grafana.json` is a dashboard of these metrics, and `deploy/alerts.yml` has alert rules.
 """
@@ -15,7 +15,7 @@ from decentra.monitoring.status import WARNING_KINDS, RunReport
 
 @dataclass(frozen=True)
 class PrometheusMetric:
-    """A metric, and the `key` under which a snapshot has its value."""
+    """A Prometheus metric, and the `key` of its value in the status report."""
 
     key: str
     name: str
@@ -23,7 +23,7 @@ class PrometheusMetric:
 
 
 RUN_METRICS = (
-    PrometheusMetric("num_rounds", "decentra_rounds_total", "rounds of the run"),
+    PrometheusMetric("num_rounds", "decentra_rounds_total", "completed rounds"),
     PrometheusMetric(
         "held_out_loss",
         "decentra_held_out_loss",
@@ -32,7 +32,7 @@ RUN_METRICS = (
     PrometheusMetric(
         "forgetting",
         "decentra_forgetting",
-        "loss of the shared model on a general text, less that of the base model",
+        "loss of the shared model on a general text, minus that of the base model",
     ),
     PrometheusMetric("num_live", "decentra_peers_connected", "peers that are connected now"),
     PrometheusMetric(

@@ -1,6 +1,6 @@
-"""Builds the report on a run that `decentra status --json` prints, and describes it. No I/O.
+"""Builds the status report that `decentra status --json` prints, including its warnings. No I/O.
 
-New keys may be added at any time. Removing or renaming one raises `SCHEMA_VERSION`.
+New keys may be added at any time. Removing or renaming a key requires a new `SCHEMA_VERSION`.
 """
 
 from __future__ import annotations
@@ -52,47 +52,47 @@ from decentra.runtime.units import format_rounds, format_some, pluralise
 from decentra.storage.rescued import rescued_path
 
 SCHEMA_VERSION = 8
-NUM_RECENT_ROUNDS = 2  # a peer participates if one of these rounds has a delta of it
-MAX_NAMED_PEERS = 16  # in one sentence
+NUM_RECENT_ROUNDS = 2  # a peer is participating if it has a delta in this many recent rounds
+MAX_NAMED_PEERS = 16  # maximum number of peers listed in one sentence
 MANY_LEFT_OUT_FRACTION = 0.1
 MIN_JUDGED_ROWS = 100
-OFTEN_CLIPPED_FRACTION = 0.5  # honest peers are clipped now and then, but less often
+OFTEN_CLIPPED_FRACTION = 0.5  # honest peers are clipped occasionally, but less often than this
 
 
 class PeerReport(TypedDict):
-    """One peer. It reports its counters itself."""
+    """The status of one peer. Its counters are self-reported."""
 
-    peer: PeerId  # empty for an invited name that has not come
+    peer: PeerId  # empty for an invited peer that has not joined
     name: str
     role: str
     is_live: bool
     absence: str  # "away", "not joined", "excused" or "revoked"; "" if it is connected or done
     is_participating: bool
-    is_trusted: bool  # it may reduce
+    is_trusted: bool  # whether the peer may act as a reducer
     experts: list[int]
-    state: str  # for people: "training", "fetching weights", ...
+    state: str  # for display: "training", "fetching weights", ...
     num_steps: int
-    round_steps: int  # in an async run, its usual steps in a round; 0 if unknown
+    round_steps: int  # typical local steps per round in an asynchronous run; 0 if unknown
     num_tokens: int
     tokens_per_s: float
     sent_bytes: int
     received_bytes: int
-    max_up: float  # its upload limit in bytes per second; 0 if it has none
-    position: int  # the newest entry whose weights it has; 0 before it has any
+    max_up: float  # upload limit in bytes per second; 0 if unlimited
+    position: int  # the latest log entry that the peer has applied; 0 until it has weights
     addresses: list[str]
     route: str | None  # "direct", "relayed" or "through host"; None for the host and absent peers
-    num_reduced_fragments: int  # the fragments that it is the reducer of
-    clipped_share: float  # the fraction of its recent deltas that were clipped
-    coverage: float | None  # see `CoverageReport`; None in an async run, and for other roles
-    num_rows: int | None  # the rows that it trains on
+    num_reduced_fragments: int  # number of fragments for which the peer is the reducer
+    clipped_share: float  # the fraction of the peer's recent deltas that were clipped
+    coverage: float | None  # see `CoverageReport`; None in an async run, and for non-trainers
+    num_rows: int | None  # number of training rows
     num_held_out_rows: int | None
     num_frozen_bits: int | None
     time_spent: dict[str, float]  # see `TimeSpent.fractions`
     left_out: dict[str, Any] | None  # the fields of `LeftOutRows`
     metrics: dict[str, float]  # see `PeerEvaluation.metrics`
-    held_out_round: int | None  # the round of the weights that it evaluated last
+    held_out_round: int | None  # the round of the most recently evaluated weights
     num_merged_tokens: int  # see `log.Member.num_tokens`
-    is_non_finite: bool  # see `Counters` for these three
+    is_non_finite: bool  # see `Counters` for this field and the next two
     is_disk_full: bool
     rescued_round: int | None
 
@@ -115,7 +115,7 @@ class ModuleReport(TypedDict):
 
 
 class ShareReport(TypedDict):
-    """The experts that a peer owns, in a run with fixed shares."""
+    """The experts that a peer owns, in a run that assigns experts permanently."""
 
     peer: PeerId
     name: str
@@ -124,13 +124,13 @@ class ShareReport(TypedDict):
 
 
 class StageReport(TypedDict):
-    """One stage of a run, with the rounds and the tokens that it has had."""
+    """One stage of a run, with the numbers of rounds and tokens completed in it."""
 
     number: int
     first_round: int
     num_rounds: int
     num_tokens: int
-    learning_rate: float  # its peak
+    learning_rate: float  # the stage's peak learning rate
     dataset: str | None
     description: str
 
@@ -145,37 +145,37 @@ class RunReport(TypedDict):
     mode: Mode
     is_stopping: bool
     is_over: bool
-    reason: str  # why the run stops
+    reason: str  # why the run is stopping or has ended
     num_live: int
     num_participating: int
     num_commits: int  # log entries with updates; a round may take several
     waits_for: str
-    awaited: list[str]  # in a sync run, the names whose slices the open round still lacks
-    progress: float | None  # the fraction of the budget that is done, if the run has one
+    awaited: list[str]  # in a sync run, the peers that have not delivered the current round
+    progress: float | None  # the completed fraction of the budget; None without a budget
     time_left_s: float | None
     peers: list[PeerReport]
     modules: list[ModuleReport]
-    contributed: dict[str, int]  # by peer name: the newest commit that has a delta of it
+    contributed: dict[str, int]  # maps a peer's name to the latest commit that has its delta
     experts_without_peers: list[int]
     has_fixed_shares: bool
     shares: list[ShareReport]
     experts_without_owner: list[int]
     tokens_per_expert: list[int]
-    num_idle_experts: int | None  # the median trainer's count in all layers; None if unknown
+    num_idle_experts: int | None  # summed over layers, median over trainers; None if unknown
     num_rounds: int
-    num_passes: float | None  # how often the run's public dataset has been read, if it has one
-    min_expert_rounds: int  # the rounds of the expert that has the fewest
+    num_passes: float | None  # passes over the run's public dataset; None without a dataset
+    min_expert_rounds: int  # the minimum number of rounds over all experts
     loss: float | None  # the median training loss of the connected trainers
     held_out_loss: float | None  # the shared model's loss, as the median over the peers
     initial_held_out_loss: float | None  # the loss of the initial weights
     forgetting: float | None  # the median over the peers
     loss_unit: str  # see `evaluations.loss_unit`
-    count_unit: str  # what `num_tokens` counts; see `evaluations.count_unit`
-    evaluation: str  # these figures in words, with the peers whose data they cover
-    divergence: str  # a warning if the losses stay far above their best; or ""
-    result: ResultReport | None  # what a sync run hands over, once it has ended
+    count_unit: str  # the unit of `num_tokens`; see `evaluations.count_unit`
+    evaluation: str  # the losses above as text, including whose data they cover
+    divergence: str  # a warning if the losses stay far above their minimum, otherwise ""
+    result: ResultReport | None  # the final result of a sync run, once it has ended
     num_tokens: int
-    num_merged_tokens: int  # the tokens in the log; unlike `num_tokens`, they never decrease
+    num_merged_tokens: int  # tokens recorded in the log; unlike `num_tokens`, never decreases
     sent_bytes: int
     received_bytes: int
     log_entries: int
@@ -187,21 +187,21 @@ class RunReport(TypedDict):
     few_rounds: str  # see `warn_of_few_rounds`
     stages: list[StageReport]  # oldest first; empty unless the run can have stages
     kept_rounds: list[int]  # see `RunState.milestones`
-    coverage_warnings: list[str]  # whose rows the model lacks or will lack, and what to do
-    term: list[int]  # the generation and the start of the host's term; a later one is greater
+    coverage_warnings: list[str]  # warnings about peers' data that is or will be left untrained
+    term: list[int]  # [generation, start] of the host process; later processes compare greater
     is_host_away: bool
-    view_of: str  # while the host is away, the name of the peer whose log this shows
+    view_of: str  # if the host is unreachable, the name of the peer whose log is reported
     traffic: str  # see `describe_traffic`
     is_stalled: bool  # see `Diagnostics`
     warnings: dict[str, str]  # the text of each active warning, by its kind in `WARNING_KINDS`
 
 
 def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
-    """Reports on a run.
+    """Returns the status report of a run.
 
     Args:
-        run: The run as its averaging service sees it, or a peer.
-        run_dir: The organiser's folder, for the commands that the report names.
+        run: The run's status, as seen by the averaging service or by a peer.
+        run_dir: The run directory, which replaces RUN_DIR in the commands that the report suggests.
     """
     state = run.state
     swarm = run.swarm
@@ -214,7 +214,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
     warnings = [*bound_notices(state).values(), *coverage["coverage_warnings"]]
     warnings += advise_on_rounds(state)
     if state.is_over and coverage["unfinished"]:
-        warnings.append(f"{coverage['unfinished']} To go on:\n    decentra resume RUN_DIR")
+        warnings.append(f"{coverage['unfinished']} To continue:\n    decentra resume RUN_DIR")
     peers = _peer_reports(run, coverage["coverage"])
     live = [peer for peer in peers if peer["is_live"]]
     trainers = [peer for peer in swarm.peers if peer.is_live and peer.role is Role.TRAINER]
@@ -223,7 +223,7 @@ def build_status(run: RunStatus, *, run_dir: Path | None = None) -> RunReport:
     evaluation = summarise_evaluations(diagnostics.evaluations, state, have_trained)
     experts = _trainable_experts(manifest, states)
     has_fixed_shares = manifest.placement.has_fixed_shares
-    # Peers that left long ago are not listed, so the log may know of more tokens.
+    # Peers that left long ago are not listed, so the log may record more tokens than their sum.
     num_tokens = max(log.num_tokens(states), sum(peer["num_tokens"] for peer in peers))
 
     status = RunReport(
@@ -310,13 +310,13 @@ def _stage_reports(state: RunState) -> list[StageReport]:
 
 
 def _contributions(run: RunStatus) -> dict[PeerId, int]:
-    """Returns the newest commit with a delta of each peer that is shown and has one."""
+    """Returns the latest commit that each listed peer contributed to, omitting peers with none."""
     members = [run.state.members.get(peer.peer) for peer in run.swarm.peers]
     return {member.peer: member.contributed for member in members if member and member.contributed}
 
 
 def _shown_peers(run: RunStatus) -> list[PeerView]:
-    """Adds those on the roster that have not come, or that left long ago."""
+    """Returns the peers to list, including participants that never joined or left long ago."""
     peers = list(run.swarm.peers)
     recent = {peer.peer for peer in peers}
     for name in run.state.participants:
@@ -380,7 +380,7 @@ def _peer_report(
 ) -> PeerReport:
     counters = peer.counters
     newest = evaluation or PeerEvaluation(peer.peer, peer.name, time_s=0, round=0)
-    # A restarted host has no counters of the peers that are gone, but it has their evaluations.
+    # After a restart, the host has only the saved evaluations of disconnected peers, not counters.
     has_trained_since = counters.num_steps > newest.work.num_steps
     if has_trained_since or counters.loss is not None:
         stats = replace(
@@ -431,10 +431,10 @@ def _announce_evaluation(trainers: Sequence[PeerView], state: RunState) -> str:
     if state.is_over or all(peer.counters.initial_held_out_loss is None for peer in trainers):
         return ""
     if not state.manifest.is_sync:
-        return "A held-out loss comes after the next round."
+        return "The held-out loss will be available after the next round."
     coming = itertools.count(max(1, state.num_rounds))
     number = next(filter(partial(results.is_validated, state.manifest), coming))
-    return f"A held-out loss comes after round {number}."
+    return f"The held-out loss will be available after round {number}."
 
 
 def _module_reports(
@@ -505,27 +505,29 @@ def _count_idle_experts(trainers: Sequence[PeerView]) -> int | None:
 
 
 def _with_names(reason: str, names: Mapping[PeerId, str]) -> str:
-    """Replaces the short peer ids in a message of the service by the peers' names."""
+    """Replaces the short peer ids in a message from the averaging service with peer names."""
     names_by_id = {short(peer): name for peer, name in names.items()}
     # One pass only, because a name may contain the id of another peer.
     return re.sub(r"[\w-]+", lambda word: names_by_id.get(word[0], word[0]), reason)
 
 
-# ---------------------------------------------------------------- sentences for people
+# ---------------------------------------------------------------- human-readable descriptions
 
 
 def headline(status: RunReport) -> str:
-    """Returns the state of the run and the results of its newest evaluations."""
+    """Returns a summary of the run's state and its latest evaluation results."""
     sentences = [_describe_state(status), _describe_pass(status), status["evaluation"]]
     return " ".join(sentence for sentence in sentences if sentence)
 
 
 def describe_stages(status: RunReport) -> list[str]:
-    """Returns a line for each stage and one for the kept rounds, unless there is only one stage."""
+    """Returns a line per stage if there are several, and a line listing any kept checkpoints."""
     lines = [stage["description"] for stage in status["stages"]] if status["stages"][1:] else []
     if status["stages"] and any(status["kept_rounds"]):
         kept = format_rounds([number for number in status["kept_rounds"] if number])
-        lines.append(f"Kept for 'decentra pull --round' and 'decentra rollback --to': {kept}.")
+        lines.append(
+            f"Checkpoints for 'decentra pull --round' and 'decentra rollback --to': {kept}."
+        )
     return lines
 
 
@@ -549,9 +551,9 @@ def _describe_pass(status: RunReport) -> str:
 def _describe_state(status: RunReport) -> str:
     rounds_done = f"{pluralise(status['num_rounds'], 'round')} done"
     if status["is_over"]:
-        return f"The run is finished, with {rounds_done}. 'decentra pull' gets the model."
+        return f"The run is finished, with {rounds_done}. 'decentra pull' downloads the model."
     if status["is_host_away"]:
-        return f"The host is away; this is the view of {status['view_of']}. {rounds_done}."
+        return f"The host is unreachable; this status is from {status['view_of']}. {rounds_done}."
     if status["is_stopping"]:
         return f"The run is ending. {rounds_done}."
 
@@ -561,24 +563,26 @@ def _describe_state(status: RunReport) -> str:
     num_training = sum(state not in ("done", "waiting", "excused") for state in states)
     num_downloading = sum(peer["position"] == 0 for peer in trainers)
     if num_training:
-        subject = "1 peer trains" if num_training == 1 else f"{num_training} peers train"
+        subject = (
+            "1 peer is training" if num_training == 1 else f"{num_training} peers are training"
+        )
         return f"{subject}. {rounds_done}."
     if num_downloading == 1:
-        return f"1 peer downloads the model. {rounds_done}."
+        return f"1 peer is downloading the model. {rounds_done}."
     if num_downloading:
-        return f"{num_downloading} peers download the model. {rounds_done}."
+        return f"{num_downloading} peers are downloading the model. {rounds_done}."
     if "waiting" in states:
-        return f"The connected peers wait. {rounds_done}."
+        return f"The connected peers are waiting. {rounds_done}."
     if len(finite) < len(trainers):
         return f"The connected peers have paused. {rounds_done}."
-    return f"No peer trains now. {rounds_done}; training continues when a peer joins."
+    return f"No peer is training. {rounds_done}; training continues when a peer joins."
 
 
 def describe_clipping(peers: Sequence[PeerReport], state: RunState) -> str:
-    """Returns a warning that names the peers whose deltas are often clipped, or "" for none.
+    """Returns a warning that lists the peers whose deltas are often clipped, or "" if none are.
 
-    An attacker looks like a fast machine, so only peers with a trusted invite are proposed for
-    `decentra allow`. In a sync run, the warnings about coverage give that advice.
+    An attacker is indistinguishable from a fast machine, so `decentra allow` is suggested only for
+    peers with a trusted invite. In a synchronous run, the coverage warnings give that advice.
     """
     often_clipped = [peer for peer in peers if peer["clipped_share"] >= OFTEN_CLIPPED_FRACTION]
     clipped = [peer for peer in often_clipped if peer["name"] not in state.allowed]
@@ -586,18 +590,19 @@ def describe_clipping(peers: Sequence[PeerReport], state: RunState) -> str:
         return ""
     shares = [f"{peer['name']} ({peer['clipped_share']:.0%})" for peer in clipped]
     trusted = [peer["name"] for peer in clipped if peer["is_trusted"]]
-    advice = "If you do not trust it, 'decentra revoke' shuts it out."
+    advice = "If you do not trust it, remove it with 'decentra revoke'."
     if trusted:
         advice = f"{trusted[0]} was invited as trusted. {advise_to_allow(trusted[0])}"
     return (
         f"Recent deltas were clipped: {', '.join(shares[:MAX_NAMED_PEERS])}. "
-        "Such a peer trains much more than the others, pulls against them, or sends false deltas. "
+        "Such a peer trains much more than the others, moves the weights in an opposing "
+        "direction, or sends forged deltas. "
         f"{advice}"
     )
 
 
 def warn_of_left_out_rows(peers: Sequence[PeerReport]) -> str:
-    """Returns a warning if peers cannot use many rows of the run's dataset, or else ""."""
+    """Returns a warning if a peer skips many rows of the run's dataset, otherwise ""."""
     reports = {peer["name"]: peer["left_out"] for peer in peers if peer["left_out"]}
     fractions = {
         name: report["num_rows"] / max(report["num_read"], MIN_JUDGED_ROWS)
@@ -609,68 +614,71 @@ def warn_of_left_out_rows(peers: Sequence[PeerReport]) -> str:
     report = reports[worst]
     return (
         f"{worst} has left out {report['num_rows']:,} of {report['num_read']:,} rows of the "
-        f"dataset, mostly for this reason: {report['reason']}. The model does not learn such "
-        "rows; the output of that peer names some"
+        f"dataset, mostly for this reason: {report['reason']}. The model is not trained on these "
+        "rows; see that peer's output for examples"
     )
 
 
 def describe_mixed_bits(peers: Sequence[PeerReport]) -> str:
-    """Returns a warning if only some peers have their frozen weights in 4 bits, or else ""."""
+    """Returns a warning if only some peers quantise their frozen weights to 4 bits, or ""."""
     bits = {peer["name"]: peer["num_frozen_bits"] for peer in peers if peer["num_frozen_bits"]}
     rounded = [name for name in bits if bits[name] == 4]
     if len(rounded) in (0, len(bits)):
         return ""
     return (
         f"Only some peers have frozen weights in 4 bits: {', '.join(rounded[:MAX_NAMED_PEERS])}. "
-        "The model can lose much of their topics, and their held-out loss does not show it. "
-        "Let all peers join with --bits 4, or create the run with 'decentra init --bits 4'."
+        "The model can be much worse on their data, and their held-out loss does not show this. "
+        "Have all peers join with --bits 4, or create the run with 'decentra init --bits 4'."
     )
 
 
 def describe_round_length(live_peers: Sequence[PeerReport], manifest: Manifest) -> str:
-    """Returns advice if pretraining rounds have more or fewer steps than were measured, or ""."""
+    """Returns advice if the local steps per pretraining round are outside the tested range.
+
+    Returns "" if they are within the range, or if the run is not a pretraining run.
+    """
     steps = {peer["name"]: peer["round_steps"] for peer in live_peers if peer["round_steps"]}
     if not manifest.is_pretraining or not steps:
         return ""
     fewest, most = MEASURED_ROUND_STEPS[0], MEASURED_ROUND_STEPS[-1]
-    measured = f"The defaults were measured with {fewest} to {most} steps in a round"
+    measured = f"The defaults were tested with {fewest} to {most} steps per round"
     too_fast = sorted((name for name in steps if steps[name] > most), key=steps.__getitem__)
     if too_fast:
         factors = {name: math.ceil(steps[name] / most) for name in too_fast[-MAX_NAMED_PEERS:]}
         listed = [f"{name} ({steps[name]} steps) by {factors[name]}" for name in factors]
         return (
-            f"{measured}. Peers that make more should join again, and multiply their "
+            f"{measured}. Peers that take more steps should rejoin and multiply their "
             f"--sft gradient_accumulation_steps: {', '.join(listed)}."
         )
     if max(steps.values()) < fewest:
         return (
-            f"{measured}, and the peers make at most {max(steps.values())}. "
-            f"For a new run, give 'init' --set rounds.inner_steps={fewest}."
+            f"{measured}, but the peers take at most {max(steps.values())}. "
+            f"For a new run, pass --set rounds.inner_steps={fewest} to 'init'."
         )
     return ""
 
 
 def describe_traffic(live_peers: Sequence[PeerReport], host: PeerId) -> str:
-    """Returns whose links carry the traffic of other peers, or "" if the peers carry their own."""
+    """Returns a note if the host is the only reducer or peers use a relay, otherwise ""."""
     routes = [peer["route"] for peer in live_peers]
     reducers = [peer["peer"] for peer in live_peers if peer["num_reduced_fragments"]]
     sentences = []
     if reducers == [host]:
-        sentences.append("The host is the only reducer, so all deltas pass its link.")
+        sentences.append("The host is the only reducer, so it receives all deltas.")
     if num_relayed := routes.count(Route.RELAYED):
-        sentences.append(f"A relay carries traffic of {pluralise(num_relayed, 'peer')}.")
+        sentences.append(f"A relay carries traffic for {pluralise(num_relayed, 'peer')}.")
     return " ".join(sentences)
 
 
 def describe_shares(status: RunReport) -> str:
-    """Returns who owns which experts, or "" in a run without fixed shares."""
+    """Returns the owners of the experts as text, or "" if experts have no fixed owners."""
     owners = [f"{share['name']} {format_experts(share['experts'])}" for share in status["shares"]]
     sentences = []
     if owners:
         sentences.append(f"Owners of experts: {format_some(owners, MAX_NAMED_PEERS, '; ')}.")
     if status["experts_without_owner"]:
         ownerless = format_experts(status["experts_without_owner"])
-        sentences.append(f"Experts without an owner stay the base model's: {ownerless}.")
+        sentences.append(f"Experts without an owner keep the base model's weights: {ownerless}.")
     return " ".join(sentences)
 
 
@@ -692,7 +700,7 @@ def _warn_of_non_finite_peers(status: RunReport) -> str:
 
 def _warn_of_full_disks(status: RunReport) -> str:
     names = _names_of(status, "is_disk_full")
-    return names and f"The disk is full at: {names}. Work there resumes once space is freed."
+    return names and f"The disk is full on: {names}. Work there resumes once space is freed."
 
 
 def _warn_of_stall(status: RunReport) -> str:
@@ -708,10 +716,10 @@ def _warn_of_lost_rounds(status: RunReport) -> str:
         return ""
     folder = rescued_path(number)
     return (
-        f"{name} has kept the weights of round {number}, which this host lost, as happens after a "
-        f"restore from a backup. They are in the folder {folder} of that peer's state directory. "
-        "To discard them, ask the peer to delete that folder. To continue from them instead of "
-        "the current weights, copy it here, stop the host, and run:\n"
+        f"{name} has kept the weights of round {number}, which this host has lost, for example in "
+        f"a restore from a backup. They are in the folder {folder} of that peer's state "
+        "directory. To discard them, ask the peer to delete that folder. To continue from them "
+        "instead of the current weights, copy it here, stop the host, and run:\n"
         f"    decentra host RUN_DIR --take-over {folder.name}"
     )
 
@@ -720,9 +728,9 @@ def _warn_of_idle_experts(status: RunReport) -> str:
     if not status["num_idle_experts"]:
         return ""
     return (
-        f"idle experts, counted in all layers: {status['num_idle_experts']}. The router sends them "
-        "under a tenth of an even share of the tokens. If that lasts, give the next run a higher "
-        "--sft router_aux_loss_coef"
+        f"idle experts, summed over all layers: {status['num_idle_experts']}. The router sends "
+        "each less than a tenth of an even share of the tokens. If this persists, give the next "
+        "run a higher --sft router_aux_loss_coef"
     )
 
 
@@ -733,11 +741,11 @@ def _warn_of_untrained_experts(status: RunReport) -> str:
     experts = ", ".join(map(str, status["experts_without_peers"]))
     return experts and (
         f"experts that no peer trains: {experts}; "
-        "the run continues, and they rest until a peer with enough memory takes them"
+        "the run continues, and they are not updated until a peer with enough memory takes them"
     )
 
 
-# All warnings of a run. Each function returns the warning's text, or "" while it does not apply.
+# All kinds of warning. Each function returns the warning's text, or "" if it does not apply.
 # `status`, the page, the host's log and the Prometheus gauge `decentra_warning` all read this list.
 WARNING_KINDS: dict[str, Callable[[RunReport], str]] = {
     "lost_rounds": _warn_of_lost_rounds,

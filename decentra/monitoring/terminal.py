@@ -1,4 +1,4 @@
-"""Renders a run's status as tables for the terminal, and formats numbers for people. No I/O."""
+"""Renders a run's status report as text and tables for the terminal. No I/O."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from decentra.runs.coverage import describe_coverage
 from decentra.runs.result import describe_result
 from decentra.runtime.units import format_bytes, format_count
 
-# Together they would not fit 80 characters.
+# The peer columns are split over several tables, so that each table fits in 80 characters.
 WORK_COLUMNS = ("state", "experts", "rows", "steps", "steps/round")
 LINK_COLUMNS = ("route", "sent", "received", "rows left out")
 TIME_COLUMNS = {
@@ -35,7 +35,7 @@ TIME_COLUMNS = {
     "for peers": "peers",
 }
 TEXT_COLUMNS = {"state", "experts", "route"}
-METRICS_CHARS = 68  # the width that a line has left after the peer's name
+METRICS_CHARS = 68  # the width available after the peer's name
 VALUE_CHARS = 7
 COLUMN_GAP = 2
 
@@ -97,7 +97,7 @@ def _has_experts(status: RunReport) -> bool:
 
 
 def _peers_table(status: RunReport, columns: Sequence[str]) -> Table:
-    """Leaves out the columns and the peers that have no values."""
+    """Returns a table of the peers with the given columns, omitting empty columns and rows."""
     rows = [_peer_cells(peer, status) for peer in status["peers"]]
     filled = [column for column in columns if any(row[column] for row in rows)]
     table = Table("peer", box=None, pad_edge=False, header_style="dim")
@@ -133,7 +133,7 @@ def _peer_cells(peer: PeerReport, status: RunReport) -> dict[str, RenderableType
 
 
 def _metric_tables(peers: Sequence[PeerReport]) -> Iterator[Table]:
-    """Yields as many tables as a narrow terminal needs for a column of each metric."""
+    """Yields tables with one column per metric, split so that each fits a narrow terminal."""
     names = metric_names(peer["metrics"] for peer in peers)
     while names:
         widths = accumulate(max(len(name), VALUE_CHARS) + COLUMN_GAP for name in names)
@@ -182,7 +182,7 @@ def _explain_no_trainer(status: RunReport, module: ModuleReport) -> Text:
     experts = experts_of(module["module"])
     if not status["has_fixed_shares"] or not experts:
         return Text("no peer", "red")
-    # With fixed shares this is normal, so it raises no alarm.
+    # An untrained expert is normal when experts have fixed owners, so it is not shown in red.
     owners = [share["name"] for share in status["shares"] if experts[0] in share["experts"]]
     if not owners:
         return Text("no owner", "dim")

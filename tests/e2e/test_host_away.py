@@ -16,7 +16,7 @@ def test_a_restarted_peer_catches_up_and_serves_pull_and_status(tmp_path: Path) 
     spread = measure_spread(tmp_path, num_peers=2)
     assert spread.num_missed_entries > 0
     assert spread.pull_without_host
-    assert spread.status["headline"].startswith("The host is away; this is the view of s1.")
+    assert spread.status["headline"].startswith("The host is unreachable; this status is from s1.")
     assert [peer["name"] for peer in spread.status["peers"] if peer["is_live"]] == ["s1"]
 
 

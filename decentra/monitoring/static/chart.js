@@ -1,10 +1,10 @@
-// Draws curves over rounds as SVG.
+// Draws line charts of metrics per round as SVG.
 
 const WIDTH = 480;
 const HEIGHT = 220;
 const MARGIN = { left: 72, right: 16, top: 10, bottom: 36 };
-const NUM_TICKS = 5; // about so many on each axis
-const MAX_MARKERS = 40; // on one curve
+const NUM_TICKS = 5; // approximate number per axis
+const MAX_MARKERS = 40; // per curve
 
 export function formatNumber(value) {
   const rounded = Number(value.toPrecision(4));
@@ -21,7 +21,7 @@ function shape(tag, attributes, ...children) {
   return node;
 }
 
-// Returns round numbers that enclose all values, and where a value lies between two pixels.
+// Returns evenly spaced ticks that span all values, and a function that maps a value to a pixel.
 function makeAxis(values, firstPixel, lastPixel, minStep) {
   const lowest = Math.min(...values);
   const highest = Math.max(...values);

@@ -1,5 +1,5 @@
-// Shows a run's state, which the host sends as server-sent events. Names come from other people,
-// so they are only ever inserted as text.
+// Shows a run's state, which the host sends as server-sent events. Names are untrusted,
+// so they are always inserted as text, never as HTML.
 
 import { drawChart, formatNumber } from "./chart.js";
 
@@ -10,11 +10,11 @@ const COLORS = [
   "#4e79a7", "#f28e2b", "#59a14f", "#e15759", "#b07aa1",
   "#76b7b2", "#edc948", "#ff9da7", "#9c755f", "#bab0ac",
 ];
-// These charts come first. Every other metric has a chart under its own name.
+// These charts come first. Every other chart is titled with the name of its metric.
 const LOSS_CAPTIONS = new Map([
-  ["held_out_loss", ["Held-out loss", "The shared model on each peer's held-out data."]],
-  ["forgetting", ["Forgetting", "The loss on a general text, less that of the base model."]],
-  ["loss", ["Training loss", "Each peer on its own data, so the levels cannot be compared."]],
+  ["held_out_loss", ["Held-out loss", "The shared model's loss on each peer's held-out data."]],
+  ["forgetting", ["Forgetting", "The loss on a general text, minus that of the base model."]],
+  ["loss", ["Training loss", "Measured on each peer's own data, so not comparable across peers."]],
 ]);
 
 // Each column of the peers' table: its title, its class, and the text of a peer's cell.
@@ -39,7 +39,7 @@ function element(id) {
 }
 
 function setText(id, text) {
-  // Screen readers would read out a text that is set again, even if it is the same.
+  // Screen readers announce text whenever it is set, even if it has not changed.
   if (element(id).textContent !== text) {
     element(id).textContent = text;
   }
@@ -119,12 +119,12 @@ function tile(title, value, note = "") {
 function showSummary(run) {
   const tiles = [];
   if (run.held_out_loss !== null) {
-    const note = formatKnown(run.initial_held_out_loss, (loss) => `at first ${formatLoss(loss)}`);
+    const note = formatKnown(run.initial_held_out_loss, (loss) => `initially ${formatLoss(loss)}`);
     tiles.push(tile("Held-out loss", formatLoss(run.held_out_loss), note));
   }
   if (run.forgetting !== null) {
     const sign = run.forgetting >= 0 ? "+" : "";
-    tiles.push(tile("Forgetting", sign + formatLoss(run.forgetting), "against the base model"));
+    tiles.push(tile("Forgetting", sign + formatLoss(run.forgetting), "relative to the base model"));
   }
   tiles.push(
     tile("Rounds", formatCount(run.num_rounds)),
@@ -215,7 +215,7 @@ function showRun(run) {
     unit.textContent = lossUnit;
   }
   showSummary(run);
-  // Before the first round there is nothing to cover.
+  // Coverage is undefined before the first round.
   const peers = run.peers.map((peer) => (run.num_rounds ? peer : { ...peer, coverage: null }));
   showResult(run.result);
   showPeers(peers, run.metrics);
@@ -226,7 +226,7 @@ function showHostAway() {
   if (!isOver) {
     setText(
       "headline",
-      "The host does not answer. Rounds resume when it is back.",
+      "The host is unreachable. Training resumes when it is back online.",
     );
   }
 }

@@ -48,7 +48,7 @@ PEER = {
 }
 STATUS: dict[str, Any] = {
     "name": "my-run",
-    "headline": "1 peer trains. 96 rounds done.",
+    "headline": "1 peer is training. 96 rounds done.",
     "progress": 0.25,
     "time_left_s": 600.0,
     "clipping": "Recent deltas were clipped.",
@@ -67,7 +67,7 @@ STATUS: dict[str, Any] = {
         "warning": "",
     },
     "mode": "sync",
-    "traffic": "A relay carries traffic of 1 peer.",
+    "traffic": "A relay carries traffic for 1 peer.",
     "is_over": False,
     "peers": [PEER],
     "shares": [{"peer": "12D3KooW", "name": "anna <b>", "experts": [0], "is_live": True}],

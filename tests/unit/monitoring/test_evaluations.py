@@ -31,9 +31,9 @@ def test_the_headline_says_whose_data_it_covers(run: EvaluatingRun) -> None:
     run.report("fred", 10, 1.0)
     run.report("gus", 10, None)
     headline = run.status()["headline"]
-    assert "1.000 nats per token, at first 4.500 (on 14 rows of fred; round 10)" in headline
+    assert "1.000 nats per token, initially 4.500 (on 14 rows of fred; round 10)" in headline
     assert "does not cover the data of gus." in headline
-    assert "+0.250 against the base model" in headline
+    assert "+0.250 relative to the base model" in headline
 
     run.report("dora", 12, 2.0)
     status = run.status()

@@ -129,7 +129,7 @@ def test_the_tables_fit_eighty_columns(with_modules: bool) -> None:
     lines = text.splitlines()
     assert "\N{HORIZONTAL ELLIPSIS}" not in text
     assert max(map(len, lines)) <= 80
-    assert "small-run: 1 peer trains" in text
+    assert "small-run: 1 peer is training" in text
     assert "Peers train; the newest round" in text
     assert "experts that no peer trains: 1" in text
     assert any(line.startswith("expert.1 ") for line in lines) == with_modules
@@ -147,7 +147,7 @@ def test_fixed_shares_name_all_owners_and_raise_no_alarm() -> None:
     text = rendered(status, with_modules=True)
     assert public_status(status)["shares"] in text
     assert "Owners of experts: anna 0-7; ben 8-15." in text
-    assert "Experts without an owner stay the base model's: 16-31." in text
+    assert "Experts without an owner keep the base model's weights: 16-31." in text
     assert "ben (away)" in text
     assert "no peer" not in text
 
@@ -157,7 +157,7 @@ def test_fixed_shares_name_all_owners_and_raise_no_alarm() -> None:
     [
         (
             EVALUATED,
-            "1 peer trains. 0 rounds done. Held-out loss: 1.934.",
+            "1 peer is training. 0 rounds done. Held-out loss: 1.934.",
         ),
         (
             {
@@ -165,19 +165,19 @@ def test_fixed_shares_name_all_owners_and_raise_no_alarm() -> None:
                     {"role": "trainer", "is_live": True, "position": 0, "is_non_finite": False}
                 ]
             },
-            "1 peer downloads the model. 0 rounds done.",
+            "1 peer is downloading the model. 0 rounds done.",
         ),
         (
             {"peers": []},
-            "No peer trains now. 0 rounds done; training continues when a peer joins.",
+            "No peer is training. 0 rounds done; training continues when a peer joins.",
         ),
         (
             {"is_over": True, "num_rounds": 1},
-            "The run is finished, with 1 round done. 'decentra pull' gets the model.",
+            "The run is finished, with 1 round done. 'decentra pull' downloads the model.",
         ),
         (
             {"is_over": True, **EVALUATED},
-            "The run is finished, with 0 rounds done. 'decentra pull' gets the model. "
+            "The run is finished, with 0 rounds done. 'decentra pull' downloads the model. "
             "Held-out loss: 1.934.",
         ),
     ],
@@ -238,6 +238,6 @@ def test_idle_experts_and_the_steps_of_a_round_are_shown() -> None:
     counters = Counters(num_steps=60, round_steps=3, stats=TrainingStats(num_idle_experts=7))
     coordinator.handle(TRAINER, Heartbeat(1, counters), 2.0)
     text = rendered(status_of(coordinator, now_s=2.0))
-    assert "idle experts, counted in all layers: 7" in text
+    assert "idle experts, summed over all layers: 7" in text
     assert "steps/round" in text
     assert "--set rounds.inner_steps=5" in text

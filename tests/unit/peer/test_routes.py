@@ -54,7 +54,7 @@ def test_the_terminal_and_the_page_say_who_carries_the_traffic() -> None:
         peer_view(BEN, Route.THROUGH_HOST),
         peer_view(GONE, Route.DIRECT),
     )
-    traffic = "A relay carries traffic of 1 peer."
+    traffic = "A relay carries traffic for 1 peer."
     for shown in (status, public_status(status)):
         routes = {peer["name"]: peer["route"] for peer in shown["peers"]}
         assert routes == {HOST: None, ANNA: "relayed", BEN: "through host", GONE: None}
