@@ -38,7 +38,7 @@ app.add_typer(model_app, name="model")
 library_app = typer.Typer(
     cls=CommandGroup,
     rich_markup_mode=None,
-    help="Keep several owners' adapters side by side, and route each question to one.",
+    help="Collect adapters from several owners, and route each question to one of them.",
 )
 app.add_typer(library_app, name="library")
 
@@ -46,7 +46,7 @@ app.add_typer(library_app, name="library")
 def _checked_model(context: typer.Context, source: str) -> str:
     from decentra.runs.model_names import check_model_source
 
-    if not context.resilient_parsing:  # as in the shell's completion
+    if not context.resilient_parsing:  # true during shell completion
         check_model_source(source)
     return source
 
@@ -54,18 +54,18 @@ def _checked_model(context: typer.Context, source: str) -> str:
 InviteArg = Annotated[
     str,
     typer.Argument(
-        help="the invite that the organiser sent, a file that holds it, or the run's folder",
+        help="the invite from the organiser, a file containing it, or the run directory",
         metavar="INVITE",
     ),
 ]
 RunDirArg = Annotated[
     Path,
-    typer.Argument(help="run directory made by 'decentra init'", metavar="RUN_DIR"),
+    typer.Argument(help="run directory created by 'decentra init'", metavar="RUN_DIR"),
 ]
 ModelArg = Annotated[
     str,
     typer.Argument(
-        help="a model's folder, an invite or a file that holds it, or owner/name on the Hub",
+        help="a model folder, an invite, a file containing an invite, or owner/name on the Hub",
         metavar="MODEL",
         callback=_checked_model,
     ),
@@ -78,20 +78,21 @@ VerboseOpt = Annotated[bool, typer.Option("--verbose", "-v", help="log every pro
 LogJsonOpt = Annotated[bool, typer.Option("--log-json", help="write log lines as JSON")]
 ServiceOpt = Annotated[
     list[str] | None,
-    typer.Option(help="host:port of the averaging service; default: where the host last listened"),
+    typer.Option(help="host:port of the averaging service; default: the host's last address"),
 ]
 AnswersOpt = Annotated[
     Path | None,
     typer.Option(
         "--answers",
-        help="answer all test rows, and write the whole answers to this new file, as JSON lines. "
-        "Most chat templates give one row for a chat, whose first question is answered",
+        help="generate an answer for every test row, and write the full answers to this new file "
+        "as JSON lines. With most chat templates, only the first question of each chat is answered",
     ),
 ]
 ChrfOpt = Annotated[
     bool,
     typer.Option(
-        "--chrf", help="answer all test rows, and score the answers with chrF: for free text"
+        "--chrf",
+        help="generate an answer for every test row and compute chrF, a metric for free text",
     ),
 ]
 SftOpt = Annotated[
@@ -105,7 +106,7 @@ ColumnsOpt = Annotated[
     str | None,
     typer.Option(
         "--columns",
-        help="what the columns of a table mean, such as prompt=Question,answer=Answer; "
+        help="map roles to the columns of a table, such as prompt=Question,answer=Answer; "
         "the other roles are system, messages and text",
     ),
 ]
@@ -130,14 +131,14 @@ def _global_options(
 
 
 def configure_logging(verbose: bool = False, log_json: bool = False) -> None:
-    """Sets up logging as `--verbose` and `--log-json` ask."""
+    """Configures structured logging according to `--verbose` and `--log-json`."""
     from decentra.runtime.logs import set_up_logging
 
     set_up_logging(is_verbose=verbose, is_json=log_json)
 
 
 def configure_plain_logging(verbose: bool = False, log_json: bool = False) -> None:
-    """Sets up sentences for people, unless `--verbose` or `--log-json` asks for the log."""
+    """Configures plain-text messages, or structured logging with `--verbose` or `--log-json`."""
     from decentra.runtime.logs import set_up_plain_logging
 
     if verbose or log_json:
@@ -155,7 +156,7 @@ def disable_progress_bars() -> None:
 
 @contextmanager
 def loading_libraries() -> Iterator[None]:
-    """Is the step in which a command imports torch and transformers."""
+    """Shows a progress message while the enclosed block imports torch and transformers."""
     configure_plain_logging()
     with activity.step(activity.LOADING_LIBRARIES):
         yield
@@ -166,7 +167,7 @@ def parse_invite_argument(text: str) -> Invite:
     """Parses the value of an `InviteArg`.
 
     Raises:
-        ConfigError: It is neither an invite nor a file or run directory that holds one.
+        ConfigError: `text` is not an invite, or a file or run directory that contains one.
     """
     from decentra.runs.run_dir import read_invite
 
@@ -174,16 +175,18 @@ def parse_invite_argument(text: str) -> Invite:
 
 
 def organiser_folder(text: str) -> Path | None:
-    """Returns the value of an `InviteArg` as a path, if it is a run's folder with its key."""
+    """Returns an `InviteArg` as a path if it is a run directory with a run key, otherwise None."""
     from decentra.runs.run_dir import RunDir
 
     root = Path(os.path.expanduser(text.strip()))
-    # Unlike `Path.is_file`, this does not raise for an invite, which is too long for a name.
+    # `Path.is_file` would raise for an invite, which exceeds the maximum file name length.
     return root if os.path.isfile(RunDir(root).run_key_file) else None
 
 
 def parse_sft_arguments(assignments: list[str] | None) -> dict[str, Any]:
-    """Parses the KEY=VALUE of `--sft`. A value is JSON, True, False, None, or else a string.
+    """Parses the KEY=VALUE assignments of `--sft`.
+
+    Each value is parsed as JSON or as True, False or None. Any other value is kept as a string.
 
     Raises:
         ConfigError: An assignment has no "=".
@@ -214,10 +217,10 @@ def parse_columns(text: str | None) -> ColumnMap | None:
 
 
 def parse_integers(text: str | None, option: str) -> tuple[int, ...]:
-    """Parses the value of `option`: integers separated by commas. None gives no integers.
+    """Parses the comma-separated integers given for `option`. Returns () if `text` is None.
 
     Raises:
-        ConfigError: An item is no integer.
+        ConfigError: An item is not an integer.
     """
     items = (text or "").split(",")
     try:

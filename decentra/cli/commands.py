@@ -1,4 +1,4 @@
-"""The app with all its commands. Importing a command's module registers it."""
+"""Exports the Typer app with all commands. Importing a command's module registers the command."""
 
 # ruff: noqa: F401
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`decentra demo`: runs a swarm on this machine, and prints what it achieved."""
+"""`decentra demo`: trains a small model with several local peers, and prints the results."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ def demo(
     ] = 4,
     num_rounds: Annotated[
         int,
-        typer.Option("--rounds", min=5, help="number of rounds, unless the run.toml sets an end"),
+        typer.Option("--rounds", min=5, help="number of rounds, unless the run.toml sets a budget"),
     ] = 32,
     settings: Annotated[
         list[str] | None,
-        typer.Option("--set", help="section.key=value; repeatable"),
+        typer.Option("--set", help="override a setting, as section.key=value; repeatable"),
     ] = None,
     root: Annotated[
         Path,
-        typer.Option("--dir", help="where all files go; an earlier demo there is replaced"),
+        typer.Option("--dir", help="output directory; an earlier demo in it is replaced"),
     ] = Path("demo-out"),
     as_json: JsonOpt = False,
 ) -> None:
-    """Run a real swarm on this machine, and show what its model has learnt.
+    """Train a small model with several peers on this machine, and show the results.
 
-    One of the peers is killed on the way, and comes back.
+    One peer is killed during training and then rejoins, to demonstrate fault tolerance.
     """
     with activity.announce(activity.LOADING_LIBRARIES):
         configure_logging()
@@ -66,11 +66,11 @@ def demo(
 def _print_result(result: DemoResult) -> None:
     print("\nThe shared model's loss on held-out text, in nats per token (lower is better):")
     _print_columns(("text", "before", "after"), _loss_rows(result))
-    print("\nWho trained which experts:")
+    print("\nExperts trained by each peer:")
     _print_columns(("peer", "text", "experts"), _peer_rows(result))
     print()
     print_table(_summary(result))
-    print("\nTo fine-tune a real model with other people, run this where they can reach you:")
+    print("\nTo fine-tune a real model with other people, run this on a machine they can reach:")
     print("  decentra init tuned --model HuggingFaceTB/SmolLM2-135M-Instruct")
     print("  decentra host tuned")
     print("Then send them the invite that it prints.")
@@ -98,10 +98,10 @@ def _summary(result: DemoResult) -> dict[str, str]:
 
     first_round_s = result.seconds_to_first_round
     return {
-        "rounds": f"{result.num_rounds}, at least {result.min_expert_rounds} of each expert",
+        "rounds": f"{result.num_rounds}, at least {result.min_expert_rounds} for each expert",
         "time": f"{first_round_s} s to the first round, {result.seconds} s in total",
-        "peers": f"{result.peers_killed} killed, {result.peers_rejoined} came back",
-        "weights": "the same at every peer" if result.weights_equal else "NOT the same",
+        "peers": f"{result.peers_killed} killed, {result.peers_rejoined} rejoined",
+        "weights": "the same on every peer" if result.weights_equal else "NOT the same",
         "sent per peer": format_bytes(result.sent_bytes_per_peer),
         "model": f"{result.dir}/model",
     }

@@ -33,42 +33,43 @@ def doctor(
     invite_source: Annotated[
         str | None,
         typer.Argument(
-            help="also check the connection to this run: its invite, a file that holds it, "
-            "or its folder",
+            help="also check the connection to this run: an invite, a file containing it, "
+            "or the run directory",
             metavar="[INVITE]",
         ),
     ] = None,
     name: Annotated[
-        str | None, typer.Option(help="the peer whose state directory is checked")
+        str | None, typer.Option(help="name of the peer whose state directory to check")
     ] = None,
     chosen_dir: Annotated[
         Path | None,
         typer.Option(
             "--dir",
-            help="state directory; default: the user state directory, by run and name",
+            help="state directory; default: one per run and name in the user state directory",
         ),
     ] = None,
     trains: Annotated[
         bool,
         typer.Option(
             "--train",
-            help="instead, fine-tune tiny models in 4 bits on this machine, and print a report",
+            help="instead of the usual checks, test 4-bit fine-tuning of tiny models on this "
+            "machine and print a report",
         ),
     ] = False,
-    device: Annotated[str, typer.Option(help="the device for --train, as for join")] = "auto",
+    device: Annotated[str, typer.Option(help="device for --train, as for 'join'")] = "auto",
     as_json: JsonOpt = False,
 ) -> None:
-    """Check this machine, and with an invite also its connection to the run.
+    """Check this machine and, given an invite, its connection to the run.
 
-    Given the run's folder, it also checks whether others can reach the host.
+    Given the run directory, also check whether other machines can reach the host.
 
-    The exit code is 0 if all is well, 3 if another machine does not answer, and 1 otherwise.
+    The exit code is 0 on success, 3 if another machine is unreachable, and 1 for other failures.
     """
     from decentra.doctor.examine import examine
     from decentra.runtime.event_loop import run_once
 
     if trains and invite_source is not None:
-        raise ConfigError("--train makes a run of its own; leave out the invite")
+        raise ConfigError("--train creates its own run; leave out the invite")
     if device != "auto" and not trains:
         raise ConfigError("--device is for --train; without it, all devices are listed")
 
@@ -91,7 +92,7 @@ def doctor(
 
 
 def _own_host(invite_source: str) -> OwnHost | None:
-    """Returns the run's host if the user named the run's folder, and not an invite."""
+    """Returns the host's settings if `invite_source` is a run directory, otherwise None."""
     from decentra.doctor.own_host import OwnHost
     from decentra.runs.run_dir import RunDir
 
@@ -118,8 +119,8 @@ def _train(device: str) -> list[Finding]:
 
 
 def _print_report(findings: Sequence[Finding]) -> None:
-    """Prints plain text in a Markdown fence, which no terminal wraps or colours."""
-    print("Paste this into an issue; it also helps to know that a device works:\n\n```")
+    """Prints the findings as plain text in a Markdown code block, without wrapping or colours."""
+    print("Paste this into an issue. Reports of working devices are also useful:\n\n```")
     for finding in findings:
         print(f"{finding.check:<12}{finding.level:<6}{finding.detail}")
     print("```")
@@ -129,7 +130,10 @@ def _print_report(findings: Sequence[Finding]) -> None:
 
 
 def state_dir_to_check(invite: Invite | None, name: str | None, chosen_dir: Path | None) -> Path:
-    """Returns the state directory that `join` would use, or without an invite that of all runs."""
+    """Returns the state directory that `join` would use.
+
+    Without an invite, returns `chosen_dir` or the parent of all default state directories.
+    """
     import platformdirs
 
     from decentra.config import PeerConfig, parse_config
@@ -159,4 +163,4 @@ def _print_findings(findings: Sequence[Finding]) -> None:
             advice = Text.assemble((problem.check, _COLOURS[problem.level]), f": {problem.fix}")
             console.print(advice, soft_wrap=True)
     if not problems:
-        console.print("all is well")
+        console.print("all checks passed")

@@ -1,4 +1,4 @@
-"""Prepares the process of a command: its arguments, its terminal and its home directory."""
+"""Sets up a command's process: arguments, thread pool, terminal output and home directory."""
 
 from __future__ import annotations
 
@@ -27,10 +27,11 @@ _INVITE_PREFIX = re.compile(r"decentra[0-9]{1,4}_")
 
 
 def hide_invites() -> None:
-    """Restarts this process without the invites in its command line, which all users can read.
+    """Re-executes this process with any invites removed from its command line.
 
-    The invites travel in the environment, which only this user can read, and the new process puts
-    them back into `sys.argv`. So they are not in the command line of the forked sidecar either.
+    All users of a machine can read a command line, but only the owner can read the environment. The
+    invites are therefore passed in an environment variable, and the new process restores them in
+    `sys.argv`. This also keeps them out of the command line of the forked sidecar.
     """
     if HIDDEN_ARGUMENTS_VARIABLE in os.environ:
         hidden = json.loads(os.environ.pop(HIDDEN_ARGUMENTS_VARIABLE))
@@ -73,7 +74,7 @@ def share_cores() -> None:
 
 
 def tolerate_non_utf8_terminal() -> None:
-    """Makes stdout and stderr replace the characters that their encoding lacks."""
+    """Makes stdout and stderr substitute ASCII for characters that they cannot encode."""
     codecs.register_error("decentra", _replace_with_ascii)
     for stream in (sys.stdout, sys.stderr):
         if stream is not None:
@@ -96,10 +97,10 @@ def _ascii_substitute(char: str) -> str:
 
 
 def sanitise_warnings_and_logs() -> None:
-    """Removes terminal escapes from warnings and logs, in which libraries quote a model's files.
+    """Removes terminal escape sequences from warnings and logs.
 
-    Each warning is also printed only once, as one line. Python would repeat it whenever an import
-    adds a warning filter.
+    Libraries may quote untrusted model files in these messages. Each warning is also printed only
+    once, on one line. By default, Python repeats it whenever an import adds a warning filter.
     """
     printed: set[str] = set()
 
@@ -134,7 +135,7 @@ def _print_traceback(_kind: object, error: BaseException, _traceback: object) ->
 def is_usable_home(home: str) -> bool:
     """Returns whether files can be written and locked in a directory.
 
-    A user in a container may have no home directory, and some network disks have no locks.
+    A container user may have no home directory, and some network file systems do not support locks.
     """
     if not os.path.isabs(home):
         return False
@@ -147,10 +148,11 @@ def is_usable_home(home: str) -> bool:
 
 
 def use_fallback_home(arguments: Sequence[str]) -> None:
-    """Points HOME, and with it the state and all libraries' caches, at another folder.
+    """Sets HOME to a fallback folder, which then holds the peer state and all library caches.
 
     Args:
-        arguments: The command line. Its `--dir` is used if it has one, else a temporary folder.
+        arguments: The command line. The fallback is its `--dir` if given, otherwise a folder in the
+            temporary directory.
 
     Raises:
         PermissionError: The folder belongs to another user.
@@ -161,12 +163,12 @@ def use_fallback_home(arguments: Sequence[str]) -> None:
     is_new = not os.path.exists(home)
     os.makedirs(home, mode=0o700, exist_ok=True)
     if os.stat(home).st_uid != os.getuid():
-        reason = "belongs to another user; set HOME to a folder of yours"
+        reason = "belongs to another user; set HOME to a folder that you own"
         raise PermissionError(errno.EACCES, reason, home)
     if is_new and chosen_dir is None:
         print(
             f"this user's home directory cannot be used, so state and caches are in {home}; "
-            "--dir chooses another folder",
+            "use --dir to choose another folder",
             file=sys.stderr,
         )
     os.environ["HOME"] = home

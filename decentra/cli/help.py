@@ -1,4 +1,4 @@
-"""Lays out the help: commands and options in groups, with those that most people need first."""
+"""Formats the help output. Commands and options are grouped, with the most common ones first."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 from typer.core import TyperCommand, TyperGroup
 
 # Click does not rewrap a paragraph that begins with "\b".
-INTRODUCTION = """Fine-tune a language model together, each on their own machine and data.
+INTRODUCTION = """Fine-tune a language model across peers that each use their own data.
 
 \b
   decentra init tuned --model HuggingFaceTB/SmolLM2-135M-Instruct
@@ -16,37 +16,37 @@ INTRODUCTION = """Fine-tune a language model together, each on their own machine
   decentra join INVITE --data my-chats.jsonl
   decentra pull INVITE my-model
 
-If the model is a mixture of experts, each peer trains only some of them.
+If the model is a mixture of experts, each peer trains a subset of them.
 Without --model, the peers train a new model from scratch.
 """
 GROUPS = {
     "Start here": {
         "init": "create a run",
-        "host": "serve it, and print the invite for the other peers",
-        "join": "train with this machine",
-        "status": "show peers, losses, and what the run waits for",
+        "host": "serve a run, and print invites for the other peers",
+        "join": "join a run and train on this machine",
+        "status": "show peers, losses, and what the run is waiting for",
         "pull": "download the model",
-        "eval": "compare it with its base model on your test rows",
-        "generate": "ask it a question, or continue a text",
+        "eval": "compare a model with its base model on your test data",
+        "generate": "ask a model a question, or continue a text",
     },
     "Peers": {
-        "show": "describe a run, and what it reveals of your data",
+        "show": "describe a run, and what it reveals about your data",
         "doctor": "check this machine and its connection to a run",
         "store": "store and serve the model, without training",
     },
     "Organisers": {
-        "simulate": "try a run on this machine first: what would each peer gain?",
+        "simulate": "estimate each peer's gain by simulating a run locally",
         "invite, revoke": "create another invite; revoke an invite or a peer",
-        "stage": "cool down or extend a run; change its learning rate or dataset",
+        "stage": "cool down, extend, or change the learning rate or dataset",
         "stop, resume": "end the run; continue a run that has ended",
         "excuse, allow": "skip an absent peer; exempt a peer from clipping",
         "history": "plot each peer's loss, and verify the run's log",
         "rollback": "continue from earlier weights",
         "bootstrap": "run a public node that relays for hosts without an open port",
-        "demo": "run a swarm on this machine",
+        "demo": "train a small model with several local peers",
     },
     "Model builders": {
-        "train, library": "train an adapter alone; route among several owners' adapters",
+        "train, library": "train an adapter locally; route questions among adapters",
         "model": "merge, upcycle, slice and inspect models",
     },
 }
@@ -69,7 +69,7 @@ class CommandGroup(TyperGroup):
 
 
 class RootCommandGroup(CommandGroup):
-    """The top level, whose help shows `GROUPS` on one screen."""
+    """The top-level command group, whose help lists `GROUPS` on one screen."""
 
     def format_options(self, _ctx: Any, formatter: Any) -> None:
         for title, commands in GROUPS.items():
@@ -80,11 +80,11 @@ class RootCommandGroup(CommandGroup):
 
 
 def with_option_groups(groups: Mapping[str, str]) -> type[TyperCommand]:
-    """Returns a class for a command whose help has a section for each group.
+    """Returns a command class whose help shows each group of options in its own section.
 
     Args:
-        groups: By title, the names of its options, with spaces between them. The remaining options
-            come last.
+        groups: Maps each section title to a space-separated list of option names. Options that are
+            in no group are listed last.
     """
 
     class GroupedCommand(TyperCommand):

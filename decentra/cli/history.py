@@ -16,11 +16,11 @@ def history(
     invite_source: InviteArg,
     csv_file: Annotated[
         Path | None,
-        typer.Option("--csv", help="write each peer's metrics by round"),
+        typer.Option("--csv", help="write each peer's metrics per round to this CSV file"),
     ] = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Plot each peer's losses, and count rounds and tokens in the verified log."""
+    """Verify the run's log, plot each peer's losses, and show round and token counts."""
     configure_logging()
     from decentra.monitoring.history_report import describe_history, summarise_history
     from decentra.runs.reading.sources import fetch_history

@@ -22,7 +22,7 @@ from decentra.errors import (
 from decentra.runtime import interrupts, streams
 from decentra.runtime.triton import hide_unusable_triton
 
-# With Python's default of 700, collecting during the imports would add half a second to the start.
+# With Python's default of 700, garbage collection during imports adds half a second to startup.
 GC_THRESHOLD = 50_000
 
 
@@ -39,11 +39,11 @@ def main() -> None:
         if not interrupts.came:
             raise
         exit_code = interrupts.EXIT_CODE
-    # A library may have swallowed the interrupt, or turned it into another error.
+    # A library may have suppressed the interrupt, or converted it to another exception.
     if interrupts.came or exit_code == interrupts.EXIT_CODE:
         interrupts.end()
     interrupts.restore_default_handlers()
-    # Otherwise the collector walks all of torch and sympy at exit, which takes a second.
+    # Otherwise the garbage collector scans all torch and sympy objects at exit, which takes 1 s.
     gc.freeze()
     sys.exit(exit_code)
 
@@ -52,7 +52,7 @@ def run() -> int:
     """Runs the command in `sys.argv`, prints an error as one line, and returns the exit code."""
     # The p2p daemon is started with fork and exec, and gRPC would warn about the fork.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-    # Otherwise gRPC logs every broken connection, such as after a laptop slept.
+    # Otherwise gRPC logs every broken connection, for example after a laptop wakes from sleep.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     environment.share_cores()
     environment.sanitise_warnings_and_logs()
@@ -73,11 +73,11 @@ def run() -> int:
             raise
         return print_error(expected, as_json="--json" in sys.argv)
     finally:
-        environment.sanitise_tracebacks()  # only now, because Typer installs its own hook
+        environment.sanitise_tracebacks()  # must come last, because Typer installs its own hook
 
 
 def _as_expected_error(error: Exception) -> DecentraError | OSError | None:
-    """Returns the error to show to the user, or None for a bug, which deserves a traceback."""
+    """Returns the error to show to the user, or None for a bug, which should print a traceback."""
     if isinstance(error, UnclearColumns):
         return DataError(_with_corrected_command(error))
     if isinstance(error, DecentraError):
@@ -93,19 +93,19 @@ def _as_expected_error(error: Exception) -> DecentraError | OSError | None:
             "this command needs hivemind, which is not installed here: "
             "use Linux, WSL2 or a Mac with Apple silicon"
         )
-    # A usage error of Click. Some versions of Typer bring their own copy of its classes.
+    # Detect Click's usage errors by attribute, because some Typer versions vendor Click's classes.
     if hasattr(error, "format_message"):
         return ConfigError(f"{error.format_message().rstrip('.')}; see 'decentra --help'")
     return None
 
 
 def _with_corrected_command(error: UnclearColumns) -> str:
-    """Returns the message, and the user's command with the suggested `--columns`."""
+    """Returns the error message, followed by the user's command with the suggested `--columns`."""
     words = ["decentra", *sys.argv[1:]]
     end_of_options = words.index("--") if "--" in words else len(words)
     words[end_of_options:end_of_options] = ["--columns", error.suggestion]
     command = shlex.join(words)
-    # An error shows neither invites nor unprintable characters, so such a command would not run.
+    # Invites and unprintable characters are masked in errors, which would break the command.
     if without_invites(command) != command or not command.isprintable():
         return f"{error}\nAdd this option to your command, and run it again."
     return f"{error}:\n{command}"

@@ -31,16 +31,16 @@ from decentra.runtime.units import (
 
 
 def base_model_name(manifest: Manifest) -> str:
-    """Returns what to call the pretrained model that a run fine-tunes."""
-    return manifest.hub or "a model that the host has"
+    """Returns the display name of the pretrained model that a run fine-tunes."""
+    return manifest.hub or "a model provided by the host"
 
 
 def describe_model(manifest: Manifest, base: str | None = None) -> str:
-    """Returns what a run trains, and how much of it one peer trains.
+    """Returns a description of the training task and the trainable parameter counts.
 
     Args:
-        manifest: The run.
-        base: What to call its pretrained model, instead of `base_model_name`.
+        manifest: The run's manifest.
+        base: The display name of the pretrained model. Defaults to `base_model_name`.
     """
     sizes = manifest.model.size
     num_trained = sizes.trainable_dense + sizes.trainable_experts
@@ -62,7 +62,7 @@ def describe_model(manifest: Manifest, base: str | None = None) -> str:
 
 
 def describe_needs(manifest: Manifest) -> dict[str, str]:
-    """Returns the rows of the table of what a peer and the host need."""
+    """Returns the resource requirements of a peer and of the host, as table rows."""
     forecast = forecast_resources(manifest)
     rows = {"mode": MODE_DESCRIPTIONS[manifest.mode], "budget": describe_budget(manifest)}
     if manifest.kind is not RunKind.CUSTOM:
@@ -94,7 +94,7 @@ def describe_needs(manifest: Manifest) -> dict[str, str]:
 
 
 def describe_plan(manifest: Manifest) -> str:
-    """Returns the forecast of an async pretraining run in words, and "" for other runs."""
+    """Returns the forecast for an asynchronous pretraining run as text, or "" for other runs."""
     run = forecast_run(manifest)
     if run is None:
         return ""
@@ -108,7 +108,10 @@ def describe_plan(manifest: Manifest) -> str:
 
 
 def planned_figures(manifest: Manifest) -> dict[str, float | None]:
-    """Returns `describe_plan` for `--json`. Other runs have only the rounds of their budget."""
+    """Returns the figures of `describe_plan` for `--json`.
+
+    For runs without a forecast, the result contains only the configured number of rounds.
+    """
     run = forecast_run(manifest)
     if run is None:
         return {"planned_rounds": manifest.stop.rounds}
@@ -123,7 +126,7 @@ def planned_figures(manifest: Manifest) -> dict[str, float | None]:
 
 
 def describe_costs(manifest: Manifest) -> dict[str, str]:
-    """Returns the rows that say how long a run takes, and how much it writes to disks."""
+    """Returns table rows with the run's estimated durations and disk write volumes."""
     forecast = forecast_resources(manifest)
     num_peers = expected_peers(manifest)
     peers = pluralise(num_peers, "peer")
@@ -137,7 +140,7 @@ def describe_costs(manifest: Manifest) -> dict[str, str]:
         ),
         "a newcomer": (
             f"downloads up to {format_bytes(forecast['late_download_bytes'])}, "
-            f"which takes the host's {uplink} {_about(download_s)}; "
+            f"which takes {_about(download_s)} on the host's {uplink}; "
             f"{_about(num_peers * download_s)} for {peers}"
         ),
         "disk writes": _describe_writes(
@@ -171,28 +174,30 @@ def _describe_writes(manifest: Manifest, round_bytes: float, mappable_bytes: flo
 
 
 def describe_budget(manifest: Manifest) -> str:
-    """Returns when the run ends, and for how many peers it waits."""
+    """Returns a description of the training budget and the number of peers needed to start."""
     stop = manifest.stop
     text = describe_limits(stop)
     if stop.epochs is not None:
         epochs = pluralise(stop.epochs, "epoch")
         text = f"{epochs} over each peer's rows, in {pluralise(stop.num_slices, 'round')}"
     if (stop.peers or 1) > 1:
-        text += f"; the run waits for {stop.peers} peers at its start (init --peers)"
+        text += f"; the run waits for {stop.peers} peers before it starts (init --peers)"
     elif manifest.is_sync and stop.peers is None:
-        text += f"; the run waits for the names of 'host --invite', or else {DEFAULT_PEERS} peers"
+        text += (
+            f"; the run waits for the peers named in 'host --invite' (default: any {DEFAULT_PEERS})"
+        )
     return text
 
 
 def describe_host_uplink(manifest: Manifest) -> str:
-    """Returns what the host sends, for as many trainers as the run expects."""
+    """Returns a description of the host's upload traffic for the expected number of trainers."""
     num_peers = expected_peers(manifest)
     forecast = forecast_resources(manifest)
     rounds = manifest.rounds
     update_bytes = forecast["host_up_bytes_per_round"]
-    text = f"{format_bytes(update_bytes)} a round to each peer"
+    text = f"{format_bytes(update_bytes)} per round to each peer"
     if manifest.is_sync:
-        text += f", {format_bytes(forecast['total_down_bytes'])} to each in the whole run"
+        text += f", {format_bytes(forecast['total_down_bytes'])} per peer over the whole run"
     elif rounds.min_interval_s:
         mbit_per_s = 8 * host_bytes_per_interval(manifest) / rounds.min_interval_s / 1e6
         peers = pluralise(num_peers, "peer")
@@ -214,7 +219,7 @@ def _describe_task(manifest: Manifest, base: str) -> str:
     if manifest.model.size.trainable_dense:
         shared = "attention" if manifest.is_adapter else "dense parameters"
         return f"fine-tunes the experts and the {shared} of {base} with {method}"
-    return f"fine-tunes the experts of {base} with {method}, and nothing else"
+    return f"fine-tunes only the experts of {base} with {method}"
 
 
 def _describe_memory(manifest: Manifest) -> str:
@@ -228,12 +233,12 @@ def _describe_memory(manifest: Manifest) -> str:
         alternatives.append(f"{format_gib(memory.total_bytes)} in {bits} bits")
     if alternatives:
         text += f"; {', '.join(alternatives)}"
-    return f"{text}. That is on a CPU with rows of full length"
+    return f"{text}. This assumes a CPU and full-length sequences"
 
 
 def describe_fit(manifest: Manifest) -> str:
-    """Returns whether `join` could train on this machine, with rows of full length."""
-    # These load libraries that `host` has no use for.
+    """Returns a description of whether this machine can train on full-length sequences."""
+    # Imported here because these modules load libraries that `host` does not need.
     from decentra.devices.plan import PlanRequest, fitting_share, plan_device
     from decentra.devices.survey import read_machine
 
@@ -263,8 +268,8 @@ def _lower_precisions(manifest: Manifest) -> list[int]:
 def _describe_step(manifest: Manifest) -> str:
     num_micro_batches = int((manifest.sft or {}).get("gradient_accumulation_steps") or 1)
     return (
-        f"{manifest.batch_size * num_micro_batches} windows of {manifest.max_length} tokens at "
-        f"each peer, with a learning rate of {manifest.inner_lr or 0:g}"
+        f"{manifest.batch_size * num_micro_batches} sequences of {manifest.max_length} tokens "
+        f"per peer, with a learning rate of {manifest.inner_lr or 0:g}"
     )
 
 
@@ -272,11 +277,11 @@ def _describe_rounds(manifest: Manifest) -> str:
     stop = manifest.stop
     if manifest.is_sync:
         text = (
-            f"each takes 1/{stop.num_slices} of every peer's steps, and waits for the slowest; "
-            "the run waits for an absent peer until 'decentra excuse' skips it"
+            f"each covers 1/{stop.num_slices} of every peer's steps and waits for the slowest "
+            "peer; the run waits for an absent peer until 'decentra excuse' skips it"
         )
         if stop.patience_s is not None:
-            text += f", or for {format_duration(stop.patience_s)} if most are present"
+            text += f", or for {format_duration(stop.patience_s)} if most peers are present"
         return text
     rounds = manifest.rounds
     text = f"every {rounds.inner_steps} steps"
@@ -294,7 +299,7 @@ def _describe_host_disk(manifest: Manifest, forecast: Mapping[str, float]) -> st
     kept = "all" if kept_fraction == 1 else f"about the first {int(kept_fraction * num_rounds)} of"
     return (
         f"{text}, with {format_bytes(forecast['history_bytes'])} for the history of {kept} "
-        f"{num_rounds} rounds. Also after 'resume', the history is at most "
+        f"{num_rounds} rounds. Even after 'resume', the history is at most "
         f"{format_bytes(manifest.rounds.history_bytes)} (rounds.history_bytes)"
     )
 
@@ -302,11 +307,11 @@ def _describe_host_disk(manifest: Manifest, forecast: Mapping[str, float]) -> st
 def _describe_traffic(forecast: Mapping[str, float]) -> str:
     sent = format_bytes(forecast["up_bytes_per_round"])
     received = format_bytes(forecast["down_bytes_per_round"])
-    text = f"{sent} up and {received} down a round"
+    text = f"{sent} up and {received} down per round"
     if "total_up_bytes" in forecast:
         sent = format_bytes(forecast["total_up_bytes"])
         received = format_bytes(forecast["total_down_bytes"])
-        text += f"; {sent} up and {received} down in all, with the more precise last round"
+        text += f"; {sent} up and {received} down in total, with the higher-precision last round"
     if "up_mb_per_hour" in forecast:
-        text += f"; at most {forecast['up_mb_per_hour']:.0f} MB up an hour"
-    return f"{text}; with an open port it also passes updates on"
+        text += f"; at most {forecast['up_mb_per_hour']:.0f} MB up per hour"
+    return f"{text}; a peer with an open port also forwards updates"

@@ -19,7 +19,7 @@ from decentra.errors import (
 def print_json(value: Mapping[str, Any]) -> None:
     """Prints a command's result as one line of JSON. It must be the last line of stdout.
 
-    JSON has no NaN and no infinities, so these become null.
+    JSON cannot represent NaN or infinity, so these values are written as null.
     """
     finite = json.loads(json.dumps(value, sort_keys=True), parse_constant=lambda _name: None)
     print(json.dumps(finite), flush=True)
@@ -31,7 +31,7 @@ def print_note(message: str) -> None:
 
 
 def print_answer(answer: str, *, as_json: bool) -> None:
-    """Prints the answer to an organiser's order."""
+    """Prints the host's response to an admin command."""
     if as_json:
         print_json({"ok": True, "answer": answer})
     else:
@@ -54,7 +54,7 @@ def print_table(rows: Mapping[str, object]) -> None:
 def print_error(error: DecentraError | OSError, *, as_json: bool = False) -> int:
     """Prints an error to stderr, and optionally as JSON to stdout. Returns its exit code."""
     exit_code = int(error.exit_code if isinstance(error, DecentraError) else ExitCode.FAILED)
-    # An error may quote an argument that is an invite, or foreign text with terminal escapes.
+    # An error may quote an invite, or untrusted text with terminal escape sequences.
     message = _printable(without_invites(describe_error(error)))
 
     print_note(f"decentra: {message}")
@@ -65,7 +65,7 @@ def print_error(error: DecentraError | OSError, *, as_json: bool = False) -> int
 
 
 def how_to_join(invite: str, *, has_custom_loops: bool) -> str:
-    """Returns the command that joins a run, or the code if peers bring their own training loops."""
+    """Returns the command that joins a run, or a line of Python for custom training loops."""
     if has_custom_loops:
         return f"with decentra.Swarm({invite!r}, model, optimizer):"
     return f"decentra join {invite}"

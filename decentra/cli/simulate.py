@@ -1,4 +1,4 @@
-"""`decentra simulate`: prints what each peer would gain from a run, before it is hosted."""
+"""`decentra simulate`: simulates a run locally, and prints what each peer would gain from it."""
 
 from __future__ import annotations
 
@@ -32,55 +32,68 @@ from decentra.runtime import activity
 if TYPE_CHECKING:
     from decentra.simulation.partition import Partition
 
-MAX_PEERS = 200  # a split keeps a file open for each
+MAX_PEERS = 200  # splitting a table keeps one file open per peer
 
-Locations = Mapping[str, str | Path]  # by the name of a peer
+Locations = Mapping[str, str | Path]  # keyed by peer name
 
 
 @app.command()
 @activity.announce("simulating")
 def simulate(
-    run_dir: Annotated[Path, typer.Argument(metavar="RUN_DIR", help="from 'decentra init'")],
+    run_dir: Annotated[
+        Path, typer.Argument(metavar="RUN_DIR", help="run directory created by 'decentra init'")
+    ],
     data: Annotated[
         list[str],
-        typer.Option(help="one peer's data, as for 'join', whose name is the file's; repeatable"),
+        typer.Option(
+            help="one peer's data, as for 'join'; the peer is named after the file; repeatable"
+        ),
     ],
     test: Annotated[
         list[str] | None,
         typer.Option(
-            help="rows to score on: once for all peers, or once for each --data; "
-            "default: the rows that peers hold out"
+            help="test data: give it once for all peers, or once for each --data; "
+            "default: the peers' held-out rows"
         ),
     ] = None,
     split: Annotated[
         int | None,
-        typer.Option(min=2, max=MAX_PEERS, help="the number of peers to split one table among"),
+        typer.Option(min=2, max=MAX_PEERS, help="split a single --data among this many peers"),
     ] = None,
     by: Annotated[
         str | None,
-        typer.Option(help="with --split: one peer gets all rows with a value of this column"),
+        typer.Option(
+            help="with --split: rows with the same value in this column go to the same peer"
+        ),
     ] = None,
     dirichlet: Annotated[
         float | None,
-        typer.Option(help="with --by: spread each value over the peers; 0.1 is uneven, 100 even"),
+        typer.Option(
+            help="with --by: spread each value's rows over the peers with this Dirichlet "
+            "concentration; 0.1 is skewed, 100 is nearly uniform"
+        ),
     ] = None,
     columns: ColumnsOpt = None,
-    seeds: Annotated[int, typer.Option(min=1, help="how many orders of the rows to try")] = 1,
-    arms: Annotated[str, typer.Option(help="what to train")] = "together,pooled,alone",
+    seeds: Annotated[
+        int, typer.Option(min=1, help="number of repetitions, each with a different row order")
+    ] = 1,
+    arms: Annotated[
+        str, typer.Option(help="comma-separated training setups to compare")
+    ] = "together,pooled,alone",
     answers_file: AnswersOpt = None,
     chrf: ChrfOpt = False,
     upload: Annotated[
         str | None,
-        typer.Option(help="the uplink for which times are computed; default: the run's"),
+        typer.Option(help="upload bandwidth for the time estimates; default: the run's setting"),
     ] = None,
     device: Annotated[str, typer.Option(help="auto, cpu, mps, cuda or cuda:N")] = "auto",
     bits: BitsOpt = None,
     sft: SftOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Try a run on this machine: each peer alone, all together, and all data pooled.
+    """Simulate a run on this machine, and compare it with training alone or on pooled data.
 
-    After an interruption, the same command goes on with the arms that are left.
+    If it is interrupted, run the same command again to train the remaining setups.
 
     Example: decentra simulate my-run --data anna.csv --data ben.csv --test test.csv
     """
@@ -147,7 +160,7 @@ def _deal(
     if len(peer_data) < len(partition.names):
         raise DataError(
             f"only {len(peer_data)} of {len(partition.names)} peers get rows of {data[0]}; "
-            "split it among fewer"
+            "split it among fewer peers"
         )
     for line in partition.describe_topics():
         activity.print_line(line)

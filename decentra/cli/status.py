@@ -39,11 +39,11 @@ def status(
     ] = 2.0,
     details: Annotated[
         bool,
-        typer.Option("--details", help="also list each part of the model"),
+        typer.Option("--details", help="also list each part of the model and its trainers"),
     ] = False,
     as_json: JsonOpt = False,
 ) -> None:
-    """Show a run's loss, its peers, and what it waits for."""
+    """Show a run's loss, its peers, and what it is waiting for."""
     configure_logging()
     from rich.console import Console
 
@@ -74,8 +74,8 @@ async def _fetch_snapshot(invite: Invite, run_dir: Path | None) -> RunReport:
             raise
         start = shell_command("decentra", "host", run_dir)
         raise Unreachable(
-            f"the host of {run_dir} does not answer. 'decentra pull' works without it, "
-            f"and this starts it: {start}. In detail: {error}"
+            f"the host of {run_dir} does not answer. 'decentra pull' works without it. "
+            f"To start the host, run: {start}. Details: {error}"
         ) from None
 
 
@@ -87,7 +87,7 @@ async def _watch(
     *,
     with_modules: bool,
 ) -> None:
-    """Shows the status again and again, until Ctrl-C or the end of the run."""
+    """Refreshes the status every `interval_s` seconds, until Ctrl-C or the end of the run."""
     import asyncio
 
     from rich.text import Text
@@ -113,7 +113,7 @@ async def _watch(
 
 @contextmanager
 def _open_display() -> Iterator[Callable[[RenderableType], None]]:
-    """Yields a function that redraws a terminal, or that appends if stdout is a file."""
+    """Yields a display function that redraws in a terminal, and appends to any other stdout."""
     from rich.console import Console
     from rich.live import Live
 

@@ -44,28 +44,33 @@ def train(
             "a folder, or a name on the Hugging Face Hub"
         ),
     ],
-    data: Annotated[list[str], typer.Option(help="your rows, as for 'join'; repeatable")],
+    data: Annotated[list[str], typer.Option(help="training data, as for 'join'; repeatable")],
     columns: ColumnsOpt = None,
     eval_data: Annotated[
         list[str] | None,
-        typer.Option(help="rows that choose the best epoch, or 'none'; default: some of --data"),
+        typer.Option(
+            help="validation data for selecting the best epoch, or 'none'; default: rows held out "
+            "from --data"
+        ),
     ] = None,
     embed: Annotated[
         bool,
         typer.Option(
             "--embed",
-            help="add the embeddings of your questions, which a library routes by. "
-            "They can reveal the questions",
+            help="also save embeddings of your questions, which 'decentra library' uses for "
+            "routing. The embeddings can reveal the questions",
         ),
     ] = False,
     encoder: EncoderOpt = None,
     epochs: Annotated[
         int | None,
-        typer.Option(min=1, help="the passes over your rows; default: 3"),
+        typer.Option(min=1, help="number of passes over your data; default: 3"),
     ] = None,
     memorise: Annotated[
         bool,
-        typer.Option("--memorise", help="learn the rows by heart: hold none out, for 10 epochs"),
+        typer.Option(
+            "--memorise", help="memorise the data: hold out no rows, and default to 10 epochs"
+        ),
     ] = False,
     lora_rank: Annotated[
         int | None,
@@ -78,13 +83,13 @@ def train(
     sft: SftOpt = None,
     settings: Annotated[
         list[str] | None,
-        typer.Option("--set", help="seed, licence, description or inner.KEY, as in seed=1"),
+        typer.Option("--set", help="set seed, licence, description or inner.KEY, such as seed=1"),
     ] = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Fine-tune a LoRA adapter on this machine alone, to merge or route it later.
+    """Fine-tune a LoRA adapter locally, for later merging or routing.
 
-    After an interruption, the same command continues.
+    If it is interrupted, run the same command again to resume.
 
     Example: decentra train anna --model HuggingFaceTB/SmolLM2-135M-Instruct --data anna.jsonl
     """

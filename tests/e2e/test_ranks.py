@@ -149,7 +149,7 @@ def test_ranks_that_run_out_of_memory_go_on_with_smaller_micro_batches(
     job.launcher = (sys.executable,)  # a forked process would not run that module
 
     result = job.start().wait_for_success(DEADLINE_S)
-    assert "the training starts again" in job.err
+    assert "restarting with a plan" in job.err
     assert "micro-batches of 2" in job.err
     assert result["held_out_loss"] < result["initial_held_out_loss"]
 
@@ -215,7 +215,7 @@ def test_a_peer_that_runs_out_of_memory_goes_down_to_4_bits(cluster: LocalCluste
     peer.launcher = (sys.executable,)
 
     result = peer.start().wait_for_success(DEADLINE_S)
-    assert peer.err.count("the training starts again") == 2
+    assert peer.err.count("restarting with a plan") == 2
     assert "frozen weights in 4 bits" in peer.err
     assert result["held_out_loss"] < result["initial_held_out_loss"]
 

@@ -1,1 +1,1 @@
-"""The commands that look at a run and take part in it."""
+"""The commands for inspecting and joining a run: `show`, `join` and `store`."""

@@ -1,4 +1,4 @@
-"""Shows a run's public dataset to a user who joins, and asks before it is read from a URL."""
+"""Shows a run's public dataset to a joining user, and asks for consent before reading a URL."""
 
 from __future__ import annotations
 
@@ -20,15 +20,18 @@ SWITCH_NOTICE = (
 def agree_on_dataset(
     manifest: Manifest, config: PeerConfig, plans: Sequence[bytes] = ()
 ) -> PeerConfig:
-    """Returns the settings, with the run's URL as `dataset` if the user allows it when asked.
+    """Prints the run's dataset, and asks for the user's consent if it is read from a URL.
 
     Args:
-        manifest: The run.
+        manifest: The run's manifest.
         config: The peer's settings.
-        plans: The encoded plans of the run's later stages.
+        plans: The encoded plans of the run's later stages, which may change the dataset.
+
+    Returns:
+        The peer's settings, with `dataset` set to the URL if the user has just consented.
 
     Raises:
-        ConfigError: The settings do not fit the run's data, or the user has not allowed its URL.
+        ConfigError: The data options conflict with the run, or the user has not allowed the URL.
     """
     from decentra.config.stages import datasets_of
     from decentra.data.public import describe_url_risk, is_earlier_url, locate_present
@@ -38,7 +41,7 @@ def agree_on_dataset(
         if config.dataset is not None:
             raise ConfigError(
                 f"--dataset: run '{manifest.name}' has no public dataset; "
-                "give data of your own with --data"
+                "pass your own data with --data"
             )
         return config
     if config.data:
@@ -53,7 +56,7 @@ def agree_on_dataset(
     lacks_consent = config.dataset is None or is_earlier_url(datasets, config.dataset)
     if dataset.is_url and lacks_consent and _agrees(describe_url_risk(dataset)):
         config = config.model_copy(update={"dataset": dataset.source})
-    locate_present(datasets, config.dataset, chosen_for=dataset)  # before any model is loaded
+    locate_present(datasets, config.dataset, chosen_for=dataset)  # fail before loading a model
     return config
 
 

@@ -1,6 +1,7 @@
-"""The command `join`: its options and its last lines. `trainer_process` does the work.
+"""`decentra join`: defines the options and prints the final summary.
 
-`decentra.Swarm` starts only the sidecar, with `--attach`.
+Training is implemented in `trainer_process`. `decentra.Swarm` runs this command with `--attach` to
+start only the sidecar, the process that handles a trainer's network traffic.
 """
 
 from __future__ import annotations
@@ -47,83 +48,84 @@ from decentra.cli.output import print_json
 from decentra.runtime import activity, job
 
 ExpertsOpt = Annotated[
-    str | None, typer.Option(help="experts to train, such as 0,3; default: the host chooses")
+    str | None, typer.Option(help="experts to train, such as 0,3; default: assigned by the host")
 ]
 NumExpertsOpt = Annotated[
-    int | None, typer.Option(min=0, help="how many experts to train; default: the run's")
+    int | None, typer.Option(min=0, help="number of experts to train; default: the run's setting")
 ]
 DataOpt = Annotated[
     list[Path] | None,
     typer.Option(
-        help="text, CSV, JSONL or Parquet, file or folder; repeatable; default: the run's. "
-        "The organiser and other peers can learn it: see 'decentra show'"
+        help="training data: a text, CSV, JSONL or Parquet file, or a folder; repeatable; "
+        "default: the run's public dataset. The organiser and other peers may be able to recover "
+        "your data: see 'decentra show'"
     ),
 ]
 EvalDataOpt = Annotated[
     list[str] | None,
     typer.Option(
-        help="rows to validate on, or 'none'; repeatable. Default: from 50 rows on, a tenth of "
-        "--data is held out, and the model does not learn it"
+        help="validation data, or 'none'; repeatable. Default: if --data has at least 50 rows, a "
+        "tenth of it is held out from training"
     ),
 ]
 DatasetOpt = Annotated[
     str | None,
     typer.Option(
-        help="where to read the run's public dataset: its URL, which you thereby allow, "
+        help="where to read the run's public dataset: its URL (passing it gives your consent), "
         "a mirror, or a folder with a copy"
     ),
 ]
 DeviceOpt = Annotated[str | None, typer.Option(help="auto, cpu, mps, cuda, or one GPU: cuda:N")]
 RanksOpt = Annotated[
     int | None,
-    typer.Option(help="processes that train as one peer; default: one for each GPU"),
+    typer.Option(help="number of processes that train as one peer; default: one per GPU"),
 ]
 StrategyOpt = Annotated[
     str | None,
-    typer.Option(help="how several ranks hold the model: ddp or fsdp; default: ddp where it fits"),
+    typer.Option(help="parallelism across ranks: ddp or fsdp; default: ddp if the model fits"),
 ]
 MaxRestartsOpt = Annotated[
-    int | None, typer.Option(help="how often the ranks start again if one dies; default: 3")
+    int | None, typer.Option(help="maximum number of restarts after a rank fails; default: 3")
 ]
 OutboundOnlyOpt = Annotated[
     bool,
-    typer.Option("--outbound-only", help="open no port; this peer then passes no updates on"),
+    typer.Option("--outbound-only", help="open no port; this peer then does not forward updates"),
 ]
 ThroughHostOpt = Annotated[
     bool,
     typer.Option(
         "--through-host",
-        help="talk only to the host, at its one port, and to no other peer",
+        help="connect only to the host, on a single port, and not to other peers",
     ),
 ]
 MaxStepsOpt = Annotated[
     int | None,
     typer.Option(
         min=1,
-        help="leave after this many steps; in a sync run at the end of that slice, "
-        "and before round 1 as a trial that sends no delta",
+        help="leave after this many steps. In a sync run, the peer first finishes its steps for "
+        "the current round; before round 1, this is a trial that sends no delta",
     ),
 ]
-UpOpt = Annotated[str | None, typer.Option(help="limit on the upload rate, such as 5mbit")]
+UpOpt = Annotated[str | None, typer.Option(help="upload bandwidth limit, such as 5mbit")]
 BitsOpt = Annotated[
     int | None,
     typer.Option(
         help="precision of frozen weights: 32, 16, 8 (experts only) or 4; "
-        "default: the run's, or else as many as fit"
+        "default: the run's setting, or the highest precision that fits in memory"
     ),
 ]
 TrustTokenizerOpt = Annotated[
     bool,
     typer.Option(
         "--trust-tokenizer",
-        help="use the run's tokenizer and chat template where they are not the Hub's",
+        help="use the run's tokenizer and chat template even if they differ from those on the Hub",
     ),
 ]
 AttachOpt = Annotated[
     str | None,
     typer.Option(
         hidden=True,
-        help="run only the sidecar, on these inherited descriptors of a socket and of memory",
+        help="run only the sidecar, using these inherited socket and shared-memory descriptors",
     ),
 ]
 
@@ -169,8 +171,8 @@ def join(
 ) -> None:
     """Join a run and train.
 
-    Ctrl-C leaves cleanly, and a second Ctrl-C at once. If you join again, the peer goes on where it
-    stopped. When the run ends, its model is saved in the state directory.
+    Press Ctrl-C once to leave cleanly, or twice to exit immediately. If you join again, the peer
+    resumes where it stopped. When the run ends, the model is saved in the state directory.
     """
     overrides = {
         "name": name,
@@ -218,7 +220,10 @@ def join(
 
 
 def _leave_with_launcher() -> None:
-    """A rank has a session of its own, so it would outlive a launcher that is killed."""
+    """Makes this rank exit when its launcher dies.
+
+    Each rank runs in its own process session, so it would otherwise outlive a killed launcher.
+    """
     from decentra.runtime.event_loop import die_with_parent
 
     die_with_parent()
@@ -253,25 +258,25 @@ def _print_result(result: JoinResult, *, seconds: float, as_json: bool) -> None:
         )
     if swarm.result.get("is_trial"):
         activity.print_line(
-            f"the trial made {outcome.num_steps} steps in {seconds:.0f} s, and sent no delta. "
+            f"the trial ran {outcome.num_steps} steps in {seconds:.0f} s and sent no delta. "
             "To take part, join again without --max-steps"
         )
         return
     if result.held_out_loss is not None and swarm.evaluations.initial_loss is not None:
         activity.print_line(
             "the shared model's loss on text that you did not train on: "
-            f"{result.held_out_loss:.3f}, {swarm.evaluations.initial_loss:.3f} at first"
+            f"{result.held_out_loss:.3f}, initially {swarm.evaluations.initial_loss:.3f}"
         )
     if outcome.own_rows_loss is not None:
         activity.print_line(
             f"the shared model's loss on your rows: {outcome.own_rows_loss:.3f}. It was trained on "
-            "them, so expect more on new rows; 'decentra eval' also measures the accuracy"
+            "them, so expect a higher loss on new rows; 'decentra eval' also measures accuracy"
         )
     if swarm.result.get("coverage"):
         _print_summary(result.summary, is_over=swarm.result["is_over"])
         if outcome.signal_name and not swarm.result["is_over"]:
             reason += f"; {swarm.result['reason']}"
-    where = "'decentra pull INVITE my-model' gets the model"
+    where = "'decentra pull INVITE my-model' downloads the model"
     if result.model is not None:
         where = f"The model is in {result.model}"
     activity.print_line(

@@ -1,9 +1,11 @@
-"""Runs `decentra join` as several ranks on this machine, with the agent of torchrun.
+"""Runs `decentra join` as several ranks on this machine, using torchrun's elastic agent.
 
-It differs from the command `torchrun` in four ways. Ctrl-C lets the ranks leave the run, however
-long that takes. An error that a restart cannot mend ends the command with its own exit code. Ranks
-that ran out of memory start again with a plan that needs less. And the ranks meet in a private
-folder, because torchrun's port has no authentication.
+This launcher differs from the `torchrun` command in four ways:
+
+- After Ctrl-C, it waits without a timeout for the ranks to leave the run.
+- If a restart cannot fix an error, it exits with that error's exit code.
+- After an out-of-memory error, it restarts the ranks with a device plan that needs less memory.
+- The rendezvous uses a private folder, because torchrun's port has no authentication.
 """
 
 from __future__ import annotations
@@ -35,14 +37,14 @@ def launch_ranks(
     max_restarts: int,
     variables: Mapping[str, str],
 ) -> NoReturn:
-    """Replaces this process with the launcher, which frees what it has taken on the devices.
+    """Replaces this process with the launcher, which releases this process's device memory.
 
     Args:
-        invite: The invite itself. It appears in no command line.
+        invite: The encoded invite. It is passed in the environment, not on a command line.
         options: The options of `decentra join` for each rank.
-        num_ranks: How many ranks to start.
-        max_restarts: How often all ranks are started again after one has died.
-        variables: Added to the environment of the ranks.
+        num_ranks: The number of ranks to start.
+        max_restarts: The maximum number of times that all ranks are restarted after one fails.
+        variables: Additional environment variables for the ranks.
     """
     arguments = [
         "-P",
@@ -61,9 +63,9 @@ def restart_join(invite: str, options: Sequence[str], variables: Mapping[str, st
 
 
 def restart_on_one_device(device: str) -> None:
-    """Starts this command again with only the best GPU visible, if it sees several.
+    """Restarts this command with only the best GPU visible, if several are visible.
 
-    A `Trainer` would take them all. `device` is the command's `--device`.
+    A `Trainer` would otherwise use all of them. `device` is the value of `--device`.
     """
     from decentra.devices.plan import PlanRequest, choose_accelerators
     from decentra.devices.survey import read_machine
@@ -78,24 +80,26 @@ def restart_on_one_device(device: str) -> None:
 def restart_with_fallback(
     error: OutOfMemory, arguments: Sequence[str], invite: str = ""
 ) -> NoReturn:
-    """Replaces this process with one whose plan needs less memory. A rank only ends.
+    """Restarts this process with a device plan that needs less memory.
+
+    A rank does not restart itself. It records the plan for its launcher and raises an error.
 
     Args:
-        error: Names that plan.
-        arguments: Those of the new `decentra` command.
-        invite: Stands for `INVITE_PLACEHOLDER` among them.
+        error: The out-of-memory error, whose `fallback` identifies the next plan.
+        arguments: The arguments of the new `decentra` command.
+        invite: The invite that replaces `INVITE_PLACEHOLDER` in `arguments`.
 
     Raises:
-        TrainingError: There is no such plan, or a launcher has to start all ranks again.
+        TrainingError: No plan needs less memory, or this process is a rank.
     """
     if error.fallback is None:
         raise TrainingError(
-            f"{error}, and no plan needs less. Close other programs that use it, leave out --bits, "
-            "or take shorter rows (--sft max_length=N) or, with 'join', fewer experts "
+            f"{error}, and no plan needs less memory. Close other programs, leave out --bits, or "
+            "use shorter sequences (--sft max_length=N) or, with 'join', fewer experts "
             "(--num-experts)"
         ) from error
     fallback = str(error.fallback)
-    notice = f"{error}; the training starts again with a plan that needs less"
+    notice = f"{error}; restarting with a plan that needs less memory"
     if not job.is_rank():
         activity.print_line(notice)
         _replace_process([*_COMMAND, *arguments], invite, {job.FALLBACK_VARIABLE: fallback})
@@ -113,7 +117,7 @@ def _replace_process(
 
 
 class _SignalForwarder:
-    """Passes the first signal on to the ranks, and kills them at the second."""
+    """Forwards the first signal to the ranks, and kills them on the second signal."""
 
     def __init__(self) -> None:
         self.has_signal = False
@@ -133,7 +137,10 @@ class _SignalForwarder:
 
 
 def _run_ranks(folder: str, num_ranks: int, options: Sequence[str]) -> dict[int, int]:
-    """Returns the exit codes of the ranks that failed first; negative ones are signals."""
+    """Runs the ranks once, and returns the exit code of each rank that failed first.
+
+    A negative code means that the rank was killed by a signal.
+    """
     from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
     from torch.distributed.launcher.api import LaunchConfig, elastic_launch
@@ -160,7 +167,7 @@ def _run_ranks(folder: str, num_ranks: int, options: Sequence[str]) -> dict[int,
 
 
 def _supervise(num_ranks: int, max_restarts: int, options: Sequence[str]) -> int:
-    """Runs the ranks until they end for good, and returns the exit code of the command."""
+    """Runs the ranks, restarting them after failures, and returns the command's exit code."""
     signals = _SignalForwarder()
     num_restarts = 0
     while True:
@@ -174,31 +181,31 @@ def _supervise(num_ranks: int, max_restarts: int, options: Sequence[str]) -> int
         final_codes = _FINAL_EXIT_CODES.intersection(failures.values())
         if final_codes:
             return min(final_codes)
-        if fallback is not None:  # the plans run out, so this needs no other limit
+        if fallback is not None:  # there are finitely many plans, so no restart limit is needed
             os.environ[job.FALLBACK_VARIABLE] = fallback
             continue
 
         cause = _describe_failure(failures)
         if num_restarts == max_restarts:
-            activity.print_line(f"decentra: {cause}, and --max-restarts {max_restarts} is used up")
+            activity.print_line(f"decentra: {cause}, and --max-restarts {max_restarts} is reached")
             return ExitCode.FAILED
         num_restarts += 1
-        activity.print_line(f"{cause}; the peer starts again ({num_restarts} of {max_restarts})")
+        activity.print_line(f"{cause}; restarting the peer ({num_restarts} of {max_restarts})")
 
 
 def _describe_failure(failures: Mapping[int, int]) -> str:
-    """Names a killed rank before one that has only noticed it."""
+    """Describes one failure, preferring a killed rank to the ranks that failed as a result."""
     rank = min(failures, key=failures.__getitem__)
     code = failures[rank]
     if code < 0:
-        return f"rank {rank} was ended by signal {-code}"
+        return f"rank {rank} was killed by signal {-code}"
     return f"rank {rank} ended with exit code {code}"
 
 
 def main() -> None:
-    """Takes the arguments that `launch_ranks` gives."""
+    """Runs the launcher with the command-line arguments passed by `launch_ranks`."""
     num_ranks, max_restarts, *options = sys.argv[1:]
-    logging.disable(logging.ERROR)  # the agent would repeat what the ranks have said
+    logging.disable(logging.ERROR)  # the elastic agent would repeat the ranks' error messages
     os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
     loopback = "lo0" if sys.platform == "darwin" else "lo"
     os.environ.setdefault("GLOO_SOCKET_IFNAME", loopback)

@@ -1,4 +1,8 @@
-"""The process that talks to a run, and its options: a trainer's sidecar, or a storage peer."""
+"""Runs a peer's networking process, and defines the options that `join` and `store` share.
+
+This process is either a sidecar, which handles a trainer's network traffic, or a storage peer,
+which stores and serves weights without training.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +29,14 @@ ConfigOpt = Annotated[
 NameOpt = Annotated[
     str | None,
     typer.Option(
-        help="chooses among several invites; if the invite has no name, it names this peer and "
-        "its state directory"
+        help="name of this peer and its state directory, if the invite has no name; "
+        "if there are several invites, selects the one with this name"
     ),
 ]
 DirOpt = Annotated[
     Path | None,
     typer.Option(
-        "--dir", help="state directory; default: the user state directory, by run and name"
+        "--dir", help="state directory; default: one per run and name in the user state directory"
     ),
 ]
 ListenOpt = Annotated[
@@ -40,16 +44,16 @@ ListenOpt = Annotated[
 ]
 AnnounceOpt = Annotated[
     list[str] | None,
-    typer.Option(help="multiaddress at which others reach this peer, behind a forwarded port"),
+    typer.Option(help="public multiaddress of this peer, if it is behind a forwarded port"),
 ]
 WaitOpt = Annotated[
-    float, typer.Option("--wait", help="seconds to try for the first contact", min=0.0)
+    float, typer.Option("--wait", help="seconds to keep retrying the first connection", min=0.0)
 ]
 
 
 @dataclass(frozen=True)
 class PeerOptions:
-    """The options of the process that talks to the run: a sidecar or a storage peer."""
+    """The options of a peer's networking process: a sidecar or a storage peer."""
 
     config: PeerConfig
     retry_for_s: float
@@ -57,7 +61,7 @@ class PeerOptions:
     log_json: bool
 
     def for_sidecar(self) -> SidecarOptions:
-        """Returns the options with which a `Swarm` starts the same sidecar again."""
+        """Returns the options that a `Swarm` needs to restart this sidecar."""
         from decentra.config.peer import SidecarOptions
 
         common = self.config.model_dump(include=set(SidecarOptions.model_fields))
@@ -67,7 +71,10 @@ class PeerOptions:
 
 
 def peer_config(path: Path | None, overrides: dict[str, Any]) -> PeerConfig:
-    """Options that were given override the TOML file, which overrides the defaults."""
+    """Returns the peer's settings: `overrides`, then the TOML file, then the defaults.
+
+    Earlier sources take precedence. Overrides that are None or an empty list or dict are ignored.
+    """
     from decentra.config import PeerConfig, load_toml, parse_config
 
     from_file = PeerConfig() if path is None else load_toml(PeerConfig, path)
@@ -79,7 +86,7 @@ def peer_config(path: Path | None, overrides: dict[str, Any]) -> PeerConfig:
 
 
 def identify_peer(invite: str, options: PeerOptions) -> tuple[Invite, PeerOptions]:
-    """Returns the peer's invite, and its options with the name on it. See `identify`."""
+    """Returns the parsed invite, and `options` with the invite's peer name. See `identify`."""
     from decentra.runs.identity import identify
 
     parsed_invite, config = identify(invite, options.config)
@@ -107,7 +114,7 @@ def run_attached_sidecar(invite: str, options: PeerOptions, descriptors: Sequenc
 
 
 def _set_up_sidecar_logging(invite: Invite, options: PeerOptions) -> None:
-    """By default the terminal gets only a few lines, and a file gets all."""
+    """Configures logging. By default, the terminal shows key events and a file has the full log."""
     from decentra.runs.peer_state import claim_state_dir
     from decentra.runtime.logs import LOG_FILE, set_up_trainer_logging
 
@@ -123,7 +130,7 @@ def run_peer_process(
     *,
     is_forked: bool = False,
 ) -> dict[str, Any]:
-    """Runs a sidecar, or without `descriptors` a storage peer, and returns its result."""
+    """Runs a sidecar, or a storage peer if `descriptors` is empty, and returns its result."""
     from decentra.peer.app import run_peer
     from decentra.runtime.event_loop import run_main
 

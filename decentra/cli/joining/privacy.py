@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 LEAVES_YOUR_MACHINE = (
-    "changes of weights (deltas), computed from your data; "
+    "weight changes (deltas), computed from your data; "
     "losses; counts of rows, steps and inputs; the format of your rows; "
     "your addresses and your name"
 )
 _ORGANISER = (
-    "writes the program that reads your rows (model, tokenizer, chat template, batch size), "
-    "and can make it reveal them letter by letter"
+    "controls the program that reads your rows (model, tokenizer, chat template, batch size), "
+    "and can make it reveal them verbatim"
 )
 _ORGANISER_OF_OWN_LOOPS = (
     "chooses the weights that your loop trains and how often it sends a delta, "
@@ -17,8 +17,8 @@ _ORGANISER_OF_OWN_LOOPS = (
 )
 JOIN_NOTICE = (
     f"privacy: the organiser {_ORGANISER}. "
-    "Other peers can learn parts of them from what you send. "
-    "Join only with data that you would show to them; 'decentra show INVITE' says more"
+    "Other peers can recover parts of them from what you send. "
+    "Join only with data that you would show to them; see 'decentra show INVITE' for details"
 )
 
 
@@ -26,19 +26,19 @@ def who_learns_what(*, has_custom_loops: bool) -> dict[str, str]:
     """Returns what each party can learn about a peer's data.
 
     Args:
-        has_custom_loops: Peers bring their own training loops.
+        has_custom_loops: Whether the peers use custom training loops.
 
     Returns:
-        For each party, the rest of a sentence that begins with it.
+        A mapping from each party to a description. Key and value together form a sentence.
     """
     return {
         "the organiser": _ORGANISER_OF_OWN_LOOPS if has_custom_loops else _ORGANISER,
         "a reducer": (
-            "sees your deltas, which can show the inputs that you trained on and confirm a guessed "
-            "row; that is the host, and in an async run also peers that the organiser trusts"
+            "sees your deltas, which can reveal your training inputs and confirm a guessed row. "
+            "The reducers are the host and, in an async run, peers that the organiser trusts"
         ),
         "any peer": (
-            "sees every update and your losses and counts; where few peers train, an update shows "
+            "sees every update and your losses and counts; if few peers train, an update reveals "
             "as much as your delta"
         ),
         "whoever can pull": "gets the model, which may repeat your data",

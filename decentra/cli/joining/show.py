@@ -1,4 +1,4 @@
-"""`decentra show`: describes a run to someone who considers joining it."""
+"""`decentra show`: describes a run, so that a user can decide whether to join it."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ NORM_STATISTICS = (".running_mean", ".running_var")
 RowsOpt = Annotated[
     list[str] | None,
     typer.Option(
-        "--data", help="show these rows as a fine-tuning run would train on them; repeatable"
+        "--data", help="preview this data as a fine-tuning run would train on it; repeatable"
     ),
 ]
 
@@ -53,8 +53,8 @@ def show(
     """Describe a run before you join it.
 
     This shows its model, data, licence, sizes and organiser, and what others can learn about your
-    data. With --data it shows one of your rows as the model sees it, and counts the rows that would
-    be left out or cut. Your rows stay on this machine.
+    data. With --data, it shows one of your rows as the model sees it, and counts the rows that
+    would be skipped or truncated. Your rows stay on this machine.
     """
     configure_logging()
     if data:
@@ -82,7 +82,10 @@ def show(
 
 
 def _read_run(source: str) -> tuple[Invite, Manifest, float]:
-    """Asks the host, unless `source` is the folder of a run that has never had one."""
+    """Returns the run's invite, its manifest, and the host's clock offset in seconds.
+
+    The manifest is fetched from the host, unless `source` is a run directory that was never hosted.
+    """
     from decentra.protocol.auth.invite import Invite
     from decentra.runs.run_dir import LOG_FILE, RunDir
     from decentra.runtime.event_loop import run_once
@@ -107,7 +110,7 @@ async def _fetch_manifest(invite: Invite) -> tuple[Manifest, float]:
 
 
 def _read_tensors(source: str, invite: Invite, manifest: Manifest) -> dict[str, list[str]]:
-    """Returns the names of the model's tensors by their roles."""
+    """Returns the names of the model's tensors, grouped by role."""
     from decentra.ids import BUFFER_MODULES
     from decentra.runs.run_dir import RunDir
     from decentra.runtime.event_loop import run_once
@@ -135,7 +138,10 @@ async def _fetch_layout(invite: Invite) -> Layout:
 
 
 def _describe_tensors(tensors: Mapping[str, list[str]]) -> dict[str, str]:
-    """Returns rows of the table. The buffers are all named, since one may hold a peer's data."""
+    """Returns table rows that describe the tensors of each role.
+
+    Shared buffers are listed in full, because a buffer may contain a peer's data.
+    """
     from decentra.deltas.fragments.unshared import describe_names, to_patterns
 
     all_names = [name for role in ROLES for name in tensors.get(role, ())]
@@ -146,7 +152,7 @@ def _describe_tensors(tensors: Mapping[str, list[str]]) -> dict[str, str]:
     if tensors.get("shared_buffers"):
         rows["shared buffers"] = (
             f"{', '.join(to_patterns(tensors['shared_buffers'], all_names))}. They leave your "
-            "machine if training changes them, unless you name them in Swarm(..., personal=...)"
+            "machine if training changes them, unless you list them in Swarm(..., personal=...)"
         )
     return rows
 

@@ -29,15 +29,17 @@ def show_rows(
     trust_tokenizer: bool,
     as_json: bool,
 ) -> None:
-    """Prints the first usable row with its trained parts, and then counts all rows.
+    """Prints the first usable row with its trained tokens marked, followed by row counts.
 
     Args:
-        invite: The invite, a file with it, or the organiser's folder, which needs no host.
-        data: As for `decentra join`.
-        columns: What its columns mean.
-        sft: The peer's own arguments of `SFTConfig`.
-        trust_tokenizer: Use the run's tokenizer and chat template even if the Hub's differ.
-        as_json: Print one JSON object.
+        invite: The invite, a file containing it, or the run directory. With a run directory, the
+            host does not need to be running.
+        data: The data locations, as for `decentra join`.
+        columns: The mapping from roles to the columns of the data.
+        sft: The peer's overrides of `SFTConfig` arguments.
+        trust_tokenizer: Whether to use the run's tokenizer and chat template even if they differ
+            from those on the Hub.
+        as_json: Whether to print one JSON object instead of text.
     """
     from decentra.train.rows.inspection import decode_parts
     from decentra.train.rows.preparation import prepare_rows
@@ -84,5 +86,5 @@ def _print_row(run: Run, row: TokenSequence) -> None:
     text = "".join(f"[[{part.text}]]" if part.is_trained else part.text for part in parts)
     if num_tokens > MAX_SHOWN_TOKENS:
         text += " ..."
-    print(f"The first usable row has {num_tokens} tokens. The model learns what is in [[ ]]:\n")
+    print(f"The first usable row has {num_tokens} tokens. The loss covers the text in [[ ]]:\n")
     print(f"{without_escapes(text)}\n", flush=True)

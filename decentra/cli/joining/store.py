@@ -1,4 +1,4 @@
-"""The command `store`, which takes part in a run without training."""
+"""`decentra store`: joins a run as a storage peer, which keeps the weights but does not train."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def store(
 ) -> None:
     """Keep a second copy of all weights, without training.
 
-    With a trusted invite and an open port, a storage peer also reduces. A new host can take
-    the run over from its folder.
+    With a trusted invite and an open port, a storage peer also merges deltas into updates. A new
+    host can take over the run from this peer's state directory.
     """
     from decentra.runs.identity import identify
 

@@ -1,8 +1,9 @@
-"""The processes of `decentra join` that train.
+"""The training processes of `decentra join`.
 
-A trainer has no gRPC or p2p. It forks a sidecar for those before the training begins. With several
-devices each has a process, a rank, that trains. Rank 0 has the sidecar, prints, and owns the state
-directory. `join` starts the ranks itself, unless torchrun has started it as one.
+A trainer does not use gRPC or p2p itself. Before training begins, it forks a sidecar process that
+handles the network. With several devices, there is one training process (rank) per device. Rank 0
+owns the sidecar, the terminal output and the state directory. `join` launches the ranks itself,
+unless it was started by torchrun.
 """
 
 from __future__ import annotations
@@ -41,8 +42,9 @@ class JoinResult:
     """The results of a peer that has left the run.
 
     Attributes:
-        outcome: The outcome of its training in the run.
-        saved: If the run is over, what `decentra pull --json` says of its saved model.
+        outcome: The outcome of the peer's training in the run.
+        saved: The summary of the saved model, as printed by `decentra pull --json`. None if no
+            model was saved.
     """
 
     outcome: TrainingOutcome
@@ -55,12 +57,12 @@ class JoinResult:
 
     @property
     def summary(self) -> Mapping[str, Any]:
-        """The round, the coverage and the result of the saved model, or else of the run."""
+        """The round, coverage and result of the saved model, or of the run if none was saved."""
         return self.saved or self.outcome.swarm.result
 
     @property
     def held_out_loss(self) -> float | None:
-        """This peer's held-out loss of those weights, if it has measured it."""
+        """This peer's held-out loss for the weights in `summary`, or None if not evaluated."""
         swarm = self.outcome.swarm
         result = self.summary.get("result")
         if result is None:
@@ -70,14 +72,16 @@ class JoinResult:
 
 
 def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
-    """Takes part in a run, and saves its model. It may replace this process with a launcher.
+    """Trains as rank 0, and saves the model if the run finishes.
+
+    This process may be replaced by a launcher that starts several ranks.
 
     Args:
-        invite: The command's argument.
+        invite: The INVITE argument of the command.
         options: The command's options.
 
     Raises:
-        DecentraError: The peer cannot take part.
+        DecentraError: The peer cannot take part in the run.
     """
     with activity.announce(activity.LOADING_LIBRARIES):
         parsed_invite, options = identify_peer(invite, options)
@@ -87,14 +91,14 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
         from decentra.ipc.sidecar import ABORT_TIMEOUT_S, DEFAULT_NAME, fork_sidecar
         from decentra.runs.cache import cached_manifest
 
-    # No `announce` may be open here, because it has a thread.
+    # Fork outside any `activity.announce` block, because such a block runs a thread.
     sidecar = fork_sidecar(
         invite,
         config.name or DEFAULT_NAME,
         main=lambda descriptors: run_forked_sidecar(parsed_invite, options, descriptors),
     )
     try:
-        with activity.announce("asking the host for the run's files"):
+        with activity.announce("fetching the run's files from the host"):
             fetched = sidecar.wait_for_files()
             manifest = cached_manifest(parsed_invite.run_id)
             assert manifest is not None
@@ -102,13 +106,13 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
         config = agree_on_dataset(manifest, config, fetched.plans)
         words = _options_of_this_command(invite, config)
         if not job.is_rank():
-            with activity.announce("looking at this machine's devices"):
+            with activity.announce("detecting this machine's devices"):
                 _restart_on_chosen_devices(parsed_invite, manifest, words, config, sidecar)
         _warn_of_ignored_launch_options(config)
         if config.data:
             activity.print_line(JOIN_NOTICE)
 
-        # Only now, so that the sidecar does not carry the libraries of the training.
+        # Import the training libraries after the fork, so that the sidecar does not inherit them.
         with activity.announce(activity.LOADING_LIBRARIES):
             job.connect(config.device)
             from decentra.train.runner import run_recipe
@@ -129,11 +133,11 @@ def train_as_first_rank(invite: str, options: PeerOptions) -> JoinResult:
 
 
 def train_beside_first_rank(invite: str, options: PeerOptions) -> None:
-    """Trains as one of the other ranks. It takes and raises what `train_as_first_rank` does."""
+    """Trains as a rank other than 0. Arguments and errors are as for `train_as_first_rank`."""
     from decentra.train.runner import run_recipe
 
     _, options = identify_peer(invite, options)
-    job.connect(options.config.device)  # rank 0 comes when it has the run's files
+    job.connect(options.config.device)  # rank 0 connects after it has fetched the run's files
     try:
         run_recipe(invite, options.config, sidecar=None, restart_options=options.for_sidecar())
     except OutOfMemory as error:
@@ -142,7 +146,7 @@ def train_beside_first_rank(invite: str, options: PeerOptions) -> None:
         job.disconnect()
 
 
-# Before the training.
+# Before training.
 
 
 def _check_options(manifest: Manifest, config: PeerConfig) -> None:
@@ -153,13 +157,13 @@ def _check_options(manifest: Manifest, config: PeerConfig) -> None:
     if manifest.kind is RunKind.CUSTOM:
         raise ConfigError(
             f"peers of run '{manifest.name}' bring their own training loops: "
-            "put decentra.Swarm(INVITE, model, optimizer) around yours"
+            "wrap your loop in decentra.Swarm(INVITE, model, optimizer)"
         )
     asks_for_experts = config.experts is not None or config.num_experts is not None
     if asks_for_experts and not manifest.has_experts:
         raise ConfigError(
-            "--experts and --num-experts are for runs that share out the experts of a mixture; "
-            "in this one all peers train the same weights"
+            "--experts and --num-experts are for runs that split an MoE's experts among peers; "
+            "in this run, all peers train the same weights"
         )
     if config.num_experts is not None and config.num_experts > manifest.model.num_experts:
         raise ConfigError(
@@ -168,11 +172,11 @@ def _check_options(manifest: Manifest, config: PeerConfig) -> None:
     if config.experts is not None:
         check_experts(config.experts, manifest.expert_groups())
     if not config.data and manifest.dataset is None:
-        raise ConfigError("this run trains on its peers' own data: give yours with --data")
+        raise ConfigError("this run trains on its peers' own data: pass yours with --data")
 
 
 def _options_of_this_command(invite: str, config: PeerConfig) -> list[str]:
-    """Returns the options with which another process of `join` is the same peer."""
+    """Returns the command-line options that restart `join` as the same peer."""
     words = sys.argv[1:]
     if "join" not in words:
         return []
@@ -189,16 +193,17 @@ def _restart_on_chosen_devices(
     config: PeerConfig,
     sidecar: SidecarProcess,
 ) -> None:
-    """Starts `join` again with the devices and the share that fit, unless this process has them.
+    """Restarts `join` with suitable devices and number of experts, if either needs to change.
 
-    A `Trainer` takes all devices that it sees, and a sidecar asks for the share of its options.
+    A restart is needed because a `Trainer` uses all visible devices, and because the sidecar
+    requests the number of experts given in its options.
     """
     from decentra.devices.plan import PlanRequest
     from decentra.devices.survey import choose_ranks
     from decentra.ipc.sidecar import ABORT_TIMEOUT_S
     from decentra.runs.peer_state import expected_share_size
 
-    own_length = config.sft.get("max_length")  # the recipe checks it later
+    own_length = config.sft.get("max_length")  # validated later by the training recipe
     request = PlanRequest(
         device=config.device,
         bits=config.bits,
@@ -233,7 +238,7 @@ def _restart_on_chosen_devices(
 def _options_of_smaller_share(
     manifest: Manifest, config: PeerConfig, request: PlanRequest
 ) -> list[str]:
-    """Returns `--num-experts` for a peer that lacks the memory for the run's share."""
+    """Returns a `--num-experts` option if the default expert subset does not fit in memory."""
     from decentra.devices.plan import fitting_share
     from decentra.devices.survey import read_machine
     from decentra.runs.peer_state import owned_share_size
@@ -247,9 +252,10 @@ def _options_of_smaller_share(
     is_final = manifest.placement.has_fixed_shares
     how_long = "for the whole run" if is_final else "until it joins again"
     activity.print_line(
-        f"this peer takes {num_experts} experts instead of {manifest.experts_per_peer}, because no "
-        f"more fit its free memory with rows of full length. It keeps that share {how_long}; "
-        "to prevent that, press Ctrl-C and join with --num-experts or --sft max_length=N"
+        f"this peer trains {num_experts} experts instead of {manifest.experts_per_peer}, because "
+        "no more fit in its free memory with full-length sequences. It keeps these experts "
+        f"{how_long}; to change that, press Ctrl-C and join with --num-experts or "
+        "--sft max_length=N"
     )
     return ["--num-experts", str(num_experts)]
 
@@ -258,13 +264,13 @@ def _warn_of_ignored_launch_options(config: PeerConfig) -> None:
     if job.FOLDER_VARIABLE in os.environ:
         return
     if job.is_rank() and config.ranks is not None:
-        activity.print_line("--ranks is ignored: under torchrun, its --nproc-per-node counts")
+        activity.print_line("--ranks is ignored: under torchrun, use --nproc-per-node")
     if "max_restarts" in config.model_fields_set:
-        reason = "give it to torchrun instead" if job.is_rank() else "one rank trains"
+        reason = "pass it to torchrun instead" if job.is_rank() else "there is only one rank"
         activity.print_line(f"--max-restarts is ignored: {reason}")
 
 
-# After the training.
+# After training.
 
 
 def _save_results(invite: Invite, outcome: TrainingOutcome, options: PeerOptions) -> JoinResult:
@@ -278,7 +284,7 @@ def _save_results(invite: Invite, outcome: TrainingOutcome, options: PeerOptions
 
 @activity.announce("saving the model")
 def _save_model(invite: Invite, root: Path, options: PeerOptions) -> dict[str, Any] | None:
-    """Writes the finished run's model. Returns its summary, or None after printing why not."""
+    """Saves the final model and returns its summary. On failure, prints why and returns None."""
     from decentra.cli.models.pull import describe_model
     from decentra.peer.final_model import save_final_model
     from decentra.runs.cache import cached_manifest
@@ -296,7 +302,8 @@ def _save_model(invite: Invite, root: Path, options: PeerOptions) -> dict[str, A
     except (DecentraError, OSError) as error:
         pull_command = shell_command("decentra", "pull", root, "my-model")
         activity.print_line(
-            f"the model is not saved: {error}. This peer keeps its weights for {pull_command}"
+            f"the model is not saved: {error}. This peer keeps the weights; to retry, run: "
+            f"{pull_command}"
         )
         return None
     activity.print_line(f"the model is saved: {describe_model(summary)}")

@@ -1,1 +1,1 @@
-"""The commands that create, serve and steer a run."""
+"""The organiser's commands, which create, host and manage a run."""

@@ -1,4 +1,4 @@
-"""`decentra bootstrap`: runs the public node through which hosts and peers at home meet."""
+"""`decentra bootstrap`: runs a public discovery and relay node for machines behind NAT."""
 
 from __future__ import annotations
 
@@ -23,12 +23,14 @@ MAX_LIMIT = 100_000  # in minutes or gigabytes; p2pd's integers can hold this va
 def bootstrap(
     state_dir: Annotated[
         Path | None,
-        typer.Option("--dir", help="where its key is kept; default: the user state directory"),
+        typer.Option(
+            "--dir", help="directory for the node's key; default: the user state directory"
+        ),
     ] = None,
     listen: Annotated[list[str] | None, typer.Option(help="multiaddress to listen on")] = None,
     announce: Annotated[
         list[str] | None,
-        typer.Option(help="multiaddress to give to others, behind a forwarded port"),
+        typer.Option(help="public multiaddress of this node, if it is behind a forwarded port"),
     ] = None,
     peers: Annotated[
         list[str] | None,
@@ -40,14 +42,19 @@ def bootstrap(
     ] = _DEFAULTS.connection_s / 60,
     reset_gb: Annotated[
         float,
-        typer.Option(min=0.001, max=MAX_LIMIT, help="or after this much data in one direction"),
+        typer.Option(
+            min=0.001,
+            max=MAX_LIMIT,
+            help="reset a relayed connection after this much data in one direction",
+        ),
     ] = _DEFAULTS.connection_bytes / 1e9,
     reservations: Annotated[
         int | None,
         typer.Option(
             min=1,
             max=UNLIMITED - 1,
-            help="how many machines get a reservation within 30 minutes; default: no limit",
+            help="maximum number of machines that can reserve the relay within 30 minutes; "
+            "default: no limit",
         ),
     ] = None,
     verbose: VerboseOpt = False,
@@ -55,7 +62,8 @@ def bootstrap(
 ) -> None:
     """Run a public node that relays for hosts and peers without an open port.
 
-    It serves many runs, and can read none of them. Anyone who knows its address can use it.
+    One node can serve many runs, and cannot read their traffic. Anyone who knows its address can
+    use it.
     """
     streams.tolerate_stdout_failures()
     configure_logging(verbose, log_json)
@@ -88,10 +96,11 @@ def bootstrap(
             )
         )
     except PortTaken:
-        # Any free port would not do, because all invites name this one.
+        # Do not fall back to a free port, because existing invites contain this port.
         raise PortTaken(
             f"the node's port is in use ({addresses[0]}), perhaps by 'decentra host'; "
-            "give that host another --bootstrap-port, or this node --listen /ip4/0.0.0.0/tcp/PORT"
+            "start the host with another --bootstrap-port, or this node with --listen "
+            "/ip4/0.0.0.0/tcp/PORT"
         ) from None
 
 
@@ -104,6 +113,6 @@ def _print_addresses(texts: Sequence[str]) -> None:
     print("\n".join(lines), flush=True)
     if not best.is_public:
         print_note(
-            f"{best.host} is no public address. If this machine has one, start the node with "
+            f"{best.host} is not a public address. If this machine has one, start the node with "
             f"--announce /dns/YOUR_PUBLIC_NAME/tcp/{best.port}"
         )

@@ -38,14 +38,15 @@ def host(
         str | None,
         typer.Option(
             help="public name or address of this machine, with :PORT if a tunnel changes the "
-            "service's port; default: the router's address, or else the local one"
+            "service's port; default: the router's address if known, otherwise the local address"
         ),
     ] = None,
     via: Annotated[
         str | None,
         typer.Option(
             metavar="ADDRESS",
-            help="use this relay, and need no open port; 'decentra bootstrap' prints its address",
+            help="host through this relay, without an open port; 'decentra bootstrap' prints the "
+            "address",
         ),
     ] = None,
     no_upnp: Annotated[
@@ -80,7 +81,8 @@ def host(
         str | None,
         typer.Option(
             metavar="NAMES",
-            help="print an invite for each of these peers: anna,ben; a sync run waits for them",
+            help="print an invite for each of these peers, such as anna,ben; a sync run waits for "
+            "them",
         ),
     ] = None,
     uses: UsesOpt = 1,
@@ -89,7 +91,7 @@ def host(
         Path | None,
         typer.Option(
             metavar="FOLDER",
-            help="replace the run's host, and continue from this state directory of a peer; "
+            help="replace the run's host, continuing from a peer's state directory; "
             "RUN_DIR needs only run.key",
         ),
     ] = None,
@@ -194,14 +196,19 @@ def _print_network(addresses: HostAddresses, manifest: Manifest, listen_host: st
         f"the host's uplink: {describe_host_uplink(manifest)}",
     ]
     if addresses.organiser_page_url:
-        lines.append(f"a page with the invite, for you alone: {addresses.organiser_page_url}")
+        lines.append(
+            f"organiser's page, with the invite (do not share): {addresses.organiser_page_url}"
+        )
     if addresses.page_url:
         lines += _explain_page_port(addresses.page_url, listen_host)
     print("\n" + "\n".join(lines), flush=True)
 
 
 def _explain_page_port(page_url: str, listen_host: str) -> list[str]:
-    """Returns a line for a page whose address may be that of a router or a tunnel, or none."""
+    """Returns a line with the page's local URL, or no lines if `page_url` is already local.
+
+    A URL that points to a router or a tunnel works only if the page's port is forwarded.
+    """
     from decentra.host.interfaces import is_own_address
     from decentra.runtime.transport.hostnames import LOOPBACK, join_address
 
@@ -210,11 +217,11 @@ def _explain_page_port(page_url: str, listen_host: str) -> list[str]:
         return []
     local_host = LOOPBACK if listen_host in ("0.0.0.0", "::") else listen_host
     local_url = url._replace(netloc=join_address(local_host, url.port)).geturl()
-    return [f"if port {url.port} is not forwarded, this machine has the page at {local_url}"]
+    return [f"if port {url.port} is not forwarded, open the page on this machine at {local_url}"]
 
 
 def _reminder(addresses: HostAddresses, *, has_custom_loops: bool) -> str:
-    """Returns what stays on the screen: the invites and the address of the page."""
+    """Returns the text that stays on the screen: the invites and the URL of the web page."""
     paragraphs = []
     for name, invite in addresses.invites.items():
         command = how_to_join(invite.encode(), has_custom_loops=has_custom_loops)
@@ -242,16 +249,16 @@ def _print_as_text(
             f"To continue it, run {resume_command}; peers then join with the same invite."
         )
     elif not addresses.invites:
-        paragraphs.append("run.key is not here: make invites where it is, with 'decentra invite'")
+        paragraphs.append("run.key is not here: run 'decentra invite' on the machine that has it")
     else:
         invite_command = shell_command("decentra", "invite", run_dir, "NAME")
         advice = "An invite admits one peer."
         if uses > 1:
-            advice = f"Anyone who has this invite can take all its {uses} places."
+            advice = f"This invite admits {uses} peers, and anyone who has it can use it up."
         paragraphs.append(f"{advice} To invite another peer: {invite_command}")
     if addresses.waits_for:
         paragraphs.append(addresses.waits_for)
     paragraphs += [f"Warning: {warning}" for warning in addresses.roster_warnings]
     paragraphs.append(_reminder(addresses, has_custom_loops=has_custom_loops))
-    # One write, so that no log line comes in between.
+    # Use a single write, so that log lines cannot be interleaved.
     print("\n" + "\n\n".join(paragraphs) + "\n", flush=True)

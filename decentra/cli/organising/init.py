@@ -39,7 +39,7 @@ OPTION_GROUPS = {
 LoraTargetsOpt = Annotated[
     str | None,
     typer.Option(
-        help="the layers that get adapters, such as q_proj,v_proj; "
+        help="the layers to add LoRA adapters to, such as q_proj,v_proj; "
         "default: all linear layers, or the experts of an MoE"
     ),
 ]
@@ -50,13 +50,15 @@ DatasetOpt = Annotated[
         "the Hugging Face Hub, or the http(s) URL of a folder or a file; repeatable for files"
     ),
 ]
-DatasetConfigOpt = Annotated[str | None, typer.Option(help="its configuration; default: its own")]
+DatasetConfigOpt = Annotated[
+    str | None, typer.Option(help="the dataset's configuration; default: its default configuration")
+]
 DatasetSplitOpt = Annotated[
-    str | None, typer.Option(help="its split; default: train, or all files at a URL")
+    str | None, typer.Option(help="the dataset's split; default: train, or all files at a URL")
 ]
 ChatTemplateOpt = Annotated[
     Path | None,
-    typer.Option(help="a Jinja file, to replace the model's chat template"),
+    typer.Option(help="a Jinja file that replaces the model's chat template"),
 ]
 
 
@@ -74,63 +76,62 @@ def init(
     mode: Annotated[
         Literal["sync", "async"] | None,
         typer.Option(
-            help="sync: each round waits for every peer, so that all their rows count. async: "
-            "rounds go on without absent peers. Default: sync to fine-tune on the peers' own data, "
-            "else async"
+            help="sync: each round waits for every peer, so the model is trained on all their "
+            "data. async: rounds continue without absent peers. Default: sync for fine-tuning on "
+            "the peers' own data, otherwise async"
         ),
     ] = None,
     epochs: Annotated[
         float | None,
-        typer.Option(help="sync: the passes of each peer over its own rows; default: 3"),
+        typer.Option(help="sync only: number of passes of each peer over its data; default: 3"),
     ] = None,
     memorise: Annotated[
         bool,
         typer.Option(
             "--memorise",
-            help="learn the rows by heart, as for facts or an FAQ: peers hold none out, "
-            "the last round is the result, and the default is 10 epochs",
+            help="memorise the data, such as facts or an FAQ: no rows are held out, "
+            "the result is the last round's model, and the default is 10 epochs",
         ),
     ] = False,
     bits: Annotated[
         int | None,
         typer.Option(
             help="precision of all peers' frozen weights: 32, 16, 8 (experts only) or 4. "
-            "If one peer needs 4 bits, give 4. Default: as many as fit each peer"
+            "If any peer needs 4 bits, set 4. Default: the highest precision that fits on each peer"
         ),
     ] = None,
     rounds: Annotated[
         int | None,
         typer.Option(
             min=1,
-            help="the number of synchronisation rounds. Default in a sync run: 80 for an adapter, "
-            "else 20. In an async run: 1000, or in pretraining 20 tokens for each parameter, "
-            "and on a public dataset at least 100 rounds",
+            help="number of synchronisation rounds. Default in a sync run: 80 for an adapter, "
+            "otherwise 20. Default in an async run: 1000; pretraining instead uses 20 tokens per "
+            "parameter, and at least 100 rounds on a public dataset",
         ),
     ] = None,
     patience: Annotated[
         float | None,
         typer.Option(
-            help="sync: skip a peer that is disconnected for this many seconds, "
-            "if most are present; default: wait until you excuse it"
+            help="sync only: skip a peer that has been disconnected for this many seconds, if "
+            "most peers are present; default: wait until you run 'decentra excuse'"
         ),
     ] = None,
     peers: Annotated[
         int | None,
         typer.Option(
             min=1,
-            help="how many peers you expect. The run waits for them at its start "
-            "(sync: the invited names, or 2), and "
-            "an MoE's experts are split between them (default: 4); "
-            "in pretraining, batch size and learning rate follow from it",
+            help="expected number of peers. The run waits for them before it starts (default in a "
+            "sync run: the invited peers, or 2). An MoE's experts are split among this many peers "
+            "(default: 4). In pretraining, it also determines the batch size and learning rate",
         ),
     ] = None,
     num_experts: Annotated[
         int | None,
         typer.Option(
             min=1,
-            help="experts per peer; default: in pretraining as many as a GPU of 12 GiB and "
-            "--upload allow, with LoRA in a sync run as many as --upload allows, "
-            "else an even share",
+            help="number of experts per peer. Default in pretraining: as many as a 12 GiB GPU and "
+            "--upload allow; with LoRA in a sync run: as many as --upload allows; otherwise an "
+            "even split",
         ),
     ] = None,
     full: Annotated[
@@ -145,25 +146,27 @@ def init(
         int | None,
         typer.Option(
             min=1,
-            help="the rank of the adapters; default: 8, or 4 if --upload is slow for a dense "
-            "model; in an async run 16",
+            help="LoRA rank. Default in a sync run: 8, or 4 for a dense model if --upload is "
+            "slow; in an async run: 16",
         ),
     ] = None,
     lora_targets: LoraTargetsOpt = None,
     placement: Annotated[
         Literal["owned", "movable"] | None,
         typer.Option(
-            help="whether a peer keeps its experts permanently, or others take them over when it "
-            "leaves, which implies --shared; default: owned in fine-tuning, else movable"
+            help="owned: each peer keeps its experts permanently. movable: other peers take over "
+            "the experts of a peer that leaves; implies --shared. Default: owned in fine-tuning, "
+            "otherwise movable"
         ),
     ] = None,
     shared: Annotated[
         bool | None,
         typer.Option(
             "--shared/--no-shared",
-            help="besides their experts, all peers train an adapter on attention; "
-            "with --full, the routers and all dense parameters. Default: on for a new adapter "
-            "in a sync run, and in pretraining. 'pull --without' leaves these weights in",
+            help="in addition to their experts, all peers train a shared adapter on the attention "
+            "layers, or with --full the routers and all dense parameters. Default: on for a new "
+            "adapter in a sync run, and in pretraining. 'pull --without' does not reset these "
+            "weights",
         ),
     ] = None,
     sft: SftOpt = None,
@@ -171,14 +174,14 @@ def init(
     config: Annotated[
         Path | None,
         typer.Option(
-            help="from scratch: a config.json of transformers; default: a tiny Qwen3-MoE",
+            help="from scratch: a transformers config.json; default: a tiny Qwen3-MoE",
         ),
     ] = None,
     tokenizer: Annotated[
         str | None,
         typer.Option(
             help="from scratch: a tokenizer.json, or a model to take the tokenizer from; "
-            "default: bytes are the tokens"
+            "default: one token per byte"
         ),
     ] = None,
     dataset: DatasetOpt = None,
@@ -189,31 +192,33 @@ def init(
         Path | None,
         typer.Option(
             "--from",
-            help="a run.toml to start from; default: RUN_DIR/run.toml, else the defaults",
+            help="a run.toml to start from; default: RUN_DIR/run.toml if it exists",
         ),
     ] = None,
     settings: Annotated[
         list[str] | None,
-        typer.Option("--set", help="section.key=value, overrides the file; repeatable"),
+        typer.Option("--set", help="override a run.toml setting, as section.key=value; repeatable"),
     ] = None,
     upload: Annotated[
         str | None,
         typer.Option(
-            help="the peers' usual uplink; default: 10mbit. "
-            "It decides the rank or the share of experts, or in an async run the time between "
-            "rounds"
+            help="the peers' typical upload bandwidth; default: 10mbit. It determines the LoRA "
+            "rank or the number of experts per peer, or in an async run the time between rounds"
         ),
     ] = None,
     host_upload: Annotated[
-        str | None, typer.Option(help="the host's uplink, such as 1gbit; default: --upload")
+        str | None,
+        typer.Option(help="the host's upload bandwidth, such as 1gbit; default: --upload"),
     ] = None,
     host_cores: Annotated[
-        int | None, typer.Option(min=1, help="the host's cores; default: as many as it can use")
+        int | None,
+        typer.Option(min=1, help="number of CPU cores of the host; default: as many as it can use"),
     ] = None,
     lr_decay: Annotated[
         float | None,
         typer.Option(
-            help="the last fraction of the budget, in which the learning rate decays; default: 0.25"
+            help="the final fraction of training during which the learning rate decays; "
+            "default: 0.25"
         ),
     ] = None,
     lr_floor: Annotated[
@@ -291,12 +296,12 @@ def parse_dataset(
     *,
     needs_text: bool,
 ) -> DatasetSpec | None:
-    """Lists the dataset of `--dataset` and its options, as `list_dataset` does; None without."""
+    """Resolves `--dataset` and its options with `list_dataset`. Returns None if it is not given."""
     if not names:
         if config or split:
             raise ConfigError("--dataset-config and --dataset-split need --dataset")
         if columns:
-            raise ConfigError("--columns needs --dataset; for your own data, give it to 'join'")
+            raise ConfigError("--columns needs --dataset; for your own data, pass it to 'join'")
         return None
     from decentra.runs.creating.dataset_listing import list_dataset
 
@@ -314,7 +319,7 @@ def parse_lora(rank: int | None, targets: str | None) -> Lora | None:
 
 
 def read_chat_template(path: Path | None) -> str | None:
-    """Reads the file of `--chat-template`, or raises ConfigError."""
+    """Returns the contents of the `--chat-template` file. Raises ConfigError if unreadable."""
     if path is None:
         return None
     try:

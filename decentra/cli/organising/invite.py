@@ -1,4 +1,4 @@
-"""`decentra invite`: creates more invites to a run, or closes one."""
+"""`decentra invite`: creates more invites to a run, or closes an invite to new peers."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ ROLES = ("trainer", "storage", "observer")
 MAX_NUMBER = 1 << 20
 
 UsesOpt = Annotated[
-    int, typer.Option(min=1, max=MAX_NUMBER, help="make one invite for this many peers")
+    int, typer.Option(min=1, max=MAX_NUMBER, help="create one invite that admits this many peers")
 ]
 TrustedOpt = Annotated[
     bool,
     typer.Option(
         "--trusted",
-        help="in an async run, these peers may reduce: they see others' deltas, "
-        "and can write any update",
+        help="in an async run, let these peers act as reducers: they see other peers' deltas "
+        "and can write arbitrary updates",
     ),
 ]
 
@@ -39,28 +39,31 @@ TrustedOpt = Annotated[
 def invite(
     run_dir: RunDirArg,
     names: Annotated[
-        str | None, typer.Argument(help="an invite for each of these peers: anna,ben")
+        str | None,
+        typer.Argument(help="create an invite for each of these peers, such as anna,ben"),
     ] = None,
     uses: UsesOpt = 1,
     trusted: TrustedOpt = False,
     max_experts: Annotated[
         int,
-        typer.Option(min=0, max=MAX_NUMBER, help="let a peer own this many experts of its choice"),
+        typer.Option(min=0, max=MAX_NUMBER, help="let the peer choose up to this many experts"),
     ] = 0,
     replaced: Annotated[
         str | None,
         typer.Option(
             "--replace",
             metavar="NAME",
-            help="give this peer's name and share to a new key, and revoke the old one",
+            help="transfer this peer's name and experts to a new key, and revoke the old key",
         ),
     ] = None,
     close: Annotated[
         str | None,
-        typer.Option(metavar="ID", help="let this invite admit no more peers; none is expelled"),
+        typer.Option(
+            metavar="ID", help="stop this invite from admitting new peers; admitted peers remain"
+        ),
     ] = None,
     days: Annotated[
-        float, typer.Option(min=0.0, max=MAX_NUMBER, help="how long it is valid")
+        float, typer.Option(min=0.0, max=MAX_NUMBER, help="number of days until the invite expires")
     ] = 7.0,
     role: Annotated[
         str | None,
@@ -73,7 +76,7 @@ def invite(
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Create invites, each for one peer. This needs run.key, but no network."""
+    """Create invites, by default one per peer. This needs run.key, but no network connection."""
     from decentra.host.invites import TRUST_IS_UNUSED, Guests, parse_names
     from decentra.protocol.messages import Role
     from decentra.runs.run_dir import RunDir, expiry_after
@@ -101,7 +104,9 @@ def invite(
         if trusted:
             print_note(TRUST_IS_UNUSED)
         if names and role in (None, "trainer"):
-            print_note("rounds wait for a new name once it has joined, or 'host --invite' has it")
+            print_note(
+                "rounds wait for a new peer only after it joins or is named in 'host --invite'"
+            )
     _print_invites(run_dir, invites, days, as_json=as_json)
 
 
@@ -120,7 +125,7 @@ def _sign(
     from decentra.runs.run_dir import RunDir
 
     run = RunDir(run_dir)
-    run.manifest()  # if the directory is no run, that is the most helpful error
+    run.manifest()  # raises the most helpful error if this is not a run directory
     if not bootstrap or not services:
         host_bootstrap, host_services = run.addresses()
         bootstrap = bootstrap or host_bootstrap
@@ -128,7 +133,7 @@ def _sign(
     if not bootstrap:
         raise ConfigError(
             "no bootstrap node is known; "
-            "give the address that 'decentra bootstrap' printed as --bootstrap"
+            "pass the address printed by 'decentra bootstrap' as --bootstrap"
         )
     return {
         token: run.make_invite(token, bootstrap=bootstrap, services=services).for_others()
@@ -145,7 +150,7 @@ def _print_invites(
     limit = describe_limit(first.services)
     warning = ""
     if limit:
-        warning = f"This invite {limit}; 'decentra host' names the ways to change that."
+        warning = f"This invite {limit}; 'decentra host' explains how to change that."
     if as_json:
         named = {token.name: invite.encode() for token, invite in invites.items() if token.name}
         result = {"ok": True, "invite": first.encode(), "invites": named, "token": first_token.id}

@@ -10,10 +10,13 @@ from decentra.cli.output import print_answer
 def resume(run_dir: RunDirArg, service: ServiceOpt = None, as_json: JsonOpt = False) -> None:
     """Continue a run that has ended, from its last weights.
 
-    A run that was stopped early completes its budget, except that an async run of own loops
-    starts it anew. A finished sync run, or one of own loops, gets its budget once more. Other
-    finished runs need 'decentra stage --extend'. The host keeps the weights with which the run
-    ended, and it need not be running. Peers join again with the same invite.
+    A run that was stopped early trains for the rest of its budget, except that an async run with
+    custom training loops starts its budget from zero. A finished run gets the same budget again if
+    it is a sync run or uses custom training loops. For other finished runs, use
+    'decentra stage --extend'.
+
+    The host keeps the weights from the end of the run, and does not need to be running for this
+    command. Peers rejoin with the same invite.
     """
     from decentra.host.orders import open_organiser
     from decentra.runs.run_dir import RunDir

@@ -1,4 +1,4 @@
-"""`decentra revoke`: shuts a peer or an invite out of a run."""
+"""`decentra revoke`: revokes the access of a peer or an invite to a run."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def revoke(
         str,
         typer.Argument(
             help="name:NAME, id:PEER or invite:ID; or just a name, a full peer id, an invite, "
-            "or a file that holds one"
+            "or a file containing an invite"
         ),
     ],
     service: ServiceOpt = None,
@@ -52,7 +52,7 @@ def _parse_subject(text: str) -> Subject:
         if others:
             raise InviteError(
                 f"expected one invite to revoke, got {1 + len(others)}; "
-                "give that one alone, or the peer's name"
+                "pass a single invite, or the peer's name"
             )
         return Subject(SubjectKind.INVITE, token_of(invite).id)
     return subject

@@ -17,13 +17,14 @@ def rollback(
     run_dir: RunDirArg,
     to_round: Annotated[
         int | None,
-        typer.Option("--to", min=0, help="go back to exactly this round", metavar="ROUND"),
+        typer.Option("--to", min=0, help="roll back to exactly this round", metavar="ROUND"),
     ] = None,
     before_peer: Annotated[
         str | None,
         typer.Option(
             "--before",
-            help="go back to the newest stored weights without this peer; NAME or id:ID",
+            help="roll back to the latest stored weights from before this peer's first delta; "
+            "NAME or id:ID",
             metavar="PEER",
         ),
     ] = None,
@@ -34,15 +35,18 @@ def rollback(
             metavar="FACTOR",
         ),
     ] = None,
-    is_confirmed: Annotated[bool, typer.Option("--yes", help="do not ask")] = False,
+    is_confirmed: Annotated[
+        bool, typer.Option("--yes", help="do not ask for confirmation")
+    ] = False,
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Discard the newest rounds, and continue from earlier weights. It asks first.
+    """Discard the latest rounds, and continue from earlier weights.
 
-    A sync run trains those rounds again, also if it has ended. The host must be running.
-    After a loss spike, also lower the learning rate, as with '--lr-factor 0.5'.
-    If a peer did the damage, shut it out first with 'decentra revoke RUN_DIR PEER'.
+    The command asks for confirmation, and the host must be running. A sync run repeats the
+    discarded rounds, even if it has ended. After a loss spike, also lower the learning rate, for
+    example with '--lr-factor 0.5'. If a peer caused the problem, first remove it with
+    'decentra revoke RUN_DIR PEER'.
     """
     from decentra.host.orders import Organiser
     from decentra.runs.run_dir import RunDir
@@ -50,7 +54,7 @@ def rollback(
 
     targets = [target for target in (to_round, before_peer) if target is not None]
     if len(targets) != 1:
-        raise ConfigError("rollback: say where to, with either --to ROUND or --before PEER")
+        raise ConfigError("rollback: specify either --to ROUND or --before PEER")
     if lr_factor is not None and not 0 < lr_factor <= 1:
         raise ConfigError(f"--lr-factor: expected a number above 0 and up to 1, got {lr_factor:g}")
     organiser = Organiser(RunDir(run_dir), service)
@@ -58,7 +62,7 @@ def rollback(
         plan = run_once(lambda: organiser.plan_rollback(targets[0], lr_factor))
     print_note(plan.description)
     if not (is_confirmed or activity.confirm("Roll back?")):
-        raise ConfigError("nothing has changed; to roll back without a question, add --yes")
-    with activity.announce("the host restores the weights"):
+        raise ConfigError("nothing has changed; to roll back without confirmation, add --yes")
+    with activity.announce("restoring the weights on the host"):
         answer = run_once(lambda: organiser.roll_back(plan))
     print_answer(answer, as_json=as_json)

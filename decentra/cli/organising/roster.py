@@ -1,4 +1,4 @@
-"""`decentra excuse` and `decentra allow`: the orders about whose training a round takes."""
+"""`decentra excuse` and `decentra allow`: skip an absent peer, or exempt a peer from clipping."""
 
 from __future__ import annotations
 
@@ -16,15 +16,16 @@ def excuse(
     names: Annotated[
         list[str] | None,
         typer.Argument(
-            help="default: all absent peers that the run waits for", metavar="[NAME]..."
+            help="peers to skip; default: all absent peers that the run is waiting for",
+            metavar="[NAME]...",
         ),
     ] = None,
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """Skip peers that a sync run waits for, until they connect again.
+    """Let a sync run continue without absent peers until they reconnect.
 
-    The model lacks their rows of the rounds in between, and 'decentra status' says so.
+    The model is not trained on their data for the skipped rounds. 'decentra status' reports this.
     """
     from decentra.host.orders import Organiser
     from decentra.runs.run_dir import RunDir
@@ -43,8 +44,8 @@ def allow(
 ) -> None:
     """Exempt a peer that you trust from relative clipping.
 
-    Use it for a peer with a much faster machine, far more rows or other topics.
-    Its deltas are no longer compared with the others', so it could also spoil the model.
+    Use this for a peer with a much faster machine, far more data or different topics. Its deltas
+    are no longer compared with those of other peers, so it could also damage the model.
     """
     from decentra.host.orders import Organiser
     from decentra.runs.run_dir import RunDir

@@ -43,16 +43,20 @@ def stage(
         typer.Option("--extend", help="add --tokens or --rounds to a running or finished run"),
     ] = False,
     tokens: Annotated[
-        float | None, typer.Option(min=1, max=MAX_TOKENS, help="an amount of tokens, such as 2e8")
+        float | None, typer.Option(min=1, max=MAX_TOKENS, help="number of tokens, such as 2e8")
     ] = None,
-    rounds: Annotated[int | None, typer.Option(min=1, help="an amount of rounds")] = None,
+    rounds: Annotated[int | None, typer.Option(min=1, help="number of rounds")] = None,
     learning_rate: Annotated[
         float | None,
-        typer.Option("--lr", help="the peak learning rate from now on; a higher one is warmed up"),
+        typer.Option(
+            "--lr", help="the new peak learning rate; an increase is applied with warm-up"
+        ),
     ] = None,
     lr_floor: Annotated[
         float | None,
-        typer.Option(help="the final learning rate as a fraction of the peak; default: the run's"),
+        typer.Option(
+            help="the final learning rate as a fraction of the peak; default: the run's setting"
+        ),
     ] = None,
     dataset: DatasetOpt = None,
     dataset_config: DatasetConfigOpt = None,
@@ -63,8 +67,8 @@ def stage(
 ) -> None:
     """Start a new stage of an async run: cool down, extend, or change the learning rate or dataset.
 
-    Connected peers follow without a restart, and no round is discarded. The host keeps the
-    weights at the end of each stage. It need not be running.
+    Connected peers switch to the new stage without a restart, and no round is discarded. The host
+    keeps a checkpoint from the end of each stage, and does not need to be running for this command.
     """
     from decentra.config.stages import check_has_stages
     from decentra.host.orders import open_organiser

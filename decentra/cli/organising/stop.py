@@ -15,15 +15,16 @@ def stop(
     run_dir: RunDirArg,
     reason: Annotated[
         str,
-        typer.Option(help="the reason that peers see"),
+        typer.Option(help="the reason shown to the peers"),
     ] = "the organiser ended the run",
     service: ServiceOpt = None,
     as_json: JsonOpt = False,
 ) -> None:
-    """End the run. In a sync run it ends at its last closed round; else peers send last deltas.
+    """End the run for all peers.
 
-    The end waits for those deltas, or for the peers' last scores. A second 'stop' ends that wait.
-    If the run waits for its host to get the last weights, 'stop' ends it without them.
+    A sync run ends at its last completed round, and waits for the peers' final validation losses.
+    An async run waits for the peers' final deltas. Run 'stop' again to end the run without waiting.
+    If the run is waiting for the host to fetch the latest weights, 'stop' ends it without them.
     """
     from decentra.host.orders import Organiser
     from decentra.runs.run_dir import RunDir

@@ -125,5 +125,5 @@ def test_a_local_mistake_uses_up_no_place_in_the_run(hosted: HostedRun, tmp_path
     assert not (tmp_path / "anna").exists()
 
     result = decentra("join", hosted.invite, "--dir", tmp_path / "ben")
-    result.refused(USAGE, "give yours with --data")
+    result.refused(USAGE, "pass yours with --data")
     assert trainers() == trainers_before
